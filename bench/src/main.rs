@@ -25,6 +25,7 @@ mod page;
 mod price;
 mod record;
 mod report;
+mod rounds;
 mod run;
 mod saved;
 mod scaling;

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use crate::Failure;
 use crate::args::RunArgs;
 use crate::report::Run;
-use crate::saved::median_run;
+use crate::rounds::median_run;
 
 /// The rate that a ramp begins with, if none is named.
 const RAMP_FIRST: u32 = 1_000;

@@ -11,6 +11,7 @@ use crate::args::Compare;
 use crate::machine::Origin;
 use crate::record::Latency;
 use crate::report::{Run, known};
+use crate::rounds::median_run;
 use crate::versus::Measurement;
 
 /// A report, as far as it is read again.
@@ -94,15 +95,6 @@ impl Saved {
         });
         series.collect()
     }
-}
-
-/// The run with the median throughput, or one that failed, which must not hide behind the others; `None` if there is none.
-pub(crate) fn median_run(mut rounds: Vec<Run>) -> Option<Run> {
-    if let Some(failed) = rounds.iter().position(Run::failed) {
-        return Some(rounds.swap_remove(failed));
-    }
-    rounds.sort_by(|a, b| a.operations_per_second.total_cmp(&b.operations_per_second));
-    (!rounds.is_empty()).then(|| rounds.swap_remove(rounds.len() / 2))
 }
 
 /// Prints how many times better the second report is, a line for each kind of operation that both have under the same load.

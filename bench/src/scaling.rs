@@ -1,12 +1,13 @@
 //! `flotilla-bench scaling`: the same load on clusters with more and more ranges.
 //!
-//! All have the same keys, and their stores lead equally many ranges. They take turns, because whatever else goes on at a machine changes
-//! slowly; each cell is the median of some rounds. Who is not measured sleeps.
+//! All have the same keys, and their stores lead equally many ranges. In each round they do the same one after the other, in the opposite
+//! order from the round before, and each is compared with the best one of all rounds (`rounds`). Who is not measured sleeps.
 
 use std::io::Write;
 use std::path::Path;
 
 use flotilla_client::Client;
+use serde::Serialize;
 
 use crate::Failure;
 use crate::args::{ClusterArgs, Scaling as Args};
@@ -15,44 +16,74 @@ use crate::local::{self, Servers};
 use crate::machine::Origin;
 use crate::pace::Load;
 use crate::report::{Run, known, table};
-use crate::saved::{Report, Series, median_run, save};
+use crate::rounds::{Ratio, median, median_run};
+use crate::saved::{Series, save};
 use crate::target::Target;
 
-/// The load over so many ranges.
-struct Row {
+/// How puts get to the nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum By {
+    Calls,
+    Streams,
+}
+
+impl By {
+    const BOTH: [Self; 2] = [Self::Calls, Self::Streams];
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Calls => "calls",
+            Self::Streams => "streams",
+        }
+    }
+}
+
+/// One load over so many ranges.
+#[derive(Serialize)]
+struct Cell {
     ranges: u64,
-    /// A call for each put.
-    calls: Run,
-    /// All puts on streams.
-    streams: Run,
+    by: By,
+    /// In each round.
+    puts_per_second: Vec<f64>,
+    share_of_best: Ratio,
+    /// The round with the median throughput.
+    #[serde(skip)]
+    run: Run,
+}
+
+#[derive(Serialize)]
+struct Report {
+    workload: &'static str,
+    #[serde(flatten)]
+    origin: Origin,
+    series: Vec<Series>,
+    cells: Vec<Cell>,
 }
 
 /// Measures, and says whether every operation succeeded.
 pub(crate) async fn run(args: &Args) -> Result<bool, Failure> {
-    let (origin, rows) = local::within(&args.timed.local, async |dir| {
+    let (origin, cells) = local::within(&args.timed.local, async |dir| {
         let origin = Origin::here(args, Some(dir)).await?;
         Ok((origin, measure(args, dir).await?))
     })
     .await?;
-    print(&rows, &mut std::io::stdout().lock())?;
-    let good = rows.iter().all(|row| !row.calls.failed() && !row.streams.failed());
-    if args.timed.local.json.is_some() {
-        let named = |row: Row| {
-            let series = |what, run| Series { name: format!("{what} ranges={}", row.ranges), runs: vec![run] };
-            [series("put", row.calls), series("stream-put", row.streams)]
-        };
-        let report = Report { workload: "scaling", origin, series: rows.into_iter().flat_map(named).collect() };
-        save(args.timed.local.json.as_deref(), &report)?;
-    }
+    print(&cells, &mut std::io::stdout().lock())?;
+    let good = cells.iter().all(|cell| !cell.run.failed());
+    let series = cells.iter().map(|Cell { ranges, by, run, .. }| {
+        let what = if *by == By::Calls { "put" } else { "stream-put" };
+        Series { name: format!("{what} ranges={ranges}"), runs: vec![run.clone()] }
+    });
+    let series = series.collect();
+    save(args.timed.local.json.as_deref(), &Report { workload: "scaling", origin, series, cells })?;
     Ok(good)
 }
 
-/// A cluster whose keys lie in so many ranges, and what was measured there.
+/// A cluster whose keys lie in so many ranges, and what was measured there, round after round.
 struct Cluster {
     ranges: u64,
     servers: Servers,
-    calls: Vec<Run>,
-    streams: Vec<Run>,
+    runs: Vec<(By, Run)>,
 }
 
 impl Cluster {
@@ -65,7 +96,15 @@ impl Cluster {
         for into in tenfold(ranges).skip(1) {
             local::cut(&client, args.keys, into / 10, into).await?;
         }
-        Ok(Self { ranges, servers, calls: Vec::new(), streams: Vec::new() })
+        Ok(Self { ranges, servers, runs: Vec::new() })
+    }
+
+    fn runs(&self, by: By) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(move |(of, _)| *of == by).map(|(_, run)| run)
+    }
+
+    fn puts_per_second(&self, by: By) -> Vec<f64> {
+        self.runs(by).map(|run| run.operations_per_second).collect()
     }
 }
 
@@ -74,67 +113,93 @@ fn tenfold(most: u64) -> impl Iterator<Item = u64> {
     std::iter::successors(Some(1), |ranges| Some(ranges * 10)).take_while(move |ranges| *ranges <= most)
 }
 
-async fn measure(args: &Args, dir: &Path) -> Result<Vec<Row>, Failure> {
+async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, Failure> {
     let (mut clusters, values, mut seed) = (Vec::new(), local::values(), 0);
     for ranges in tenfold(args.ranges_max) {
         clusters.push(Cluster::start(args, dir, ranges).await?);
     }
     let nodes: Vec<u32> = clusters.iter().flat_map(|cluster| cluster.servers.args().server_pids).collect();
     for round in 1..=args.rounds {
-        for Cluster { ranges, servers, calls, streams } in &mut clusters {
-            eprintln!("round {round}, {ranges} ranges");
-            local::spread(servers).await?;
-            for (runs, unary, clients) in [(calls, true, args.clients), (streams, false, args.in_flight)] {
-                seed += 1;
-                let run = args.timed.once(ClusterArgs { unary, ..servers.args() }, seed);
+        for cluster in &mut clusters {
+            local::spread(&mut cluster.servers).await?;
+        }
+        for (by, clients) in By::BOTH.into_iter().zip([args.clients, args.in_flight]) {
+            seed += 1;
+            for Cluster { ranges, servers, runs } in &mut clusters {
+                let run = args.timed.once(ClusterArgs { unary: by == By::Calls, ..servers.args() }, seed);
                 let work = SingleKeys::uniform(args.keys, &values, 0.0);
                 local::quiet(&nodes).await?;
-                runs.push(by_calls_or_streams(work, &run, Load { clients, rate: None }).await?);
+                let run = by_calls_or_streams(work, &run, Load { clients, rate: None }).await?;
+                eprintln!("round {round}, {}, {ranges} ranges: {:.0} a second", by.name(), run.operations_per_second);
+                runs.push((by, run));
+                servers.look_after()?;
             }
-            servers.look_after()?;
         }
+        clusters.reverse();
     }
-    let row = |Cluster { ranges, calls, streams, .. }: Cluster| {
-        Some(Row { ranges, calls: median_run(calls)?, streams: median_run(streams)? })
-    };
-    Ok(clusters.into_iter().filter_map(row).collect())
+    clusters.sort_by_key(|cluster| cluster.ranges);
+    Ok(By::BOTH.into_iter().flat_map(|by| cells(&clusters, by)).collect())
 }
 
-fn print(rows: &[Row], to: &mut impl Write) -> std::io::Result<()> {
-    let most = |run: fn(&Row) -> &Run| rows.iter().map(|row| run(row).operations_per_second).fold(0.0, f64::max);
-    let best = [most(|row| &row.calls), most(|row| &row.streams)];
-    let header = ["ranges", "by", "puts/s", "of the best", "p50 ms", "p99 ms", "server µs CPU", "writes/entry"];
-    let cells = rows.iter().flat_map(|row| {
-        let both = [("calls", &row.calls, best[0]), ("streams", &row.streams, best[1])];
-        both.map(|(by, run, best)| (row.ranges, by, figures(run, best)))
-    });
-    let cells: Vec<(u64, &str, [String; 6])> = cells.collect();
-    let line = |(ranges, by, figures): &(u64, &str, [String; 6])| {
-        [vec![ranges.to_string(), (*by).to_owned()], figures.to_vec()].concat()
+fn cells(clusters: &[Cluster], by: By) -> Vec<Cell> {
+    let all: Vec<Vec<f64>> = clusters.iter().map(|cluster| cluster.puts_per_second(by)).collect();
+    let cell = |(cluster, own): (&Cluster, &Vec<f64>)| {
+        let run = median_run(cluster.runs(by).cloned().collect())?;
+        let share_of_best = share_of_best(own, &all)?;
+        Some(Cell { ranges: cluster.ranges, by, puts_per_second: own.clone(), share_of_best, run })
     };
-    writeln!(to, "{}\n", table(&header, cells.iter().map(line)))?;
-    for ((ranges, by, [puts, share, p50, p99, cpu, together]), row) in
-        cells.iter().zip(rows.iter().flat_map(|row| [&row.calls, &row.streams]))
-    {
+    clusters.iter().zip(&all).filter_map(cell).collect()
+}
+
+/// What part one cluster did, round by round, of what the one with the highest median did.
+fn share_of_best(own: &[f64], all: &[Vec<f64>]) -> Option<Ratio> {
+    let usual = |rounds: &[f64]| median(rounds.to_vec()).unwrap_or_default();
+    let best = all.iter().max_by(|a, b| usual(a).total_cmp(&usual(b)))?;
+    Ratio::new(own.iter().zip(best).map(|(own, best)| own / best.max(1.0)).collect())
+}
+
+fn print(cells: &[Cell], to: &mut impl Write) -> std::io::Result<()> {
+    let header = ["ranges", "by", "of the best", "puts/s", "p50 ms", "p99 ms", "server µs CPU", "writes/entry"];
+    let row = |cell: &Cell| {
+        let named = [cell.ranges.to_string(), cell.by.name().to_owned(), cell.share_of_best.to_string()];
+        named.into_iter().chain(figures(&cell.run)).collect()
+    };
+    writeln!(to, "{}\n", table(&header, cells.iter().map(row)))?;
+    for Cell { ranges, by, share_of_best, run, .. } in cells {
+        let [puts, p50, p99, cpu, together] = figures(run);
         writeln!(
             to,
-            "result workload=scaling ok={} ranges={ranges} by={by} clients={} puts_per_second={puts} \
-             share_of_best={share} p50_ms={p50} p99_ms={p99} server_cpu={cpu} writes_per_entry={together}",
-            !row.failed(),
-            row.clients,
+            "result workload=scaling ok={} ranges={ranges} by={} clients={} puts_per_second={puts} \
+             share_of_best={:.2} p50_ms={p50} p99_ms={p99} server_cpu={cpu} writes_per_entry={together}",
+            !run.failed(),
+            by.name(),
+            run.clients,
+            share_of_best.median,
         )?;
     }
     Ok(())
 }
 
-fn figures(run: &Run, best: f64) -> [String; 6] {
+fn figures(run: &Run) -> [String; 5] {
     let ms = |of: fn(&crate::record::Latency) -> u64| known(run.kinds.first().map(|kind| of(kind) as f64 / 1e3), 2);
     [
         format!("{:.0}", run.operations_per_second),
-        format!("{:.2}", run.operations_per_second / best.max(1.0)),
         ms(|latency| latency.p50_us),
         ms(|latency| latency.p99_us),
         known(run.server_cpu_us_per_operation, 1),
         known(run.writes_per_proposal, 1),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_that_becomes_slower_between_two_clusters_spoils_one_round_and_not_the_share() {
+        // It does half from the middle of the second round on: the medians of the two would make that 0.45.
+        let all = [vec![100.0, 100.0, 50.0], vec![90.0, 45.0, 45.0]];
+        assert_eq!(share_of_best(&all[1], &all).unwrap().to_string(), "0.90 (0.45 to 0.90)");
+        assert_eq!(share_of_best(&all[0], &all).unwrap().median, 1.0);
+    }
 }

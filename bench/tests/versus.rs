@@ -155,7 +155,7 @@ fn the_same_load_is_put_on_ten_times_as_many_ranges() {
     let quick = ["--ranges-max", "10", "--rounds", "1", "--duration", "500ms", "--warm-up", "100ms", "--keys", "2000"];
     let (lines, _) = lines_of("scaling", &[&quick[..], &["--clients", "8", "--in-flight", "64"]].concat());
     let ranges: Vec<f64> = lines.iter().map(|line| figure(line, "ranges")).collect();
-    assert_eq!(ranges, [1.0, 1.0, 10.0, 10.0], "by calls and on streams: {lines:#?}");
+    assert_eq!(ranges, [1.0, 10.0, 1.0, 10.0], "by calls and on streams: {lines:#?}");
     // Over ten ranges few puts stand beside entries that the cluster makes for itself.
     let least = |line: &str| if line.contains("ranges=1 ") { 1.0 } else { 0.0 };
     assert!(lines.iter().all(|line| figure(line, "writes_per_entry") >= least(line)), "{lines:#?}");

@@ -136,7 +136,7 @@ pub(crate) struct Scaling {
     #[serde(skip)]
     pub(crate) in_flight: u32,
     /// How often all take turns.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[serde(skip)]
     pub(crate) rounds: u32,
     /// How many keys are loaded first, and used.

@@ -9,38 +9,10 @@ use super::{Measurement, Operation, Side};
 use crate::args::Versus;
 use crate::machine::Origin;
 use crate::report::{Run, table};
+use crate::rounds::{Ratio, median};
 use crate::saved::save;
 
-/// How many times better than etcd, in each of the rounds.
-#[derive(Debug, Serialize)]
-struct Ratio {
-    median: f64,
-    min: f64,
-    max: f64,
-}
-
-impl Ratio {
-    /// `None` if there were no rounds.
-    fn new(mut rounds: Vec<f64>) -> Option<Self> {
-        rounds.sort_by(f64::total_cmp);
-        Some(Self { median: median(&rounds)?, min: *rounds.first()?, max: *rounds.last()? })
-    }
-}
-
-impl fmt::Display for Ratio {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:.2} ({:.2} to {:.2})", self.median, self.min, self.max)
-    }
-}
-
-/// The middle of sorted figures, or the mean of the two in the middle.
-fn median(sorted: &[f64]) -> Option<f64> {
-    let middle = sorted.len() / 2;
-    let upper = sorted.get(middle)?;
-    Some(if sorted.len() % 2 == 1 { *upper } else { f64::midpoint(sorted[middle - 1], *upper) })
-}
-
-/// One cell of the comparison.
+/// One cell of the comparison: how many times better than etcd.
 #[derive(Debug, Serialize)]
 struct Cell {
     side: Side,
@@ -128,9 +100,7 @@ struct Settings<'a> {
 impl<'a> Settings<'a> {
     fn new(side: Side, [etcd, flotilla]: &'a [String; 2], measurements: &[Measurement]) -> Self {
         let puts = measurements.iter().filter(|m| m.side == side && m.operation == Operation::Put);
-        let mut fsyncs: Vec<f64> = puts.filter_map(|m| m.run.fsyncs_per_second).collect();
-        fsyncs.sort_by(f64::total_cmp);
-        let fsyncs_per_second = median(&fsyncs).unwrap_or_default();
+        let fsyncs_per_second = median(puts.filter_map(|m| m.run.fsyncs_per_second).collect()).unwrap_or_default();
         let (version, settings) = match side {
             Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
             Side::Flotilla => (flotilla, "defaults, with --disk-reserve 256MiB"),
@@ -210,18 +180,4 @@ pub(crate) fn tell(
     }
     save(args.timed.local.json.as_deref(), &Report { origin, sides: &sides, cells: &cells, measurements })?;
     Ok(!measurements.iter().any(|measurement| measurement.run.failed()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_ratio_is_the_median_of_the_rounds_not_that_of_their_medians() {
-        let ratio = |rounds: &[f64]| Ratio::new(rounds.to_vec());
-        assert!(ratio(&[]).is_none());
-        let odd = ratio(&[3.0, 1.0, 2.0]).unwrap();
-        assert_eq!((odd.median, odd.min, odd.max), (2.0, 1.0, 3.0));
-        assert_eq!(ratio(&[4.0, 1.0]).unwrap().median, 2.5);
-    }
 }
