@@ -16,6 +16,8 @@ mod reads;
 mod sleep;
 mod split;
 mod succession;
+#[cfg(test)]
+mod tests;
 mod transact;
 mod waits;
 
@@ -788,8 +790,9 @@ impl Replica {
         turn.batch.append(&mut own);
         turn.own = own;
         self.unwritten = u8::try_from(applied).unwrap_or(u8::MAX).saturating_add(self.unwritten);
+        // Also if the group was lost on the way: the batch holds all that the state tells of.
         if binds || self.unwritten >= UNWRITTEN_MAX {
-            self.write_state(turn);
+            self.put_state(turn);
         }
         self.group.advance_applied(ctx, self.state.applied.pos);
         Ok((applied, born))
@@ -801,13 +804,18 @@ impl Replica {
     }
 
     /// Gives the engine the state that goes with what was applied, unless it has it: before anybody looks at the engine for it, or the range
-    /// sleeps. One that is lost may have come further in memory than what the engine was given.
+    /// sleeps. Not if memory and engine may have parted: one that is lost may have come further in memory, and a snapshot that is being put
+    /// in place brings a state of its own, at any moment.
     pub(crate) fn write_state(&mut self, turn: &mut Turn) {
-        if self.unwritten > 0 && self.group.lost().is_none() {
-            self.unwritten = 0;
-            self.state.write_applied(&mut turn.batch);
-            turn.written.push(self.state.descriptor.range);
+        if self.unwritten > 0 && self.group.lost().is_none() && !self.group.is_restoring() {
+            self.put_state(turn);
         }
+    }
+
+    fn put_state(&mut self, turn: &mut Turn) {
+        self.unwritten = 0;
+        self.state.write_applied(&mut turn.batch);
+        turn.written.push(self.state.descriptor.range);
     }
 
     fn reply_applied(&mut self, ctx: &Ctx<'_>, entry: &LogEntry, accepted: bool, replies: &mut Vec<Effect>) {
@@ -907,58 +915,5 @@ impl Replica {
         if !granted.is_empty() {
             self.work.granted.extend(granted);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use bytes::Bytes;
-    use flotilla_storage::log::{LogPos, LogStore as _};
-
-    use super::*;
-    use crate::boot;
-    use crate::boot::tests::{NoLog, new_store};
-    use crate::event::Ticket;
-    use crate::liveness::SupportView;
-    use crate::raft::{GroupBoot, GroupConfig};
-
-    #[test]
-    fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
-        let (engine, log) = new_store();
-        let (range, found) = boot::find(&engine, &NoLog, &log.heads()).unwrap().into_iter().next().unwrap();
-        let boot = GroupBoot {
-            range,
-            me: found.me,
-            store: StoreId(1),
-            descriptor: Some(&found.state.descriptor),
-            head: found.head.unwrap(),
-            applied: found.state.applied.pos,
-            lease: found.state.lease,
-            commit_at_least: LogIndex(0),
-            mono: Duration::ZERO,
-        };
-        let group = Group::start(&boot, &Arc::new(GroupConfig::default()), Arc::new(NoLog)).unwrap();
-        let (support, mut turn) = (SupportView::default(), Turn::default());
-        let ctx = Ctx {
-            now: Timestamp::from_wall(1),
-            mono: Duration::ZERO,
-            support: &support,
-            may_campaign: true,
-            busy: false,
-            ticket: Ticket(1),
-            durable: Ticket(0),
-        };
-        let mut replica = Replica::new(group, found.state);
-        replica.unwritten = 1;
-        let entry = |index, data| {
-            let pos = LogPos { index: LogIndex(index), term: RangeDescriptor::INITIAL_TERM };
-            LogEntry { pos, kind: 0, data: Bytes::from_static(data), context: Bytes::new() }
-        };
-        let why = replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut turn).err().unwrap();
-        replica.group.lose(&ctx, LossReason::Damaged(why));
-        replica.write_state(&mut turn);
-        assert!(turn.batch.is_empty());
     }
 }

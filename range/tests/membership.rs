@@ -242,6 +242,32 @@ fn a_pinned_log_is_given_up_and_who_was_away_gets_a_snapshot() {
 }
 
 #[test]
+fn a_state_that_was_not_written_yet_does_not_land_on_that_of_a_snapshot() {
+    let mut world = World::new();
+    write_some(&mut world, 0, 1);
+    let (leader, away) = (world.leader(USER).unwrap(), world.follower());
+    // Large appends tell of commits, so that it applies without a heartbeat, with which it would write its state.
+    write_mebibytes(&mut world, 1, 2);
+    World::isolate(&[1, 2, 3], away, &mut world.cut);
+    write_some(&mut world, 3, 30);
+    world.pass(Duration::from_secs(5));
+    world.nodes.get_mut(&leader).unwrap().push(Event::Pinned(vec![USER]));
+    world.pass(Duration::from_millis(100));
+    world.flush(leader);
+    world.pass(Duration::from_millis(100));
+    world.cut.clear();
+    world.during_ingest = Some(Event::Pinned(vec![USER]));
+    write_some(&mut world, 33, 1);
+    world.run_until("the snapshot is in place", |world| world.during_ingest.is_none());
+    let applied = |world: &World| world.nodes[&away].fleet.status_of(USER).map(|status| (status.applied, status.sum));
+    let before = applied(&world);
+    world.flush(away);
+    world.kill(away);
+    world.restart(away);
+    assert_eq!(applied(&world), before);
+}
+
+#[test]
 fn a_store_that_restarts_gets_what_it_missed_from_the_log_although_that_is_much() {
     let mut world = World::new();
     write_some(&mut world, 0, 5);

@@ -343,10 +343,8 @@ impl Group {
         }
         let call = || {
             self.tell_library(ctx);
-            if self.pending.front().is_some_and(|ready| !ready.writes && !ready.awaited) {
-                // It was only noted that this is durable, since nothing waited for it.
-                self.release_pending(ctx, 0);
-            }
+            // It was only noted that these are durable, since nothing waited for them. What has messages is left to `persisted`.
+            self.release_while(ctx, |ready| !ready.writes && !ready.awaited);
             f(self)
         };
         match catch_unwind(AssertUnwindSafe(call)) {
@@ -386,6 +384,11 @@ impl Group {
     #[must_use]
     pub fn lost(&self) -> Option<&LossReason> {
         self.lost.as_deref()
+    }
+
+    /// Whether a snapshot is between `ready` and `restored`.
+    pub(crate) const fn is_restoring(&self) -> bool {
+        self.restoring.is_some()
     }
 
     /// The applied descriptor is new: who lives where.

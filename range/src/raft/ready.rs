@@ -167,11 +167,16 @@ impl Group {
         quiet
     }
 
-    pub(super) fn release_pending(&mut self, ctx: &Ctx<'_>, number: u64) -> Sends {
+    fn release_pending(&mut self, ctx: &Ctx<'_>, number: u64) -> Sends {
+        self.release_while(ctx, |ready| !ready.writes || ready.number <= number)
+    }
+
+    /// Tells the library that the oldest readies are durable, as long as `due` says so of them and what went past it before is, too.
+    pub(super) fn release_while(&mut self, ctx: &Ctx<'_>, due: impl Fn(&Pending) -> bool) -> Sends {
         let mut sends = Sends::default();
         let (mut reached, mut restored) = (None, None);
         while let Some(front) = self.pending.front() {
-            if (front.writes && front.number > number) || front.behind > ctx.durable {
+            if !due(front) || front.behind > ctx.durable {
                 break;
             }
             let Some(done) = self.pending.pop_front() else { break };

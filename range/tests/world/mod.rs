@@ -151,6 +151,8 @@ pub struct World {
     pub lost: Vec<RangeId>,
     /// Which receiver of a snapshot dies where.
     pub crash_at: Option<(StoreId, Point)>,
+    /// What the next receiver of a snapshot hears when the files are in its engine, before it hears of that.
+    pub during_ingest: Option<Event>,
     /// Stores that want to be flushed.
     flushes: Vec<StoreId>,
     /// Who asks for the addressing record of which range.
@@ -217,6 +219,7 @@ impl World {
             may_lose: None,
             lost: Vec::new(),
             crash_at: None,
+            during_ingest: None,
             flushes: Vec::new(),
             confirms: Vec::new(),
             snapshots: 0,
@@ -391,6 +394,7 @@ impl World {
                         if dies(&mut self.crash_at, store, Point::AfterIngest) {
                             return self.kill(store);
                         }
+                        node.events.extend(self.during_ingest.take());
                         node.events.push(Event::Ingested(id));
                     }
                     Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),

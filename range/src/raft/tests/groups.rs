@@ -171,6 +171,25 @@ fn what_a_follower_has_not_synced_it_does_not_confirm_either_when_it_is_sent_aga
 }
 
 #[test]
+fn an_answer_that_waited_for_the_log_is_sent_although_what_waited_before_it_has_nothing_to_say() {
+    let mut net = Net::voters(3);
+    net.lead(1);
+    net.stalled = [3].into();
+    // A large append tells of commits.
+    for text in ["x", "y".repeat(16 << 10).leak(), "z"] {
+        net.put(1, text).unwrap();
+        net.settle();
+    }
+    net.sync_next(3);
+    net.sync_next(3);
+    net.settle();
+    assert_eq!(net.nodes[&3].done, ["x"]);
+    assert!(net.pass(Duration::from_secs(1), |net| net.group(3).awaits_log()), "a heartbeat comes");
+    net.sync_next(3);
+    assert!(net.post.iter().any(|(from, _, post)| *from == 3 && matches!(post, Post::Reply(_))), "{:?}", net.post);
+}
+
+#[test]
 fn a_restarted_follower_catches_up_from_its_log() {
     let mut net = Net::voters(3);
     net.lead(1);

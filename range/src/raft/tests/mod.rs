@@ -334,21 +334,24 @@ impl Net {
     }
 
     fn sync(&mut self, store: u64) {
-        if self.stalled.contains(&store) {
-            return;
+        while !self.stalled.contains(&store) && !self.nodes[&store].writing.is_empty() {
+            self.sync_next(store);
         }
-        while let Some(written) = self.nodes.get_mut(&store).unwrap().writing.pop_front() {
-            self.nodes[&store].disk.write(&written.log_ops);
-            self.send(store, Sends { messages: written.acks, ..Sends::default() });
-            let node = self.nodes.get_mut(&store).unwrap();
-            let synced = node.submitted - node.writing.len() as u64;
-            let acks = node.acks.extract_if(.., |(by, ..)| *by <= synced);
-            self.post.extend(acks.map(|(_, to, ack)| (store, to, Post::Ack(ack))));
-            let number = written.number.unwrap_or_default();
-            if !self.with(store, |group, _| group.notes_persisted(number)) {
-                let sends = self.with(store, |group, ctx| group.persisted(ctx, number));
-                self.send(store, sends);
-            }
+    }
+
+    /// The oldest submission becomes durable, also on a stalled disk.
+    fn sync_next(&mut self, store: u64) {
+        let written = self.nodes.get_mut(&store).unwrap().writing.pop_front().unwrap();
+        self.nodes[&store].disk.write(&written.log_ops);
+        self.send(store, Sends { messages: written.acks, ..Sends::default() });
+        let node = self.nodes.get_mut(&store).unwrap();
+        let synced = node.submitted - node.writing.len() as u64;
+        let acks = node.acks.extract_if(.., |(by, ..)| *by <= synced);
+        self.post.extend(acks.map(|(_, to, ack)| (store, to, Post::Ack(ack))));
+        let number = written.number.unwrap_or_default();
+        if !self.with(store, |group, _| group.notes_persisted(number)) {
+            let sends = self.with(store, |group, ctx| group.persisted(ctx, number));
+            self.send(store, sends);
         }
     }
 
