@@ -33,6 +33,8 @@ pub(crate) enum Fault {
     BadNetwork,
     /// The disk's watermark is passed.
     FullDisk(StoreId),
+    /// The log's files take too much room, and all ranges are asked to give up their entries.
+    PinnedLog(StoreId),
     /// What the log syncs from now on is gone when the fault ends, with a crash.
     LostTail(StoreId),
     /// A crash, and an entry of the log cannot be read any more.
@@ -125,6 +127,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
                 if profile.wild_clocks { random.random_range(0.0..2.0) } else { random.random_range(0.99..1.01) };
             Fault::Drift(one, if profile.wild_clocks && random.random_bool(0.3) { 0.0 } else { rate })
         }
+        91..94 => Fault::PinnedLog(one),
         _ => Fault::BadNetwork,
     };
     (fault, lasts)
@@ -189,6 +192,10 @@ impl World {
                 self.trace.count("full disks");
                 self.fill(*store, true);
             }
+            Fault::PinnedLog(store) => {
+                self.trace.count("pinned logs");
+                self.on(*store, |host| host.is_pinned = true);
+            }
             Fault::LostTail(store) => self.on(*store, |host| host.disk.save()),
             Fault::Ambush(ambush) => self.ambush = Some(*ambush),
             Fault::DamagedEntry(store) => {
@@ -219,6 +226,7 @@ impl World {
             Fault::SlowDisk(store) => self.on(*store, |host| host.disk.sync_max = Duration::from_millis(2)),
             Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).mend(now)),
             Fault::FullDisk(store) => self.fill(*store, false),
+            Fault::PinnedLog(store) => self.on(*store, |host| host.is_pinned = false),
             Fault::LostTail(store) => {
                 self.trace.count("lost log tails");
                 self.crash(*store);
@@ -250,6 +258,7 @@ impl World {
         (self.copies, self.ambush) = (0.0, None);
         for host in self.hosts.values_mut() {
             host.paused_until = Duration::ZERO;
+            host.is_pinned = false;
             host.disk.stalled_until = Duration::ZERO;
             host.disk.sync_max = Duration::from_millis(2);
             lock(&host.wall).mend(now);

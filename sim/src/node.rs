@@ -118,6 +118,8 @@ pub(crate) struct Host {
     pub(crate) paused_until: Duration,
     /// The disk's watermark is passed.
     pub(crate) is_full: bool,
+    /// The log wants its old files back.
+    pub(crate) is_pinned: bool,
     /// Since when the process does not run.
     pub(crate) down_since: Duration,
     /// It must not start as itself any more.
@@ -149,6 +151,7 @@ impl Host {
             node: None,
             paused_until: Duration::ZERO,
             is_full: false,
+            is_pinned: false,
             down_since: Duration::ZERO,
             fenced: None,
             txn: None,
@@ -401,6 +404,7 @@ impl Host {
         let Some((_, files, cleared)) = node.ingesting.remove(&id) else { return Ok(()) };
         install(&self.disk.engine, id, &files, &cleared).map_err(|why| why.to_string())?;
         env.wants.push(Want::Count("snapshots ingested", 1));
+        self.clear_log(env);
         self.tell(env, Event::Ingested(id));
         Ok(())
     }
@@ -422,7 +426,16 @@ impl Host {
         let first_open = node.ingesting.values().map(|(number, _, _)| number - 1).min();
         let mark = FlushMark(first_open.unwrap_or(node.written));
         self.tell(env, Event::Flushed(mark));
+        self.clear_log(env);
         Ok(())
+    }
+
+    /// The flusher names the ranges that pin old files of the log, whatever the IO threads do meanwhile.
+    fn clear_log(&mut self, env: &mut Env<'_>) {
+        if self.is_pinned {
+            let ranges = self.disk.log.heads().into_iter().map(|(range, _)| range).collect();
+            self.tell(env, Event::Pinned(ranges));
+        }
     }
 
     /// The engine rewrites some of its files, all of them, or none.
