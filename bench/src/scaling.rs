@@ -1,7 +1,7 @@
 //! `flotilla-bench scaling`: the same load on clusters with more and more ranges.
 //!
 //! All have the same keys, and their stores lead equally many ranges. In each round they do the same one after the other, in the opposite
-//! order from the round before, and each is compared with the best one of all rounds (`rounds`). Who is not measured sleeps.
+//! order from the round before, and are compared round by round (`rounds`). Who is not measured sleeps.
 
 use std::io::Write;
 use std::path::Path;
@@ -46,6 +46,7 @@ struct Cell {
     by: By,
     /// In each round.
     puts_per_second: Vec<f64>,
+    /// Of the best cluster with several ranges.
     share_of_best: Ratio,
     /// The round with the median throughput.
     #[serde(skip)]
@@ -141,11 +142,14 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, Failure> {
     Ok(By::BOTH.into_iter().flat_map(|by| cells(&clusters, by)).collect())
 }
 
+/// `clusters` begins with the one of a single range.
 fn cells(clusters: &[Cluster], by: By) -> Vec<Cell> {
     let all: Vec<Vec<f64>> = clusters.iter().map(|cluster| cluster.puts_per_second(by)).collect();
+    // A single range is no yardstick for more of them: one node serves all its clients, and sends what three would.
+    let rivals = all.get(1..).filter(|several| !several.is_empty()).unwrap_or(&all);
     let cell = |(cluster, own): (&Cluster, &Vec<f64>)| {
         let run = median_run(cluster.runs(by).cloned().collect())?;
-        let share_of_best = share_of_best(own, &all)?;
+        let share_of_best = share_of_best(own, rivals)?;
         Some(Cell { ranges: cluster.ranges, by, puts_per_second: own.clone(), share_of_best, run })
     };
     clusters.iter().zip(&all).filter_map(cell).collect()
