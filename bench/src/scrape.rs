@@ -114,13 +114,24 @@ pub(crate) fn cpu_of_all(processes: &[u32]) -> Result<f64, ScrapeError> {
 /// CPU time of a process, or of this one as "self".
 pub(crate) fn cpu_of(process: &str) -> std::io::Result<f64> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    // The name stands in parentheses and may hold anything; user and system time are the 12th and 13th field behind it.
-    let behind = stat.rsplit_once(')').map_or("", |(_, behind)| behind);
-    let ticks: Vec<f64> = behind.split_whitespace().skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
+    // User and system time.
+    let ticks: Vec<f64> = behind_name(&stat).skip(11).take(2).filter_map(|field| field.parse().ok()).collect();
     match ticks[..] {
         [user, system] => Ok((user + system) / TICKS_PER_SECOND),
         _ => Err(std::io::Error::other("its stat makes no sense")),
     }
+}
+
+/// Whether a thread of a process waits for a disk at this moment. What has ended waits for nothing.
+pub(crate) fn waits_for_disk(process: u32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let mut stats = threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok());
+    stats.any(|stat| behind_name(&stat).next() == Some("D"))
+}
+
+/// The fields of a stat from the state on. The name before them stands in parentheses and may hold anything.
+fn behind_name(stat: &str) -> impl Iterator<Item = &str> {
+    stat.rsplit_once(')').map_or("", |(_, behind)| behind).split_whitespace()
 }
 
 /// Bytes of memory that a process has in use.

@@ -19,7 +19,7 @@ use crate::Failure;
 use crate::args::LocalArgs;
 use crate::keys::{Values, key};
 use crate::load::{Numbered, load_rows};
-use crate::scrape::cpu_of_all;
+use crate::scrape::{cpu_of_all, waits_for_disk};
 use crate::target::Target;
 
 pub(crate) use servers::{Ports, ServerError, Servers, free_ports};
@@ -182,13 +182,13 @@ pub(crate) async fn spread(servers: &mut Servers) -> Result<(), Failure> {
 }
 
 /// Waits until these processes hardly work, or says that they still do: what writes have left to be done would take its part of the next
-/// measurement.
+/// measurement. A compaction that a disk holds up uses no processor, and is not over.
 pub(crate) async fn quiet(nodes: &[u32]) -> Result<(), Failure> {
     let began = Instant::now();
     while began.elapsed() < QUIET_WITHIN {
         let before = cpu_of_all(nodes)?;
         tokio::time::sleep(LOOK).await;
-        if cpu_of_all(nodes)? - before < QUIET * LOOK.as_secs_f64() {
+        if cpu_of_all(nodes)? - before < QUIET * LOOK.as_secs_f64() && !nodes.iter().copied().any(waits_for_disk) {
             return Ok(());
         }
     }
