@@ -57,6 +57,8 @@ const RAISED_NICE: i32 = -15;
 
 /// Hears of every batch; called on the writer's thread.
 pub trait LogObserver: Send + 'static {
+    /// A batch is about to be written.
+    fn begins(&mut self, _started: Instant) {}
     /// A batch was synced.
     fn synced(&mut self, submissions: usize, started: Instant);
     /// The log cannot be written any more. Nothing is completed from now on: the process must stop.
@@ -148,6 +150,7 @@ fn run(
         let (batch, done);
         (batch, done, left_over) = gather(first, urgent, submissions);
         let started = Instant::now();
+        observer.begins(started);
         let told = guarded(|| log.write(&batch)).and_then(|seq| {
             observer.synced(done.len(), started);
             guarded(|| {

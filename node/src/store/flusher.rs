@@ -16,6 +16,7 @@ use flotilla_storage::log::LogStore;
 
 use super::fatal::{Failure, OnFailure};
 use super::inbox::Inbox;
+use super::log::Writing;
 use super::marks::Marks;
 use super::meters::FlushMeters;
 
@@ -24,6 +25,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const CALM: Duration = Duration::from_secs(5);
 /// How often it looks while many writes come: a pause of theirs is used for compactions.
 const BUSY: Duration = Duration::from_millis(150);
+/// Writes that ceased because the store stood still are expected back for so long, with all that waited meanwhile. A compaction would take
+/// from a disk that is behind already, and from the processor when leaders are elected.
+const RECOVERY: Duration = Duration::from_secs(10);
+/// Writes that are away for so long are not waited for any more.
+const STALL_MAX: Duration = Duration::from_secs(60);
 /// So many written bytes a second are many, for each processor: the compactions that they cause would take much of what it can do.
 const MANY_BYTES: f64 = (512 << 10) as f64;
 /// Changes are flushed when none has come after them for so long. While more come, RocksDB flushes them together: each flush makes a file,
@@ -59,12 +65,22 @@ pub(super) fn requests() -> (FlushRequests, Receiver<()>) {
 pub(super) struct Flusher {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) log: Arc<dyn LogStore>,
+    pub(super) writing: Arc<Writing>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) marks: Arc<Marks>,
     pub(super) boot: u32,
     pub(super) on_failure: OnFailure,
     pub(super) meters: FlushMeters,
     pub(super) requests: Receiver<()>,
+}
+
+/// What tells a stall from a pause of the writes.
+#[derive(Debug, Clone, Copy, Default)]
+struct Delays {
+    /// For how long the log has been writing one batch.
+    log: Duration,
+    /// How much later than it wanted the flusher woke: the whole process was held up.
+    own: Duration,
 }
 
 /// What it knows.
@@ -84,7 +100,9 @@ struct Progress {
     /// So many a second are many.
     many_bytes: f64,
     /// When it last saw so many come.
-    busy_at: Option<Instant>,
+    many_at: Option<Instant>,
+    /// Until when they are taken to come, whatever is seen.
+    busy_until: Option<Instant>,
     /// What the log held at the last flush, or less if it gave something up since.
     log_bytes: u64,
 }
@@ -101,7 +119,8 @@ impl Progress {
             flushed_at: now.checked_sub(FLUSH_GAP).unwrap_or(now),
             written: (0, now),
             many_bytes: MANY_BYTES * processors as f64,
-            busy_at: None,
+            many_at: None,
+            busy_until: None,
             log_bytes: 0,
         }
     }
@@ -116,15 +135,23 @@ impl Progress {
             .is_some_and(|since| grown >= LOG_GROWTH_MAX || for_long(self.newest.1, REST) || for_long(since, DIRTY_MAX))
     }
 
-    /// Whether many writes come, by the bytes of all that were done. One look that finds few may have met a hiccup.
-    fn is_busy(&mut self, written: u64, now: Instant) -> bool {
+    /// Whether many writes come, by the bytes of all that were done, or are about to come back. One look that finds few may have met a
+    /// hiccup.
+    fn is_busy(&mut self, written: u64, delays: Delays, now: Instant) -> bool {
         let (before, since) = std::mem::replace(&mut self.written, (written, now));
-        let many = self.many_bytes * now.saturating_duration_since(since).as_secs_f64();
-        if (written - before) as f64 > many {
-            self.busy_at = Some(now);
+        let many = (written - before) as f64 > self.many_bytes * now.saturating_duration_since(since).as_secs_f64();
+        let stood_still = delays.own >= LOOK_EVERY || (delays.log >= BUSY && !many);
+        // A disk that is slow for good must not put compactions off for good.
+        let expected = self.many_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
+        if stood_still && expected && self.busy_until.is_some() {
+            self.busy_until = Some(now + RECOVERY);
         }
-        self.busy_at = self.busy_at.filter(|at| now.saturating_duration_since(*at) < 2 * BUSY);
-        self.busy_at.is_some()
+        if many {
+            self.many_at = Some(now);
+            self.busy_until = self.busy_until.max(Some(now + 2 * BUSY));
+        }
+        self.busy_until = self.busy_until.filter(|until| now < *until);
+        self.busy_until.is_some()
     }
 }
 
@@ -134,16 +161,17 @@ impl Flusher {
         let mut progress = Progress::new(Instant::now());
         loop {
             let pause = match self.marks.done() > progress.told {
-                _ if progress.busy_at.is_some() => BUSY,
+                _ if progress.busy_until.is_some() => BUSY,
                 true => LOOK_EVERY,
                 false => CALM,
             };
+            let due = Instant::now() + pause;
             let asked = match self.requests.recv_timeout(pause) {
                 Ok(()) => true,
                 Err(RecvTimeoutError::Timeout) => false,
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if let Err(failure) = self.look(&mut progress, asked) {
+            if let Err(failure) = self.look(&mut progress, asked, due.elapsed()) {
                 return self.on_failure.meet(failure);
             }
         }
@@ -154,7 +182,7 @@ impl Flusher {
         }
     }
 
-    fn look(&self, progress: &mut Progress, asked: bool) -> Result<(), Failure> {
+    fn look(&self, progress: &mut Progress, asked: bool, late: Duration) -> Result<(), Failure> {
         let done = self.marks.done();
         if done != progress.newest.0 {
             progress.newest = (done, Instant::now());
@@ -176,7 +204,9 @@ impl Flusher {
         if progress.purged_at.elapsed() >= PURGE_EVERY {
             self.purge(progress)?;
         }
-        if let Err(error) = self.engine.at_leisure(!progress.is_busy(self.marks.bytes(), Instant::now())) {
+        let busy =
+            progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), own: late }, Instant::now());
+        if let Err(error) = self.engine.at_leisure(!busy) {
             tracing::warn!(%error, "the engine merges files later than it could");
         }
         let memory = self.engine.memory();
@@ -255,9 +285,35 @@ mod tests {
         let began = Instant::now();
         let mut progress = Progress::new(began);
         let many = 2 * progress.many_bytes as u64;
-        assert!(!progress.is_busy(many, began + Duration::from_secs(5)));
-        assert!(progress.is_busy(2 * many, began + Duration::from_secs(6)));
-        assert!(progress.is_busy(2 * many, began + Duration::from_secs(6) + BUSY), "a hiccup");
-        assert!(!progress.is_busy(2 * many, began + Duration::from_secs(6) + 2 * BUSY));
+        assert!(!progress.is_busy(many, Delays::default(), began + Duration::from_secs(5)));
+        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6)));
+        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + BUSY), "a hiccup");
+        assert!(!progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + 2 * BUSY));
+    }
+
+    /// How long it takes until a store is at leisure whose looks find many writes, then so many more with a delay, and then no more.
+    fn leisure_after(more: u64, delays: Delays, later: Delays) -> Duration {
+        let began = Instant::now();
+        let mut progress = Progress::new(began);
+        let many = progress.many_bytes as u64;
+        assert!(progress.is_busy(many, Delays::default(), began + BUSY));
+        let stood = began + 2 * BUSY + delays.own;
+        assert!(progress.is_busy(many + more * many, delays, stood));
+        // What was under way is done first.
+        let is_leisure = |on: &Duration| !progress.is_busy(2 * many + more * many, later, stood + *on);
+        (1..1_000).map(|looks| BUSY * looks).find(is_leisure).unwrap()
+    }
+
+    #[test]
+    fn a_store_that_stood_still_is_not_at_leisure_until_its_writes_could_be_back() {
+        let none = Delays::default();
+        let (disk, process) = (Delays { log: BUSY, ..none }, Delays { own: 4 * LOOK_EVERY, ..none });
+        let recovered = RECOVERY..RECOVERY + BUSY;
+        assert!(leisure_after(0, none, none) < LOOK_EVERY);
+        assert!(leisure_after(1, disk, none) < LOOK_EVERY, "one slow sync among many writes");
+        assert!(recovered.contains(&leisure_after(0, disk, none)));
+        assert!(recovered.contains(&leisure_after(0, process, none)));
+        assert!(recovered.contains(&leisure_after(10, process, none)), "much was written just before");
+        assert!((STALL_MAX..STALL_MAX + 2 * RECOVERY).contains(&leisure_after(0, disk, disk)), "it stays slow");
     }
 }

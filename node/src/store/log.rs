@@ -1,8 +1,8 @@
 //! The store's log writer: what it tells when it synced, and when it cannot any more.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use flotilla_range::raft::LogRead;
 use flotilla_storage::log::{LogEntry, LogFatal, LogStore, ReadLogError};
@@ -11,6 +11,18 @@ use flotilla_types::{LogIndex, RangeId};
 
 use super::fatal::OnFailure;
 use super::meters::LogMeters;
+use crate::lock::lock;
+
+/// Since when the batch is being written that is under way.
+#[derive(Debug, Default)]
+pub(super) struct Writing(Mutex<Option<Instant>>);
+
+impl Writing {
+    /// For how long that is; zero between two batches.
+    pub(super) fn lasts(&self) -> Duration {
+        lock(&self.0).map_or(Duration::ZERO, |since| since.elapsed())
+    }
+}
 
 /// Hears of every batch.
 pub(super) struct Observer {
@@ -19,10 +31,16 @@ pub(super) struct Observer {
     pub(super) log: Arc<dyn LogStore>,
     /// The newest synced batch, for peers to remember (`peer::directory`).
     pub(super) synced: Arc<AtomicU64>,
+    pub(super) writing: Arc<Writing>,
 }
 
 impl LogObserver for Observer {
+    fn begins(&mut self, started: Instant) {
+        *lock(&self.writing.0) = Some(started);
+    }
+
     fn synced(&mut self, submissions: usize, started: Instant) {
+        *lock(&self.writing.0) = None;
         self.synced.store(self.log.seq().0, Ordering::Release);
         self.meters.syncs.increment(1);
         self.meters.sync.record(started.elapsed());
@@ -51,9 +69,6 @@ impl LogRead for LogReads {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Mutex;
-    use std::time::Duration;
-
     use flotilla_storage::log::{LogBatch, LogHead, LogSeq, MetaKey};
     use flotilla_storage::writer::{LogPriority, LogWriter, Submission};
 
@@ -98,7 +113,7 @@ mod tests {
             let on_failure = OnFailure::new(move |failure: Failure| drop(met.lock().unwrap().send(failure)));
             let log: Arc<dyn LogStore> = Arc::new(Broken(error));
             let (meters, synced) = (LogMeters::new(), Arc::default());
-            let observer = Observer { meters, on_failure, log: Arc::clone(&log), synced };
+            let observer = Observer { meters, on_failure, log: Arc::clone(&log), synced, writing: Arc::default() };
             let writer = LogWriter::spawn(log, LogPriority::Normal, observer).unwrap();
             let acknowledged = Arc::new(std::sync::atomic::AtomicBool::new(false));
             let told = Arc::clone(&acknowledged);

@@ -101,6 +101,7 @@ impl Store {
             on_failure: on_failure.clone(),
             log: Arc::clone(&wiring.log),
             synced: Arc::clone(&wiring.synced),
+            writing: Arc::clone(&wiring.writing),
         };
         let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, observer);
         let writer = Arc::new(writer.map_err(|source| StartError::System { action: "start a thread", source })?);

@@ -27,7 +27,7 @@ use super::inbox::Inbox;
 use super::intake::Incoming;
 use super::io::IoQueue;
 use super::liveness::{LivenessInbox, LivenessLoop};
-use super::log::LogReads;
+use super::log::{LogReads, Writing};
 use super::marks::Marks;
 use super::meters;
 use crate::ports::Ports;
@@ -39,6 +39,7 @@ pub(super) struct Wiring {
     pub(super) recovered: LogSeq,
     /// The newest synced batch of the log.
     pub(super) synced: Arc<AtomicU64>,
+    pub(super) writing: Arc<Writing>,
     pub(super) config: StoreConfig,
     pub(super) ports: Ports,
     pub(super) engine: Arc<dyn Engine>,
@@ -71,6 +72,7 @@ impl Wiring {
             boot: booted.boot,
             recovered: booted.recovered,
             synced: Arc::new(AtomicU64::new(booted.log.seq().0)),
+            writing: Arc::default(),
             config,
             ports,
             engine: Arc::clone(&booted.engine),
@@ -130,6 +132,7 @@ impl Wiring {
         Flusher {
             engine: Arc::clone(&self.engine),
             log: Arc::clone(&self.log),
+            writing: Arc::clone(&self.writing),
             inbox: Arc::clone(&self.inbox),
             marks: Arc::clone(&self.marks),
             boot: self.boot,
