@@ -71,6 +71,8 @@ pub struct Fleet {
     replicas: ByRange<Box<Replica>>,
     /// Ranges to look at in this turn.
     touched: BTreeSet<RangeId>,
+    /// The first range that found the last turn's time for reading used up. The next turn begins with it.
+    passed_over: Option<RangeId>,
     /// When each range has a turn, which may be sooner than it wants one. Its replica knows it, too.
     wakes: BTreeSet<(Duration, RangeId)>,
     next_ticket: Ticket,
@@ -157,6 +159,7 @@ impl Fleet {
             config,
             replicas: ByRange::default(),
             touched: BTreeSet::new(),
+            passed_over: None,
             wakes: BTreeSet::new(),
             next_ticket: Ticket(1),
             writing: BTreeMap::new(),
@@ -308,9 +311,7 @@ impl Fleet {
         self.wake_sleepers(&ctx);
         self.seek_room(&ctx, engine);
         self.wake_due(now.mono);
-        for range in std::mem::take(&mut self.touched) {
-            self.turn_of(&ctx, range, engine, &mut turn);
-        }
+        self.turns_of_touched(&ctx, engine, &mut turn);
         while let Some(range) = self.caches.next_to_shed() {
             if let Some(replica) = self.replicas.get_mut(&range) {
                 replica.group.shed();
@@ -605,6 +606,19 @@ impl Fleet {
                 replica.planned = None;
             }
             self.touched.insert(range);
+        }
+    }
+
+    /// Each has its turn. Those that come too late for their requests come first the next time.
+    fn turns_of_touched(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, turn: &mut Turn) {
+        turn.spent_before = engine.time_spent();
+        let mut touched = std::mem::take(&mut self.touched);
+        let first = self.passed_over.take().map(|range| touched.split_off(&range)).unwrap_or_default();
+        for range in first.into_iter().chain(touched) {
+            if !turn.has_time(engine) {
+                self.passed_over.get_or_insert(range);
+            }
+            self.turn_of(ctx, range, engine, turn);
         }
     }
 

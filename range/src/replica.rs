@@ -466,6 +466,7 @@ impl Replica {
         let mut due = self.work.granted.len();
         while due > 0
             && filling.turn + looking.looked() < TURN_BYTES
+            && turn.has_time(engine)
             && let Some(latch) = self.work.granted.pop_front()
         {
             due -= 1;

@@ -1,8 +1,9 @@
 //! What one turn of the fleet gathers over all its ranges, and the order in which it leaves.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use flotilla_storage::engine::WriteBatch;
+use flotilla_storage::engine::{Reader, WriteBatch};
 use flotilla_storage::log::LogOp;
 use flotilla_types::{RangeId, StoreId};
 
@@ -10,6 +11,10 @@ use crate::event::{Effect, Ticket};
 use crate::flush::{Act, AfterFlush};
 use crate::message::{Ack, Beat, BeatReply, PeerMessage};
 use crate::raft::{Extension, GroupReady, Proposal, Sends};
+
+/// When ranges have read for so long in a turn, no further request is begun in it. A thousand reads from a slow disk take seconds, in which
+/// no entry would be confirmed, no deadline kept and no lease renewed.
+const READING: Duration = Duration::from_millis(50);
 
 /// The effects of a turn, by kind.
 #[derive(Default)]
@@ -38,6 +43,8 @@ pub(crate) struct Turn {
     pub(crate) written: Vec<RangeId>,
     /// What may be done once the batch is flushed.
     pub(crate) acts: Vec<Act>,
+    /// The engine's `time_spent` when the ranges began to have their turns.
+    pub(crate) spent_before: Duration,
 }
 
 impl Turn {
@@ -49,6 +56,11 @@ impl Turn {
             replies: Vec::with_capacity(events),
             ..Self::default()
         }
+    }
+
+    /// Whether another request may be begun.
+    pub(crate) fn has_time(&self, engine: &dyn Reader) -> bool {
+        engine.time_spent() < self.spent_before + READING
     }
 
     /// Takes up a group's messages. The fleet has filled in the beats.

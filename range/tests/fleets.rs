@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_range::event::Event;
 use flotilla_types::{
-    BatchOp, Command, KeySpan, RangeError, RangeReply, Read, ReadAt, Reply, RequestId, Timestamp, Write, WriteResult,
-    keys,
+    BatchOp, Command, Key, KeySpan, RangeDescriptor, RangeError, RangeReply, Read, ReadAt, Reply, RequestId, StoreId,
+    Timestamp, Write, WriteResult, keys,
 };
 
 use crate::world::{Node, START, USER, World, get, put, text, user};
@@ -336,4 +336,33 @@ fn writes_of_a_busy_store_share_entries_and_wait_for_a_slow_quorum_only_briefly(
     let asked = world.time;
     world.run_until("it is proposed, too", |world| last(world) == before + 2);
     assert!(world.time - asked < Duration::from_millis(40));
+}
+
+#[test]
+fn reads_from_a_slow_disk_take_many_short_turns_and_each_range_has_its_share() {
+    let mut world = World::with_ranges(12);
+    let read = |key: &Key| Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
+    let ranges = world.nodes[&StoreId(1)].fleet.status().into_iter().map(|status| status.descriptor);
+    let mut led: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
+    for range in ranges.filter(|range| range.span.start >= user("")) {
+        world.call_of(range.range, &read(&range.span.start)).unwrap();
+        led.entry(world.leader(range.range).unwrap()).or_default().push(range);
+    }
+    let (store, ranges) = led.into_iter().max_by_key(|(_, ranges)| ranges.len()).unwrap();
+    assert!(ranges.len() >= 3);
+    // Three of them use up a turn.
+    world.disk(store).0.set_read_time(Duration::from_millis(20));
+    let mut ask_many = |range: &RangeDescriptor| -> Vec<_> {
+        (0..30).map(|_| world.ask_of(store, range.range, read(&range.span.start))).collect()
+    };
+    let asked: Vec<_> = ranges.iter().map(&mut ask_many).collect();
+    world.run_until("all are answered", |world| asked.iter().flatten().all(|one| world.answers.contains_key(one)));
+    assert!(asked.iter().flatten().all(|one| world.answers[one].is_ok()));
+
+    let mut in_turn: BTreeMap<u32, usize> = BTreeMap::new();
+    asked.iter().flatten().for_each(|one| *in_turn.entry(world.answered_in[one]).or_default() += 1);
+    assert_eq!(in_turn.values().max(), Some(&3));
+    let last_begun = asked.iter().map(|of_range| world.answered_in[&of_range[0]]).max();
+    let first_ended = asked.iter().map(|of_range| world.answered_in[&of_range[29]]).min();
+    assert!(last_begun < first_ended, "a range waited until another had nothing left");
 }

@@ -23,7 +23,7 @@ pub(crate) enum Fault {
     Pause(StoreId),
     /// No fsync of the log ends.
     Stall(StoreId),
-    /// Every fsync of the log takes long.
+    /// Every fsync of the log takes long, and a few reads use up a turn.
     SlowDisk(StoreId),
     /// The wall clock is set by so many milliseconds.
     Step(StoreId, i64),
@@ -177,6 +177,7 @@ impl World {
                 self.on(*store, |host| host.disk.stalled_until = now + lasts);
             }
             Fault::SlowDisk(store) => {
+                self.on(*store, |host| host.disk.engine.set_read_time(Duration::from_millis(30)));
                 self.trace.count("slow disks");
                 self.on(*store, |host| host.disk.sync_max = Duration::from_millis(700));
             }
@@ -223,7 +224,10 @@ impl World {
         let now = self.now();
         match fault {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::BadNetwork => self.network.heal(),
-            Fault::SlowDisk(store) => self.on(*store, |host| host.disk.sync_max = Duration::from_millis(2)),
+            Fault::SlowDisk(store) => self.on(*store, |host| {
+                host.disk.sync_max = Duration::from_millis(2);
+                host.disk.engine.set_read_time(Duration::ZERO);
+            }),
             Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).mend(now)),
             Fault::FullDisk(store) => self.fill(*store, false),
             Fault::PinnedLog(store) => self.on(*store, |host| host.is_pinned = false),
@@ -261,6 +265,7 @@ impl World {
             host.is_pinned = false;
             host.disk.stalled_until = Duration::ZERO;
             host.disk.sync_max = Duration::from_millis(2);
+            host.disk.engine.set_read_time(Duration::ZERO);
             lock(&host.wall).mend(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {

@@ -104,6 +104,8 @@ pub(crate) struct Node {
     /// Those of them that are not carried out yet.
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
     turn_at: Option<Duration>,
+    /// No turn begins before.
+    reads_until: Duration,
     liveness_at: Option<Duration>,
     flush_at: Option<Duration>,
 }
@@ -225,6 +227,7 @@ impl Host {
             written: 0,
             ingesting: BTreeMap::new(),
             turn_at: None,
+            reads_until: Duration::ZERO,
             liveness_at: None,
             flush_at: None,
         });
@@ -250,7 +253,7 @@ impl Host {
 
     fn plan_turn(&mut self, env: &mut Env<'_>, after: Duration) {
         let Some(node) = &mut self.node else { return };
-        let at = env.time + after;
+        let at = node.reads_until.max(env.time + after);
         if node.turn_at.is_none_or(|planned| at < planned) {
             node.turn_at = Some(at);
             env.later(at, Work::Turn);
@@ -301,10 +304,19 @@ impl Host {
             };
             let now = Now { hlc, mono: env.time };
             let events = std::mem::take(&mut node.events);
+            let spent = self.disk.engine.time_spent();
             let effects = node.fleet.step(events, now, &self.disk.engine, node.view.as_ref());
+            let spent = self.disk.engine.time_spent() - spent;
             peers = self.carry_out(env, effects, hlc).or(peers);
-            let Some(node) = &self.node else { return Ok(()) };
+            let Some(node) = &mut self.node else { return Ok(()) };
             if node.events.is_empty() && !node.fleet.has_work() {
+                break;
+            }
+            // What a slow disk has left over meets what happens meanwhile.
+            if !spent.is_zero() {
+                (node.reads_until, node.turn_at) = (env.time + spent, None);
+                env.wants.push(Want::Count("turns that waited for reads", 1));
+                self.plan_turn(env, spent);
                 break;
             }
         }

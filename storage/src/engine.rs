@@ -9,6 +9,7 @@
 //! All calls may block on a disk: never call them on a tokio thread.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -140,6 +141,11 @@ pub trait Reader {
     /// # Errors
     /// A read error.
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError>;
+    /// How long all its reads have taken, with what they waited for the disk; those of a cursor count once it is dropped. Never gets
+    /// less. Stays zero in a reader that keeps no account.
+    fn time_spent(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// A sorted file that is being written. One that is dropped before its end stays until `Engine::discard_ssts`.

@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -24,6 +25,9 @@ struct Inner {
     flushed: Arc<Image>,
     /// Files that were built and not yet ingested. Durable, as files are.
     files: HashMap<String, SstFile>,
+    /// What a read of the live image is said to take, and all of them so far.
+    read_time: Duration,
+    spent: Duration,
 }
 
 /// An engine in memory. Clones share the content.
@@ -38,6 +42,11 @@ impl MemoryEngine {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// From now on each read adds so much to [`Reader::time_spent`], as if it came from a disk. Nobody waits.
+    pub fn set_read_time(&self, time: Duration) {
+        self.lock().read_time = time;
     }
 
     /// Loses everything that was not flushed, as a crash does.
@@ -79,6 +88,13 @@ impl MemoryEngine {
 
     fn image(&self) -> MemoryView {
         MemoryView(Arc::clone(&self.lock().live))
+    }
+
+    /// The live image, for one read.
+    fn read(&self) -> MemoryView {
+        let inner = &mut *self.lock();
+        inner.spent += inner.read_time;
+        MemoryView(Arc::clone(&inner.live))
     }
 }
 
@@ -125,15 +141,19 @@ impl Reader for MemorySnapshot {
 
 impl Reader for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Ok(self.lock().live.get(key).cloned())
+        self.read().get(key)
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(MemoryCursor::new(self.image().0, lower, upper))
+        Box::new(MemoryCursor::new(self.read().0, lower, upper))
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        self.image().first_in_prefix(seek, upper)
+        self.read().first_in_prefix(seek, upper)
+    }
+
+    fn time_spent(&self) -> Duration {
+        self.lock().spent
     }
 }
 

@@ -28,6 +28,7 @@ use crate::keys;
 use crate::keys::PhysicalSpan;
 
 pub use finder::Finder;
+use finder::Stopwatch;
 
 const MIB: usize = 1 << 20;
 /// Where RocksDB begins to slow writers down: files that wait for a first compaction, memtables that wait to be flushed (with
@@ -258,7 +259,7 @@ impl Reader for RocksEngine {
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(walk(lower, upper)) })
+        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(walk(lower, upper)), _stopwatch: None })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
@@ -430,7 +431,7 @@ impl Reader for RocksSnapshot {
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
         let options = walk(lower, upper);
         self.0.with_dependent(|_, snapshot| -> Box<dyn Cursor + 'a> {
-            Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options) })
+            Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options), _stopwatch: None })
         })
     }
 
@@ -441,6 +442,8 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
+    /// Of a `Finder`.
+    _stopwatch: Option<Stopwatch<'a>>,
 }
 
 impl RocksCursor<'_> {

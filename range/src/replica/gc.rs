@@ -195,6 +195,10 @@ impl Reader for Hiding<'_> {
         }
         Ok(found)
     }
+
+    fn time_spent(&self) -> Duration {
+        self.engine.time_spent()
+    }
 }
 
 struct Walked<'a> {

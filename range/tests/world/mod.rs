@@ -142,6 +142,8 @@ pub struct World {
     /// What the fleets counted.
     pub counts: BTreeMap<&'static str, u64>,
     pub answers: BTreeMap<Token, Result<RangeReply, RangeError>>,
+    /// In which of the fleets' turns each was given.
+    pub answered_in: BTreeMap<Token, u32>,
     next_token: u64,
     /// A store whose engine answers every read with an error.
     pub unreadable: Option<StoreId>,
@@ -214,6 +216,7 @@ impl World {
             blind: BTreeSet::new(),
             counts: BTreeMap::new(),
             answers: BTreeMap::new(),
+            answered_in: BTreeMap::new(),
             next_token: 0,
             unreadable: None,
             may_lose: None,
@@ -376,6 +379,7 @@ impl World {
                     }
                     Effect::Reply { token, result } => {
                         assert!(self.answers.insert(token, result).is_none(), "answered twice: {token:?}");
+                        self.answered_in.insert(token, self.turns);
                     }
                     Effect::SendSnapshot { to, header } => {
                         let view = engine.snapshot();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRawIterator, ReadOptions};
 use self_cell::self_cell;
 
-use super::{RocksEngine, failed, first_of};
+use super::{RocksCursor, RocksEngine, failed, first_of, walk};
 use crate::engine::{Cursor, EngineError, Reader};
 
 /// A look that finds nothing in so long has probably walked over very many range deletions.
@@ -36,11 +36,29 @@ pub struct Finder {
     used: Cell<bool>,
     /// Until then looks are bounded, after a slow one.
     wary_until: Cell<Option<Instant>>,
+    spent: Cell<Duration>,
+}
+
+/// Adds the time until it is dropped to an account.
+pub(super) struct Stopwatch<'a> {
+    began: Instant,
+    spent: &'a Cell<Duration>,
+}
+
+impl Drop for Stopwatch<'_> {
+    fn drop(&mut self) {
+        self.spent.set(self.spent.get() + self.began.elapsed());
+    }
 }
 
 impl Finder {
     pub(super) const fn new(engine: Arc<RocksEngine>) -> Self {
-        Self { engine, kept: RefCell::new(None), used: Cell::new(false), wary_until: Cell::new(None) }
+        let spent = Cell::new(Duration::ZERO);
+        Self { engine, kept: RefCell::new(None), used: Cell::new(false), wary_until: Cell::new(None), spent }
+    }
+
+    fn stopwatch(&self) -> Stopwatch<'_> {
+        Stopwatch { began: Instant::now(), spent: &self.spent }
     }
 
     /// Lets go of what it keeps, unless it was used since the last call. To be called now and then.
@@ -76,15 +94,18 @@ impl Finder {
 
 impl Reader for Finder {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
+        let _stopwatch = self.stopwatch();
         self.engine.get(key)
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        self.engine.cursor(lower, upper)
+        let stopwatch = Some(self.stopwatch());
+        Box::new(RocksCursor { iterator: self.engine.db.raw_iterator_opt(walk(lower, upper)), _stopwatch: stopwatch })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let began = Instant::now();
+        let stopwatch = self.stopwatch();
+        let began = stopwatch.began;
         if self.wary_until.get().is_none_or(|until| until <= began) {
             let found = self.look(seek);
             if let Ok(Some((key, value))) = found {
@@ -100,6 +121,10 @@ impl Reader for Finder {
             // What it met may lie behind the bound, and is no fault of what is looked for then.
         }
         self.engine.first_in_prefix(seek, upper)
+    }
+
+    fn time_spent(&self) -> Duration {
+        self.spent.get()
     }
 }
 
@@ -133,5 +158,20 @@ mod tests {
         finder.wary_until.set(Some(Instant::now() + Duration::from_secs(3600)));
         assert_eq!(found(), [Some(97), None, Some(99)]);
         assert!(finder.kept.borrow().is_none(), "each look had an iterator of its own");
+    }
+
+    #[test]
+    fn every_kind_of_read_adds_to_the_time_spent() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = RocksOptions { cache_bytes: 1 << 20, background_jobs: 2 };
+        let finder = Arc::new(RocksEngine::open(dir.path(), options).unwrap()).finder();
+        let reads: [&dyn Fn() -> bool; 3] =
+            [&|| finder.get(b"a").is_ok(), &|| finder.cursor(b"a", b"b").seek(b"a").is_ok(), &|| {
+                mvcc::newest(&finder, &Key::new(vec![b'a'])).is_ok()
+            }];
+        for read in reads {
+            let before = finder.time_spent();
+            assert!(read() && finder.time_spent() > before);
+        }
     }
 }
