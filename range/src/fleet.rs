@@ -611,7 +611,7 @@ impl Fleet {
 
     /// Each has its turn. Those that come too late for their requests come first the next time.
     fn turns_of_touched(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, turn: &mut Turn) {
-        turn.spent_before = engine.time_spent();
+        turn.limit_reading(engine);
         let mut touched = std::mem::take(&mut self.touched);
         let first = self.passed_over.take().map(|range| touched.split_off(&range)).unwrap_or_default();
         for range in first.into_iter().chain(touched) {

@@ -14,7 +14,7 @@ use crate::raft::{Extension, GroupReady, Proposal, Sends};
 
 /// When ranges have read for so long in a turn, no further request is begun in it. A thousand reads from a slow disk take seconds, in which
 /// no entry would be confirmed, no deadline kept and no lease renewed.
-const READING: Duration = Duration::from_millis(50);
+const READING_MAX: Duration = Duration::from_millis(50);
 
 /// The effects of a turn, by kind.
 #[derive(Default)]
@@ -43,8 +43,8 @@ pub(crate) struct Turn {
     pub(crate) written: Vec<RangeId>,
     /// What may be done once the batch is flushed.
     pub(crate) acts: Vec<Act>,
-    /// The engine's `time_spent` when the ranges began to have their turns.
-    pub(crate) spent_before: Duration,
+    /// At which `time_spent` of the engine no further request is begun. None before `limit_reading`.
+    reading_ends: Option<Duration>,
 }
 
 impl Turn {
@@ -58,9 +58,14 @@ impl Turn {
         }
     }
 
+    /// From now on reads count. Those before do not, so that the first range always has time for a request.
+    pub(crate) fn limit_reading(&mut self, engine: &dyn Reader) {
+        self.reading_ends = Some(engine.time_spent() + READING_MAX);
+    }
+
     /// Whether another request may be begun.
     pub(crate) fn has_time(&self, engine: &dyn Reader) -> bool {
-        engine.time_spent() < self.spent_before + READING
+        self.reading_ends.is_none_or(|ends| engine.time_spent() < ends)
     }
 
     /// Takes up a group's messages. The fleet has filled in the beats.
