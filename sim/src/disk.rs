@@ -53,6 +53,8 @@ pub(crate) struct Disk {
 impl Disk {
     /// The shortest sync. With this as `sync_max` all take just as long.
     pub(crate) const SYNC_MIN: Duration = Duration::from_micros(100);
+    /// The longest sync of a sound disk.
+    const SYNC_MAX: Duration = Duration::from_millis(2);
 
     pub(crate) fn new() -> Self {
         Self {
@@ -61,11 +63,17 @@ impl Disk {
             waiting: Batch::default(),
             writing: None,
             stalled_until: Duration::ZERO,
-            sync_max: Duration::from_millis(2),
+            sync_max: Self::SYNC_MAX,
             mark: LogSeq(0),
             saved: None,
             boot: 0,
         }
+    }
+
+    /// Makes syncs and reads slow, or sound again.
+    pub(crate) fn set_slow(&mut self, slow: bool) {
+        self.sync_max = if slow { Duration::from_millis(700) } else { Self::SYNC_MAX };
+        self.engine.set_read_time(if slow { Duration::from_millis(30) } else { Duration::ZERO });
     }
 
     /// Queues a submission. If the writer was idle it begins at once and the end of its sync is the answer.

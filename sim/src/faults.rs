@@ -177,9 +177,8 @@ impl World {
                 self.on(*store, |host| host.disk.stalled_until = now + lasts);
             }
             Fault::SlowDisk(store) => {
-                self.on(*store, |host| host.disk.engine.set_read_time(Duration::from_millis(30)));
                 self.trace.count("slow disks");
-                self.on(*store, |host| host.disk.sync_max = Duration::from_millis(700));
+                self.on(*store, |host| host.disk.set_slow(true));
             }
             Fault::Step(store, by_ms) => {
                 self.trace.count(if by_ms.abs() > 125 { "clock steps beyond the bound" } else { "clock steps" });
@@ -224,10 +223,7 @@ impl World {
         let now = self.now();
         match fault {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::BadNetwork => self.network.heal(),
-            Fault::SlowDisk(store) => self.on(*store, |host| {
-                host.disk.sync_max = Duration::from_millis(2);
-                host.disk.engine.set_read_time(Duration::ZERO);
-            }),
+            Fault::SlowDisk(store) => self.on(*store, |host| host.disk.set_slow(false)),
             Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).mend(now)),
             Fault::FullDisk(store) => self.fill(*store, false),
             Fault::PinnedLog(store) => self.on(*store, |host| host.is_pinned = false),
@@ -264,8 +260,7 @@ impl World {
             host.paused_until = Duration::ZERO;
             host.is_pinned = false;
             host.disk.stalled_until = Duration::ZERO;
-            host.disk.sync_max = Duration::from_millis(2);
-            host.disk.engine.set_read_time(Duration::ZERO);
+            host.disk.set_slow(false);
             lock(&host.wall).mend(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
