@@ -142,7 +142,7 @@ pub trait Reader {
     /// A read error.
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError>;
     /// How long all its reads have taken, with what they waited for the disk; those of a cursor count once it is dropped. Never gets
-    /// less. Stays zero in a reader that keeps no account.
+    /// less. Stays zero in a reader that keeps no account; one that wraps another has to pass it on.
     fn time_spent(&self) -> Duration {
         Duration::ZERO
     }

@@ -442,7 +442,7 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
-    /// Of a `Finder`.
+    /// Of a `Finder`, to which the cursor's whole life counts: a clock for each step would cost more than the step.
     _stopwatch: Option<Stopwatch<'a>>,
 }
 

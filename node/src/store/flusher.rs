@@ -65,6 +65,7 @@ pub(super) fn requests() -> (FlushRequests, Receiver<()>) {
 pub(super) struct Flusher {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) log: Arc<dyn LogStore>,
+    /// Tells whether the log's disk stands still.
     pub(super) writing: Arc<Writing>,
     pub(super) inbox: Arc<Inbox>,
     pub(super) marks: Arc<Marks>,
@@ -80,7 +81,7 @@ struct Delays {
     /// For how long the log has been writing one batch.
     log: Duration,
     /// How much later than it wanted the flusher woke: the whole process was held up.
-    own: Duration,
+    wake: Duration,
 }
 
 /// What it knows.
@@ -101,7 +102,7 @@ struct Progress {
     many_bytes: f64,
     /// When it last saw so many come.
     many_at: Option<Instant>,
-    /// Until when they are taken to come, whatever is seen.
+    /// Until when they are taken to come, whatever is seen. None once that has passed: the store is at leisure.
     busy_until: Option<Instant>,
     /// What the log held at the last flush, or less if it gave something up since.
     log_bytes: u64,
@@ -140,7 +141,8 @@ impl Progress {
     fn is_busy(&mut self, written: u64, delays: Delays, now: Instant) -> bool {
         let (before, since) = std::mem::replace(&mut self.written, (written, now));
         let many = (written - before) as f64 > self.many_bytes * now.saturating_duration_since(since).as_secs_f64();
-        let stood_still = delays.own >= LOOK_EVERY || (delays.log >= BUSY && !many);
+        // A slow sync among many writes is no stall. A process that was held up may have written much just before.
+        let stood_still = delays.wake >= LOOK_EVERY || (delays.log >= BUSY && !many);
         // A disk that is slow for good must not put compactions off for good.
         let expected = self.many_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
         if stood_still && expected && self.busy_until.is_some() {
@@ -205,7 +207,7 @@ impl Flusher {
             self.purge(progress)?;
         }
         let busy =
-            progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), own: late }, Instant::now());
+            progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), wake: late }, Instant::now());
         if let Err(error) = self.engine.at_leisure(!busy) {
             tracing::warn!(%error, "the engine merges files later than it could");
         }
@@ -297,7 +299,7 @@ mod tests {
         let mut progress = Progress::new(began);
         let many = progress.many_bytes as u64;
         assert!(progress.is_busy(many, Delays::default(), began + BUSY));
-        let stood = began + 2 * BUSY + delays.own;
+        let stood = began + 2 * BUSY + delays.wake;
         assert!(progress.is_busy(many + more * many, delays, stood));
         // What was under way is done first.
         let is_leisure = |on: &Duration| !progress.is_busy(2 * many + more * many, later, stood + *on);
@@ -307,7 +309,7 @@ mod tests {
     #[test]
     fn a_store_that_stood_still_is_not_at_leisure_until_its_writes_could_be_back() {
         let none = Delays::default();
-        let (disk, process) = (Delays { log: BUSY, ..none }, Delays { own: 4 * LOOK_EVERY, ..none });
+        let (disk, process) = (Delays { log: BUSY, ..none }, Delays { wake: 4 * LOOK_EVERY, ..none });
         let recovered = RECOVERY..RECOVERY + BUSY;
         assert!(leisure_after(0, none, none) < LOOK_EVERY);
         assert!(leisure_after(1, disk, none) < LOOK_EVERY, "one slow sync among many writes");

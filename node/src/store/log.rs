@@ -1,4 +1,4 @@
-//! The store's log writer: what it tells when it synced, and when it cannot any more.
+//! The store's log writer: what it tells when it begins a batch, when it synced, and when it cannot any more.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -36,6 +36,7 @@ pub struct Finder {
     used: Cell<bool>,
     /// Until then looks are bounded, after a slow one.
     wary_until: Cell<Option<Instant>>,
+    /// `Reader::time_spent`: only a `Stopwatch` adds to it.
     spent: Cell<Duration>,
 }
 
