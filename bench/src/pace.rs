@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use crate::Failure;
 use crate::args::RunArgs;
 use crate::report::Run;
-use crate::rounds::median_run;
+use crate::rounds::failed_and_median;
 
 /// The rate that a ramp begins with, if none is named.
 const RAMP_FIRST: u32 = 1_000;
@@ -67,7 +67,7 @@ pub(crate) async fn each_load(
                 let (times, runs) = &mut rounds[(turn + turn / rates) % rates];
                 runs.push(run(Load { clients, rate: Some(ramp.kept.max(1).saturating_mul(*times)) }).await?);
             }
-            runs.extend(rounds.into_iter().filter_map(|(_, runs)| median_run(runs)));
+            runs.extend(rounds.into_iter().flat_map(|(_, runs)| failed_and_median(runs)));
         } else if args.rate.is_empty() {
             runs.push(run(Load { clients, rate: None }).await?);
         } else {

@@ -48,6 +48,16 @@ pub(crate) fn median_run(mut rounds: Vec<Run>) -> Option<Run> {
     (!rounds.is_empty()).then(|| rounds.swap_remove(rounds.len() / 2))
 }
 
+/// The rounds that failed, and last the one with the median throughput. Those that failed count as the slowest: they neither hide behind the
+/// others, nor hide them.
+pub(crate) fn failed_and_median(mut rounds: Vec<Run>) -> Vec<Run> {
+    let done = |run: &Run| if run.failed() { -1.0 } else { run.operations_per_second };
+    rounds.sort_by(|a, b| done(a).total_cmp(&done(b)));
+    let middle = rounds.len() / 2;
+    let told = rounds.into_iter().enumerate().filter(|(place, run)| *place == middle || run.failed());
+    told.map(|(_, run)| run).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,5 +69,24 @@ mod tests {
         let odd = ratio(&[3.0, 1.0, 2.0]).unwrap();
         assert_eq!((odd.median, odd.min, odd.max), (2.0, 1.0, 3.0));
         assert_eq!(ratio(&[4.0, 1.0]).unwrap().median, 2.5);
+    }
+
+    #[test]
+    fn a_round_that_failed_is_told_beside_the_median_and_counts_as_the_slowest() {
+        let run = |(per_second, fails): &(u32, bool)| -> Run {
+            let errors = if *fails { serde_json::json!({ "AMBIGUOUS": 1 }) } else { serde_json::json!({}) };
+            let run = serde_json::json!({
+                "clients": 1, "seconds": 1, "operations_per_second": per_second, "kinds": [], "errors": errors,
+                "refused": 1, "unsent": 0, "slowest_client_share": 1, "time_line": [],
+            });
+            serde_json::from_value(run).unwrap()
+        };
+        let told = |rounds: &[(u32, bool)]| -> Vec<u32> {
+            let told = failed_and_median(rounds.iter().map(run).collect());
+            told.iter().map(|run| run.operations_per_second as u32).collect()
+        };
+        assert_eq!(told(&[(3, false), (1, false), (2, false)]), [2]);
+        assert_eq!(told(&[(3, false), (9, true), (2, false)]), [9, 2]);
+        assert_eq!(told(&[(3, false), (9, true), (2, true)]), [9, 2], "no good one stands for them");
     }
 }
