@@ -37,6 +37,11 @@ impl By {
             Self::Streams => "streams",
         }
     }
+
+    /// Rounds count from 1. Calls get most of the time: their shares differ by a tenth, and by as much from round to round.
+    const fn is_measured_in(self, round: u32) -> bool {
+        matches!(self, Self::Calls) || round % 3 == 1
+    }
 }
 
 /// One load over so many ranges.
@@ -124,7 +129,8 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, Failure> {
         for cluster in &mut clusters {
             local::spread(&mut cluster.servers).await?;
         }
-        for (by, clients) in By::BOTH.into_iter().zip([args.clients, args.in_flight]) {
+        let loads = By::BOTH.into_iter().zip([args.clients, args.in_flight]);
+        for (by, clients) in loads.filter(|(by, _)| by.is_measured_in(round)) {
             seed += 1;
             for Cluster { ranges, servers, runs } in &mut clusters {
                 let run = args.timed.once(ClusterArgs { unary: by == By::Calls, ..servers.args() }, seed);

@@ -135,8 +135,8 @@ pub(crate) struct Scaling {
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     #[serde(skip)]
     pub(crate) in_flight: u32,
-    /// How often all take turns.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    /// How often all take turns with calls. Streams are measured in every third round.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[serde(skip)]
     pub(crate) rounds: u32,
     /// How many keys are loaded first, and used.
