@@ -718,6 +718,7 @@ impl Fleet {
             }
         }
         replica.proven(&ready.reads);
+        ahead::look_at_entries(&ready.committed);
         let mut committed = &ready.committed[..];
         while !committed.is_empty() {
             let Some(replica) = self.replicas.get_mut(&range) else { break };

@@ -3,11 +3,22 @@
 
 use std::hint::black_box;
 
+use flotilla_storage::log::LogEntry;
 use flotilla_types::RangeId;
 
 use super::Fleet;
 use crate::event::Event;
 use crate::message::PeerMessage;
+
+/// Bytes that the processor fetches at once, and how many such of an entry are asked for: from there on it reads ahead by itself.
+const LINE: usize = 64;
+const LINES: usize = 8;
+
+/// Looks at entries that are about to be applied. A follower got them one by one, up to a heartbeat ago.
+pub(super) fn look_at_entries(entries: &[LogEntry]) {
+    let lines = entries.iter().flat_map(|entry| entry.data.iter().step_by(LINE).take(LINES));
+    black_box(lines.fold(0, |seen, next| seen ^ next));
+}
 
 impl Fleet {
     /// Looks at the replicas that these events are for.

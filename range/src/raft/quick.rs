@@ -222,7 +222,7 @@ impl Group {
             log.unstable.entries.len() as u64,
             log.store.last.index.0,
             log.store.trunc.index.0,
-            log.store.cached_bytes() as u64,
+            log.store.glance(),
             self.written.term.0,
             self.lease.term.0,
             self.promise.map_or(0, |promise| promise.epoch),
