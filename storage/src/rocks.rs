@@ -82,7 +82,7 @@ impl RocksEngine {
     pub fn open(dir: &Path, wanted: RocksOptions) -> Result<Self, EngineError> {
         let gc = Arc::new(GcThresholds::default());
         let mut table = table(wanted.cache_bytes);
-        let mut options = options(wanted, &table, Arc::clone(&gc));
+        let mut options = options(wanted, &table, Arc::clone(&gc))?;
         let files = dir.join("snap");
         std::fs::create_dir_all(&files).map_err(|error| EngineError::Io {
             action: "make the directory for sorted files",
@@ -137,8 +137,18 @@ fn table(cache_bytes: usize) -> BlockBasedOptions {
     table
 }
 
-fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Options {
-    let mut options = Options::default();
+/// Flushes and compactions give the disk a mebibyte at a time, and wait for it before they give it the next. Else RocksDB hands over all as
+/// fast as it is made, and on a disk that is slower each sync of the log, and each read, waits behind whole files.
+fn in_step_with_the_disk() -> Result<Options, EngineError> {
+    // The crate has no call for it. This comes first, since what it returns does not keep a cache alive that was set before.
+    let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
+    let mut options = strict.map_err(|error| failed("set up the engine", &error))?;
+    options.set_bytes_per_sync(MIB as u64);
+    Ok(options)
+}
+
+fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
+    let mut options = in_step_with_the_disk()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
     options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
@@ -166,7 +176,6 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // several times the processor: a fifth of what nodes did under many writes.
     options.set_bottommost_compression_type(lz4);
     options.set_max_open_files(open_files());
-    options.set_bytes_per_sync(MIB as u64);
     options.set_paranoid_checks(true);
     options.set_write_dbid_to_manifest(true);
     options.set_periodic_compaction_seconds(7 * 24 * 3600);
@@ -176,7 +185,7 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_compaction_filter_factory(Filters(gc));
     // A compaction that is done in parts has a filter for each, and the parts may meet between two versions of a key.
     options.set_max_subcompactions(1);
-    options
+    Ok(options)
 }
 
 /// How many files the engine keeps open: all, where the system allows this process very many, and else half of what it allows. Connections

@@ -206,6 +206,19 @@ fn files_wait_for_each_other_until_there_is_time_to_merge_them() {
     }
 }
 
+#[test]
+fn rocksdb_has_understood_that_its_files_are_to_wait_for_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let _engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
+    let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
+    let noted = files.filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS"));
+    let noted: String = noted.map(|file| std::fs::read_to_string(file.path()).unwrap()).collect();
+    // Either does nothing for the log without the other.
+    for setting in ["strict_bytes_per_sync=true", "bytes_per_sync=1048576"] {
+        assert!(noted.lines().any(|line| line.trim() == setting), "{setting} is not among {noted}");
+    }
+}
+
 /// Every version of every key, newest last.
 type Model = BTreeMap<Key, BTreeMap<Timestamp, Option<Bytes>>>;
 
