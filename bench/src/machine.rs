@@ -1,5 +1,6 @@
 //! What one has to know of the machine to understand a report, and to repeat it.
 
+use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,6 +13,8 @@ use serde_json::Value;
 const PROBE: Duration = Duration::from_millis(500);
 /// What each probe writes: as much as a small append to a log.
 const PROBE_BYTES: usize = 4096;
+/// Between two probes beside a load: they are to add next to nothing to it.
+const PROBE_PAUSE: Duration = Duration::from_millis(50);
 
 /// How a report came about.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -97,12 +100,35 @@ impl Fsync {
         let mut took = Histogram::<u64>::new(3).map_err(std::io::Error::other)?;
         let began = Instant::now();
         while began.elapsed() < PROBE {
-            let asked = Instant::now();
-            file.seek(SeekFrom::Start(0))?;
-            file.write_all(&[0x5a; PROBE_BYTES])?;
-            file.sync_data()?;
-            took.saturating_record(u64::try_from(asked.elapsed().as_micros()).unwrap_or(u64::MAX));
+            took.saturating_record(u64::try_from(sync(&mut file)?.as_micros()).unwrap_or(u64::MAX));
         }
         Ok(Self { p50_us: took.value_at_quantile(0.5), p99_us: took.value_at_quantile(0.99), max_us: took.max() })
     }
+}
+
+/// Syncs a file of its own in `dir` again and again, and tells for each second of `duration` the longest sync that ended in it, in
+/// milliseconds: 0 if none did. It waits for the disk as a log does, and for nothing that happens inside a node.
+pub(crate) async fn longest_syncs(dir: &Path, duration: Duration) -> std::io::Result<Vec<u64>> {
+    let dir = dir.to_owned();
+    let mut file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(dir)).await??;
+    let (began, mut seconds) = (Instant::now(), Vec::new());
+    while began.elapsed() < duration {
+        let took;
+        // One at a time, so that nothing goes on when the caller gives up.
+        (took, file) = tokio::task::spawn_blocking(move || (sync(&mut file), file)).await?;
+        let second = usize::try_from(began.elapsed().as_secs()).map_err(std::io::Error::other)?;
+        seconds.resize(second + 1, 0);
+        seconds[second] = seconds[second].max(u64::try_from(took?.as_millis()).unwrap_or(u64::MAX));
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
+    Ok(seconds)
+}
+
+/// Writes the file's beginning and syncs it, and tells how long that took.
+fn sync(file: &mut File) -> std::io::Result<Duration> {
+    let asked = Instant::now();
+    file.seek(SeekFrom::Start(0))?;
+    file.write_all(&[0x5a; PROBE_BYTES])?;
+    file.sync_data()?;
+    Ok(asked.elapsed())
 }

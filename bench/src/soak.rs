@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
 use flotilla_types::keys;
-use futures::future::try_join;
+use futures::future::try_join3;
 use serde::Serialize;
 
 use crate::Failure;
 use crate::args::{ClusterArgs, IsolationArg, Mix, RunArgs, Soak as Args, TxnArgs, Ycsb};
 use crate::local::{self, Servers};
-use crate::machine::Origin;
+use crate::machine::{Origin, longest_syncs};
 use crate::report::{Run, table};
 use crate::saved::save;
 use crate::scrape::{Reading, memory_of};
@@ -55,6 +55,8 @@ struct Report {
     /// When the node died, in seconds of the run.
     died_at: f64,
     samples: Vec<Sample>,
+    /// For each second of the run, the longest sync of a file of the harness's own on the nodes' disk.
+    sync_ms: Vec<u64>,
     /// One.
     runs: [Run; 1],
 }
@@ -83,12 +85,16 @@ async fn measure(args: &Args, dir: &Path) -> Result<Report, Failure> {
     let ranges = async || Ok::<_, Failure>(client.ranges(&keys::user_span(), 0).await?.len());
     let before = ranges().await?;
     let watched = watch(&mut servers, &client, args.duration);
-    let (mut runs, (died_at, samples)) = try_join(ycsb::run(&run, &work), watched).await?;
+    let synced = async {
+        tokio::time::sleep(WARM_UP).await;
+        Ok(longest_syncs(dir, args.duration).await?)
+    };
+    let (mut runs, (died_at, samples), sync_ms) = try_join3(ycsb::run(&run, &work), watched, synced).await?;
     servers.look_after()?;
     let run = runs.pop().ok_or_else(|| Failure::Task("it measured nothing".to_owned()))?;
     let records_mib = args.records as f64 * f64::from(args.value_size) / MIB;
     let ranges = [before, ranges().await?];
-    Ok(Report { workload: "soak", origin, records_mib, ranges, died_at, samples, runs: [run] })
+    Ok(Report { workload: "soak", origin, records_mib, ranges, died_at, samples, sync_ms, runs: [run] })
 }
 
 /// Looks at the nodes now and then, and cuts a range each time. Kills a node after half of the time, which is started again at once.
@@ -132,11 +138,11 @@ fn print(report: &Report, to: &mut impl Write) -> std::io::Result<bool> {
     let restart = &(report.died_at.floor()..report.died_at + RESTART.as_secs_f64());
     let seconds = |in_restart: bool| {
         let all = (0_u32..).zip(&run.time_line);
-        all.filter(move |(at, _)| restart.contains(&f64::from(*at)) == in_restart).map(|(_, second)| second)
+        all.filter(move |(at, _)| restart.contains(&f64::from(*at)) == in_restart)
     };
-    let quietest = |in_restart| seconds(in_restart).map(|second| second.operations).min().unwrap_or_default();
-    let slowest = |in_restart| seconds(in_restart).map(|second| second.p99_us).max().unwrap_or_default() / 1_000;
-    let pause = |in_restart| seconds(in_restart).map(|second| second.pause_ms).max().unwrap_or_default();
+    let quietest = |in_restart| seconds(in_restart).map(|(_, second)| second.operations).min().unwrap_or_default();
+    let slowest = |in_restart| seconds(in_restart).map(|(_, second)| second.p99_us).max().unwrap_or_default() / 1_000;
+    let pause = |in_restart| seconds(in_restart).map(|(_, second)| second.pause_ms).max().unwrap_or_default();
     let most = |of: fn(&Sample) -> f64, part: &[Sample]| part.iter().map(of).fold(0.0, f64::max);
     // The first quarter fills caches and memtables.
     let quarters = report.samples.chunks(report.samples.len().div_ceil(4).max(1));
@@ -151,13 +157,20 @@ fn print(report: &Report, to: &mut impl Write) -> std::io::Result<bool> {
     });
     let header = ["quarter", "least without cache and memtables", "memory MiB", "engine MiB", "log MiB"];
     writeln!(to, "The most that a node used ({:.0} MiB of records)\n\n{}\n", report.records_mib, table(&header, rows))?;
+    for (at, second) in seconds(false).filter(|(_, second)| second.pause_ms > PAUSE_MAX) {
+        let (pause, sync) = (second.pause_ms, sync_during(&report.sync_ms, at, second.pause_ms));
+        writeln!(
+            to,
+            "second {at}: nothing succeeded for {pause} ms; a sync of the harness's own file took {sync} ms then"
+        )?;
+    }
     let quiet = quietest(false);
     let good = quiet > 0 && pause(false) <= PAUSE_MAX && !run.failed();
     writeln!(
         to,
         "result workload=soak ok={} operations_per_second={:.0} quietest_second={quiet} slowest_second_p99_ms={} \
          longest_pause_ms={} restart_quietest_second={} restart_slowest_second_p99_ms={} restart_longest_pause_ms={} errors={} \
-         ranges={}..{} memory_mib={:.0} engine_mib={:.0} log_mib={:.0} records_mib={:.0}",
+         ranges={}..{} memory_mib={:.0} engine_mib={:.0} log_mib={:.0} records_mib={:.0} longest_sync_ms={}",
         good,
         run.operations_per_second,
         slowest(false),
@@ -172,6 +185,28 @@ fn print(report: &Report, to: &mut impl Write) -> std::io::Result<bool> {
         most(|sample| sample.engine_mib, &report.samples),
         most(|sample| sample.log_mib, &report.samples),
         report.records_mib,
+        report.sync_ms.iter().max().unwrap_or(&0),
     )?;
     Ok(good)
+}
+
+/// The longest sync that ended during a pause which ended in second `at`. It looks a second further on both sides: load and syncs count
+/// their seconds from about the same moment only.
+fn sync_during(sync_ms: &[u64], at: u32, pause_ms: u64) -> u64 {
+    let during = u64::from(at).saturating_sub(pause_ms.div_ceil(1_000) + 1)..=u64::from(at) + 1;
+    (0..).zip(sync_ms).filter(|(second, _)| during.contains(second)).map(|(_, ms)| *ms).max().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pause_is_told_with_the_syncs_of_its_own_time() {
+        let sync_ms = [9_000, 700, 2, 3, 4, 600, 8_000];
+        assert_eq!(sync_during(&sync_ms, 4, 1_400), 700);
+        assert_eq!(sync_during(&sync_ms, 4, 1_000), 600);
+        assert_eq!(sync_during(&sync_ms, 0, 5_000), 9_000);
+        assert_eq!(sync_during(&sync_ms, 20, 1_400), 0);
+    }
 }
