@@ -5,11 +5,13 @@
 //! `delete_file_in_range` are never used, for the same reason.
 
 mod finder;
+mod pace;
 
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use bytes::Bytes;
 use rocksdb::compaction_filter::CompactionFilter;
@@ -29,6 +31,7 @@ use crate::keys::PhysicalSpan;
 
 pub use finder::Finder;
 use finder::Stopwatch;
+use pace::{Pace, Step};
 
 const MIB: usize = 1 << 20;
 /// Where RocksDB begins to slow writers down: files that wait for a first compaction, memtables that wait to be flushed (with
@@ -46,7 +49,9 @@ const MEMTABLES_MERGED: u16 = 4;
 const FILES_MERGED: u16 = 12;
 /// So many are enough while few writes come.
 const FILES_MERGED_AT_LEISURE: u16 = 4;
-/// RocksDB's name for it.
+/// From so many on compactions do not rest (`pace`): they are to catch up before any work is refused, which begins at half of `FILES_SLOW`.
+const FILES_HURRIED: u16 = 15;
+/// RocksDB's name for the number of files at which it merges them.
 const MERGES_AT: &str = "level0_file_num_compaction_trigger";
 /// As many files as hold four tebibytes.
 const MANY_FILES: u64 = 65_536;
@@ -72,6 +77,7 @@ pub struct RocksEngine {
     options: Arc<Options>,
     /// What RocksDB was told last: to merge files as if at leisure.
     merges_soon: AtomicBool,
+    pace: Arc<Pace>,
 }
 
 impl RocksEngine {
@@ -80,9 +86,9 @@ impl RocksEngine {
     /// # Errors
     /// The disk failed, or what lies there is damaged.
     pub fn open(dir: &Path, wanted: RocksOptions) -> Result<Self, EngineError> {
-        let gc = Arc::new(GcThresholds::default());
+        let (gc, pace) = (Arc::new(GcThresholds::default()), Arc::new(Pace::default()));
         let mut table = table(wanted.cache_bytes);
-        let mut options = options(wanted, &table, Arc::clone(&gc))?;
+        let mut options = options(wanted, &table, Filters { gc: Arc::clone(&gc), pace: Arc::clone(&pace) })?;
         let files = dir.join("snap");
         std::fs::create_dir_all(&files).map_err(|error| EngineError::Io {
             action: "make the directory for sorted files",
@@ -94,7 +100,7 @@ impl RocksEngine {
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
-        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false) })
+        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false), pace })
     }
 
     /// A reader of the live state for a thread that looks for single keys again and again.
@@ -120,6 +126,7 @@ impl RocksEngine {
 
 impl Drop for RocksEngine {
     fn drop(&mut self) {
+        self.pace.hurry();
         self.db.cancel_all_background_work(true);
     }
 }
@@ -147,7 +154,7 @@ fn in_step_with_the_disk() -> Result<Options, EngineError> {
     Ok(options)
 }
 
-fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
+fn options(wanted: RocksOptions, table: &BlockBasedOptions, filters: Filters) -> Result<Options, EngineError> {
     let mut options = in_step_with_the_disk()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
@@ -182,7 +189,7 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_max_background_jobs(wanted.background_jobs.max(2));
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(32 * MIB);
-    options.set_compaction_filter_factory(Filters(gc));
+    options.set_compaction_filter_factory(filters);
     // A compaction that is done in parts has a filter for each, and the parts may meet between two versions of a key.
     options.set_max_subcompactions(1);
     Ok(options)
@@ -199,13 +206,16 @@ fn open_files() -> i32 {
 
 /// Makes the filter of each compaction. HAZARD: the crate hands out `&mut self` to several compactions at a time, so
 /// nothing here may be changed but behind a lock. Flushes have no filter.
-struct Filters(Arc<GcThresholds>);
+struct Filters {
+    gc: Arc<GcThresholds>,
+    pace: Arc<Pace>,
+}
 
 impl CompactionFilterFactory for Filters {
     type Filter = Filter;
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
-        Filter(self.0.collector(context.is_full_compaction))
+        Filter { collector: self.gc.collector(context.is_full_compaction), step: Step::first(Arc::clone(&self.pace)) }
     }
 
     fn name(&self) -> &CStr {
@@ -213,12 +223,16 @@ impl CompactionFilterFactory for Filters {
     }
 }
 
-/// See `gc`. A panic here would end the process, so there is none.
-struct Filter(Collector);
+/// See `gc`, and `pace`: only here does a compaction run code of ours. A panic would end the process, so there is none.
+struct Filter {
+    collector: Collector,
+    step: Step,
+}
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        if self.0.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        self.step.read(key.len() + value.len());
+        if self.collector.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 
     fn name(&self) -> &CStr {
@@ -375,7 +389,13 @@ impl Engine for RocksEngine {
     }
 
     fn at_leisure(&self, leisure: bool) -> Result<(), EngineError> {
-        let merge = leisure && self.new_files() >= FILES_MERGED_AT_LEISURE.into();
+        let waiting = self.new_files();
+        if leisure || waiting >= FILES_HURRIED.into() {
+            self.pace.hurry();
+        } else {
+            self.pace.slow(Instant::now());
+        }
+        let merge = leisure && waiting >= FILES_MERGED_AT_LEISURE.into();
         if self.merges_soon.swap(merge, Ordering::Relaxed) == merge {
             return Ok(());
         }
