@@ -220,8 +220,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// How near the engine is to making writers wait for its flushes and compactions, in percent; at 100 it does. Cheap enough to
     /// ask many times a second.
     fn backlog(&self) -> u8;
-    /// Says whether few writes come at this moment, so that compactions that could wait disturb nobody. Else those that run give
-    /// way, unless the engine is behind. To be said again and again.
+    /// Says whether few writes come at this moment, so that compactions that could wait disturb nobody. To be said again and again.
     ///
     /// # Errors
     /// The disk failed or is full. That costs only speed.

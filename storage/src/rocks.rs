@@ -5,13 +5,11 @@
 //! `delete_file_in_range` are never used, for the same reason.
 
 mod finder;
-mod pace;
 
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use bytes::Bytes;
 use rocksdb::compaction_filter::CompactionFilter;
@@ -31,7 +29,6 @@ use crate::keys::PhysicalSpan;
 
 pub use finder::Finder;
 use finder::Stopwatch;
-use pace::{Pace, Step};
 
 const MIB: usize = 1 << 20;
 /// Where RocksDB begins to slow writers down: files that wait for a first compaction, memtables that wait to be flushed (with
@@ -49,9 +46,7 @@ const MEMTABLES_MERGED: u16 = 4;
 const FILES_MERGED: u16 = 12;
 /// So many are enough while few writes come.
 const FILES_MERGED_AT_LEISURE: u16 = 4;
-/// From so many on compactions do not rest (`pace`): they are to catch up before any work is refused, which begins at half of `FILES_SLOW`.
-const FILES_HURRIED: u16 = 15;
-/// RocksDB's name for the number of files at which it merges them.
+/// RocksDB's name for it.
 const MERGES_AT: &str = "level0_file_num_compaction_trigger";
 /// As many files as hold four tebibytes.
 const MANY_FILES: u64 = 65_536;
@@ -77,7 +72,6 @@ pub struct RocksEngine {
     options: Arc<Options>,
     /// What RocksDB was told last: to merge files as if at leisure.
     merges_soon: AtomicBool,
-    pace: Arc<Pace>,
 }
 
 impl RocksEngine {
@@ -86,9 +80,9 @@ impl RocksEngine {
     /// # Errors
     /// The disk failed, or what lies there is damaged.
     pub fn open(dir: &Path, wanted: RocksOptions) -> Result<Self, EngineError> {
-        let (gc, pace) = (Arc::new(GcThresholds::default()), Arc::new(Pace::default()));
+        let gc = Arc::new(GcThresholds::default());
         let mut table = table(wanted.cache_bytes);
-        let mut options = options(wanted, &table, Filters { gc: Arc::clone(&gc), pace: Arc::clone(&pace) })?;
+        let mut options = options(wanted, &table, Arc::clone(&gc))?;
         let files = dir.join("snap");
         std::fs::create_dir_all(&files).map_err(|error| EngineError::Io {
             action: "make the directory for sorted files",
@@ -100,7 +94,7 @@ impl RocksEngine {
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
-        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false), pace })
+        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false) })
     }
 
     /// A reader of the live state for a thread that looks for single keys again and again.
@@ -126,7 +120,6 @@ impl RocksEngine {
 
 impl Drop for RocksEngine {
     fn drop(&mut self) {
-        self.pace.hurry();
         self.db.cancel_all_background_work(true);
     }
 }
@@ -154,7 +147,7 @@ fn in_step_with_the_disk() -> Result<Options, EngineError> {
     Ok(options)
 }
 
-fn options(wanted: RocksOptions, table: &BlockBasedOptions, filters: Filters) -> Result<Options, EngineError> {
+fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
     let mut options = in_step_with_the_disk()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
@@ -189,7 +182,7 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, filters: Filters) ->
     options.set_max_background_jobs(wanted.background_jobs.max(2));
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(32 * MIB);
-    options.set_compaction_filter_factory(filters);
+    options.set_compaction_filter_factory(Filters(gc));
     // A compaction that is done in parts has a filter for each, and the parts may meet between two versions of a key.
     options.set_max_subcompactions(1);
     Ok(options)
@@ -206,16 +199,13 @@ fn open_files() -> i32 {
 
 /// Makes the filter of each compaction. HAZARD: the crate hands out `&mut self` to several compactions at a time, so
 /// nothing here may be changed but behind a lock. Flushes have no filter.
-struct Filters {
-    gc: Arc<GcThresholds>,
-    pace: Arc<Pace>,
-}
+struct Filters(Arc<GcThresholds>);
 
 impl CompactionFilterFactory for Filters {
     type Filter = Filter;
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
-        Filter { collector: self.gc.collector(context.is_full_compaction), step: Step::first(Arc::clone(&self.pace)) }
+        Filter(self.0.collector(context.is_full_compaction))
     }
 
     fn name(&self) -> &CStr {
@@ -223,16 +213,12 @@ impl CompactionFilterFactory for Filters {
     }
 }
 
-/// See `gc`, and `pace`: only here does a compaction run code of ours. A panic would end the process, so there is none.
-struct Filter {
-    collector: Collector,
-    step: Step,
-}
+/// See `gc`. A panic here would end the process, so there is none.
+struct Filter(Collector);
 
 impl CompactionFilter for Filter {
     fn filter(&mut self, _: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
-        self.step.read(key.len() + value.len());
-        if self.collector.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
+        if self.0.drops(key, value) { CompactionDecision::Remove } else { CompactionDecision::Keep }
     }
 
     fn name(&self) -> &CStr {
@@ -389,13 +375,7 @@ impl Engine for RocksEngine {
     }
 
     fn at_leisure(&self, leisure: bool) -> Result<(), EngineError> {
-        let waiting = self.new_files();
-        if leisure || waiting >= FILES_HURRIED.into() {
-            self.pace.hurry();
-        } else {
-            self.pace.slow(Instant::now());
-        }
-        let merge = leisure && waiting >= FILES_MERGED_AT_LEISURE.into();
+        let merge = leisure && self.new_files() >= FILES_MERGED_AT_LEISURE.into();
         if self.merges_soon.swap(merge, Ordering::Relaxed) == merge {
             return Ok(());
         }

@@ -2,8 +2,7 @@
 //! and another must stay for snapshots.
 //!
 //! A file holds many small ranges, and rewriting it for one of them lets the old versions of all go. So the old versions of
-//! neighbours go together, and after each such job the disk and the processor belong to others for nine times as long. While many
-//! writes come the job rests, too, so that far fewer are done; the compactions that these writes cause take old versions along.
+//! neighbours go together, and after each such job the disk and the processor belong to others for nine times as long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
