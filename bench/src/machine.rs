@@ -5,6 +5,7 @@ use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use flotilla_types::milliseconds;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -118,7 +119,7 @@ pub(crate) async fn longest_syncs(dir: &Path, duration: Duration) -> std::io::Re
         (took, file) = tokio::task::spawn_blocking(move || (sync(&mut file), file)).await?;
         let second = usize::try_from(began.elapsed().as_secs()).map_err(std::io::Error::other)?;
         seconds.resize(second + 1, 0);
-        seconds[second] = seconds[second].max(u64::try_from(took?.as_millis()).unwrap_or(u64::MAX));
+        seconds[second] = seconds[second].max(milliseconds(took?));
         tokio::time::sleep(PROBE_PAUSE).await;
     }
     Ok(seconds)
