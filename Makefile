@@ -1,5 +1,5 @@
 # Every target installs what the machine lacks first, and shares one target directory, so that RocksDB is compiled once
-# (docs/adr/0002-one-profile.md).
+# (docs/design/adr/0002-one-profile.md).
 export CARGO_TARGET_DIR ?= $(HOME)/.cache/flotilla/target
 # Always these names: another name for the same compiler would compile RocksDB anew.
 export CC := ccache cc
@@ -37,7 +37,7 @@ dist: packages
 	CARGO_INCREMENTAL=0 cargo build --profile dist -p flotilla-node -p flotilla-bench
 	@$(link)
 
-# Simulated clusters, one from each seed (docs/simulation.md).
+# Simulated clusters, one from each seed (docs/design/simulation.md).
 SEEDS ?= 1000
 sim: packages
 	cargo run --release -q -p flotilla-sim --bin flotilla-sim -- --seeds $(SEEDS)

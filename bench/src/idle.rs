@@ -28,14 +28,14 @@ const OPTIONS: [&str; 2] = ["--cache", "8MiB"];
 const SCRAPE: Duration = Duration::from_millis(500);
 /// Numbers of keys, of which each range gets equally many.
 const NUMBERS: u64 = 1 << 40;
-/// A range stays awake for ten heartbeat intervals after its last write (docs/leases.md, 7.2), of 0.8 s by default.
+/// A range stays awake for ten heartbeat intervals after its last write (docs/design/leases.md, 7.2), of 0.8 s by default.
 const AWAKE: Duration = Duration::from_secs(8);
 /// What else a node holds grows with its first ranges, too: memory is counted from so many on, if there will be more.
 const FIRST: u64 = 100;
 /// Puts at once that wake ranges.
 const WAKING: usize = 1_000;
 /// Ranges that may be awake because their replicas are compared: from ten minutes after a range was made, those of one range every two
-/// seconds (docs/durability.md, "Checking that replicas agree"), which wakes it for [`AWAKE`].
+/// seconds (docs/design/durability.md, "Checking that replicas agree"), which wakes it for [`AWAKE`].
 const CHECKED: u64 = 5;
 /// Ranges all over the keys that are written after a node died.
 const ASKED: u64 = 50;
@@ -158,8 +158,9 @@ async fn write(client: &Client, ranges: u64, count: u64) -> Result<(), Failure> 
 async fn asleep(servers: &mut Servers, ranges: u64) -> Result<(), Failure> {
     let args = servers.args();
     let all = (ranges.saturating_sub(CHECKED) * args.host.len() as u64) as f64;
-    let sleep =
-        || async { Reading::take(&args).await.is_ok_and(|now| now.total("flotilla_asleep").is_some_and(|n| n >= all)) };
+    let sleep = || async {
+        Reading::take(&args).await.is_ok_and(|now| now.total("flotilla_replicas_asleep").is_some_and(|n| n >= all))
+    };
     Ok(servers.until("all ranges sleep", sleep).await?)
 }
 
@@ -180,7 +181,7 @@ async fn during(
     let seconds = began.elapsed().as_secs_f64();
     let after = Reading::take(&cluster).await?;
     let frames = after.growth_of(&before, "flotilla_peer_frames_sent_total", "").unwrap_or_default();
-    let asleep = after.total("flotilla_asleep").unwrap_or_default() / cluster.host.len() as f64;
+    let asleep = after.total("flotilla_replicas_asleep").unwrap_or_default() / cluster.host.len() as f64;
     Ok(State {
         ranges,
         state,

@@ -1,7 +1,7 @@
 //! `flotilla-bench limits`: where the time of a put, a transaction and a get goes, beside what their parts cost alone.
 //!
 //! ```text
-//!  a mean latency = queue + evaluate + log_sync + quorum   of its leader's store (docs/life-of-a-request.md)
+//!  a mean latency = queue + evaluate + log_sync + quorum   of its leader's store (docs/design/life-of-a-request.md)
 //!                 + rest                                  sockets, gRPC, the way to the leader and back, this harness
 //! ```
 //! Of a get it is told how long it takes in the node that it comes to (`node`), and the rest is what comes before and after.

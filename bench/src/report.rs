@@ -17,7 +17,7 @@ use crate::saved::save;
 use crate::txn::TxnFindings;
 use crate::ycsb::YcsbFindings;
 
-/// The steps of a write, in their order; see docs/life-of-a-request.md.
+/// The steps of a write, in their order; see docs/design/life-of-a-request.md.
 const STEPS: [&str; 5] = ["queue", "evaluate", "log_sync", "quorum", "apply"];
 
 /// What the targets call the number of times that they synced their logs.

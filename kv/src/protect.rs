@@ -1,4 +1,4 @@
-//! Protected timestamps (docs/durability.md, "Protected timestamps"). One record of the system range lists them; a protection
+//! Protected timestamps (docs/design/durability.md, "Protected timestamps"). One record of the system range lists them; a protection
 //! holds once every range of its keys has pledged to know the record as it was written with it before it lets old versions go.
 //!
 //! ```text

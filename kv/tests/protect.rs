@@ -1,4 +1,4 @@
-//! Protected timestamps at the router: one record, and a pledge of every range (docs/durability.md, "Protected timestamps").
+//! Protected timestamps at the router: one record, and a pledge of every range (docs/design/durability.md, "Protected timestamps").
 
 use std::time::Duration;
 

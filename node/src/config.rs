@@ -23,7 +23,7 @@ const SUPPORT_MARGIN: Duration = Duration::from_millis(200);
 const SUPPORT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
 /// Readings of a clock are exact to some milliseconds, and a jump by half of the offset counts as a clock that was set (leases 1.4).
 const MAX_OFFSET_MIN: Duration = Duration::from_millis(10);
-/// Four times as long as a client may send a request again (docs/durability.md, "Requests take effect once").
+/// Four times as long as a client may send a request again (docs/design/durability.md, "Requests take effect once").
 const GC_TTL_MIN: Duration = Duration::from_secs(240);
 /// The engine needs room for its indexes and one working set of blocks.
 const CACHE_MIN: u64 = 8 << 20;

@@ -51,7 +51,7 @@ pub trait SnapshotOutlet: Send {
 pub struct Broken(pub String);
 
 /// What has to be done about ranges outside of their log. Queues behind it are bounded, and keep the newest per range.
-pub trait Keeper: Send + Sync + 'static {
+pub trait RangeTasks: Send + Sync + 'static {
     /// This store leads the range, and the descriptor is new: keep the addressing records true.
     fn lead(&self, descriptor: RangeDescriptor);
     /// Read the addressing record of the range that owns `key`, and tell `StoreHandle::confirmed`.
@@ -82,7 +82,7 @@ pub struct Ports {
     /// The way to other stores.
     pub network: Arc<dyn Network>,
     /// Who cares for what is outside of the logs.
-    pub keeper: Arc<dyn Keeper>,
+    pub keeper: Arc<dyn RangeTasks>,
     /// The node's clock, which the store starts at its durable bound. Until then it gives no reading.
     pub clock: Arc<NodeClock>,
     /// Where those wait who ask the store.

@@ -1,7 +1,7 @@
 //! The stable words that say what went wrong: `google.rpc.ErrorInfo.reason`, under the domain `flotilla`.
 //!
 //! Programs decide by these words, never by the text of a message. Each belongs to one status code. Words are added
-//! and never change their meaning; docs/errors.md tells for each who acts.
+//! and never change their meaning; docs/reference/errors.md tells for each who acts.
 
 use std::fmt;
 use std::str::FromStr;
@@ -126,7 +126,7 @@ mod tests {
     }
     #[test]
     fn the_table_names_every_word_with_its_code() {
-        let table = include_str!("../../docs/errors.md");
+        let table = include_str!("../../docs/reference/errors.md");
         let rows: Vec<Vec<&str>> = table
             .lines()
             .map(|line| line.split('|').map(str::trim).collect::<Vec<_>>())

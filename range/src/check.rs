@@ -1,4 +1,4 @@
-//! Hashing a replica, so that replicas can be compared (docs/durability.md, "Checking that replicas agree").
+//! Hashing a replica, so that replicas can be compared (docs/design/durability.md, "Checking that replicas agree").
 //!
 //! The hash covers what a range must hold alike everywhere, and leaves out by definition what it need not: replica-local
 //! records, the `via_snapshot` flag, and versions that garbage collection may remove whenever it likes. It is made of

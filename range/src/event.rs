@@ -1,7 +1,7 @@
 //! The boundary of the fleet: all that can happen to it, and all that it can want.
 //!
-//! One turn of the shell's loop: take every waiting event, call `Fleet::step` once, carry out the effects in order.
-//! If `Fleet::has_work` says so, step again at once; else wait for an event or until `Fleet::next_wake`.
+//! One turn of the shell's loop: take every waiting event, call `RaftStore::step` once, carry out the effects in order.
+//! If `RaftStore::has_work` says so, step again at once; else wait for an event or until `RaftStore::next_wake`.
 
 use std::time::Duration;
 
@@ -26,11 +26,11 @@ pub struct Now {
 
 /// Names a request so that its answer finds the caller. Chosen by the shell; unique while it is open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Token(pub u64);
+pub struct CallerId(pub u64);
 
 /// Names a submission to the log writer. Ascends by one with each `Effect::Append`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Ticket(pub u64);
+pub struct AppendSeq(pub u64);
 
 /// Counts the engine changes of one boot: the first `Effect::Write` or `Effect::Ingest` that is carried out makes it 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -49,12 +49,12 @@ pub enum Event {
     /// A client's request, from this node's gateway or another's.
     Request {
         /// Where the answer goes.
-        token: Token,
+        token: CallerId,
         /// What is asked.
         request: RangeRequest,
     },
     /// The log writer synced all submissions up to and including this one.
-    Persisted(Ticket),
+    Persisted(AppendSeq),
     /// All engine writes up to this mark would survive a crash now.
     Flushed(FlushMark),
     /// The old log entries of these ranges keep log files from being deleted (`LogStore::purge`).
@@ -96,7 +96,7 @@ pub enum Event {
         /// What was found.
         why: String,
     },
-    /// A check found the replica here to hold something else than most of its range (docs/durability.md, "Checking that
+    /// A check found the replica here to hold something else than most of its range (docs/design/durability.md, "Checking that
     /// replicas agree").
     Wrong {
         /// Which range.
@@ -139,7 +139,7 @@ pub enum Event {
     Busy(bool),
     /// The store is suspended or serves again (leases 1.4).
     Suspended(bool),
-    /// The process is about to stop: hand all leaderships over. `Fleet::led` tells when it is done.
+    /// The process is about to stop: hand all leaderships over. `RaftStore::led` tells when it is done.
     Drain,
 }
 
@@ -151,7 +151,7 @@ pub enum Effect {
     /// Give to the log writer; tell `Event::Persisted` when it is durable.
     Append {
         /// Names the submission.
-        ticket: Ticket,
+        ticket: AppendSeq,
         /// What to write, atomically.
         ops: Vec<LogOp>,
         /// What to send as soon as it is durable, as by `Effect::Send`.
@@ -167,7 +167,7 @@ pub enum Effect {
     /// Answer a request. Exactly one for each `Event::Request`.
     Reply {
         /// Whose.
-        token: Token,
+        token: CallerId,
         /// The answer.
         result: Result<RangeReply, RangeError>,
     },

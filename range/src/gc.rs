@@ -38,7 +38,7 @@ impl Default for GcConfig {
     }
 }
 
-/// How high a range's threshold may be (docs/durability.md, "Old versions"). `now`: the present, or when the protections were read.
+/// How high a range's threshold may be (docs/design/durability.md, "Old versions"). `now`: the present, or when the protections were read.
 /// `protected`: the least timestamp that somebody protects in the range. `lock`: the oldest lock of the range: its transaction may
 /// still commit there, and read.
 pub(crate) fn highest(

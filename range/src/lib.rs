@@ -2,31 +2,17 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod apply;
-pub mod boot;
-mod cache_budget;
 pub mod check;
-pub mod command;
-pub mod edit;
-pub mod entry;
-mod evaluate;
+pub mod codec;
+pub mod concurrency;
+mod eval;
 pub mod event;
-pub mod fleet;
-mod flush;
 pub mod gc;
-mod hashed;
-mod highest;
-pub mod latches;
+mod iteration;
 pub mod liveness;
-mod membership;
 pub mod message;
 pub mod raft;
-mod recent;
+pub mod raftstore;
 mod replica;
-mod seldom;
 pub mod snapshot;
-mod sums;
-pub mod timestamp_cache;
-mod transact;
-mod truncation;
-mod turn;
+mod util;

@@ -53,7 +53,7 @@ pub struct Ack {
 
 /// A leader's heartbeat to one follower, packed with others (leases 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Beat {
+pub struct RaftHeartbeat {
     /// Range.
     pub range: RangeId,
     /// The leader.
@@ -72,7 +72,7 @@ pub struct Beat {
 
 /// A follower's answer to a beat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BeatReply {
+pub struct RaftHeartbeatResponse {
     /// Range.
     pub range: RangeId,
     /// The follower.
@@ -85,7 +85,7 @@ pub struct BeatReply {
     pub commit: LogIndex,
     /// The follower's applied index.
     pub applied: LogIndex,
-    /// Running checksum of applied commands at `applied` (docs/durability.md, "Checking that replicas agree").
+    /// Running checksum of applied commands at `applied` (docs/design/durability.md, "Checking that replicas agree").
     pub sum: u64,
     /// As in `Envelope`.
     pub promised: u64,
@@ -101,9 +101,9 @@ pub enum PeerMessage {
     /// Raft lane: all that one sync of a follower's log confirms to a store.
     Acks(Vec<Ack>),
     /// Heartbeat lane: all beats of one turn between two stores.
-    Beats(Vec<Beat>),
+    Beats(Vec<RaftHeartbeat>),
     /// Heartbeat lane.
-    BeatReplies(Vec<BeatReply>),
+    BeatReplies(Vec<RaftHeartbeatResponse>),
     /// Raft lane: the former leader `replica` of `term` frees its followers from their promise (leases 5.2).
     Release {
         /// Range.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use flotilla_range::event::{Event, Token};
+use flotilla_range::event::{CallerId, Event};
 use flotilla_types::{Command, RangeId, RequestId, StoreId};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -19,7 +19,7 @@ const fn range(at: u64) -> RangeId {
 }
 
 /// Asks the `at`th range for a put of 256 bytes that is new to it.
-fn ask(world: &mut World, store: StoreId, at: u64, number: u32) -> Token {
+fn ask(world: &mut World, store: StoreId, at: u64, number: u32) -> CallerId {
     let id = RequestId::new(world.time.as_millis() as u64, store.0, number);
     let write = put(&format!("{at:08} {number}"), &"v".repeat(256));
     world.ask_of(store, range(at), Command::Write { id, write })

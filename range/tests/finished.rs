@@ -1,4 +1,4 @@
-//! What a range remembers of requests that were done, and for how long (docs/durability.md, "Requests take effect once").
+//! What a range remembers of requests that were done, and for how long (docs/design/durability.md, "Requests take effect once").
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Reads of the past at replicas that do not lead (docs/transactions.md, "Reads of the past").
+//! Reads of the past at replicas that do not lead (docs/design/transactions.md, "Reads of the past").
 
 use std::time::Duration;
 

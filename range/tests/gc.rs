@@ -1,4 +1,4 @@
-//! Old versions go, and nobody reads what went (docs/durability.md, "Old versions").
+//! Old versions go, and nobody reads what went (docs/design/durability.md, "Old versions").
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen, Verdict, linearizable};
-use flotilla_range::event::Token;
+use flotilla_range::event::CallerId;
 use flotilla_types::{Admin, Command, RangeError, Read, ReadAt, Reply, RequestId, StoreId, Write, WriteResult};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -78,7 +78,7 @@ struct Run {
 fn run(seed: u64) -> Run {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut world = World::new();
-    let mut open: BTreeMap<Token, Try> = BTreeMap::new();
+    let mut open: BTreeMap<CallerId, Try> = BTreeMap::new();
     let mut run = Run::default();
     let (mut n, mut down, mut lull) = (0, None, Duration::ZERO);
     for store in 1..=3 {
@@ -149,7 +149,7 @@ fn run(seed: u64) -> Run {
             run.histories.entry(tried.key).or_default().push(operation);
         }
     }
-    run.by_index = world.counts.get("flotilla_reads_by_index_total").copied().unwrap_or_default();
+    run.by_index = world.counts.get("flotilla_read_index_total").copied().unwrap_or_default();
     run
 }
 

@@ -1,6 +1,6 @@
 //! Who wants to lock a key stands in line for it.
 
-use flotilla_range::event::Token;
+use flotilla_range::event::CallerId;
 use flotilla_types::{
     Command, EndKind, Isolation, KeySpan, Outcome, RangeError, Reply, Row, Strength, TxnAnswer, TxnHeader, TxnMeta,
     TxnOp, TxnRefusal, Wait,
@@ -18,7 +18,7 @@ fn lock(world: &World, txn: &TxnMeta, strength: Strength) -> Command {
 struct Line {
     world: World,
     /// Who asked, in this order.
-    asked: Vec<(TxnMeta, Token)>,
+    asked: Vec<(TxnMeta, CallerId)>,
 }
 
 impl Line {
@@ -42,7 +42,7 @@ impl Line {
     /// These have their locks after a while, and nobody else has.
     fn served(&mut self, expected: &[usize]) {
         (0..50).for_each(|_| self.world.tick());
-        let is_served = |(_, token): &(TxnMeta, Token)| matches!(self.world.answers.get(token), Some(Ok(_)));
+        let is_served = |(_, token): &(TxnMeta, CallerId)| matches!(self.world.answers.get(token), Some(Ok(_)));
         let served: Vec<usize> = (0..self.asked.len()).filter(|n| is_served(&self.asked[*n])).collect();
         assert_eq!(served, expected);
     }

@@ -1,8 +1,8 @@
-//! When a read may be answered, and when a write may be acknowledged (docs/leases.md, section 6).
+//! When a read may be answered, and when a write may be acknowledged (docs/design/leases.md, section 6).
 
 use std::time::Duration;
 
-use flotilla_range::event::Token;
+use flotilla_range::event::CallerId;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_types::{
     Admin, BatchOp, Command, Compare, KeySpan, OneShot, RangeError, RangeReply, Read, ReadAt, Reply, RequestId,
@@ -62,7 +62,7 @@ fn without_support() -> (World, StoreId) {
 /// Cuts the leader off, for `links`, and reads at it all the time, while a client elsewhere writes as soon as it can: no
 /// read that began after the write was acknowledged may miss it.
 fn reads_while_another_takes_over(world: &mut World, old: StoreId) -> u64 {
-    let mut open: Vec<(Token, Duration)> = Vec::new();
+    let mut open: Vec<(CallerId, Duration)> = Vec::new();
     let (mut acknowledged, mut writing, mut served) = (None, None, 0);
     let end = world.time + Duration::from_secs(8);
     while world.time < end {
@@ -103,13 +103,13 @@ fn a_leader_with_a_slow_clock_serves_nothing_that_a_successor_has_overwritten() 
 #[test]
 fn without_support_a_leader_proves_its_leadership_and_serves() {
     let (mut world, leader) = without_support();
-    let before = world.counts.get("flotilla_reads_by_index_total").copied().unwrap_or_default();
+    let before = world.counts.get("flotilla_read_index_total").copied().unwrap_or_default();
     for n in 0..20 {
         assert_eq!(world.write(10 + n, put("k", &n.to_string())), Ok(WriteResult::Done));
         let answer = world.answer(leader, get(ReadAt::Leaseholder));
         assert_eq!(value(&answer), Some(Some(n.to_string())));
     }
-    assert!(world.counts["flotilla_reads_by_index_total"] >= before + 10, "{:?}", world.counts);
+    assert!(world.counts["flotilla_read_index_total"] >= before + 10, "{:?}", world.counts);
 }
 
 #[test]
@@ -140,7 +140,7 @@ fn a_proof_of_leadership_serves_no_read_that_a_successor_has_overwritten() {
         }
         World::isolate(&STORES, old, &mut world.cut);
         reads_while_another_takes_over(&mut world, old);
-        assert!(world.counts["flotilla_reads_by_index_total"] > 0);
+        assert!(world.counts["flotilla_read_index_total"] > 0);
     }
 }
 

@@ -1,5 +1,5 @@
 //! The rules of parallel commit and of records, one by one, at a range: each test fails if the rule that it names is broken.
-//! The simulation finds such breaks, too, after some dozen seeds (docs/simulation.md); here they have a name.
+//! The simulation finds such breaks, too, after some dozen seeds (docs/design/simulation.md); here they have a name.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Ranges that nobody asks for fall asleep, cost nothing, and are there when they are wanted (docs/leases.md, section 7).
+//! Ranges that nobody asks for fall asleep, cost nothing, and are there when they are wanted (docs/design/leases.md, section 7).
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotilla_range::check;
 use flotilla_range::message::{Envelope, SnapshotHeader, SnapshotId};
 use flotilla_range::snapshot::frames::FrameWriter;
-use flotilla_range::snapshot::intake::{Intake, file_prefix, install};
+use flotilla_range::snapshot::receiver::{SnapshotReceiver, file_prefix, install};
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader, WriteBatch};
 use flotilla_storage::keys::{self, RangeRecord};
@@ -65,7 +65,7 @@ fn header(descriptor: &RangeDescriptor) -> SnapshotHeader {
 /// The sorted files that a snapshot comes to.
 fn transfer(view: &dyn Reader, header: &SnapshotHeader, receiver: &dyn Engine) -> Vec<String> {
     let mut writer = FrameWriter::new(view, header.id, keys::spans(RANGE, &header.descriptor.span));
-    let mut intake = Intake::new(header);
+    let mut intake = SnapshotReceiver::new(header);
     while let Some(frame) = writer.next_frame().unwrap() {
         intake.accept(receiver, &frame).unwrap();
     }

@@ -1,4 +1,4 @@
-//! What follows from a check of a range's replicas (docs/durability.md, "Checking that replicas agree").
+//! What follows from a check of a range's replicas (docs/design/durability.md, "Checking that replicas agree").
 
 use std::time::Duration;
 

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_range::event::Ticket;
+use flotilla_range::event::AppendSeq;
 use flotilla_range::liveness::LogTicket;
 use flotilla_range::message::PeerMessage;
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
@@ -22,7 +22,7 @@ use rand_chacha::ChaCha8Rng;
 #[derive(Debug)]
 pub(crate) enum Submitter {
     /// With what it sends then.
-    Fleet(Ticket, Vec<(StoreId, PeerMessage)>),
+    RaftStore(AppendSeq, Vec<(StoreId, PeerMessage)>),
     Liveness(LogTicket),
 }
 

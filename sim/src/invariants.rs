@@ -1,4 +1,4 @@
-//! What must hold after every turn of every fleet (docs/leases.md, "Invariants").
+//! What must hold after every turn of every fleet (docs/design/leases.md, "Invariants").
 
 use std::collections::{BTreeMap, BTreeSet};
 

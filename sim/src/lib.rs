@@ -1,4 +1,4 @@
-//! The cluster in one seeded thread: virtual time, faulty network, disks and clocks (docs/simulation.md).
+//! The cluster in one seeded thread: virtual time, faulty network, disks and clocks (docs/design/simulation.md).
 //!
 //! The product's own parts run here unchanged: `range::fleet`, `range::liveness`, `kv::Router`. What the node's threads,
 //! sockets and disks do is done by this crate, in virtual time and with dice, so that a seed replays exactly.

@@ -7,16 +7,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Router, RouterConfig, TxnConfig};
 use flotilla_range::check::hash;
-use flotilla_range::event::{Effect, Event, FlushMark, Now, Ticket, Token};
-use flotilla_range::fleet::{Fleet, FleetConfig};
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
 };
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::{GroupConfig, LogRead};
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
-use flotilla_range::snapshot::intake::{Intake, install};
+use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys;
@@ -46,7 +46,7 @@ const STEPS_MAX: usize = 10_000;
 #[derive(Debug)]
 pub(crate) enum Want {
     Send { to: StoreId, sent: Timestamp, post: Post },
-    Answer { token: Token, sent: Timestamp, result: Result<RangeReply, RangeError> },
+    Answer { token: CallerId, sent: Timestamp, result: Result<RangeReply, RangeError> },
     Lead(RangeDescriptor),
     Confirm(RangeId, Key),
     Push { range: RangeId, number: u64, keys: Vec<Key>, push: Box<PushTxn> },
@@ -89,7 +89,7 @@ impl LogRead for SharedLog {
 
 /// A running store.
 pub(crate) struct Node {
-    pub(crate) fleet: Fleet,
+    pub(crate) fleet: RaftStore,
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
@@ -192,9 +192,9 @@ impl Host {
         let reader = Arc::new(SharedLog(Arc::clone(log)));
         let seed_here = seed ^ self.store.0 << 32 ^ u64::from(boot);
         let group = Arc::new(GroupConfig { seed: seed_here, ..GroupConfig::default() });
-        let config = FleetConfig { store: self.store, boot, group, gc: old_versions(seed) };
+        let config = RaftStoreConfig { store: self.store, boot, group, gc: old_versions(seed) };
         let (fleet, effects) =
-            Fleet::boot(config, engine, reader, &log.heads(), env.time).map_err(|why| why.to_string())?;
+            RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|why| why.to_string())?;
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: env.time };
         let phase = Duration::from_millis(env.random.random_range(0..500));
         let liveness = Liveness::restore(TIMES, boot, phase, &log.metas(), now).map_err(|why| why.to_string())?;
@@ -335,7 +335,7 @@ impl Host {
         let mut peers = None;
         for effect in effects {
             match effect {
-                Effect::Append { ticket, ops, acks } => self.submit(env, ops, Submitter::Fleet(ticket, acks)),
+                Effect::Append { ticket, ops, acks } => self.submit(env, ops, Submitter::RaftStore(ticket, acks)),
                 Effect::Peers(stores) => {
                     if let Some(node) = &mut self.node {
                         node.suspicion.peers = stores.len();
@@ -488,7 +488,7 @@ impl Host {
         }
         for submitter in told {
             match submitter {
-                Submitter::Fleet(ticket, acks) => self.persisted(env, ticket, acks),
+                Submitter::RaftStore(ticket, acks) => self.persisted(env, ticket, acks),
                 Submitter::Liveness(ticket) => self.step_liveness(env, LivenessEvent::Durable(ticket)),
             }
         }
@@ -496,7 +496,7 @@ impl Host {
     }
 
     /// The log writer tells the others first, and the fleet when it wants to know.
-    fn persisted(&mut self, env: &mut Env<'_>, ticket: Ticket, acks: Vec<(StoreId, PeerMessage)>) {
+    fn persisted(&mut self, env: &mut Env<'_>, ticket: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
         let Some(node) = &mut self.node else { return };
         // Without a clock reading nobody would take them.
         if let Ok(sent) = node.clock.reading() {
@@ -556,7 +556,7 @@ impl Host {
 
     /// The IO thread of a receiver: builds files from the frames, and tells the fleet. Says whether all came.
     pub(crate) fn receive_snapshot(&mut self, env: &mut Env<'_>, header: SnapshotHeader, frames: &[Bytes]) -> bool {
-        let mut intake = Intake::new(&header);
+        let mut intake = SnapshotReceiver::new(&header);
         let taken = frames.iter().all(|frame| intake.accept(&self.disk.engine, frame).is_ok());
         match intake.finish().filter(|_| taken) {
             Some(files) => {

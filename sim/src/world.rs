@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, SendError};
-use flotilla_range::boot::bootstrap;
-use flotilla_range::event::{Event, Token};
+use flotilla_range::event::{CallerId, Event};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
+use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogBatch, LogStore};
 use flotilla_types::{
@@ -89,7 +89,7 @@ pub(crate) struct World {
     queue: BTreeMap<(Duration, u64), Happening>,
     numbers: u64,
     /// Requests that a store has not answered yet: who asked.
-    open: BTreeMap<Token, (StoreId, StoreId, CallId)>,
+    open: BTreeMap<CallerId, (StoreId, StoreId, CallId)>,
     /// Plans of the run that are due.
     due: Vec<u64>,
     /// Messages of requests and of replication that have arrived.
@@ -367,7 +367,7 @@ impl World {
             }
             Post::Request(call, request) => {
                 self.numbers += 1;
-                let token = Token(self.numbers);
+                let token = CallerId(self.numbers);
                 self.open.insert(token, (from, to, call));
                 self.tell(to, Event::Request { token, request });
             }
@@ -493,7 +493,7 @@ impl World {
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
         let (call, answered) = self.outbox.call(store);
         self.numbers += 1;
-        let token = Token(self.numbers);
+        let token = CallerId(self.numbers);
         self.open.insert(token, (store, store, call));
         self.tell(store, Event::Request { token, request: RangeRequest { range, timeout: patience, command } });
         let told = Arc::new(Mutex::new(None));

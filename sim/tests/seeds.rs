@@ -35,7 +35,7 @@ fn a_short_set_of_seeds_is_clean() {
     }
 }
 
-/// Each of these found a bug once (docs/simulation.md). What they do has changed since; they cost nothing.
+/// Each of these found a bug once (docs/design/simulation.md). What they do has changed since; they cost nothing.
 #[test]
 fn seeds_that_failed_once_are_clean() {
     for seed in [50, 73, 77, 79, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {

@@ -1,6 +1,6 @@
 //! Tables over kv. So far the order-preserving encoding of keys.
 //!
-//! A row's key is `08`, table, index, columns, family (docs/durability.md, key map). The bytes of a key compare as the
+//! A row's key is `08`, table, index, columns, family (docs/design/durability.md, key map). The bytes of a key compare as the
 //! values in it do, column by column, so that a range of values is a span of keys. Every part is prefix-free: no value's
 //! bytes begin with another value's, so what follows a part never disturbs its order.
 //!

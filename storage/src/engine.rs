@@ -1,4 +1,4 @@
-//! The contract of the ordered store that holds the state of all replicas of one store ("KV" in docs/durability.md).
+//! The contract of the ordered store that holds the state of all replicas of one store ("KV" in docs/design/durability.md).
 //!
 //! Promises, held alike by RocksDB (`rocks`) and by the twin in memory (`memory`):
 //! - One memtable sequence: a `WriteBatch` is atomic, and after a crash the content equals what it was at some earlier

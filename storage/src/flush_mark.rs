@@ -1,4 +1,4 @@
-//! The flush mark: one record that tells how much of the engine's history is durable (docs/durability.md, "Apply").
+//! The flush mark: one record that tells how much of the engine's history is durable (docs/design/durability.md, "Apply").
 //!
 //! Every so often the store writes the count of its changes so far as `00 mark`. Once the flushed tier shows that record,
 //! everything written before it is flushed too, because the engine loses only from the end (law 1). One read per store

@@ -1,4 +1,4 @@
-//! Which old versions may go, and who may say so (docs/durability.md, "Old versions").
+//! Which old versions may go, and who may say so (docs/design/durability.md, "Old versions").
 //!
 //! A range's log raises its threshold: reads at or below it are refused. Of a key's versions at or below, reads above see
 //! only the newest, and not even that one if it says that the key is gone. What nobody can see is dropped while RocksDB

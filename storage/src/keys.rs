@@ -40,7 +40,7 @@ pub struct KeyError {
     key: Vec<u8>,
 }
 
-/// The flush mark (docs/durability.md, "Apply").
+/// The flush mark (docs/design/durability.md, "Apply").
 #[must_use]
 pub fn flush_mark() -> Vec<u8> {
     store_local("mark")

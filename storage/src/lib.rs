@@ -1,6 +1,6 @@
 //! Ordered bytes on a disk: the engine that holds state, multi-version values on top of it, and the Raft log.
 //!
-//! Two engines per store, ordered by the three laws of docs/durability.md: KV is a prefix of its own history, Log is
+//! Two engines per store, ordered by the three laws of docs/design/durability.md: KV is a prefix of its own history, Log is
 //! ahead of KV, and each judges its own facts.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -1,4 +1,4 @@
-//! The contract of the Raft log store ("Log" in docs/durability.md): entries, terms, votes, promises, births and the
+//! The contract of the Raft log store ("Log" in docs/design/durability.md): entries, terms, votes, promises, births and the
 //! store's own facts, for all replicas of one store.
 //!
 //! Promises: a `LogBatch` is atomic; when `write` has returned, all of it survives a power loss; an error of `write`
@@ -33,7 +33,7 @@ pub struct HardState {
 /// A replica's word that it helps nobody but the leader of `term` while its store supports the leader's store in
 /// `epoch` (leases 3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Promise {
+pub struct LeadSupport {
     /// The leader's term.
     pub term: Term,
     /// The leader.
@@ -46,7 +46,7 @@ pub struct Promise {
 
 /// Where a replica that was born by a split comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Birth {
+pub struct SplitOrigin {
     /// The range that split.
     pub parent: RangeId,
     /// This store's replica of it.
@@ -61,13 +61,13 @@ pub struct LogHead {
     /// Which incarnation the log belongs to.
     pub replica: ReplicaId,
     /// Set until the split that made it is flushed in KV.
-    pub birth: Option<Birth>,
+    pub birth: Option<SplitOrigin>,
     /// Term, vote, commit.
     pub hard: HardState,
     /// What `hard` was written with: the last entry at that time. A log whose last entry lies below has lost a file.
     pub hard_last: LogPos,
     /// The active or stale promise.
-    pub promise: Option<Promise>,
+    pub promise: Option<LeadSupport>,
     /// Everything at or below was given up, or never existed.
     pub trunc: LogPos,
     /// Last entry; `trunc` if there is none.
@@ -118,7 +118,7 @@ pub enum LogOp {
         /// Incarnation.
         replica: ReplicaId,
         /// Set for a child of a split.
-        birth: Option<Birth>,
+        birth: Option<SplitOrigin>,
         /// Where its log begins: INIT for a child, zero for an uninitialised replica.
         trunc: LogPos,
         /// Term and vote to start with (kept from an uninitialised predecessor with the same id).
@@ -146,11 +146,11 @@ pub enum LogOp {
         through: LogPos,
     },
     /// Sets or clears the promise.
-    Promise {
+    LeadSupport {
         /// Range.
         range: RangeId,
         /// The promise.
-        promise: Option<Promise>,
+        promise: Option<LeadSupport>,
     },
     /// Empties the log after a snapshot: it begins at `at`; incarnation, birth and promise stay.
     Reset {

@@ -1,4 +1,4 @@
-//! The log's mark: which batch was synced last, kept beside the log (docs/durability.md, "Log").
+//! The log's mark: which batch was synced last, kept beside the log (docs/design/durability.md, "Log").
 //!
 //! Two slots of 512 bytes are written in turn after every sync, before anybody is told of it; the mark itself is synced
 //! once a second. A log that recovers to less than its mark has lost a synced tail. A crash of the process loses

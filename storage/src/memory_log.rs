@@ -78,7 +78,7 @@ impl Inner {
                 (head.hard, head.hard_last) = (*hard, head.last);
             }
             LogOp::Truncate { range, through } => self.range(*range)?.truncate(*through),
-            LogOp::Promise { range, promise } => self.range(*range)?.head.promise = *promise,
+            LogOp::LeadSupport { range, promise } => self.range(*range)?.head.promise = *promise,
             LogOp::Reset { range, at, hard } => {
                 let log = self.range(*range)?;
                 log.entries.clear();

@@ -2,7 +2,7 @@
 //!
 //! A version's key is `keys::version`; its value is one byte of flags (bit 0: the key was deleted; bit 1: a request id
 //! follows), the 16 bytes of the id if there is one, and the payload. The id makes a version the record that a request
-//! was done (docs/durability.md, "Requests take effect once").
+//! was done (docs/design/durability.md, "Requests take effect once").
 //!
 //! Works on any `Reader`: the live engine, or a snapshot. Locks of transactions lie in a region of their own and are no
 //! matter of this module.

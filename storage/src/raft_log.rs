@@ -1,4 +1,4 @@
-//! The Raft log on a disk: `LogStore` on raft-engine (docs/durability.md, "Log").
+//! The Raft log on a disk: `LogStore` on raft-engine (docs/design/durability.md, "Log").
 //!
 //! One raft-engine group per range holds its entries, and is there only while there are any: an empty group would take more
 //! memory than all else that a sleeping replica needs. What is not an entry is one record per range, its head, in one of 256
@@ -29,8 +29,8 @@ use raft_engine::{Command, Config, Error, LogBatch as EngineBatch, MessageExt, R
 use raft_proto::eraftpb;
 
 use crate::log::{
-    Birth, HardState, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey, Promise,
-    ReadLogError,
+    HardState, LeadSupport, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey,
+    ReadLogError, SplitOrigin,
 };
 use crate::{doctor, mark};
 
@@ -293,7 +293,7 @@ fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
             }
             Ok(_) => {}
             // With an empty log the replica would vote for leaders that lack what it has acknowledged. So it has lost a part that was
-            // there, and is replaced (`flotilla_range::boot`).
+            // there, and is replaced (`flotilla_range::raftstore::boot`).
             Err(error) => {
                 tracing::error!(%range, %error, "the end of a log cannot be read");
                 head.hard_last.index = LogIndex(last);
@@ -442,7 +442,7 @@ impl Staged<'_> {
                 self.out.add_command(range.0, if empties { Command::Clean } else { compact });
                 self.put(*range, LogHead { trunc: *through, last: head.last.max(*through), ..head })
             }
-            LogOp::Promise { range, promise } => {
+            LogOp::LeadSupport { range, promise } => {
                 let head = self.head(*range)?;
                 self.put(*range, LogHead { promise: *promise, ..head })
             }
@@ -571,14 +571,14 @@ fn decode_head(bytes: &[u8]) -> Result<LogHead, RecordError> {
     Ok(LogHead { replica, birth, hard, hard_last, promise, trunc, last: trunc })
 }
 
-fn read_birth(record: &mut RecordReader<'_>) -> Result<Birth, RecordError> {
+fn read_birth(record: &mut RecordReader<'_>) -> Result<SplitOrigin, RecordError> {
     let (parent, parent_replica) = (RangeId(record.u64()?), ReplicaId(record.u64()?));
-    Ok(Birth { parent, parent_replica, at: LogIndex(record.u64()?) })
+    Ok(SplitOrigin { parent, parent_replica, at: LogIndex(record.u64()?) })
 }
 
-fn read_promise(record: &mut RecordReader<'_>) -> Result<Promise, RecordError> {
+fn read_promise(record: &mut RecordReader<'_>) -> Result<LeadSupport, RecordError> {
     let (term, leader_replica) = (Term(record.u64()?), ReplicaId(record.u64()?));
-    Ok(Promise { term, leader_replica, leader_store: StoreId(record.u64()?), epoch: record.u64()? })
+    Ok(LeadSupport { term, leader_replica, leader_store: StoreId(record.u64()?), epoch: record.u64()? })
 }
 
 fn encode_meta(key: MetaKey) -> Vec<u8> {

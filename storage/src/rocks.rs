@@ -1,4 +1,4 @@
-//! The engine on a disk: RocksDB with one column family and without its write-ahead log (docs/durability.md).
+//! The engine on a disk: RocksDB with one column family and without its write-ahead log (docs/design/durability.md).
 //!
 //! Why one family: law 1 holds because there is one memtable sequence; two families flush apart and break it at the
 //! first crash. Why no write-ahead log: the Raft log is the log. `unordered_write`, `pipelined_write` and
@@ -27,7 +27,7 @@ use crate::gc::{Collector, GcThresholds, ViewGuard};
 use crate::keys;
 use crate::keys::PhysicalSpan;
 
-pub use finder::Finder;
+pub use finder::PointReader;
 use finder::Stopwatch;
 
 const MIB: usize = 1 << 20;
@@ -99,8 +99,8 @@ impl RocksEngine {
 
     /// A reader of the live state for a thread that looks for single keys again and again.
     #[must_use]
-    pub fn finder(self: &Arc<Self>) -> Finder {
-        Finder::new(Arc::clone(self))
+    pub fn finder(self: &Arc<Self>) -> PointReader {
+        PointReader::new(Arc::clone(self))
     }
 
     fn property(&self, name: &str) -> u64 {
@@ -451,7 +451,7 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
-    /// Of a `Finder`, to which the cursor's whole life counts: a clock for each step would cost more than the step.
+    /// Of a `PointReader`, to which the cursor's whole life counts: a clock for each step would cost more than the step.
     _stopwatch: Option<Stopwatch<'a>>,
 }
 

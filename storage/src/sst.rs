@@ -1,4 +1,4 @@
-//! Sorted files: how a received snapshot enters the engine (docs/durability.md, "Snapshots").
+//! Sorted files: how a received snapshot enters the engine (docs/design/durability.md, "Snapshots").
 
 use bytes::Bytes;
 

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use flotilla_storage::engine::{Engine, Reader, WriteBatch};
 use flotilla_storage::keys::{self, RangeRecord};
-use flotilla_storage::log::{Birth, HardState, LogBatch, LogEntry, LogOp, LogPos, LogStore, MetaKey, Promise};
+use flotilla_storage::log::{
+    HardState, LeadSupport, LogBatch, LogEntry, LogOp, LogPos, LogStore, MetaKey, SplitOrigin,
+};
 use flotilla_storage::raft_log::{EngineLog, Tail};
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id};
@@ -109,10 +111,10 @@ fn log_content(log: &EngineLog, birth: bool) {
         LogOp::Hard { range, hard: hard(6, 1, 12) },
     ]);
     let (term, leader) = (Term(6), ReplicaId(2));
-    let promise = Promise { term, leader_replica: leader, leader_store: StoreId(2), epoch: 1 << 32 | 5 };
-    write(vec![LogOp::Promise { range, promise: Some(promise) }]);
+    let promise = LeadSupport { term, leader_replica: leader, leader_store: StoreId(2), epoch: 1 << 32 | 5 };
+    write(vec![LogOp::LeadSupport { range, promise: Some(promise) }]);
     if birth {
-        let birth = Birth { parent: range, parent_replica: ReplicaId(1), at: LogIndex(13) };
+        let birth = SplitOrigin { parent: range, parent_replica: ReplicaId(1), at: LogIndex(13) };
         write(vec![create(7, Some(birth)), LogOp::Hard { range: RangeId(7), hard: hard(6, 1, 10) }]);
     }
 }

@@ -1,4 +1,4 @@
-//! Protected timestamps: who needs which old versions, and until when (docs/durability.md, "Protected timestamps").
+//! Protected timestamps: who needs which old versions, and until when (docs/design/durability.md, "Protected timestamps").
 
 use std::time::Duration;
 

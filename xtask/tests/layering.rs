@@ -1,4 +1,4 @@
-//! Holds the arrows of docs/architecture.md: which crate may name which.
+//! Holds the arrows of docs/design/architecture.md: which crate may name which.
 
 use std::collections::{BTreeMap, BTreeSet};
 

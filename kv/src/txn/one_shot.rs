@@ -150,7 +150,7 @@ impl Router {
             if self.shared.clock.mono() >= deadline {
                 return Err(error);
             }
-            metrics::counter!("flotilla_txn_one_shots_redone_total").increment(1);
+            metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
             self.pause(backoff.pause(&self.shared.dice), deadline).await;
         }
         Err(KvError::DeadlineExceeded { why: "it was tried too often".to_owned() })
@@ -185,7 +185,7 @@ impl Router {
             if self.shared.clock.mono() >= deadline {
                 return Err(error);
             }
-            metrics::counter!("flotilla_txn_one_shots_redone_total").increment(1);
+            metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
             self.pause(backoff.pause(&self.shared.dice), deadline).await;
         }
     }

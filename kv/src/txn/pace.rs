@@ -54,7 +54,7 @@ impl Router {
 
     fn run_in(&self, place: Option<Arc<()>>, task: impl Future<Output = ()> + Send + 'static) {
         let Some(place) = place else {
-            metrics::counter!("flotilla_txn_cleanups_left_total").increment(1);
+            metrics::counter!("flotilla_txn_cleanups_skipped_total").increment(1);
             return;
         };
         let task = async move {

@@ -1,5 +1,5 @@
 //! The auditor: on the node that leads the system range, and nowhere else, it has every range hashed by all its replicas now
-//! and then, compares, and says what follows (docs/durability.md, "Checking that replicas agree").
+//! and then, compares, and says what follows (docs/design/durability.md, "Checking that replicas agree").
 //!
 //! One range after the other, so that the load does not depend on how many there are. A range that was never checked, or
 //! has another descriptor than at its last check (a split, a new replica), or has a replica on a store that started
@@ -18,7 +18,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
 use super::Cluster;
-use super::keeper::RangeKeeper;
+use super::keeper::RangeWorker;
 use crate::store::StoreHandle;
 
 /// How long one range's check may take: some hundred MiB at the rate at which stores hash.
@@ -38,12 +38,12 @@ const LAGGARD: Duration = Duration::from_secs(3);
 const AGAIN: Duration = Duration::from_secs(30);
 
 /// See the module's page.
-pub(super) struct Auditor {
+pub(super) struct ConsistencyChecker {
     pub(super) cluster: Arc<Cluster>,
     pub(super) router: Router,
     pub(super) store: StoreHandle,
     /// Tells the placement driver, which runs where this does.
-    pub(super) keeper: Arc<RangeKeeper>,
+    pub(super) keeper: Arc<RangeWorker>,
     /// How often each range is checked.
     pub(super) every: Duration,
 }
@@ -109,7 +109,7 @@ impl Memory {
     }
 }
 
-impl Auditor {
+impl ConsistencyChecker {
     /// Checks, until it is dropped.
     pub(super) async fn run(self) {
         let mut memory = Memory::default();
@@ -185,7 +185,7 @@ impl Auditor {
                 tracing::error!(
                     range = %range.range, ?hashes, differs,
                     "the replicas of a range differ and no majority says which is right: it serves nobody until a person \
-                     decides (docs/operations.md)"
+                     decides (docs/guides/operations.md)"
                 );
                 self.tell_diverged(&range, true).await;
             }

@@ -18,7 +18,7 @@ use flotilla_types::{ConfTarget, Key, KeySpan, RangeDescriptor, RangeId, Replica
 use futures::future::join_all;
 use tokio::task::JoinSet;
 
-use super::keeper::RangeKeeper;
+use super::keeper::RangeWorker;
 use crate::peer::Peers;
 use crate::store::StoreHandle;
 
@@ -45,7 +45,7 @@ pub(super) struct Driver {
     pub(super) router: Router,
     pub(super) store: StoreHandle,
     pub(super) peers: Arc<Peers>,
-    pub(super) keeper: Arc<RangeKeeper>,
+    pub(super) keeper: Arc<RangeWorker>,
     pub(super) config: CheckerConfig,
     /// A store that was not heard of for this long is dead: its replicas are replaced. At least a look longer than `SUSPECT_AFTER`.
     pub(super) dead_after: Duration,
@@ -299,7 +299,7 @@ async fn carry_out(router: Router, start: Key, operator: Operator) -> (RangeId, 
         Ok(_) => metrics::counter!("flotilla_operators_done_total").increment(1),
         Err(error) => {
             tracing::info!(%range, ?urgency, %error, "an operator was given up");
-            metrics::counter!("flotilla_operators_given_up_total").increment(1);
+            metrics::counter!("flotilla_operators_failed_total").increment(1);
             // A range that can do nothing at this moment is not asked again at once.
             tokio::time::sleep(EVERY).await;
         }

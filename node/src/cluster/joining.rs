@@ -41,7 +41,7 @@ pub enum InitRefused {
 type InitAnswer = oneshot::Sender<Result<ClusterId, InitRefused>>;
 
 /// Where a request to begin a cluster goes while the node is fresh.
-pub struct InitDesk {
+pub struct InitHandler {
     state: Mutex<InitState>,
 }
 
@@ -51,7 +51,7 @@ enum InitState {
     Member(ClusterId),
 }
 
-impl InitDesk {
+impl InitHandler {
     /// A desk, and what comes to it.
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<InitAnswer>) {
@@ -109,7 +109,7 @@ pub async fn become_member(
     me: &Contact,
     join: &[String],
     peers: &Peers,
-    desk: &InitDesk,
+    desk: &InitHandler,
     asked: mpsc::Receiver<InitAnswer>,
 ) -> (Membership, Option<InitAnswer>) {
     tokio::select! {
@@ -119,7 +119,7 @@ pub async fn become_member(
 }
 
 /// Asks the nodes of `--join` until one takes this one in.
-async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Peers, desk: &InitDesk) -> Membership {
+async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Peers, desk: &InitHandler) -> Membership {
     let mut pause = PAUSE_MIN;
     let mut told = BTreeMap::new();
     loop {

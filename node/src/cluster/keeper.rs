@@ -13,7 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::lock::lock;
 use crate::peer::directory::Directory;
-use crate::ports::{Keeper, Push};
+use crate::ports::{Push, RangeTasks};
 use crate::store::StoreHandle;
 
 /// Records written at once.
@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// See the module's page.
-pub struct RangeKeeper {
+pub struct RangeWorker {
     wanted: Mutex<Wanted>,
     /// Told when something is wanted.
     filled: Notify,
@@ -44,7 +44,7 @@ struct Wanted {
     confirm: BTreeMap<RangeId, Key>,
 }
 
-impl RangeKeeper {
+impl RangeWorker {
     /// What a store starts with; `Cluster::start` puts it to work.
     #[must_use]
     pub fn new(directory: Arc<Directory>) -> Arc<Self> {
@@ -130,7 +130,7 @@ impl RangeKeeper {
     }
 }
 
-impl Keeper for RangeKeeper {
+impl RangeTasks for RangeWorker {
     fn lead(&self, descriptor: RangeDescriptor) {
         if descriptor.range == RangeId::META1 {
             self.directory.learn_root(descriptor);
@@ -153,7 +153,7 @@ impl Keeper for RangeKeeper {
 
     fn lost(&self, range: RangeId, why: &str) {
         tracing::error!(%range, why, "a replica is out of order and waits to be replaced");
-        metrics::counter!("flotilla_replicas_lost_total").increment(1);
+        metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
         self.moved.notify_one();
     }
 }

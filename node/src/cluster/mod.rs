@@ -1,5 +1,5 @@
 //! The node as a member of its cluster: how it becomes one, who the others are, and what has to be done for ranges
-//! outside of their own log (docs/cluster.md).
+//! outside of their own log (docs/design/cluster.md).
 //!
 //! The list of nodes is one record of the system range (`registry`); every node keeps a copy (`peer::directory`) and
 //! looks at the record now and then, or when somebody calls whom it does not know.
@@ -26,16 +26,16 @@ use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid}
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
-use self::auditor::Auditor;
+use self::auditor::ConsistencyChecker;
 use self::driver::Driver;
 use self::ids::RangeIds;
 use self::joining::find_others;
-pub use self::joining::{InitDesk, InitRefused, Membership, become_member};
-pub use self::keeper::RangeKeeper;
+pub use self::joining::{InitHandler, InitRefused, Membership, become_member};
+pub use self::keeper::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::survey_in;
 use crate::peer::member::{Contact, Member};
-use crate::peer::{JoinDesk, Peers, check_offset, malformed};
+use crate::peer::{JoinHandler, Peers, check_offset, malformed};
 use crate::store::StoreHandle;
 
 /// How often the registry is looked at although nothing asks for it.
@@ -80,7 +80,7 @@ impl Cluster {
         contact: Contact,
         router: &Router,
         peers: &Arc<Peers>,
-        keeper: &Arc<RangeKeeper>,
+        keeper: &Arc<RangeWorker>,
         config: ClusterConfig,
     ) -> (Arc<Self>, JoinSet<()>) {
         let identity = store.identity();
@@ -94,7 +94,7 @@ impl Cluster {
             ids: RangeIds::default(),
             entered: AtomicBool::new(false),
         });
-        peers.set_desk(Arc::clone(&cluster) as Arc<dyn JoinDesk>);
+        peers.set_desk(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(keeper).run(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(keeper).push_all(router.clone(), store.clone()));
@@ -113,7 +113,7 @@ impl Cluster {
         if !config.check_interval.is_zero() {
             let (router, store, keeper) = (router.clone(), store.clone(), Arc::clone(keeper));
             let cluster = Arc::clone(&cluster);
-            let auditor = Auditor { cluster, router, store, keeper, every: config.check_interval };
+            let auditor = ConsistencyChecker { cluster, router, store, keeper, every: config.check_interval };
             tasks.spawn(auditor.run());
         }
         (cluster, tasks)
@@ -266,7 +266,7 @@ impl Cluster {
 }
 
 #[tonic::async_trait]
-impl JoinDesk for Cluster {
+impl JoinHandler for Cluster {
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
         let uuid = StoreUuid::try_from(&request.store_uuid[..]).map_err(|error| malformed(&error))?;
         let contact = request.contact.ok_or_else(|| Status::invalid_argument("the caller's contact is missing"))?;

@@ -1,5 +1,5 @@
 //! The protected timestamps, read now and then for the leaders of this store: they raise no GC threshold above what they know
-//! (docs/durability.md, "Protected timestamps"). While they cannot be read, old versions stay.
+//! (docs/design/durability.md, "Protected timestamps"). While they cannot be read, old versions stay.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub(super) async fn follow(router: Router, store: StoreHandle, looks: Duration) 
                 store.protections(protections);
             }
             Err(error) => {
-                metrics::counter!("flotilla_protections_unread_total").increment(1);
+                metrics::counter!("flotilla_protection_read_errors_total").increment(1);
                 tracing::info!(%error, "what is protected cannot be read: old versions stay until it can");
             }
         }

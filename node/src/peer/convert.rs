@@ -6,7 +6,7 @@ use flotilla_proto::gate::{WireError, needed};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::{Chunk, Survey};
 use flotilla_range::liveness::{GivenHint, Heartbeat, HeartbeatReply};
-use flotilla_range::message::{Ack, Beat, BeatReply, Envelope};
+use flotilla_range::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
 
 pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
@@ -54,8 +54,8 @@ pub(super) fn ack_in(ack: wire::Ack) -> Ack {
     }
 }
 
-pub(super) fn beat_out(beat: Beat) -> wire::Beat {
-    wire::Beat {
+pub(super) fn beat_out(beat: RaftHeartbeat) -> wire::RaftHeartbeat {
+    wire::RaftHeartbeat {
         range_id: beat.range.0,
         from: beat.from.0,
         to: beat.to.0,
@@ -66,8 +66,8 @@ pub(super) fn beat_out(beat: Beat) -> wire::Beat {
     }
 }
 
-pub(super) fn beat_in(beat: wire::Beat) -> Beat {
-    Beat {
+pub(super) fn beat_in(beat: wire::RaftHeartbeat) -> RaftHeartbeat {
+    RaftHeartbeat {
         range: RangeId(beat.range_id),
         from: ReplicaId(beat.from),
         to: ReplicaId(beat.to),
@@ -78,8 +78,8 @@ pub(super) fn beat_in(beat: wire::Beat) -> Beat {
     }
 }
 
-pub(super) fn beat_reply_out(reply: BeatReply) -> wire::BeatReply {
-    wire::BeatReply {
+pub(super) fn beat_reply_out(reply: RaftHeartbeatResponse) -> wire::RaftHeartbeatResponse {
+    wire::RaftHeartbeatResponse {
         range_id: reply.range.0,
         from: reply.from.0,
         to: reply.to.0,
@@ -92,8 +92,8 @@ pub(super) fn beat_reply_out(reply: BeatReply) -> wire::BeatReply {
     }
 }
 
-pub(super) fn beat_reply_in(reply: wire::BeatReply) -> BeatReply {
-    BeatReply {
+pub(super) fn beat_reply_in(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeatResponse {
+    RaftHeartbeatResponse {
         range: RangeId(reply.range_id),
         from: ReplicaId(reply.from),
         to: ReplicaId(reply.to),

@@ -47,7 +47,7 @@ struct Known {
 
 /// Why a node that presents itself is not believed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Stranger {
+pub enum HandshakeError {
     /// The registry has not told of it (yet).
     #[error("node {0} is not known here: it was removed, or it joined a moment ago; it may ask again")]
     Unknown(StoreId),
@@ -179,20 +179,20 @@ impl Directory {
     ///
     /// # Errors
     /// It is not who it says.
-    pub fn present(&self, member: Member, boot: u32, nonce: u64, recovered: LogSeq) -> Result<(), Stranger> {
+    pub fn present(&self, member: Member, boot: u32, nonce: u64, recovered: LogSeq) -> Result<(), HandshakeError> {
         let (store, presented) = (member.store, member.uuid);
         let mut state = self.state();
-        let known = state.members.get_mut(&store).ok_or(Stranger::Unknown(store))?;
+        let known = state.members.get_mut(&store).ok_or(HandshakeError::Unknown(store))?;
         if known.member.uuid != presented {
-            return Err(Stranger::OtherDirectory { store, known: known.member.uuid, presented });
+            return Err(HandshakeError::OtherDirectory { store, known: known.member.uuid, presented });
         }
         let other = boot == known.boot && known.nonce != 0 && known.nonce != nonce;
         if boot < known.boot || other {
-            return Err(Stranger::Copy { store, known: known.boot, presented: boot });
+            return Err(HandshakeError::Copy { store, known: known.boot, presented: boot });
         }
         // Only of another start: within one, words overtake each other on different streams.
         if boot > known.boot && recovered < known.synced {
-            return Err(Stranger::Rewound { store, synced: known.synced.0, recovered: recovered.0 });
+            return Err(HandshakeError::Rewound { store, synced: known.synced.0, recovered: recovered.0 });
         }
         let new = Known { member, boot, nonce, synced: known.synced.max(recovered), presented: true };
         let changed = *known != new;
@@ -387,14 +387,17 @@ mod tests {
     fn a_number_belongs_to_one_directory_and_to_its_newest_start() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
-        assert!(matches!(directory.present(member(2, 2), 1, 10, LogSeq(10)), Err(Stranger::Unknown(_))));
+        assert!(matches!(directory.present(member(2, 2), 1, 10, LogSeq(10)), Err(HandshakeError::Unknown(_))));
         directory.learn(vec![member(2, 2)]);
         directory.present(member(2, 2), 5, 50, LogSeq(10)).unwrap();
         directory.present(member(2, 2), 5, 50, LogSeq(10)).unwrap();
-        assert!(matches!(directory.present(member(2, 9), 6, 60, LogSeq(10)), Err(Stranger::OtherDirectory { .. })));
-        assert!(matches!(directory.present(member(2, 2), 4, 40, LogSeq(10)), Err(Stranger::Copy { .. })));
+        assert!(matches!(
+            directory.present(member(2, 9), 6, 60, LogSeq(10)),
+            Err(HandshakeError::OtherDirectory { .. })
+        ));
+        assert!(matches!(directory.present(member(2, 2), 4, 40, LogSeq(10)), Err(HandshakeError::Copy { .. })));
         assert!(
-            matches!(directory.present(member(2, 2), 5, 51, LogSeq(10)), Err(Stranger::Copy { .. })),
+            matches!(directory.present(member(2, 2), 5, 51, LogSeq(10)), Err(HandshakeError::Copy { .. })),
             "the same start twice"
         );
         directory.learn(vec![member(2, 2)]);
@@ -436,7 +439,7 @@ mod tests {
         for directory in [directory, Directory::open(dir.path()).unwrap()] {
             assert_eq!(
                 start(&directory, 2, 39),
-                Err(Stranger::Rewound { store: StoreId(2), synced: 40, recovered: 39 })
+                Err(HandshakeError::Rewound { store: StoreId(2), synced: 40, recovered: 39 })
             );
             start(&directory, 2, 41).unwrap();
             directory.heard_synced(StoreId(2), 1, LogSeq(1000));

@@ -10,7 +10,7 @@ use flotilla_storage::log::LogSeq;
 use flotilla_types::{ClusterId, StoreId, StoreUuid, nanoseconds};
 use tonic::{Code, Status};
 
-use super::directory::{Directory, Stranger};
+use super::directory::{Directory, HandshakeError};
 use super::member::{Contact, Member};
 use crate::lock::lock;
 use crate::store::Identity;
@@ -20,7 +20,7 @@ const FENCED: &str = "flotilla-fenced";
 
 /// This node, as it presents itself.
 #[derive(Debug, Clone)]
-pub(super) struct Me {
+pub(super) struct LocalNode {
     pub(super) identity: Identity,
     pub(super) boot: u32,
     /// Drawn at the start of the process.
@@ -38,7 +38,7 @@ pub(super) struct Caller {
     pub(super) boot: u32,
 }
 
-impl Me {
+impl LocalNode {
     /// For the node that is meant to be reached.
     pub(super) fn hello(&self, called: StoreId) -> wire::Hello {
         wire::Hello {
@@ -95,7 +95,7 @@ impl Me {
 }
 
 #[cfg(test)]
-impl Me {
+impl LocalNode {
     /// A store of a test's cluster, on this machine.
     pub(super) fn local(n: u8, port: u16) -> Self {
         let identity = Identity { cluster: ClusterId([1; 16]), uuid: StoreUuid([n; 16]), store: StoreId(u64::from(n)) };
@@ -136,10 +136,12 @@ pub(crate) fn check_offset(theirs_ns: u64, ours: Duration) -> Result<(), Status>
 }
 
 /// Why a stranger is turned away.
-pub(super) fn refusal(stranger: &Stranger) -> Status {
+pub(super) fn refusal(stranger: &HandshakeError) -> Status {
     let code = match stranger {
-        Stranger::Unknown(_) => Code::Unavailable,
-        Stranger::OtherDirectory { .. } | Stranger::Copy { .. } | Stranger::Rewound { .. } => Code::FailedPrecondition,
+        HandshakeError::Unknown(_) => Code::Unavailable,
+        HandshakeError::OtherDirectory { .. } | HandshakeError::Copy { .. } | HandshakeError::Rewound { .. } => {
+            Code::FailedPrecondition
+        }
     };
     let mut status = Status::new(code, stranger.to_string());
     if code == Code::FailedPrecondition {

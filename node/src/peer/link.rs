@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_kv::SendError;
 use flotilla_proto::internal::ForwardedRequest;
 use flotilla_range::liveness::LivenessMessage;
-use flotilla_range::message::{Ack, Beat, BeatReply, Envelope};
+use flotilla_range::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
@@ -44,8 +44,8 @@ pub(super) enum RaftItem {
 /// What travels on the heartbeat lane.
 pub(super) enum HeartbeatItem {
     Liveness(LivenessMessage),
-    Beats(Vec<Beat>),
-    BeatReplies(Vec<BeatReply>),
+    Beats(Vec<RaftHeartbeat>),
+    BeatReplies(Vec<RaftHeartbeatResponse>),
 }
 
 impl Weighed for RaftItem {

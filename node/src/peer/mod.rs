@@ -1,4 +1,4 @@
-//! How nodes talk to each other: standing streams on a port of its own (docs/cluster.md).
+//! How nodes talk to each other: standing streams on a port of its own (docs/design/cluster.md).
 //!
 //! ```text
 //!  fleet, liveness ──► Network ──► Outbox ──► lane (raft | heartbeats) ══ stream ══► port ─────────► StoreHandle
@@ -47,7 +47,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use self::directory::Directory;
-use self::hello::{Me, Refusals};
+use self::hello::{LocalNode, Refusals};
 use self::link::{HeartbeatItem, Link, RaftItem};
 use self::member::Contact;
 use self::meters::{Lane, PeerMeters};
@@ -67,7 +67,7 @@ const NEWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Takes nodes into the cluster.
 #[tonic::async_trait]
-pub trait JoinDesk: Send + Sync + 'static {
+pub trait JoinHandler: Send + Sync + 'static {
     /// A node asks to be taken in.
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status>;
 }
@@ -81,9 +81,9 @@ pub struct Peers {
     clock: Arc<NodeClock>,
     links: DashMap<StoreId, Arc<Link>>,
     meters: DashMap<StoreId, Arc<PeerMeters>>,
-    me: OnceLock<Me>,
+    me: OnceLock<LocalNode>,
     store: OnceLock<StoreHandle>,
-    desk: OnceLock<Arc<dyn JoinDesk>>,
+    desk: OnceLock<Arc<dyn JoinHandler>>,
     on_fenced: Box<dyn Fn(&str) + Send + Sync>,
     /// The last node that called and is not in the directory, and where it says that it is.
     unknown_caller: watch::Sender<(StoreId, String)>,
@@ -137,7 +137,7 @@ impl Peers {
 
     /// This node's store runs: from now on peers are dialled and listened to.
     pub fn attach(self: &Arc<Self>, store: StoreHandle, contact: Contact) {
-        let me = Me {
+        let me = LocalNode {
             identity: store.identity(),
             boot: store.boot(),
             nonce: rand::random(),
@@ -153,7 +153,7 @@ impl Peers {
     }
 
     /// Who takes nodes in.
-    pub fn set_desk(&self, desk: Arc<dyn JoinDesk>) {
+    pub fn set_desk(&self, desk: Arc<dyn JoinHandler>) {
         let _ = self.desk.set(desk);
     }
 
@@ -225,7 +225,7 @@ impl Peers {
         self.clock.max_offset()
     }
 
-    fn me(&self) -> Option<&Me> {
+    fn me(&self) -> Option<&LocalNode> {
         self.me.get()
     }
 
@@ -233,7 +233,7 @@ impl Peers {
         self.store.get().cloned()
     }
 
-    fn desk(&self) -> Result<Arc<dyn JoinDesk>, Status> {
+    fn desk(&self) -> Result<Arc<dyn JoinHandler>, Status> {
         let why = "this node belongs to no cluster yet: run 'flotilla init' on one node of a new cluster, once";
         self.desk.get().cloned().ok_or_else(|| Status::failed_precondition(why))
     }
@@ -454,7 +454,7 @@ impl Network for PeerNetwork {
     }
 
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet> {
-        Box::new(snapshots::Outlet::open(&self.0, to, header))
+        Box::new(snapshots::SnapshotSender::open(&self.0, to, header))
     }
 }
 

@@ -195,7 +195,7 @@ impl Peer for PeerService {
     }
 }
 
-fn replica_out((status, bytes): &(flotilla_range::fleet::RangeStatus, u64)) -> wire::Replica {
+fn replica_out((status, bytes): &(flotilla_range::raftstore::RangeStatus, u64)) -> wire::Replica {
     wire::Replica {
         range_id: status.descriptor.range.0,
         leads: status.leads,
@@ -275,7 +275,7 @@ impl Peers {
         if caller.boot >= known {
             return Ok(());
         }
-        let stranger = super::directory::Stranger::Copy { store: caller.store, known, presented: caller.boot };
+        let stranger = super::directory::HandshakeError::Copy { store: caller.store, known, presented: caller.boot };
         Err(refusal(&stranger))
     }
 }
@@ -290,21 +290,21 @@ mod tests {
     use crate::clock::NodeClock;
     use crate::fixture::range_on;
     use crate::peer::directory::Directory;
-    use crate::peer::hello::Me;
+    use crate::peer::hello::LocalNode;
 
     #[tokio::test]
     async fn who_is_known_and_means_another_node_is_learnt_from_and_brings_no_look_at_the_registry() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
-        directory.learn(vec![Me::local(2, 2).member()]);
+        directory.learn(vec![LocalNode::local(2, 2).member()]);
         let peers = Peers::new(Arc::clone(&directory), Arc::new(NodeClock::new(Duration::ZERO)), 0, |_| {});
-        assert!(peers.me.set(Me::local(1, 1)).is_ok());
+        assert!(peers.me.set(LocalNode::local(1, 1)).is_ok());
         let unknown = peers.unknown_callers();
-        let moved = Me::local(2, 20);
+        let moved = LocalNode::local(2, 20);
         peers.admit(Some(moved.hello(StoreId(3)))).unwrap_err();
         assert_eq!(directory.contact(StoreId(2)), Some(moved.contact));
         assert!(!unknown.has_changed().unwrap());
-        peers.admit(Some(Me::local(4, 4).hello(StoreId(1)))).unwrap_err();
+        peers.admit(Some(LocalNode::local(4, 4).hello(StoreId(1)))).unwrap_err();
         assert!(unknown.has_changed().unwrap(), "it may have joined a moment ago");
     }
 
@@ -320,7 +320,7 @@ mod tests {
         let service = wire::peer_server::PeerServer::new(PeerService::new(Arc::clone(&there)));
         tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)));
         there.directory.learn_root(range_on(1));
-        here.directory.learn(vec![Me::local(2, port).member()]);
+        here.directory.learn(vec![LocalNode::local(2, port).member()]);
         here.name_cluster(Some(ClusterId([1; 16])));
         there.name_cluster(Some(ClusterId([2; 16])));
         Arc::clone(&here).ask_for_root().cancelled().await;

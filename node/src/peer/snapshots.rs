@@ -24,14 +24,14 @@ const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// See the module's page.
-pub(super) struct Outlet {
+pub(super) struct SnapshotSender {
     runtime: Handle,
     meters: Arc<PeerMeters>,
     frames: mpsc::Sender<wire::SnapshotPart>,
     result: oneshot::Receiver<Result<(), Status>>,
 }
 
-impl Outlet {
+impl SnapshotSender {
     pub(super) fn open(peers: &Arc<Peers>, to: StoreId, header: SnapshotHeader) -> Self {
         let (frames, parts) = mpsc::channel(FRAMES);
         let (done, result) = oneshot::channel();
@@ -73,7 +73,7 @@ async fn send(
     client.snapshot(frames).await.map(|_| ())
 }
 
-impl SnapshotOutlet for Outlet {
+impl SnapshotOutlet for SnapshotSender {
     fn frame(&mut self, frame: Bytes) -> Result<(), Broken> {
         self.meters.snapshot_bytes.increment(frame.len() as u64);
         let part = wire::SnapshotPart { part: Some(Part::Frame(frame)) };
@@ -100,7 +100,7 @@ impl SnapshotOutlet for Outlet {
     }
 }
 
-impl Outlet {
+impl SnapshotSender {
     /// Why the stream ended, if it said so.
     fn why(&mut self) -> String {
         match self.result.try_recv() {

@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use super::door::{Door, Method};
+use super::door::{Admission, Method};
 use super::protect;
 use super::refusal::{of_kv, refusal};
-use super::site::{InitError, NodeView, ReplicaView, Site};
+use super::site::{InitError, NodeContext, NodeView, ReplicaView};
 
 /// Ranges in one message of a listing: some 200 KiB.
 const RANGES_PER_PAGE: usize = 500;
@@ -37,7 +37,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The service.
 #[derive(Clone)]
 pub(crate) struct AdminService {
-    pub(crate) door: Door,
+    pub(crate) door: Admission,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -226,7 +226,7 @@ impl AdminService {
 
 /// Who leads which range, as the nodes that answer in time tell.
 async fn leaders(
-    site: &Arc<dyn Site>,
+    site: &Arc<dyn NodeContext>,
     router: &Router,
     deadline: Duration,
 ) -> BTreeMap<RangeId, (NodeId, ReplicaView)> {
@@ -253,7 +253,7 @@ async fn leaders(
 
 /// Checks one range. What goes wrong is part of the answer: the other ranges are checked all the same.
 async fn check(
-    site: Arc<dyn Site>,
+    site: Arc<dyn NodeContext>,
     router: Router,
     range: RangeDescriptor,
     patience: Duration,

@@ -18,7 +18,7 @@ use tonic::metadata::MetadataMap;
 
 use super::refusal::{overloaded, refusal};
 use super::room::Room;
-use super::site::Site;
+use super::site::NodeContext;
 
 /// What is kept of a caller's deadline for the answer's way, at most.
 const WAY_BACK: Duration = Duration::from_millis(250);
@@ -57,8 +57,8 @@ impl Default for DoorConfig {
 
 /// See the module's page.
 #[derive(Clone)]
-pub(crate) struct Door {
-    pub(crate) site: Arc<dyn Site>,
+pub(crate) struct Admission {
+    pub(crate) site: Arc<dyn NodeContext>,
     pub(crate) config: DoorConfig,
     room: Arc<Room>,
     /// In units of `UNIT` bytes.
@@ -80,8 +80,8 @@ pub(crate) struct Entered {
     _place: Option<Place>,
 }
 
-impl Door {
-    pub(crate) fn new(site: Arc<dyn Site>, config: DoorConfig, stop: CancellationToken) -> Self {
+impl Admission {
+    pub(crate) fn new(site: Arc<dyn NodeContext>, config: DoorConfig, stop: CancellationToken) -> Self {
         let units = config.in_flight_bytes_max.max(config.limits.request_bytes).div_ceil(UNIT);
         Self {
             site,
@@ -251,12 +251,12 @@ impl Door {
 
 /// The places that the operations of one stream take, counted together. They are given back when it is dropped.
 pub(crate) struct Places {
-    door: Door,
+    door: Admission,
     taken: usize,
 }
 
 impl Places {
-    pub(crate) const fn new(door: Door) -> Self {
+    pub(crate) const fn new(door: Admission) -> Self {
         Self { door, taken: 0 }
     }
 
@@ -367,7 +367,7 @@ struct Place {
 
 impl Place {
     /// For a place that was taken.
-    fn new(door: &Door, method: Method) -> Self {
+    fn new(door: &Admission, method: Method) -> Self {
         door.meters.in_flight.increment(1);
         Self { room: Arc::clone(&door.room), meters: Arc::clone(&door.meters), method, since: Instant::now() }
     }

@@ -15,7 +15,7 @@ use super::kv::KvService;
 
 /// See the module's page.
 #[derive(Clone)]
-pub struct Front {
+pub struct GrpcRouter {
     pub(super) kv: KvServer<KvService>,
     pub(super) others: Routes,
 }
@@ -26,7 +26,7 @@ fn is_for_data(path: &str) -> bool {
 
 type Answering = Either<BoxFuture<Response<Body>, Infallible>, <Routes as Service<Request<Incoming>>>::Future>;
 
-impl Front {
+impl GrpcRouter {
     /// Hands a request to its service. None of them ever has to get ready.
     pub(crate) fn answer(&self, request: Request<Incoming>) -> Answering {
         if is_for_data(request.uri().path()) {

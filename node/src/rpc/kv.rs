@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::door::{Door, Entered, Method};
+use super::door::{Admission, Entered, Method};
 use super::refusal::{internal, of_kv};
 use super::{operations, stream, txn};
 
@@ -21,7 +21,7 @@ const CHUNKS_AHEAD: usize = 2;
 /// The service.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    pub(crate) door: Door,
+    pub(crate) door: Admission,
 }
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -33,7 +33,7 @@ impl KvService {
         method: Method,
         request: Request<M>,
         key: fn(&M) -> Option<&Bytes>,
-        operate: impl AsyncFnOnce(&Door, &Entered, M) -> Result<T, Status>,
+        operate: impl AsyncFnOnce(&Admission, &Entered, M) -> Result<T, Status>,
     ) -> Answer<T> {
         let entered = self.door.enter(method, request.metadata())?;
         let asked = request.into_inner();

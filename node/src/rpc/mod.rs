@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   gRPC ──► door (sizes, deadline, room) ──► kv router ──► answer, or a refusal with a stable reason
-//!   door.rs                kv.rs, admin.rs                    refusal.rs, docs/errors.md
+//!   door.rs                kv.rs, admin.rs                    refusal.rs, docs/reference/errors.md
 //! ```
 //! An operation on keys is the same (operations.rs) whether it came by a call of its own or with many others (stream.rs).
 
@@ -30,12 +30,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use door::DoorConfig;
-pub use front::Front;
+pub use front::GrpcRouter;
 pub use serve::serve;
-pub use site::{InitError, NodeView, ReplicaView, Site};
+pub use site::{InitError, NodeContext, NodeView, ReplicaView};
 
 use admin::AdminService;
-use door::Door;
+use door::Admission;
 use kv::KvService;
 
 /// A client that vanished without a word is noticed within the two: not later than a dead gateway would be, since others may be
@@ -63,12 +63,12 @@ pub type Health = tonic_health::server::HealthReporter;
 /// # Errors
 /// The build is damaged.
 pub async fn services(
-    site: Arc<dyn Site>,
+    site: Arc<dyn NodeContext>,
     config: DoorConfig,
     stop: CancellationToken,
-) -> Result<(Front, Health), ServeError> {
+) -> Result<(GrpcRouter, Health), ServeError> {
     let max = config.limits.message_bytes();
-    let door = Door::new(site, config, stop);
+    let door = Admission::new(site, config, stop);
     let kv = KvServer::new(KvService { door: door.clone() });
     let admin = AdminServer::new(AdminService { door });
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -86,7 +86,7 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(older);
-    Ok((Front { kv, others }, reporter))
+    Ok((GrpcRouter { kv, others }, reporter))
 }
 
 /// Says whether requests for data are answered.

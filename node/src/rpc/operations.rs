@@ -7,12 +7,12 @@ use flotilla_types::{BatchOp, Compare, Increment, Key, OneShot, Whole, Write, Wr
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::door::{Door, Entered};
+use super::door::{Admission, Entered};
 use super::refusal::{internal, of_kv, refusal};
 
 type Answer<T> = Result<T, Status>;
 
-pub(super) async fn get(door: &Door, entered: &Entered, get: v1::GetRequest) -> Answer<v1::GetResponse> {
+pub(super) async fn get(door: &Admission, entered: &Entered, get: v1::GetRequest) -> Answer<v1::GetResponse> {
     let key = door.key(&get.key)?;
     entered.after(get.after).await?;
     let answer = match get.at {
@@ -24,7 +24,7 @@ pub(super) async fn get(door: &Door, entered: &Entered, get: v1::GetRequest) -> 
     Ok(v1::GetResponse { value, written, timestamp: Some(answer.timestamp.into()) })
 }
 
-pub(super) async fn put(door: &Door, entered: &Entered, put: v1::PutRequest) -> Answer<v1::PutResponse> {
+pub(super) async fn put(door: &Admission, entered: &Entered, put: v1::PutRequest) -> Answer<v1::PutResponse> {
     entered.after(put.after).await?;
     let key = door.key(&put.key)?;
     door.value(&put.value)?;
@@ -33,7 +33,11 @@ pub(super) async fn put(door: &Door, entered: &Entered, put: v1::PutRequest) -> 
     Ok(v1::PutResponse { timestamp })
 }
 
-pub(super) async fn delete(door: &Door, entered: &Entered, delete: v1::DeleteRequest) -> Answer<v1::DeleteResponse> {
+pub(super) async fn delete(
+    door: &Admission,
+    entered: &Entered,
+    delete: v1::DeleteRequest,
+) -> Answer<v1::DeleteResponse> {
     entered.after(delete.after).await?;
     let key = door.key(&delete.key)?;
     let (_, timestamp) = write(entered, delete.request_id.as_ref(), Write::Delete { key }).await?;
@@ -41,7 +45,7 @@ pub(super) async fn delete(door: &Door, entered: &Entered, delete: v1::DeleteReq
 }
 
 pub(super) async fn compare_and_swap(
-    door: &Door,
+    door: &Admission,
     entered: &Entered,
     swap: v1::CompareAndSwapRequest,
 ) -> Answer<v1::CompareAndSwapResponse> {
@@ -62,7 +66,7 @@ pub(super) async fn compare_and_swap(
     Ok(v1::CompareAndSwapResponse { swapped, actual, timestamp })
 }
 
-pub(super) async fn batch(door: &Door, entered: &Entered, batch: v1::BatchRequest) -> Answer<v1::BatchResponse> {
+pub(super) async fn batch(door: &Admission, entered: &Entered, batch: v1::BatchRequest) -> Answer<v1::BatchResponse> {
     entered.after(batch.after).await?;
     let (ops, _bytes) = checked(door, batch.ops)?;
     let (_, timestamp) = write(entered, batch.request_id.as_ref(), Write::Batch { ops }).await?;
@@ -70,7 +74,7 @@ pub(super) async fn batch(door: &Door, entered: &Entered, batch: v1::BatchReques
 }
 
 pub(super) async fn increment(
-    door: &Door,
+    door: &Admission,
     entered: &Entered,
     v1::IncrementRequest { key, by, request_id, after }: v1::IncrementRequest,
 ) -> Answer<v1::IncrementResponse> {
@@ -85,7 +89,7 @@ pub(super) async fn increment(
 
 /// A conditional transaction.
 pub(super) async fn transact(
-    door: &Door,
+    door: &Admission,
     entered: &Entered,
     request: v1::TransactRequest,
 ) -> Answer<v1::TransactResponse> {
@@ -128,7 +132,7 @@ pub(super) async fn transact(
 }
 
 /// One step of a branch, and what it weighs.
-fn one_shot(door: &Door, op: v1::TransactOp) -> Result<(OneShot, usize), Status> {
+fn one_shot(door: &Admission, op: v1::TransactOp) -> Result<(OneShot, usize), Status> {
     use v1::transact_op::Op;
     Ok(match op.op {
         Some(Op::Get(key)) => (OneShot::Get(door.key(&key)?), key.len()),
@@ -146,7 +150,7 @@ fn one_shot(door: &Door, op: v1::TransactOp) -> Result<(OneShot, usize), Status>
 }
 
 /// The writes of a batch, and the room that they take.
-fn checked(door: &Door, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
+fn checked(door: &Admission, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
     door.keys(ops.len())?;
     let (mut checked, mut bytes) = (Vec::with_capacity(ops.len()), 0);
     for op in ops {

@@ -1,5 +1,5 @@
 //! From an error to what the caller sees: status code, `google.rpc.ErrorInfo` with a stable reason, and `RetryInfo` where
-//! coming again helps. docs/errors.md is this table in words; a test holds the two together.
+//! coming again helps. docs/reference/errors.md is this table in words; a test holds the two together.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -41,7 +41,7 @@ pub(crate) fn internal(what: &str) -> Status {
 
 fn with(reason: Reason, what: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
     let what = shortened(what);
-    metrics::counter!("flotilla_refusals_total", "reason" => reason.word()).increment(1);
+    metrics::counter!("flotilla_request_errors_total", "reason" => reason.word()).increment(1);
     let mut details = ErrorDetails::new();
     details.set_error_info(reason.word(), DOMAIN, metadata);
     if let Some(retry_after) = retry_after {

@@ -118,7 +118,7 @@ fn next(open: usize, taken: usize, late: Duration) -> usize {
 }
 
 async fn look(room: Weak<Room>, entered: Arc<Notify>) {
-    let open: Gauge = metrics::gauge!("flotilla_requests_open");
+    let open: Gauge = metrics::gauge!("flotilla_requests_in_flight_limit");
     loop {
         let due = Instant::now() + LOOK_EVERY;
         sleep_until(due).await;

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use thiserror::Error;
 
 /// The node, as its services see it.
-pub trait Site: Send + Sync + 'static {
+pub trait NodeContext: Send + Sync + 'static {
     /// Who this node is; `None` until it belongs to a cluster.
     fn identity(&self) -> Option<(ClusterId, NodeId)>;
     /// The way to all data; `None` until the node belongs to a cluster, and again while it stops.

@@ -28,7 +28,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::door::{Door, Entered, Method, Places, full};
+use super::door::{Admission, Entered, Method, Places, full};
 use super::operations;
 use super::refusal::refusal;
 
@@ -121,7 +121,7 @@ impl Most {
 
 /// The side of a stream that takes operations in.
 struct Intake {
-    door: Arc<Door>,
+    door: Arc<Admission>,
     places: Places,
     requests: Pin<Box<TakeUntil<Streaming<v1::StreamRequest>, WaitForCancellationFutureOwned>>>,
     waiting: Option<Waiting>,
@@ -133,7 +133,7 @@ struct Intake {
 
 /// Answers operations until the client's half has ended and all were answered.
 pub(super) fn answers(
-    door: Door,
+    door: Admission,
     requests: Streaming<v1::StreamRequest>,
 ) -> BoxStream<'static, Result<StreamResponse, Status>> {
     let stop = door.stop.clone().cancelled_owned();
@@ -284,14 +284,14 @@ impl Intake {
 }
 
 /// Does an operation that must go on while its client takes no answers: others may wait for what it has locked.
-async fn apart(door: Arc<Door>, entered: Entered, operation: Operation) -> Result<Answer, Status> {
+async fn apart(door: Arc<Admission>, entered: Entered, operation: Operation) -> Result<Answer, Status> {
     let work = async move { operate(&door, &entered, operation).await };
     let done = AbortOnDropHandle::new(tokio::spawn(work)).await;
     done.unwrap_or_else(|error| Err(refusal(Reason::Internal, &format!("an operation ended early: {error}"))))
 }
 
 /// Does one operation. The large ones are kept apart, so that the others take less memory.
-async fn operate(door: &Door, entered: &Entered, operation: Operation) -> Result<Answer, Status> {
+async fn operate(door: &Admission, entered: &Entered, operation: Operation) -> Result<Answer, Status> {
     Ok(match operation {
         Operation::Get(asked) => Answer::Get(operations::get(door, entered, asked).await?),
         Operation::Put(asked) => Answer::Put(operations::put(door, entered, asked).await?),

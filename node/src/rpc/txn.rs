@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::door::{Door, Entered, not_serving};
+use super::door::{Admission, Entered, not_serving};
 use super::kv::message;
 use super::refusal::{of_kv, reason, refusal};
 use super::stream::unreadable;
@@ -61,7 +61,7 @@ impl From<Status> for Failed {
 
 /// A transaction and what its client calls things.
 struct Conversation {
-    door: Door,
+    door: Admission,
     entered: Entered,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
@@ -102,7 +102,7 @@ impl Steps {
 /// Answers step after step until the transaction or the client's stream ends. If it is the node that cannot go on, the client is told
 /// why.
 pub(super) async fn converse(
-    door: Door,
+    door: Admission,
     entered: Entered,
     steps: Streaming<v1::TxnRequest>,
     to: mpsc::Sender<Result<v1::TxnResponse, Status>>,

@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use super::{NodeError, off_runtime};
 use crate::clock::NodeClock;
-use crate::cluster::{Cluster, ClusterConfig, Membership, RangeKeeper};
+use crate::cluster::{Cluster, ClusterConfig, Membership, RangeWorker};
 use crate::config::NodeConfig;
 use crate::peer::directory::Directory;
 use crate::peer::member::Contact;
@@ -64,7 +64,7 @@ impl Member {
         directory: &Arc<Directory>,
         peers: &Arc<Peers>,
     ) -> Result<Self, NodeError> {
-        let keeper = RangeKeeper::new(Arc::clone(directory));
+        let keeper = RangeWorker::new(Arc::clone(directory));
         let network = PeerNetwork(Arc::clone(peers));
         let ports = Ports {
             network: Arc::new(network.clone()),

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use self::member::Member;
 use self::site::NodeSite;
 use crate::clock::NodeClock;
-use crate::cluster::{InitDesk, InitRefused, become_member};
+use crate::cluster::{InitHandler, InitRefused, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::http;
 use crate::peer::directory::{Directory, DirectoryError};
@@ -151,7 +151,7 @@ impl Node {
             fenced_tx.send_replace(Some(why.to_owned()));
         };
         let peers = Peers::new(Arc::clone(&directory), Arc::clone(&clock), message_bytes_max, on_fenced);
-        let (desk, asked) = InitDesk::new();
+        let (desk, asked) = InitHandler::new();
         let site = NodeSite::new(Arc::clone(&clock), desk);
         if let Opened::Store(dir) = &opened {
             // Before anybody asks: who belongs to a cluster never says that it belongs to none.
@@ -160,7 +160,7 @@ impl Node {
         }
 
         let stop_services = CancellationToken::new();
-        let as_site = Arc::clone(&site) as Arc<dyn rpc::Site>;
+        let as_site = Arc::clone(&site) as Arc<dyn rpc::NodeContext>;
         let (routes, health) = rpc::services(as_site, config.door, stop_services.clone()).await?;
         let mut services = vec![
             tokio::spawn(rpc::serve(
@@ -174,12 +174,12 @@ impl Node {
         if let Some(pages) = pages {
             let ailing: http::Ailing = {
                 let site = Arc::clone(&site);
-                Arc::new(move || rpc::Site::not_serving(site.as_ref()))
+                Arc::new(move || rpc::NodeContext::not_serving(site.as_ref()))
             };
             let measure: http::Measure = {
                 let site = Arc::clone(&site);
                 Arc::new(move || {
-                    if let Some(router) = rpc::Site::router(site.as_ref()) {
+                    if let Some(router) = rpc::NodeContext::router(site.as_ref()) {
                         router.measure();
                     }
                 })

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
 use crate::clock::{NodeClock, ticks};
-use crate::cluster::{Cluster, InitDesk, InitRefused};
-use crate::rpc::{self, Health, InitError, NodeView, ReplicaView, Site};
+use crate::cluster::{Cluster, InitHandler, InitRefused};
+use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
 
 /// How often the health service is told how the node is.
@@ -22,7 +22,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 /// See the module's page.
 pub(super) struct NodeSite {
     clock: Arc<NodeClock>,
-    desk: Arc<InitDesk>,
+    desk: Arc<InitHandler>,
     /// Known before the store is open.
     identity: OnceLock<Identity>,
     parts: ArcSwapOption<Parts>,
@@ -36,13 +36,13 @@ struct Parts {
 }
 
 impl NodeSite {
-    pub(super) fn new(clock: Arc<NodeClock>, desk: InitDesk) -> Arc<Self> {
+    pub(super) fn new(clock: Arc<NodeClock>, desk: InitHandler) -> Arc<Self> {
         let parts = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
         Arc::new(Self { clock, desk: Arc::new(desk), identity, parts, stopping })
     }
 
-    pub(super) fn init_desk(&self) -> &InitDesk {
+    pub(super) fn init_desk(&self) -> &InitHandler {
         &self.desk
     }
 
@@ -77,7 +77,7 @@ fn unavailable(why: String) -> KvError {
     KvError::Unavailable { range: None, why }
 }
 
-impl Site for NodeSite {
+impl NodeContext for NodeSite {
     fn identity(&self) -> Option<(ClusterId, NodeId)> {
         let identity = self.identity.get()?;
         Some((identity.cluster, identity.store.into()))

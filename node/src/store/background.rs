@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use flotilla_range::event::Event;
 use flotilla_range::message::{SnapshotHeader, SnapshotId};
-use flotilla_range::snapshot::intake::install;
+use flotilla_range::snapshot::receiver::install;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
@@ -44,7 +44,7 @@ impl Background {
         self.outgoing.start(to, header, snapshot);
     }
 
-    /// Flushes, then ingests: law 1 holds for an ingest only behind a flush (docs/durability.md, "Snapshots").
+    /// Flushes, then ingests: law 1 holds for an ingest only behind a flush (docs/design/durability.md, "Snapshots").
     pub(super) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
         let (engine, inbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.inbox), Arc::clone(&self.marks));
         let on_failure = self.on_failure.clone();

@@ -1,15 +1,15 @@
-//! The steps of a start, before any message leaves (docs/durability.md, "The directory, and a start").
+//! The steps of a start, before any message leaves (docs/design/durability.md, "The directory, and a start").
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use flotilla_range::boot::BootError;
 use flotilla_range::liveness::RestoreError;
+use flotilla_range::raftstore::boot::BootError;
 use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore, MetaKey};
 use flotilla_storage::raft_log::{EngineLog, Tail};
 use flotilla_storage::reserve::Reserve;
-use flotilla_storage::rocks::{Finder, RocksEngine};
+use flotilla_storage::rocks::{PointReader, RocksEngine};
 use flotilla_types::{RecordError, RecordReader, RecordWriter, StoreId};
 use thiserror::Error;
 
@@ -91,7 +91,7 @@ impl StartError {
 pub(super) struct Booted {
     pub(super) engine: Arc<dyn Engine>,
     /// For the fleet's thread.
-    pub(super) finder: Finder,
+    pub(super) finder: PointReader,
     pub(super) log: Arc<dyn LogStore>,
     pub(super) boot: u32,
     /// How far the log was synced before this boot.

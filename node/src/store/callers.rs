@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use flotilla_range::event::Token;
+use flotilla_range::event::CallerId;
 use flotilla_types::{RangeError, RangeId, RangeReply};
 use tokio::sync::oneshot;
 
@@ -18,17 +18,17 @@ pub(super) struct Callers {
 
 impl Callers {
     /// A token that is unique while it is open.
-    pub(super) fn open(&mut self, caller: oneshot::Sender<Answer>) -> Token {
+    pub(super) fn open(&mut self, caller: oneshot::Sender<Answer>) -> CallerId {
         let place = self.free.pop().unwrap_or(self.places.len() as u64);
         match self.places.get_mut(place as usize) {
             Some(free) => *free = Some(caller),
             None => self.places.push(Some(caller)),
         }
-        Token(place)
+        CallerId(place)
     }
 
     /// The caller behind a token, which may be given out again from now on.
-    pub(super) fn close(&mut self, token: Token) -> Option<oneshot::Sender<Answer>> {
+    pub(super) fn close(&mut self, token: CallerId) -> Option<oneshot::Sender<Answer>> {
         let caller = self.places.get_mut(token.0 as usize)?.take()?;
         self.free.push(token.0);
         Some(caller)
@@ -38,7 +38,7 @@ impl Callers {
 /// Follows one write through its steps, one at a time: a sample for the histograms.
 #[derive(Debug)]
 pub(super) struct Sample {
-    pub(super) token: Token,
+    pub(super) token: CallerId,
     pub(super) range: RangeId,
     /// When it came into the mailbox.
     pub(super) since: Instant,

@@ -1,4 +1,4 @@
-//! What ends the process: after a failed write nothing is retried and nothing limps on (docs/durability.md).
+//! What ends the process: after a failed write nothing is retried and nothing limps on (docs/design/durability.md).
 
 use std::fmt;
 use std::io::Write as _;

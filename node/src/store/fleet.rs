@@ -17,13 +17,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use flotilla_range::event::{Effect, Event, Now, Ticket, Token};
-use flotilla_range::fleet::Fleet;
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now};
 use flotilla_range::liveness::SupportView;
 use flotilla_range::message::PeerMessage;
+use flotilla_range::raftstore::RaftStore;
 use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::log::LogOp;
-use flotilla_storage::rocks::Finder;
+use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{CLOSING_LAG, Command, RangeError, StoreId};
 use metrics::Counter;
@@ -39,7 +39,7 @@ use super::liveness::LivenessInbox;
 use super::marks::Marks;
 use super::meters::FleetMeters;
 use crate::clock::NodeClock;
-use crate::ports::{Keeper, Network, Push};
+use crate::ports::{Network, Push, RangeTasks};
 
 /// A turn happens at least this often: liveness asks for nobody's support on behalf of a loop that hangs. It wakes the loop itself
 /// with each bound.
@@ -56,18 +56,18 @@ const BUSY: Duration = Duration::from_micros(500);
 const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// What the fleet's thread works with.
-pub(super) struct FleetLoop {
+pub(super) struct RaftStoreLoop {
     pub(super) store: StoreId,
-    pub(super) fleet: Fleet,
+    pub(super) fleet: RaftStore,
     pub(super) engine: Arc<dyn Engine>,
     /// The engine, for what a turn reads.
-    pub(super) finder: Finder,
+    pub(super) finder: PointReader,
     pub(super) inbox: Arc<Inbox>,
     pub(super) clock: Arc<NodeClock>,
     pub(super) view: Arc<ArcSwap<SupportView>>,
     pub(super) log: Arc<LogWriter>,
     pub(super) network: Arc<dyn Network>,
-    pub(super) keeper: Arc<dyn Keeper>,
+    pub(super) keeper: Arc<dyn RangeTasks>,
     pub(super) liveness: Arc<LivenessInbox>,
     pub(super) marks: Arc<Marks>,
     pub(super) background: Background,
@@ -84,11 +84,11 @@ struct Running {
     /// The last turn could not read the clock: nothing is due before the bound has risen, which wakes the loop.
     mute: bool,
     sample: Option<Sample>,
-    submitted: Ticket,
-    persisted: Ticket,
+    submitted: AppendSeq,
+    persisted: AppendSeq,
     /// Filled and emptied within a turn; kept for their room.
     sends: Vec<(StoreId, PeerMessage)>,
-    replies: Vec<(Token, Answer)>,
+    replies: Vec<(CallerId, Answer)>,
     /// What `Effect::Count` has named, which it does for every proposal.
     counters: BTreeMap<&'static str, Counter>,
     draining: Vec<oneshot::Sender<()>>,
@@ -112,11 +112,11 @@ impl Running {
     fn note_persisted(&mut self, events: &[Event]) {
         let tickets =
             events.iter().filter_map(|event| if let Event::Persisted(ticket) = event { Some(*ticket) } else { None });
-        self.persisted = tickets.fold(self.persisted, Ticket::max);
+        self.persisted = tickets.fold(self.persisted, AppendSeq::max);
     }
 }
 
-impl FleetLoop {
+impl RaftStoreLoop {
     /// Runs until the mailbox is closed. `first` are the effects of the boot.
     pub(super) fn run(mut self, first: Vec<Effect>) {
         let now = Instant::now();
@@ -124,8 +124,8 @@ impl FleetLoop {
             callers: Callers::default(),
             mute: false,
             sample: None,
-            submitted: Ticket(0),
-            persisted: Ticket(0),
+            submitted: AppendSeq(0),
+            persisted: AppendSeq(0),
             sends: Vec::new(),
             replies: Vec::new(),
             counters: BTreeMap::new(),
@@ -319,7 +319,7 @@ impl FleetLoop {
 
     fn append(
         &self,
-        ticket: Ticket,
+        ticket: AppendSeq,
         ops: Vec<LogOp>,
         acks: Vec<(StoreId, PeerMessage)>,
         running: &mut Running,

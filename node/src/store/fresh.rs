@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use flotilla_range::boot::bootstrap;
+use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::keys;
 use flotilla_storage::log::{LogBatch, LogOp, LogStore, MetaKey};

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use flotilla_range::check::Survey;
 use flotilla_range::event::Event;
-use flotilla_range::fleet::RangeStatus;
 use flotilla_range::liveness::{HeartbeatReply, LivenessMessage, SupportView};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
+use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{
     CheckId, Command, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
@@ -140,12 +140,12 @@ impl StoreHandle {
         incoming.admit(header)
     }
 
-    /// The addressing record of the range that owns a key was read, as `Keeper::confirm` asked.
+    /// The addressing record of the range that owns a key was read, as `RangeTasks::confirm` asked.
     pub fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
         self.shared.inbox.confirmed(range, current);
     }
 
-    /// A push that `Keeper::push` asked for was answered, or given up.
+    /// A push that `RangeTasks::push` asked for was answered, or given up.
     pub fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
         self.shared.inbox.pushed(range, number, result);
     }
@@ -188,8 +188,8 @@ impl StoreHandle {
         counts.await.unwrap_or_default()
     }
 
-    /// Replicas to be replaced although their stores live, as far as this store sees (`Fleet::out_of_order`), and how often a range
-    /// of the store changed since it started (`Fleet::changes`).
+    /// Replicas to be replaced although their stores live, as far as this store sees (`RaftStore::out_of_order`), and how often a range
+    /// of the store changed since it started (`RaftStore::changes`).
     pub async fn out_of_order(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
         let (answer, found) = oneshot::channel();
         self.shared.inbox.ask(Ask::OutOfOrder(answer));

@@ -12,9 +12,9 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_range::event::{Event, FlushMark, Ticket};
-use flotilla_range::fleet::RangeStatus;
+use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
+use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
     BatchOp, Command, OneShot, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
     ReplicaId, StoreId, TxnOp, Write,
@@ -58,7 +58,7 @@ pub(super) enum Ask {
 /// Everything that waited, in the order in which the fleet should take it.
 #[derive(Default)]
 pub(super) struct Batch {
-    pub(super) persisted: Option<Ticket>,
+    pub(super) persisted: Option<AppendSeq>,
     pub(super) flushed: Option<FlushMark>,
     pub(super) support_left: Vec<(StoreId, u64)>,
     pub(super) support_changed: bool,
@@ -172,7 +172,7 @@ impl Inbox {
         }
     }
 
-    pub(super) fn persisted(&self, ticket: Ticket) {
+    pub(super) fn persisted(&self, ticket: AppendSeq) {
         let mut state = self.state();
         state.batch.persisted = state.batch.persisted.max(Some(ticket));
         if state.awaits_log {
@@ -409,8 +409,8 @@ mod tests {
     #[test]
     fn what_the_store_tells_itself_coalesces() {
         let inbox = Inbox::new(StoreId(1));
-        inbox.persisted(Ticket(4));
-        inbox.persisted(Ticket(3));
+        inbox.persisted(AppendSeq(4));
+        inbox.persisted(AppendSeq(3));
         inbox.support(vec![(StoreId(2), 7)], true);
         inbox.support(Vec::new(), true);
         inbox.unreachable(StoreId(2));

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_range::event::Event;
 use flotilla_range::message::SnapshotHeader;
-use flotilla_range::snapshot::intake::{self, Intake, file_prefix};
+use flotilla_range::snapshot::receiver::{self, SnapshotReceiver, file_prefix};
 use flotilla_storage::engine::Engine;
 use flotilla_storage::keys;
 use flotilla_types::{KeySpan, RangeError, StoreId};
@@ -71,7 +71,7 @@ impl Incoming {
             return Err(RangeError::Overloaded { queue: "incoming snapshots".into(), retry_after: RETRY_AFTER });
         }
         let work = Work {
-            intake: Some(Intake::new(&header)),
+            intake: Some(SnapshotReceiver::new(&header)),
             prefix: file_prefix(header.id),
             engine: Arc::clone(&self.engine),
         };
@@ -114,7 +114,7 @@ pub struct SnapshotIntake {
 
 struct Work {
     /// Gone once the fleet has the files.
-    intake: Option<Intake>,
+    intake: Option<SnapshotReceiver>,
     prefix: String,
     engine: Arc<dyn Engine>,
 }
@@ -152,9 +152,9 @@ impl SnapshotIntake {
     /// Frames are missing.
     pub fn finish(mut self) -> Result<(), IntakeError> {
         let work = self.work.as_mut().ok_or(IntakeError::Busy)?;
-        let Some(files) = work.intake.take().and_then(Intake::finish) else {
+        let Some(files) = work.intake.take().and_then(SnapshotReceiver::finish) else {
             // Dropped with a part of the files: they go, too.
-            work.intake = Some(Intake::new(&self.header));
+            work.intake = Some(SnapshotReceiver::new(&self.header));
             return Err(IntakeError::Short);
         };
         self.handed_over = true;

@@ -268,7 +268,7 @@ impl LivenessLoop {
     fn suspend(&mut self, suspended: bool) {
         self.suspended = suspended;
         self.clock.distrust(suspended);
-        metrics::gauge!("flotilla_suspended").set(f64::from(u8::from(suspended)));
+        metrics::gauge!("flotilla_store_suspended").set(f64::from(u8::from(suspended)));
         self.fleet.suspended(suspended);
     }
 

@@ -47,8 +47,8 @@ impl FleetMeters {
     pub(super) fn new() -> Self {
         let step = |step| histogram!("flotilla_write_step_seconds", "step" => step);
         Self {
-            turn: histogram!("flotilla_fleet_turn_seconds"),
-            events: histogram!("flotilla_fleet_turn_events"),
+            turn: histogram!("flotilla_raftstore_iteration_seconds"),
+            events: histogram!("flotilla_raftstore_iteration_events"),
             queue: step("queue"),
             evaluate: step("evaluate"),
             log_sync: step("log_sync"),
@@ -56,11 +56,11 @@ impl FleetMeters {
             apply: step("apply"),
             write: step("total"),
             applied_bytes: counter!("flotilla_engine_written_bytes_total"),
-            mute_turns: counter!("flotilla_fleet_mute_turns_total"),
+            mute_turns: counter!("flotilla_raftstore_unready_iterations_total"),
             mute_dropped: dropped("mute"),
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
-            asleep: gauge!("flotilla_asleep"),
+            asleep: gauge!("flotilla_replicas_asleep"),
             behind: gauge!("flotilla_replicas_behind"),
             backlog: gauge!("flotilla_engine_backlog_percent"),
             collected: counter!("flotilla_gc_versions_collected_total"),

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::channel::Receiver;
-use flotilla_range::fleet::{Fleet, FleetConfig};
 use flotilla_range::liveness::{ClockWatch, Liveness, LivenessNow, SupportView};
 use flotilla_range::raft::GroupConfig;
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogSeq, LogStore};
-use flotilla_storage::rocks::Finder;
+use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::LogWriter;
 
 use super::answers::Answers;
@@ -18,7 +18,7 @@ use super::background::Background;
 use super::boot::{Booted, StartError};
 use super::bucket::Bucket;
 use super::config::StoreConfig;
-use super::fleet::FleetLoop;
+use super::fleet::RaftStoreLoop;
 use super::flusher::{FlushRequests, Flusher};
 use super::handle::Shared;
 use super::hashes::Hashes;
@@ -89,7 +89,7 @@ impl Wiring {
     }
 
     /// The fleet as both engines left it, with the first things that it wants.
-    pub(super) fn fleet(&self) -> Result<(Fleet, Vec<flotilla_range::event::Effect>), StartError> {
+    pub(super) fn fleet(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
         let group = Arc::new(GroupConfig {
             heartbeat_interval: self.config.liveness.interval,
             support_duration: self.config.liveness.support,
@@ -97,9 +97,9 @@ impl Wiring {
             seed: if self.config.group.seed == 0 { rand::random() } else { self.config.group.seed },
             ..self.config.group.clone()
         });
-        let config = FleetConfig { store: self.identity.store, boot: self.boot, group, gc: self.config.gc };
+        let config = RaftStoreConfig { store: self.identity.store, boot: self.boot, group, gc: self.config.gc };
         let reads = Arc::new(LogReads(Arc::clone(&self.log)));
-        Ok(Fleet::boot(config, self.engine.as_ref(), reads, &self.log.heads(), self.ports.clock.mono())?)
+        Ok(RaftStore::boot(config, self.engine.as_ref(), reads, &self.log.heads(), self.ports.clock.mono())?)
     }
 
     pub(super) fn handle(&self, io: IoQueue) -> Arc<Shared> {
@@ -144,13 +144,13 @@ impl Wiring {
 
     pub(super) fn fleet_loop(
         &self,
-        fleet: Fleet,
-        finder: Finder,
+        fleet: RaftStore,
+        finder: PointReader,
         log: Arc<LogWriter>,
         background: Background,
         flush: FlushRequests,
-    ) -> FleetLoop {
-        FleetLoop {
+    ) -> RaftStoreLoop {
+        RaftStoreLoop {
             store: self.identity.store,
             fleet,
             engine: Arc::clone(&self.engine),

@@ -1,4 +1,4 @@
-//! Store liveness: which stores support this one, and which ones it supports (docs/leases.md, section 2).
+//! Store liveness: which stores support this one, and which ones it supports (docs/design/leases.md, section 2).
 //!
 //! Two stores that share a range support each other for bounded times. No range, record or process is on the path of
 //! every renewal. [`Liveness`] is the pure state machine of one store: events and time in, effects out. A shell with a

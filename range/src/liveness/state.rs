@@ -16,7 +16,7 @@ use crate::raft::Given;
 /// A request that reaches further into the future than this is an error of its sender.
 const ASKED_AHEAD_MAX: Duration = Duration::from_secs(10);
 
-/// The two times of store liveness (docs/leases.md, section 2).
+/// The two times of store liveness (docs/design/leases.md, section 2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessConfig {
     /// D: for how long support is asked.

@@ -1,4 +1,4 @@
-//! A few stores with clocks, disks and a network that the test controls: scenarios of docs/leases.md, and a
+//! A few stores with clocks, disks and a network that the test controls: scenarios of docs/design/leases.md, and a
 //! random run that holds invariants I1 to I3 after every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -3,7 +3,7 @@
 //! The library would vote for anybody with a good log, obey a `MsgTimeoutNow` from any peer of its term, and step down
 //! for any response of a higher term. The rows below keep the promise, the hold, and a leader's own lease.
 
-use flotilla_storage::log::Promise;
+use flotilla_storage::log::LeadSupport;
 use flotilla_types::{LogIndex, Term, Timestamp};
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
@@ -19,7 +19,7 @@ pub(crate) struct View {
     pub(crate) last: u64,
     pub(crate) now: Timestamp,
     /// P, whether or not it is active.
-    pub(crate) promise: Option<Promise>,
+    pub(crate) promise: Option<LeadSupport>,
     pub(crate) promise_active: bool,
     /// The hold, or a leader's own term and U.
     pub(crate) hold: Option<(Term, Timestamp)>,
@@ -58,7 +58,7 @@ impl View {
     }
 
     /// Rows X1 to X3: the promise's leader is provably over.
-    fn lifted(&self, promise: &Promise, m: &Message) -> bool {
+    fn lifted(&self, promise: &LeadSupport, m: &Message) -> bool {
         let leader_itself = m.from == promise.leader_replica.0 && m.term > promise.term.0;
         let handed_over = m.context == CAMPAIGN_TRANSFER && m.term == promise.term.0 + 1;
         // Strictly greater: equal would admit every follower of the leader itself.

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use flotilla_storage::log::{HardState, LogOp, LogPos, Promise};
+use flotilla_storage::log::{HardState, LeadSupport, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
 use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind, StoreId, Term, Timestamp};
 use raft::eraftpb::{ConfState, Message};
@@ -16,10 +16,10 @@ use super::log::LogView;
 use super::quick::Extended;
 use super::support::Ctx;
 use super::types::{AfterEnd, GroupBoot, GroupConfig, LossReason, Peer, Reader, Role, RoleState, SnapshotIn};
-use crate::event::Ticket;
-use crate::highest::Highest;
+use crate::event::AppendSeq;
 use crate::message::Ack;
-use crate::seldom::{Seldom, Unchanged};
+use crate::util::lazy_box::{ConstDefault, LazyBox};
+use crate::util::max_by_replica::MaxByReplica;
 
 /// Ticks of H: check-quorum deposes a leader after five to ten of them.
 const ELECTION_TICKS: usize = 5;
@@ -55,7 +55,7 @@ impl Stores {
 
 /// What a leader keeps for one term.
 #[derive(Debug)]
-pub(super) struct Tenure {
+pub(super) struct LeaderTerm {
     pub(super) term: Term,
     /// U (leases 3.4). Invariant: never decreases within the term.
     pub(super) until: Timestamp,
@@ -65,7 +65,7 @@ pub(super) struct Tenure {
     pub(super) ending: bool,
     pub(super) start_proposed: bool,
     /// The epoch that each replica durably promised in this term.
-    pub(super) fortified: Highest<u64>,
+    pub(super) fortified: MaxByReplica<u64>,
     pub(super) after_end: Option<AfterEnd>,
     /// When the target of a transfer has had its chance.
     pub(super) take_over_at: Option<Duration>,
@@ -82,14 +82,14 @@ pub(super) struct Tenure {
     pub(super) confirmed: Option<Ack>,
 }
 
-impl Unchanged for Tenure {
+impl ConstDefault for LeaderTerm {
     const NEW: Self = Self {
         term: Term(0),
         until: Timestamp::ZERO,
         frozen: false,
         ending: false,
         start_proposed: false,
-        fortified: Highest::NEW,
+        fortified: MaxByReplica::NEW,
         after_end: None,
         take_over_at: None,
         tick_at: Duration::ZERO,
@@ -104,7 +104,7 @@ impl Unchanged for Tenure {
 
 /// What is left of a leadership that ended without having said so in the log.
 #[derive(Debug)]
-pub(super) struct Former {
+pub(super) struct FormerLeader {
     /// Its term, and until when it binds this replica (leases 3.7).
     pub(super) hold: Option<(Term, Timestamp)>,
     /// Its followers may have to be released: its term, from when on, and when next.
@@ -115,7 +115,7 @@ pub(super) struct Former {
     pub(super) stuck: Option<Duration>,
 }
 
-impl Unchanged for Former {
+impl ConstDefault for FormerLeader {
     const NEW: Self = Self { hold: None, release: None, releases: Vec::new(), stuck: None };
     const UNCHANGED: &'static Self = &Self::NEW;
 }
@@ -144,13 +144,13 @@ pub(super) struct Pending {
     /// It has log ops of its own that are not known to be durable; else it waits for those before it.
     pub(super) writes: bool,
     /// Entries went past the library before (`quick`), with this submission: what it says may rest on them.
-    pub(super) behind: Ticket,
+    pub(super) behind: AppendSeq,
     pub(super) messages: Vec<Message>,
     /// It holds a vote.
     pub(super) elects: bool,
     /// Something follows once it is durable, whatever others say.
     pub(super) awaited: bool,
-    pub(super) promise: Option<Promise>,
+    pub(super) promise: Option<LeadSupport>,
     /// It restores a snapshot: the library may know it as applied once it is durable, and not before.
     pub(super) restores: Option<u64>,
 }
@@ -173,16 +173,16 @@ pub struct Group {
     pub(super) initialised: bool,
     /// Where replicas live: from the descriptor, and for an uninitialised replica from whoever wrote to it.
     pub(super) stores: Stores,
-    pub(super) promise: Option<Promise>,
+    pub(super) promise: Option<LeadSupport>,
     pub(super) promise_dirty: bool,
     /// The log holds the promise durably.
     pub(super) promise_durable: bool,
     pub(super) lease: LeaseSeen,
-    pub(super) tenure: Seldom<Tenure>,
-    pub(super) former: Seldom<Former>,
+    pub(super) tenure: LazyBox<LeaderTerm>,
+    pub(super) former: LazyBox<FormerLeader>,
     pub(super) elections: Elections,
     /// The promise whose support was left, until a new leader speaks.
-    pub(super) suspect: Option<Box<Promise>>,
+    pub(super) suspect: Option<Box<LeadSupport>>,
     /// The leader of a term, also after it was forgotten.
     pub(super) term_leader: (u64, u64),
     /// Term and vote as last given to the log.
@@ -267,7 +267,7 @@ fn check_boot(boot: &GroupBoot<'_>) -> Result<(), LossReason> {
 }
 
 impl Group {
-    /// Starts the group from durable state (docs/durability.md, "The directory, and a start").
+    /// Starts the group from durable state (docs/design/durability.md, "The directory, and a start").
     ///
     /// # Errors
     /// Log and state contradict each other: the replica is lost.
@@ -276,7 +276,7 @@ impl Group {
         let head = &boot.head;
         // The library panics if applied lies above commit, and commit need not have been written.
         let commit = head.hard.commit.max(boot.applied.index).max(boot.commit_at_least);
-        // A child's log starts at INIT without any HardState: its term is that of INIT (docs/durability.md, "Splits").
+        // A child's log starts at INIT without any HardState: its term is that of INIT (docs/design/durability.md, "Splits").
         let mut hard = HardState { commit, ..head.hard };
         if hard.term < head.last.term {
             hard = HardState { term: head.last.term, vote: ReplicaId(0), commit };
@@ -314,8 +314,8 @@ impl Group {
             promise_dirty: false,
             promise_durable: true,
             lease: LeaseSeen::of(&boot.lease),
-            tenure: Seldom::default(),
-            former: Seldom::default(),
+            tenure: LazyBox::default(),
+            former: LazyBox::default(),
             elections: Elections::new(chance, boot.mono),
             suspect: None,
             term_leader: (0, 0),

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use flotilla_storage::log::Promise;
+use flotilla_storage::log::LeadSupport;
 use flotilla_storage::state::LeaseState;
 use flotilla_types::{ReplicaId, StoreId, Term, Timestamp};
 use raft::{INVALID_ID, StateRole};
 
-use super::group::{Group, LeaseSeen, Tenure};
+use super::group::{Group, LeaderTerm, LeaseSeen};
 use super::support::Ctx;
 use super::types::AfterEnd;
-use crate::seldom::Unchanged;
+use crate::util::lazy_box::ConstDefault;
 
 /// How long the target of a transfer has before the old leader takes the next term itself (leases 5.4).
 const TAKE_OVER: Duration = Duration::from_millis(500);
@@ -31,7 +31,7 @@ impl Group {
         })
     }
 
-    pub(super) fn set_promise(&mut self, promise: Option<Promise>) {
+    pub(super) fn set_promise(&mut self, promise: Option<LeadSupport>) {
         if self.promise == promise {
             return;
         }
@@ -53,7 +53,7 @@ impl Group {
         if let Some(given) = given {
             self.suspect = None;
             let epoch = given.epoch;
-            self.set_promise(Some(Promise { term, leader_replica: leader, leader_store: from_store, epoch }));
+            self.set_promise(Some(LeadSupport { term, leader_replica: leader, leader_store: from_store, epoch }));
         } else if self.promise.is_some_and(|promise| promise.term < term) {
             // Its election proves the older lease dead.
             self.set_promise(None);
@@ -135,7 +135,7 @@ impl Group {
 
     /// The promise, durable or on its way to the log.
     #[must_use]
-    pub const fn promise(&self) -> Option<Promise> {
+    pub const fn promise(&self) -> Option<LeadSupport> {
         self.promise
     }
 
@@ -216,7 +216,7 @@ impl Group {
         // Whoever is given two changes of the membership has to learn with them that the first is committed: else it may win an election
         // by the votes of replicas that are gone.
         let told = self.committed();
-        *self.tenure = Tenure { term: self.term_now(), tick_at, told, ..Tenure::NEW };
+        *self.tenure = LeaderTerm { term: self.term_now(), tick_at, told, ..LeaderTerm::NEW };
         // An earlier term may have ended between a cut and its application, while it told each commit at once.
         self.node.skip_bcast_commit(true);
         self.former_is_over();

@@ -6,7 +6,7 @@
 //! would, or kept until it is called for something else.
 
 use bytes::Bytes;
-use flotilla_storage::log::{LogEntry, LogPos, Promise};
+use flotilla_storage::log::{LeadSupport, LogEntry, LogPos};
 use flotilla_types::{LogIndex, ReplicaId, StoreId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Progress, ProgressState, StateRole};
@@ -15,14 +15,14 @@ use super::group::Group;
 use super::log::{position, to_log};
 use super::support::Ctx;
 use super::wire;
-use crate::event::Ticket;
+use crate::event::AppendSeq;
 use crate::message::{Ack, Envelope};
 
 /// Entries that went to the log past the library, which has not heard that they are durable.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Extended {
     /// What they were given to the log with.
-    pub(super) by: Ticket,
+    pub(super) by: AppendSeq,
     last: LogPos,
 }
 
@@ -153,7 +153,7 @@ impl Group {
         let end = LogPos { index: LogIndex(message.index), term: Term(message.log_term) };
         let leader = ReplicaId(message.from);
         let given = || ctx.support.given(from).filter(|given| given.active);
-        let promise = |epoch| Promise { term, leader_replica: leader, leader_store: from, epoch };
+        let promise = |epoch| LeadSupport { term, leader_replica: leader, leader_store: from, epoch };
         message.get_msg_type() == MessageType::MsgAppend
             && self.lost.is_none()
             && raft.state == StateRole::Follower
@@ -237,7 +237,7 @@ impl Group {
     }
 
     /// With which submission entries went past the library that it does not know to be durable.
-    pub(crate) fn extended_by(&self) -> Option<Ticket> {
+    pub(crate) fn extended_by(&self) -> Option<AppendSeq> {
         self.extended.map(|extended| extended.by)
     }
 }

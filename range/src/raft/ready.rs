@@ -1,4 +1,4 @@
-//! From the library's Ready to what the fleet carries out, and back when it is durable (docs/durability.md, "Log").
+//! From the library's Ready to what the fleet carries out, and back when it is durable (docs/design/durability.md, "Log").
 
 use flotilla_storage::log::{HardState, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
@@ -11,7 +11,7 @@ use super::log::to_log;
 use super::support::Ctx;
 use super::types::{GroupReady, Sends, SnapshotIn};
 use super::wire;
-use crate::message::{Beat, BeatReply, Envelope};
+use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 /// An append tells followers of new commits if there are so many, or if it is so large itself: what they have not applied they keep in
 /// memory, and that should be some two MiB of a range at most.
@@ -79,7 +79,7 @@ impl Group {
             self.replaces(0);
             after.push(LogOp::Reset { range, at: snapshot.pos, hard });
             self.node.raft.raft_log.store.reset(snapshot.pos);
-            // Until the ingest is durable the log must not know a commit index above its end (docs/durability.md, "Snapshots").
+            // Until the ingest is durable the log must not know a commit index above its end (docs/design/durability.md, "Snapshots").
             hard.commit = self.written.commit;
         }
         if self.hard_is_due(&entries, elected, snapshot.is_some()) {
@@ -95,7 +95,7 @@ impl Group {
             self.written = hard;
         }
         if std::mem::take(&mut self.promise_dirty) {
-            out.log_ops.push(LogOp::Promise { range, promise: self.promise });
+            out.log_ops.push(LogOp::LeadSupport { range, promise: self.promise });
         }
         if self.acks_itself(&out.log_ops, &waiting) {
             out.acks = self.sends(std::mem::take(&mut waiting)).messages;
@@ -141,7 +141,7 @@ impl Group {
         waits && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || confirmed())
     }
 
-    /// Whether the hard state is written with these entries (docs/durability.md, "Log").
+    /// Whether the hard state is written with these entries (docs/design/durability.md, "Log").
     fn hard_is_due(&self, entries: &[Entry], elected: bool, snapshot: bool) -> bool {
         let conf = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let rewrites = entries.first().is_some_and(|first| first.index <= self.view().last.index.0);
@@ -300,8 +300,8 @@ impl Group {
         sends
     }
 
-    fn beat(&self, message: &Message) -> Beat {
-        Beat {
+    fn beat(&self, message: &Message) -> RaftHeartbeat {
+        RaftHeartbeat {
             range: self.range,
             from: self.me,
             to: ReplicaId(message.to),
@@ -312,8 +312,8 @@ impl Group {
         }
     }
 
-    fn beat_reply(&self, message: &Message) -> BeatReply {
-        BeatReply {
+    fn beat_reply(&self, message: &Message) -> RaftHeartbeatResponse {
+        RaftHeartbeatResponse {
             range: self.range,
             from: self.me,
             to: ReplicaId(message.to),

@@ -11,8 +11,8 @@ use super::quick::answer;
 use super::support::Ctx;
 use super::types::LossReason;
 use super::wire;
-use crate::entry::verify;
-use crate::message::{Ack, Beat, BeatReply, Envelope};
+use crate::codec::entry::verify;
+use crate::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 /// Whether an entry is what its proposer made. A new leader's own entry carries nothing.
 fn is_whole(range: RangeId, entry: &Entry) -> bool {
@@ -76,7 +76,7 @@ impl Group {
     }
 
     /// Takes a leader's heartbeat.
-    pub fn receive_beat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &Beat) {
+    pub fn receive_beat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &RaftHeartbeat) {
         if beat.range != self.range || beat.to != self.me {
             return;
         }
@@ -88,7 +88,7 @@ impl Group {
     }
 
     /// Takes a follower's answer.
-    pub fn receive_beat_reply(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &BeatReply) {
+    pub fn receive_beat_reply(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
         if reply.range != self.range || reply.to != self.me {
             return;
         }
@@ -181,7 +181,7 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::Payload;
+    use crate::codec::entry::Payload;
 
     #[test]
     fn an_entry_that_was_damaged_or_is_of_another_range_is_noticed() {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
 
-use crate::event::Ticket;
+use crate::event::AppendSeq;
 
 /// Support that this store gives a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,7 +56,7 @@ pub struct Ctx<'a> {
     /// The processor is what the store has too little of: what costs less is worth some milliseconds.
     pub busy: bool,
     /// Names what this step gives to the log.
-    pub ticket: Ticket,
+    pub ticket: AppendSeq,
     /// Everything up to this submission is durable.
-    pub durable: Ticket,
+    pub durable: AppendSeq,
 }

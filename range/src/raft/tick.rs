@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_storage::log::Promise;
+use flotilla_storage::log::LeadSupport;
 use flotilla_types::{ReplicaId, StoreId, Term};
 use raft::{INVALID_ID, StateRole};
 
@@ -193,7 +193,7 @@ impl Group {
 
     /// Once the own store and those hinted free are a quorum (leases 2.9), so that a flapping link starts no election
     /// that cannot win.
-    fn plan_if_winnable(&mut self, ctx: &Ctx<'_>, left: &Promise) {
+    fn plan_if_winnable(&mut self, ctx: &Ctx<'_>, left: &LeadSupport) {
         let free = |id| {
             let store = self.stores.get(id);
             let hinted = |store| ctx.support.hinted_free(store, left.leader_store, left.epoch);

@@ -10,7 +10,7 @@ use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Ter
 use raft::eraftpb::ConfState;
 use thiserror::Error;
 
-use crate::message::{Beat, BeatReply, Envelope};
+use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 /// Reads entries that are not in the group's cache.
 pub trait LogRead: Send + Sync {
@@ -92,7 +92,7 @@ pub struct GroupBoot<'a> {
     pub applied: LogPos,
     /// The applied lease.
     pub lease: LeaseState,
-    /// Proven committed by other means: the index of every open birth whose parent this is (docs/durability.md, "Splits").
+    /// Proven committed by other means: the index of every open birth whose parent this is (docs/design/durability.md, "Splits").
     pub commit_at_least: LogIndex,
     /// Monotonic time of the start.
     pub mono: Duration,
@@ -201,9 +201,9 @@ pub struct Sends {
     /// On the raft lane.
     pub messages: Vec<(StoreId, Envelope)>,
     /// To pack, one message per store (leases 7.1). `sleep_at` and `keep_from` are zero: the fleet fills them in.
-    pub beats: Vec<(StoreId, Beat)>,
+    pub beats: Vec<(StoreId, RaftHeartbeat)>,
     /// To pack likewise. `sum` and `asleep` are the fleet's to fill in.
-    pub beat_replies: Vec<(StoreId, BeatReply)>,
+    pub beat_replies: Vec<(StoreId, RaftHeartbeatResponse)>,
     /// These replicas need a snapshot: build one from applied state, its envelope by `Group::snapshot_envelope`, and
     /// call `Group::report_snapshot` whatever happens.
     pub wants_snapshot: Vec<(ReplicaId, StoreId)>,

@@ -11,12 +11,12 @@ use raft::eraftpb::ConfChangeV2;
 
 use super::sleep::is_live;
 use super::{NOBODY, Replica};
-use crate::apply::State;
-use crate::command::Command;
-use crate::entry::{EntryCommand, Payload};
-use crate::event::{Effect, Token};
-use crate::membership::{self, Step};
+use crate::codec::command::Command;
+use crate::codec::entry::{EntryCommand, Payload};
+use crate::event::{CallerId, Effect};
 use crate::raft::{Ctx, Refused};
+use crate::replica::apply::State;
+use crate::replica::membership::{self, Step};
 
 /// When a change that waits for something is to be asked for again.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -31,7 +31,7 @@ impl Replica {
     pub(super) fn change_replicas(
         &mut self,
         ctx: &Ctx<'_>,
-        token: Token,
+        token: CallerId,
         generation: Generation,
         target: &ConfTarget,
     ) -> Option<Answer> {
@@ -100,7 +100,7 @@ impl Replica {
         ctx: &Ctx<'_>,
         change: &ConfChangeV2,
         after: RangeDescriptor,
-        token: Option<Token>,
+        token: Option<CallerId>,
     ) -> Option<Refused> {
         let data = self.alone(&Command::ChangeReplicas { descriptor: after });
         match self.group.propose_conf_change(ctx, change, data) {
@@ -146,7 +146,7 @@ impl Replica {
     }
 
     /// Puts a check into the log.
-    pub(super) fn check(&mut self, ctx: &Ctx<'_>, token: Token, check: CheckId) -> Option<Answer> {
+    pub(super) fn check(&mut self, ctx: &Ctx<'_>, token: CallerId, check: CheckId) -> Option<Answer> {
         if let Err(error) = self.check_usable() {
             return Some(Err(error));
         }

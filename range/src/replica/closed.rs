@@ -1,4 +1,4 @@
-//! Closed timestamps, and the reads that any replica answers by them (docs/transactions.md, "Reads of the past").
+//! Closed timestamps, and the reads that any replica answers by them (docs/design/transactions.md, "Reads of the past").
 //!
 //! A leader says in its log up to when it will write nothing any more. A replica that has applied that shows, up to there,
 //! all that there will ever be, but for what open transactions have locked: it answers without the leader, whoever leads by
@@ -12,13 +12,13 @@ use flotilla_storage::mvcc::{PASSED_MAX, ReadWindow};
 use flotilla_types::{CLOSING_LAG, Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Strength, Timestamp};
 
 use super::{NOBODY, Replica};
-use crate::command::Command;
-use crate::entry::EntryCommand;
-use crate::evaluate::{self, Evaluated, Failed};
-use crate::event::{Effect, Token};
+use crate::codec::command::Command;
+use crate::codec::entry::EntryCommand;
+use crate::eval::txn::locked::Locked;
+use crate::eval::txn::ops::Evaluation;
+use crate::eval::{self, Evaluated, Failed};
+use crate::event::{CallerId, Effect};
 use crate::raft::Ctx;
-use crate::transact::locked::Locked;
-use crate::transact::ops::Evaluation;
 
 /// A leader that writes all the time says so often how far it has closed: 34 bytes in one entry.
 const TELLS_EVERY: Duration = Duration::from_millis(200);
@@ -28,7 +28,7 @@ const IDLE_TELLS_INTERVALS: u32 = 20;
 
 /// What a leader has closed.
 #[derive(Debug, Default)]
-pub(super) struct Closing {
+pub(super) struct ClosedTimestampState {
     /// Nothing is evaluated at or below. Invariant: it rises before a turn evaluates, and not while it does, so that all that is
     /// proposed behind a `Close` lies above it. Later leaders write above what is closed in their log (leases 3.5).
     at: Timestamp,
@@ -40,7 +40,7 @@ pub(super) struct Closing {
     pub(super) rose: Duration,
 }
 
-impl Closing {
+impl ClosedTimestampState {
     /// The lowest timestamp at which anything is written.
     pub(super) const fn floor(&self) -> Timestamp {
         self.at.next()
@@ -89,7 +89,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        token: Token,
+        token: CallerId,
         request: &RangeRequest,
         effects: &mut Vec<Effect>,
     ) -> bool {
@@ -134,7 +134,7 @@ impl Replica {
             return Ok(None);
         }
         match &request.command {
-            RangeCommand::Read { read, .. } => evaluate::read(engine, read, ReadWindow::exactly(oldest)).map(Some),
+            RangeCommand::Read { read, .. } => eval::read(engine, read, ReadWindow::exactly(oldest)).map(Some),
             RangeCommand::Txn { header, op } => {
                 // Not quite the latest, so that replicas of other ranges have closed it, too: all that follows is read there. They hear
                 // of what is committed with their leaders' heartbeats.

@@ -9,9 +9,9 @@ use flotilla_types::{RangeError, ReplicaId, ReplicaKind, StoreId};
 
 use super::Replica;
 use super::changes::{Answer, RETRY_AFTER};
-use crate::command::Command;
-use crate::event::Token;
-use crate::message::BeatReply;
+use crate::codec::command::Command;
+use crate::event::CallerId;
+use crate::message::RaftHeartbeatResponse;
 use crate::raft::{AfterEnd, Ctx, LossReason, NEAR, Refused, Role};
 
 /// How long a leader that is wrong tries to find an heir.
@@ -19,7 +19,7 @@ const HANDS_OVER: Duration = Duration::from_secs(5);
 
 impl Replica {
     /// Makes the replica on another store the leader. An answer, unless EndLease went into the log.
-    pub(super) fn transfer(&mut self, ctx: &Ctx<'_>, token: Token, to: StoreId) -> Option<Answer> {
+    pub(super) fn transfer(&mut self, ctx: &Ctx<'_>, token: CallerId, to: StoreId) -> Option<Answer> {
         if let Err(error) = self.check_usable() {
             return Some(Err(error));
         }
@@ -47,7 +47,7 @@ impl Replica {
     }
 
     /// A follower says how far it has applied.
-    pub(crate) fn heard_applied(&mut self, reply: &BeatReply) {
+    pub(crate) fn heard_applied(&mut self, reply: &RaftHeartbeatResponse) {
         self.followers.tell(reply.from, reply.applied);
     }
 
@@ -95,7 +95,7 @@ impl Replica {
         }
     }
 
-    fn end_lease(&mut self, ctx: &Ctx<'_>, then: AfterEnd, token: Option<Token>) -> Result<(), Refused> {
+    fn end_lease(&mut self, ctx: &Ctx<'_>, then: AfterEnd, token: Option<CallerId>) -> Result<(), Refused> {
         let data = self.alone(&Command::EndLease { floor: self.max_served });
         let at = self.group.propose_end(ctx, data, then)?;
         self.work.changing.extend(token.map(|token| (at.index, (at.term, token))));

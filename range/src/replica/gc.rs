@@ -1,4 +1,4 @@
-//! Old versions: what the leader knows of them, and when it raises the threshold (docs/durability.md, "Old versions").
+//! Old versions: what the leader knows of them, and when it raises the threshold (docs/design/durability.md, "Old versions").
 //!
 //! What a write hides the leader learns while it evaluates the write, at no cost; of writes that look at nothing, from one that
 //! looks all the same now and then (`recent`). What was hidden before its term it looks
@@ -14,15 +14,15 @@ use flotilla_storage::{keys, locks, mvcc};
 use flotilla_types::{KeySpan, Protections, RangeError, RequestId, StoreId, Timestamp, Write};
 
 use super::Replica;
-use crate::apply::Raised;
-use crate::command::{Command, Versions};
-use crate::edit::Edit;
-use crate::evaluate::{BIRTH_SLACK, Failed};
+use crate::codec::command::{Command, Versions};
+use crate::codec::edit::Edit;
+use crate::eval::recent_writes::Before;
+use crate::eval::{BIRTH_SLACK, Failed};
 use crate::event::Effect;
 use crate::gc::{Ages, GcConfig, highest};
 use crate::raft::Ctx;
-use crate::recent::Before;
-use crate::seldom::Unchanged;
+use crate::replica::apply::Raised;
+use crate::util::lazy_box::ConstDefault;
 
 /// Versions that one page takes in, pages of one pass, and the time between two of them. After a restart many ranges look
 /// at the same time, in one thread: a page takes a tenth of a millisecond.
@@ -65,7 +65,7 @@ struct Look {
     pages: u32,
 }
 
-impl Unchanged for Garbage {
+impl ConstDefault for Garbage {
     const NEW: Self = Self {
         ages: Ages::NONE,
         markers: Ages::NONE,
@@ -252,7 +252,7 @@ impl Replica {
     }
 
     /// A timestamp was protected, and `recorded` tells when: what is there from it on stays until the protection expires
-    /// (docs/durability.md, "Protected timestamps"). The caller has made sure that this is a read at `recorded` which this
+    /// (docs/design/durability.md, "Protected timestamps"). The caller has made sure that this is a read at `recorded` which this
     /// leader may serve: so the lease of every later one starts above, and its memory need not know of the pledge.
     pub(super) fn keep_versions(&mut self, timestamp: Timestamp, recorded: Timestamp) -> Result<(), RangeError> {
         check_above(self.state.thresholds.gc.max(self.garbage.proposed), timestamp)?;

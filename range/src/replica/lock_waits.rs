@@ -1,4 +1,4 @@
-//! Requests that wait for locks of transactions (docs/transactions.md, "Waiting"). They hold no latch meanwhile, and start again at
+//! Requests that wait for locks of transactions (docs/design/transactions.md, "Waiting"). They hold no latch meanwhile, and start again at
 //! their admission when they may go on.
 //!
 //! ```text
@@ -20,12 +20,12 @@ use flotilla_types::{
     TxnMeta, TxnOp, Wait, nanoseconds,
 };
 
-use super::Open;
-use crate::latches::LatchId;
-use crate::seldom::Unchanged;
-use crate::transact::Blocker;
-use crate::transact::conflicts::Passes;
-use crate::transact::locked::Aborted;
+use super::PendingRequest;
+use crate::concurrency::latches::LatchId;
+use crate::eval::txn::Blocker;
+use crate::eval::txn::conflicts::Passes;
+use crate::eval::txn::locked::Aborted;
+use crate::util::lazy_box::ConstDefault;
 
 /// Pauses between pushes in milliseconds, the last one repeats: of a transaction that holds other locks, and so may be in a circle,
 /// which its first push finds if it closed it; and of one that does not, and only looks whether its holder is dead.
@@ -40,7 +40,7 @@ const PLACES_MAX: usize = 4096;
 
 /// What a request remembers of its waiting, from one try to the next.
 #[derive(Debug, Default)]
-pub(super) struct Story {
+pub(super) struct LockWaitState {
     /// Its place in line; 0 if it never waited.
     arrival: u64,
     /// The key for which it stands in line, or has come first and tries.
@@ -54,7 +54,7 @@ pub(super) struct Story {
     pub(super) passes: Passes,
 }
 
-impl Story {
+impl LockWaitState {
     /// Whether it has waited for locks. It is not refused for want of room any more.
     pub(super) const fn has_waited(&self) -> bool {
         self.arrival != 0
@@ -67,7 +67,7 @@ impl Story {
 }
 
 struct Waiting {
-    open: Open,
+    open: PendingRequest,
     blockers: Vec<Blocker>,
     push_at: Duration,
     /// Pushes under way, by number.
@@ -99,37 +99,37 @@ struct Line {
 /// A request that need not wait any longer.
 pub(super) enum Released {
     /// It may try again.
-    Again(Open),
+    Again(PendingRequest),
     /// Its own transaction was aborted.
-    Aborted(Open),
+    Aborted(PendingRequest),
     /// It does not want to wait for a transaction that lives.
-    Unwilling(Open, LockedBy),
+    Unwilling(PendingRequest, LockedBy),
 }
 
 /// Whether its transaction holds locks besides what it waits for, so that others may wait for it.
-fn may_hold(open: &Open) -> bool {
+fn may_hold(open: &PendingRequest) -> bool {
     pusher(open).is_some_and(|meta| open.request.command.span().is_none_or(|span| !span.contains(&meta.anchor)))
 }
 
 /// The pause before a request's next push.
-fn pause(open: &Open) -> Duration {
+fn pause(open: &PendingRequest) -> Duration {
     let pauses = if may_hold(open) { &IN_A_CIRCLE[..] } else { &IN_A_LINE[..] };
     Duration::from_millis(pauses[open.story.pushes.min(pauses.len() - 1)])
 }
 
 /// What a request wants that does not want to wait. It asks once, and at once: the transaction in its way may have ended and left
 /// its lock.
-fn hurries(open: &Open) -> bool {
+fn hurries(open: &PendingRequest) -> bool {
     matches!(&open.request.command, RangeCommand::Txn { header, .. } if header.wait != Wait::Block)
 }
 
 /// Whether it shares what it locks.
-fn shares(open: &Open) -> bool {
+fn shares(open: &PendingRequest) -> bool {
     matches!(&open.request.command, RangeCommand::Txn { op: TxnOp::Get { lock: Some(Strength::Shared), .. }, .. })
 }
 
 /// Whether it stands in line where it meets a lock. Readers wait for the lock itself.
-fn stands_in_line(open: &Open) -> bool {
+fn stands_in_line(open: &PendingRequest) -> bool {
     match &open.request.command {
         RangeCommand::Txn { op, .. } => op.locks() && !hurries(open),
         RangeCommand::Write { .. } => true,
@@ -165,7 +165,7 @@ pub(super) struct LockWaits {
     pushes: BTreeMap<u64, u64>,
 }
 
-fn pusher(open: &Open) -> Option<&TxnMeta> {
+fn pusher(open: &PendingRequest) -> Option<&TxnMeta> {
     match &open.request.command {
         RangeCommand::Txn { header, .. } => Some(&header.meta),
         _ => None,
@@ -173,7 +173,7 @@ fn pusher(open: &Open) -> Option<&TxnMeta> {
 }
 
 /// What names a request that stands in line also when it is sent again.
-fn name(open: &Open) -> Option<RequestId> {
+fn name(open: &PendingRequest) -> Option<RequestId> {
     match &open.request.command {
         RangeCommand::Txn { header, .. } => Some(header.meta.id.into()),
         RangeCommand::Write { id, .. } => Some(*id),
@@ -181,7 +181,7 @@ fn name(open: &Open) -> Option<RequestId> {
     }
 }
 
-impl Unchanged for LockWaits {
+impl ConstDefault for LockWaits {
     const NEW: Self = Self {
         next: 0,
         waiting: BTreeMap::new(),
@@ -223,7 +223,7 @@ impl LockWaits {
     }
 
     /// A request met these locks.
-    pub(super) fn wait(&mut self, mut open: Open, blockers: Vec<Blocker>, mono: Duration) {
+    pub(super) fn wait(&mut self, mut open: PendingRequest, blockers: Vec<Blocker>, mono: Duration) {
         if stands_in_line(&open)
             && let Some(key) = blockers.first().map(|blocker| blocker.key.clone())
         {
@@ -240,12 +240,12 @@ impl LockWaits {
     }
 
     /// A request found others in line for a key, who came before it.
-    pub(super) fn join(&mut self, mut open: Open, key: &Key, mono: Duration) {
+    pub(super) fn join(&mut self, mut open: PendingRequest, key: &Key, mono: Duration) {
         self.stand_in_line(&mut open, key, mono);
         self.insert(open, Vec::new(), mono);
     }
 
-    fn insert(&mut self, mut open: Open, blockers: Vec<Blocker>, mono: Duration) {
+    fn insert(&mut self, mut open: PendingRequest, blockers: Vec<Blocker>, mono: Duration) {
         let arrival = self.arrival(&mut open, mono);
         open.story.since = mono;
         if open.story.line.is_none() {
@@ -259,14 +259,14 @@ impl LockWaits {
     }
 
     /// Its place, which it keeps.
-    fn arrival(&mut self, open: &mut Open, mono: Duration) -> u64 {
+    fn arrival(&mut self, open: &mut PendingRequest, mono: Duration) -> u64 {
         if open.story.arrival == 0 {
             open.story.arrival = self.number(mono);
         }
         open.story.arrival
     }
 
-    fn stand_in_line(&mut self, open: &mut Open, key: &Key, mono: Duration) {
+    fn stand_in_line(&mut self, open: &mut PendingRequest, key: &Key, mono: Duration) {
         if let (0, Some(name)) = (open.story.arrival, name(open))
             && let Some((arrival, until)) = self.places.remove(&(name, key.clone()))
             && until > mono
@@ -303,7 +303,7 @@ impl LockWaits {
     }
 
     /// Whether others who wait for a key came before a request, so that it has to join them.
-    pub(super) fn is_behind(&self, open: &Open, key: &Key) -> bool {
+    pub(super) fn is_behind(&self, open: &PendingRequest, key: &Key) -> bool {
         let Some(line) = self.lines.get(key).filter(|_| stands_in_line(open)) else { return false };
         let arrival = if open.story.arrival == 0 { u64::MAX } else { open.story.arrival };
         let firsts = [line.waiting.first(), line.trying.first()];
@@ -311,7 +311,7 @@ impl LockWaits {
     }
 
     /// A request goes for its latches.
-    pub(super) fn tries(&mut self, latch: LatchId, open: &Open) {
+    pub(super) fn tries(&mut self, latch: LatchId, open: &PendingRequest) {
         if let Some(key) = &open.story.line {
             self.trying.insert(latch, (key.clone(), open.story.arrival));
         }
@@ -333,14 +333,14 @@ impl LockWaits {
     }
 
     /// A request was let go and is refused before it has latches.
-    pub(super) fn refused(&mut self, open: &Open) {
+    pub(super) fn refused(&mut self, open: &PendingRequest) {
         if let Some(key) = &open.story.line {
             self.stop_trying(key, open.story.arrival);
         }
     }
 
     /// The first of each line that is free.
-    pub(super) fn firsts(&mut self) -> Vec<Open> {
+    pub(super) fn firsts(&mut self) -> Vec<PendingRequest> {
         let mut firsts = Vec::new();
         for key in std::mem::take(&mut self.free) {
             let Some(line) = self.lines.get_mut(&key).filter(|line| line.trying.is_empty()) else { continue };
@@ -399,7 +399,7 @@ impl LockWaits {
 
     /// These locks are gone: who waited for them, first come first, and the readers that met any lock of an aborted transaction.
     /// Lines move with the next call of `firsts`.
-    pub(super) fn released(&mut self, released: &[(Key, TxnId)], aborted: &Aborted) -> Vec<Open> {
+    pub(super) fn released(&mut self, released: &[(Key, TxnId)], aborted: &Aborted) -> Vec<PendingRequest> {
         if self.waiting.is_empty() {
             return Vec::new();
         }
@@ -509,7 +509,7 @@ impl LockWaits {
     }
 
     /// Requests whose time is over, and what they waited for, if it is known.
-    pub(super) fn late(&mut self, mono: Duration) -> Vec<(Open, Option<LockedBy>)> {
+    pub(super) fn late(&mut self, mono: Duration) -> Vec<(PendingRequest, Option<LockedBy>)> {
         let mut late = Vec::new();
         while let Some((at, arrival)) = self.deadlines.first().copied()
             && at <= mono
@@ -533,10 +533,10 @@ impl LockWaits {
     }
 
     /// All requests, first come first.
-    pub(super) fn take(&mut self) -> Vec<Open> {
+    pub(super) fn take(&mut self) -> Vec<PendingRequest> {
         let next = self.next;
         let taken = std::mem::replace(self, Self { next, ..Self::NEW });
-        let mut opens: Vec<Open> = taken.waiting.into_values().map(|waiting| waiting.open).collect();
+        let mut opens: Vec<PendingRequest> = taken.waiting.into_values().map(|waiting| waiting.open).collect();
         opens.iter_mut().for_each(|open| open.story.line = None);
         opens
     }

@@ -1,4 +1,4 @@
-//! Commands in the log whose callers wait, and what becomes of them when nothing commits (docs/leases.md, 6.5).
+//! Commands in the log whose callers wait, and what becomes of them when nothing commits (docs/design/leases.md, 6.5).
 //!
 //! A command in the log may still take effect after its caller has gone: past its deadline it is answered as in doubt, and its
 //! latches stay until it is applied. A leader whose oldest command does not commit takes no more of them.
@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use flotilla_types::{LogIndex, RangeReply, Term};
 
-use crate::event::Token;
-use crate::latches::LatchId;
+use crate::concurrency::latches::LatchId;
+use crate::event::CallerId;
 
 /// A range that cannot commit, or cannot be used, for so long answers at once instead of letting everybody wait.
 pub(super) const BREAKS_AFTER: Duration = Duration::from_secs(3);
@@ -17,7 +17,7 @@ pub(super) const BREAKS_AFTER: Duration = Duration::from_secs(3);
 /// A proposed command's caller.
 pub(super) struct Proposed {
     /// Taken once it was told that the outcome is in doubt.
-    pub(super) token: Option<Token>,
+    pub(super) token: Option<CallerId>,
     pub(super) latch: LatchId,
     pub(super) reply: RangeReply,
     pub(super) deadline: Duration,
@@ -64,7 +64,7 @@ impl Proposals {
     }
 
     /// Callers whose time is over.
-    pub(super) fn late(&mut self, mono: Duration) -> Vec<Token> {
+    pub(super) fn late(&mut self, mono: Duration) -> Vec<CallerId> {
         if mono < self.earliest {
             return Vec::new();
         }
@@ -89,8 +89,8 @@ mod tests {
     use flotilla_types::{Reply, Timestamp};
 
     use super::*;
-    use crate::latches::Latches;
-    use crate::seldom::Unchanged;
+    use crate::concurrency::latches::Latches;
+    use crate::util::lazy_box::ConstDefault;
 
     #[test]
     fn who_waits_hears_at_his_deadline_whoever_was_answered_before() {
@@ -98,16 +98,16 @@ mod tests {
         let mut caller = |second| {
             let reply = RangeReply { timestamp: Timestamp::ZERO, reply: Reply::Protected };
             let (latch, _) = latches.acquire(Vec::new());
-            Proposed { token: Some(Token(second)), latch, reply, deadline: Duration::from_secs(second) }
+            Proposed { token: Some(CallerId(second)), latch, reply, deadline: Duration::from_secs(second) }
         };
         let mut proposals = Proposals::NEW;
         proposals.insert(LogIndex(1), Term(1), Duration::ZERO, vec![caller(3)]);
         proposals.insert(LogIndex(2), Term(1), Duration::ZERO, vec![caller(9), caller(5)]);
         assert!(proposals.remove(LogIndex(1)).is_some());
         let mut late = |second| proposals.late(Duration::from_secs(second));
-        assert_eq!([late(2), late(4), late(5), late(8)], [vec![], vec![], vec![Token(5)], vec![]]);
+        assert_eq!([late(2), late(4), late(5), late(8)], [vec![], vec![], vec![CallerId(5)], vec![]]);
         assert_eq!(proposals.next_deadline(), Some(Duration::from_secs(9)));
-        assert_eq!(proposals.late(Duration::from_secs(10)), [Token(9)]);
+        assert_eq!(proposals.late(Duration::from_secs(10)), [CallerId(9)]);
         assert_eq!(proposals.next_deadline(), None);
     }
 }

@@ -1,4 +1,4 @@
-//! When a read may be served (docs/leases.md, 6.1 to 6.3), and when an answer may be given (6.4).
+//! When a read may be served (docs/design/leases.md, 6.1 to 6.3), and when an answer may be given (6.4).
 //!
 //! A read at t with uncertainty limit ℓ is served at once if ℓ lies below U, the end of the lease. Else it waits for its
 //! clock, if t lies a little ahead, and then for a read-index round, which proves that this replica still led after the
@@ -15,14 +15,14 @@ use flotilla_types::{
 };
 
 use super::waits::{Due, Held, Proof};
-use super::{OPEN_MAX, Open, RETRY_AFTER, Replica};
-use crate::evaluate::{self, Failed};
+use super::{OPEN_MAX, PendingRequest, RETRY_AFTER, Replica};
+use crate::concurrency::latches::LatchId;
+use crate::eval::txn::Blocker;
+use crate::eval::txn::conflicts::{self, Passes};
+use crate::eval::txn::locked::Locked;
+use crate::eval::{self, Failed};
 use crate::event::Effect;
-use crate::latches::LatchId;
 use crate::raft::Ctx;
-use crate::transact::Blocker;
-use crate::transact::conflicts::{self, Passes};
-use crate::transact::locked::Locked;
 
 /// How often a read of the present is redone at a version that may have been acknowledged before it began.
 const REDONE_MAX: u32 = 16;
@@ -52,7 +52,7 @@ impl Replica {
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
         latch: LatchId,
-        open: Open,
+        open: PendingRequest,
         effects: &mut Vec<Effect>,
     ) {
         let (token, deadline) = (open.token, open.deadline);
@@ -69,7 +69,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        mut open: Open,
+        mut open: PendingRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<Option<RangeReply>, RangeError> {
         let (RangeCommand::Read { at, read }, Some(span)) = (&open.request.command, open.request.command.span()) else {
@@ -96,7 +96,7 @@ impl Replica {
             if let Read::Protect { timestamp, .. } = read {
                 self.keep_versions(*timestamp, window.at)?;
             }
-            let mut result = evaluate::read(engine, read, window);
+            let mut result = eval::read(engine, read, window);
             if locked {
                 let locked = self.transactions.locked(engine, true);
                 let blockers = blockers(locked, read, result.as_mut().ok(), window, &open.story.passes);
@@ -124,12 +124,18 @@ impl Replica {
     }
 
     /// It waits for its clock, or for a proof of leadership.
-    pub(super) fn wait_for_proof(&mut self, ctx: &Ctx<'_>, window: ReadWindow, open: Open, effects: &mut Vec<Effect>) {
+    pub(super) fn wait_for_proof(
+        &mut self,
+        ctx: &Ctx<'_>,
+        window: ReadWindow,
+        open: PendingRequest,
+        effects: &mut Vec<Effect>,
+    ) {
         if window.at > ctx.now {
             effects.push(Effect::Count("flotilla_reads_awaiting_clock_total", 1));
             self.waits.until(ctx, window.at, open);
         } else {
-            effects.push(Effect::Count("flotilla_reads_by_index_total", 1));
+            effects.push(Effect::Count("flotilla_read_index_total", 1));
             self.waits.unproven(open);
         }
     }
@@ -209,7 +215,7 @@ impl Replica {
     }
 
     /// Starts again at admission: the range may have been cut, and latches may have appeared.
-    pub(super) fn again(&mut self, ctx: &Ctx<'_>, open: Open, effects: &mut Vec<Effect>) {
+    pub(super) fn again(&mut self, ctx: &Ctx<'_>, open: PendingRequest, effects: &mut Vec<Effect>) {
         match self.admit(ctx, &open) {
             Ok(spans) => self.sequence(ctx, spans, open),
             Err(error) => {
@@ -228,13 +234,13 @@ impl Replica {
     }
 
     /// Who waits for a clock, a proof, or locks.
-    pub(super) fn take_waiting_reads(&mut self) -> Vec<Open> {
+    pub(super) fn take_waiting_reads(&mut self) -> Vec<PendingRequest> {
         let mut reads = self.waits.changed().map(|waits| waits.take_reads()).unwrap_or_default();
         reads.extend(self.take_lock_waits());
         reads
     }
 
-    fn refuse_reads(&self, reads: Vec<Open>, effects: &mut Vec<Effect>) {
+    fn refuse_reads(&self, reads: Vec<PendingRequest>, effects: &mut Vec<Effect>) {
         let refused =
             reads.into_iter().map(|open| Effect::Reply { token: open.token, result: Err(self.not_leaseholder()) });
         effects.extend(refused);

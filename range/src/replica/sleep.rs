@@ -1,4 +1,4 @@
-//! When a replica may fall asleep, and what it says about it (docs/leases.md, 7.2).
+//! When a replica may fall asleep, and what it says about it (docs/design/leases.md, 7.2).
 //!
 //! An idle leader puts its last index into its beats; a follower that holds exactly that, under an active promise, falls
 //! asleep and says so; when all live ones have, the leader sleeps too. Nobody of them costs anything from then on.
@@ -9,14 +9,14 @@ use std::time::Duration;
 use flotilla_types::{LogIndex, ReplicaId, StoreId, keys};
 
 use super::Replica;
-use crate::fleet::Member;
-use crate::message::{Beat, BeatReply};
+use crate::iteration::IterationOutput;
+use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Role};
-use crate::turn::Turn;
+use crate::raftstore::Member;
 
 /// What a replica knows about its sleep.
 #[derive(Debug, Default)]
-pub(crate) struct Slumber {
+pub(crate) struct SleepState {
     pub(crate) asleep: bool,
     /// The index at which the leader wants to sleep, as its last beat said; 0 if it does not.
     asked: LogIndex,
@@ -84,7 +84,7 @@ impl Replica {
     }
 
     /// A follower says that it sleeps.
-    pub(crate) fn heard_asleep(&mut self, reply: &BeatReply) {
+    pub(crate) fn heard_asleep(&mut self, reply: &RaftHeartbeatResponse) {
         let offer = self.slumber.offered;
         if reply.applied == offer && reply.term == self.group.term() && offer != LogIndex(0) {
             self.slumber.said.insert(reply.from);
@@ -92,7 +92,7 @@ impl Replica {
     }
 
     /// A beat was taken: what it says counts if it came from the leader.
-    pub(crate) fn heard_beat(&mut self, beat: &Beat) {
+    pub(crate) fn heard_beat(&mut self, beat: &RaftHeartbeat) {
         let role = self.group.role();
         let its = role.role == Role::Follower && role.term == beat.term && role.leader == Some(beat.from);
         self.slumber.asked = if its { beat.sleep_at } else { LogIndex(0) };
@@ -102,7 +102,7 @@ impl Replica {
     }
 
     /// Whether a beat says to a sleeping follower only what it knows.
-    pub(crate) fn sleeps_through(&self, ctx: &Ctx<'_>, beat: &Beat) -> bool {
+    pub(crate) fn sleeps_through(&self, ctx: &Ctx<'_>, beat: &RaftHeartbeat) -> bool {
         let role = self.group.role();
         role.role == Role::Follower
             && beat.sleep_at == self.slumber.asked
@@ -124,7 +124,7 @@ impl Replica {
     }
 
     /// It sleeps from now on, and needs little room. A map that was emptied still has that of some entries.
-    pub(crate) fn fall_asleep(&mut self, turn: &mut Turn) {
+    pub(crate) fn fall_asleep(&mut self, turn: &mut IterationOutput) {
         self.write_state(turn);
         self.slumber.asleep = true;
         debug_assert!(self.work.open.is_empty() && self.work.deadlines.is_empty() && self.work.changing.is_empty());

@@ -1,4 +1,4 @@
-//! Splits, at the range that is cut (docs/durability.md, "Splits"; leases 5.7).
+//! Splits, at the range that is cut (docs/design/durability.md, "Splits"; leases 5.7).
 //!
 //! The cut waits for every command on the right half and keeps its latch until it is applied: no read of that half is
 //! served between the evaluation, which notes how high reads went, and the first lease of the child, which begins above.
@@ -15,11 +15,11 @@ use flotilla_types::{
 
 use super::changes::RETRY_AFTER;
 use super::{Proposed, Replica};
-use crate::apply::State;
-use crate::command::Command;
+use crate::codec::command::Command;
+use crate::concurrency::latches::{Access, LatchId};
 use crate::event::Effect;
-use crate::latches::{Access, LatchId};
 use crate::raft::{Ctx, Refused};
+use crate::replica::apply::State;
 
 impl Replica {
     /// What the cut latches: all of the right half.

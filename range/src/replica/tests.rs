@@ -6,11 +6,11 @@ use bytes::Bytes;
 use flotilla_storage::log::{LogPos, LogStore as _};
 
 use super::*;
-use crate::boot;
-use crate::boot::tests::{NoLog, new_store};
-use crate::event::Ticket;
+use crate::event::AppendSeq;
 use crate::liveness::SupportView;
 use crate::raft::{GroupBoot, GroupConfig};
+use crate::raftstore::boot;
+use crate::raftstore::boot::tests::{NoLog, new_store};
 
 /// Of the first range of a new cluster.
 fn replica() -> Replica {
@@ -38,8 +38,8 @@ fn ctx(support: &SupportView) -> Ctx<'_> {
         support,
         may_campaign: true,
         busy: false,
-        ticket: Ticket(1),
-        durable: Ticket(0),
+        ticket: AppendSeq(1),
+        durable: AppendSeq(0),
     }
 }
 
@@ -50,7 +50,7 @@ fn entry(index: u64, data: &'static [u8]) -> LogEntry {
 
 #[test]
 fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
-    let (mut replica, support, mut turn) = (replica(), SupportView::default(), Turn::default());
+    let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
     replica.unwritten = 1;
     let why = replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut turn).err().unwrap();
@@ -61,7 +61,7 @@ fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
 
 #[test]
 fn what_needs_the_state_beside_it_gets_it_although_the_library_has_failed_meanwhile() {
-    let (mut replica, support, mut turn) = (replica(), SupportView::default(), Turn::default());
+    let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
     replica.state.applied.via_snapshot = true;
     replica.group.lose(&ctx, LossReason::Panic("on purpose".to_owned()));

@@ -14,19 +14,19 @@ use flotilla_types::{
 
 use super::gc::Hiding;
 use super::lock_waits::Released;
-use super::{OPEN_MAX, Open, RETRY_AFTER, Replica};
-use crate::apply::TxnEffects;
-use crate::command::{Command, Versions};
-use crate::edit::Edit;
-use crate::evaluate::{Evaluated, Failed, check_birth};
+use super::{OPEN_MAX, PendingRequest, RETRY_AFTER, Replica};
+use crate::codec::command::{Command, Versions};
+use crate::codec::edit::Edit;
+use crate::concurrency::latches::Access;
+use crate::eval::txn::locked::{Aborted, Locked, Unreplicated};
+use crate::eval::txn::ops::Evaluation;
+use crate::eval::txn::record::{Decision, Markers, Rules};
+use crate::eval::txn::{deadlock, resolve};
+use crate::eval::{Evaluated, Failed, check_birth};
 use crate::event::Effect;
-use crate::latches::Access;
 use crate::raft::{Ctx, Role};
-use crate::seldom::Unchanged;
-use crate::transact::locked::{Aborted, Locked, Unreplicated};
-use crate::transact::ops::Evaluation;
-use crate::transact::record::{Decision, Markers, Rules};
-use crate::transact::{deadlock, resolve};
+use crate::replica::apply::TxnEffects;
+use crate::util::lazy_box::ConstDefault;
 
 /// How often an operation that may move its snapshot is redone at once.
 const FORWARDED_MAX: u32 = 4;
@@ -47,7 +47,7 @@ pub(super) struct Transactions {
     pub(super) unreplicated: Unreplicated,
 }
 
-impl Unchanged for Transactions {
+impl ConstDefault for Transactions {
     const NEW: Self = Self {
         markers: Markers::NONE,
         waiting: deadlock::Waiting::NONE,
@@ -138,7 +138,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        open: &Open,
+        open: &PendingRequest,
         header: &TxnHeader,
         op: &TxnOp,
     ) -> Result<Evaluated, Failed> {
@@ -220,7 +220,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        open: &Open,
+        open: &PendingRequest,
         op: &RecordOp,
         effects: &mut Vec<Effect>,
     ) -> Result<Evaluated, Failed> {
@@ -276,7 +276,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
-        open: &Open,
+        open: &PendingRequest,
         resolve: &Resolve,
     ) -> Result<Evaluated, Failed> {
         if let Some(span) = resolve.span() {
@@ -323,7 +323,7 @@ impl Replica {
     fn keep_off(
         &mut self,
         ctx: &Ctx<'_>,
-        open: &Open,
+        open: &PendingRequest,
         isolation: Isolation,
         at: Timestamp,
         edits: &[Edit],
@@ -356,7 +356,7 @@ impl Replica {
     pub(super) fn keep_off_read(
         &mut self,
         ctx: &Ctx<'_>,
-        open: &Open,
+        open: &PendingRequest,
         whole: &Whole,
         written: &Versions,
     ) -> Option<ReadWindow> {
@@ -379,7 +379,7 @@ impl Replica {
 
     /// The key for which a request has to stand in line behind others, although it may be free just now. Requests of several keys
     /// do not: they would wait for all of them at once.
-    pub(super) fn stands_behind(&self, engine: &dyn Reader, open: &Open) -> Option<Key> {
+    pub(super) fn stands_behind(&self, engine: &dyn Reader, open: &PendingRequest) -> Option<Key> {
         if !self.lock_waits.has_lines() {
             return None;
         }
@@ -395,7 +395,7 @@ impl Replica {
     }
 
     /// Whether a request may wait for locks.
-    pub(super) fn check_lock_waits(&self, open: &Open) -> Result<(), RangeError> {
+    pub(super) fn check_lock_waits(&self, open: &PendingRequest) -> Result<(), RangeError> {
         if self.lock_waits.len() >= OPEN_MAX && !open.story.has_waited() {
             let queue = "the range's requests that wait for locks".into();
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
@@ -407,8 +407,8 @@ impl Replica {
     pub(super) fn wait_for_locks(
         &mut self,
         ctx: &Ctx<'_>,
-        open: Open,
-        blockers: Vec<crate::transact::Blocker>,
+        open: PendingRequest,
+        blockers: Vec<crate::eval::txn::Blocker>,
         effects: &mut Vec<Effect>,
     ) {
         if let Err(error) = self.check_lock_waits(&open) {
@@ -498,7 +498,7 @@ impl Replica {
     }
 
     /// All who wait for locks.
-    pub(super) fn take_lock_waits(&mut self) -> Vec<Open> {
+    pub(super) fn take_lock_waits(&mut self) -> Vec<PendingRequest> {
         self.lock_waits.changed().map(|waits| waits.take()).unwrap_or_default()
     }
 
@@ -515,7 +515,7 @@ impl Replica {
 const FINISHED_BYTES: usize = 128;
 
 /// It does not wait any longer for the locks that it met: one that meets others waits anew.
-fn waited(ctx: &Ctx<'_>, open: &Open) -> Effect {
+fn waited(ctx: &Ctx<'_>, open: &PendingRequest) -> Effect {
     Effect::Took("flotilla_txn_lock_wait_seconds", open.story.waited(ctx.mono))
 }
 
@@ -524,7 +524,7 @@ fn told(ctx: &Ctx<'_>, result: PushResult) -> Evaluated {
 }
 
 /// The answer to a request that does not wait: a key that is to be skipped counts as absent.
-fn unwilling(ctx: &Ctx<'_>, open: &Open, by: LockedBy) -> Result<RangeReply, RangeError> {
+fn unwilling(ctx: &Ctx<'_>, open: &PendingRequest, by: LockedBy) -> Result<RangeReply, RangeError> {
     match &open.request.command {
         RangeCommand::Txn { header, op: TxnOp::Get { lock: Some(_), .. } } if header.wait == Wait::Skip => {
             let reply = Reply::Txn { answer: TxnAnswer::Row(None), locked: None };

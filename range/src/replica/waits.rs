@@ -1,4 +1,4 @@
-//! What waits for the clock, or for a proof of leadership (docs/leases.md, 6.2 to 6.4).
+//! What waits for the clock, or for a proof of leadership (docs/design/leases.md, 6.2 to 6.4).
 //!
 //! Nothing here holds a latch: a request that waited starts again at its admission. An answer that is held back is final:
 //! what it tells has happened, but its timestamp lies ahead of the clock, and told now it would be missed by reads of
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use flotilla_types::{LogIndex, RangeReply, Term, Timestamp, nanoseconds};
 
-use super::Open;
-use crate::event::Token;
+use super::PendingRequest;
+use crate::event::CallerId;
 use crate::raft::Ctx;
-use crate::seldom::Unchanged;
+use crate::util::lazy_box::ConstDefault;
 
 /// While a clock stands still it is looked at again so often.
 const LOOK_AGAIN: Duration = Duration::from_millis(1);
@@ -26,13 +26,13 @@ pub(super) struct Proof {
 
 /// An answer that waits until the clock has reached its timestamp.
 pub(super) struct Held {
-    pub(super) token: Token,
+    pub(super) token: CallerId,
     pub(super) reply: RangeReply,
     pub(super) deadline: Duration,
 }
 
 enum Ahead {
-    Read(Box<Open>),
+    Read(Box<PendingRequest>),
     Held(Held),
 }
 
@@ -43,7 +43,7 @@ struct Round {
     proof: Proof,
     /// Confirmed, once the state shows this index.
     index: Option<LogIndex>,
-    reads: Vec<Open>,
+    reads: Vec<PendingRequest>,
 }
 
 /// See the module's page.
@@ -55,7 +55,7 @@ pub(super) struct Waits {
     /// When the clock may have reached the first of `ahead`, if there is one.
     look_at: Option<Duration>,
     /// Reads that came after the round under way began.
-    unproven: Vec<Open>,
+    unproven: Vec<PendingRequest>,
     round: Option<Round>,
 }
 
@@ -63,16 +63,16 @@ pub(super) struct Waits {
 #[derive(Default)]
 pub(super) struct Due {
     /// To be admitted again.
-    pub(super) reads: Vec<Open>,
+    pub(super) reads: Vec<PendingRequest>,
     /// To be given.
     pub(super) answers: Vec<Held>,
     /// Whose time is over before their clock came.
-    pub(super) late_reads: Vec<Open>,
+    pub(super) late_reads: Vec<PendingRequest>,
     /// The same.
     pub(super) late_answers: Vec<Held>,
 }
 
-impl Unchanged for Waits {
+impl ConstDefault for Waits {
     const NEW: Self = Self {
         next: 0,
         ahead: BTreeMap::new(),
@@ -94,7 +94,7 @@ impl Waits {
     }
 
     /// A read whose timestamp the clock has not reached.
-    pub(super) fn until(&mut self, ctx: &Ctx<'_>, timestamp: Timestamp, open: Open) {
+    pub(super) fn until(&mut self, ctx: &Ctx<'_>, timestamp: Timestamp, open: PendingRequest) {
         self.insert(ctx, timestamp, open.deadline, Ahead::Read(Box::new(open)));
     }
 
@@ -118,7 +118,7 @@ impl Waits {
     }
 
     /// A read that needs a proof of leadership.
-    pub(super) fn unproven(&mut self, open: Open) {
+    pub(super) fn unproven(&mut self, open: PendingRequest) {
         self.unproven.push(open);
     }
 
@@ -153,7 +153,7 @@ impl Waits {
                 None => {}
             }
         }
-        let late = |open: &mut Open| open.deadline <= ctx.mono;
+        let late = |open: &mut PendingRequest| open.deadline <= ctx.mono;
         due.late_reads.extend(self.unproven.extract_if(.., late));
         if let Some(round) = &mut self.round {
             due.late_reads.extend(round.reads.extract_if(.., late));
@@ -190,14 +190,14 @@ impl Waits {
     }
 
     /// The reads of a confirmed round whose index is applied, with their proof.
-    pub(super) fn proven(&mut self, applied: LogIndex) -> Vec<Open> {
+    pub(super) fn proven(&mut self, applied: LogIndex) -> Vec<PendingRequest> {
         let done = |round: &mut Round| round.index.is_some_and(|index| index <= applied);
         let Some(round) = self.round.take_if(done) else { return Vec::new() };
-        round.reads.into_iter().map(|open| Open { proof: Some(round.proof), ..open }).collect()
+        round.reads.into_iter().map(|open| PendingRequest { proof: Some(round.proof), ..open }).collect()
     }
 
     /// All reads: this replica does not serve them any more. Answers that are held back stay true.
-    pub(super) fn take_reads(&mut self) -> Vec<Open> {
+    pub(super) fn take_reads(&mut self) -> Vec<PendingRequest> {
         let mut reads = std::mem::take(&mut self.unproven);
         reads.extend(self.round.take().into_iter().flat_map(|round| round.reads));
         for (at, ahead) in std::mem::take(&mut self.ahead) {
@@ -239,9 +239,9 @@ mod tests {
     use flotilla_types::{Command, Key, RangeId, RangeRequest, Read, ReadAt};
 
     use super::*;
-    use crate::event::Ticket;
+    use crate::event::AppendSeq;
     use crate::liveness::SupportView;
-    use crate::replica::Story;
+    use crate::replica::LockWaitState;
 
     #[test]
     fn the_clock_is_looked_at_for_the_first_who_waits_for_it_and_for_nobody_once_all_are_gone() {
@@ -253,15 +253,16 @@ mod tests {
             support: &support,
             may_campaign: true,
             busy: false,
-            ticket: Ticket(1),
-            durable: Ticket(0),
+            ticket: AppendSeq(1),
+            durable: AppendSeq(0),
         };
         let mut waits = Waits::NEW;
         for steps in [2, 1, 3] {
             let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: Key::MAX } };
             let request = RangeRequest { range: RangeId(1), timeout: step * 100, command };
-            let (token, deadline) = (Token(1), mono + request.timeout);
-            let open = Open { token, request, deadline, stamp: None, proof: None, story: Story::default() };
+            let (token, deadline) = (CallerId(1), mono + request.timeout);
+            let open =
+                PendingRequest { token, request, deadline, stamp: None, proof: None, story: LockWaitState::default() };
             waits.until(&ctx, now.plus(step * steps), open);
         }
         assert_eq!(waits.next_wake(), Some(mono + step));

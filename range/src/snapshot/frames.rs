@@ -3,7 +3,7 @@
 //! The sender walks the four spans of the range in key order on an engine snapshot ([`FrameWriter`]); the receiver
 //! checks every frame as it comes and cuts the pairs into pieces of sorted files ([`Collector`]). A piece never reaches over two
 //! spans, so that ingesting it overlaps nothing in between, and the pieces of a span together cover all of it, so that
-//! whatever the receiver held there before is hidden (docs/durability.md, "Snapshots").
+//! whatever the receiver held there before is hidden (docs/design/durability.md, "Snapshots").
 //!
 //! ```text
 //!  frame   = version 1, id (store 8, number 8), frame number 4, span 1, pairs 4, crc 4, lz4(pairs)

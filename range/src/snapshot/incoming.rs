@@ -1,4 +1,4 @@
-//! Snapshots on their way in, from the last verified frame to the reset of the log (docs/durability.md, "Snapshots").
+//! Snapshots on their way in, from the last verified frame to the reset of the log (docs/design/durability.md, "Snapshots").
 //!
 //! ```text
 //!  received ─► checked against the map, stepped ─► term and vote synced ─► ingest ─► state read, log reset ─► told
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use flotilla_types::{RangeDescriptor, RangeId};
 
-use crate::event::Ticket;
+use crate::event::AppendSeq;
 use crate::message::{SnapshotHeader, SnapshotId};
 
 /// How far one has come.
@@ -20,7 +20,7 @@ pub(crate) enum Stage {
     /// Given to the library, which may refuse it.
     Stepped,
     /// Term and vote are on their way to the log.
-    Logging(Ticket),
+    Logging(AppendSeq),
     /// Being ingested.
     Ingesting,
 }
@@ -71,7 +71,7 @@ impl Incoming {
     }
 
     /// The ranges whose term and vote are durable now.
-    pub(crate) fn logged(&mut self, through: Ticket) -> Vec<RangeId> {
+    pub(crate) fn logged(&mut self, through: AppendSeq) -> Vec<RangeId> {
         let due = |arrival: &Arrival| matches!(arrival.stage, Stage::Logging(ticket) if ticket <= through);
         self.arrivals.iter().filter(|(_, arrival)| due(arrival)).map(|(range, _)| *range).collect()
     }

@@ -7,8 +7,8 @@
 
 pub mod frames;
 mod incoming;
-pub mod intake;
 mod outgoing;
+pub mod receiver;
 
 pub(crate) use incoming::{Incoming, Stage};
 pub(crate) use outgoing::{Open, Outgoing};

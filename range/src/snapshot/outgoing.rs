@@ -10,7 +10,7 @@ use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 
 use crate::message::SnapshotId;
 use crate::raft::{NEAR, Peer};
-use crate::truncation::LogKeeping;
+use crate::replica::truncation::LogRetention;
 
 /// Transfers that a store sends at once.
 const OPEN_MAX: usize = 4;
@@ -126,7 +126,14 @@ impl Outgoing {
 
     /// How far the range's replicas hold its log by now; nothing if it is led elsewhere. A small log is kept for all of them, so that
     /// who is near needs no hold of its own.
-    pub(crate) fn follow(&mut self, range: RangeId, peers: &[Peer], last: LogIndex, log: &LogKeeping, mono: Duration) {
+    pub(crate) fn follow(
+        &mut self,
+        range: RangeId,
+        peers: &[Peer],
+        last: LogIndex,
+        log: &LogRetention,
+        mono: Duration,
+    ) {
         self.landed.retain(|(of, to), landed| {
             if *of != range {
                 return true;
@@ -185,8 +192,8 @@ mod tests {
         [Peer { replica: ReplicaId(4), matched: LogIndex(matched), in_snapshot: false }]
     }
 
-    fn log(bytes: u64) -> LogKeeping {
-        let mut log = LogKeeping::default();
+    fn log(bytes: u64) -> LogRetention {
+        let mut log = LogRetention::default();
         log.bytes = bytes;
         log
     }

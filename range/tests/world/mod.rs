@@ -10,18 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_range::boot::bootstrap;
 use flotilla_range::check::hash;
-use flotilla_range::event::{Effect, Event, FlushMark, Now, Token};
-use flotilla_range::fleet::{Fleet, FleetConfig};
+use flotilla_range::event::{CallerId, Effect, Event, FlushMark, Now};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
 };
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raft::{GroupConfig, LogRead};
+use flotilla_range::raftstore::boot::bootstrap;
+use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
-use flotilla_range::snapshot::intake::{Intake, install};
+use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader, WriteBatch};
 use flotilla_storage::keys::RangeRecord;
 use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
@@ -79,7 +79,7 @@ fn dies(plan: &mut Option<(StoreId, Point)>, store: StoreId, point: Point) -> bo
 }
 
 pub struct Node {
-    pub fleet: Fleet,
+    pub fleet: RaftStore,
     liveness: Liveness,
     clock: Hlc,
     pub(crate) events: Vec<Event>,
@@ -141,9 +141,9 @@ pub struct World {
     pub blind: BTreeSet<StoreId>,
     /// What the fleets counted.
     pub counts: BTreeMap<&'static str, u64>,
-    pub answers: BTreeMap<Token, Result<RangeReply, RangeError>>,
+    pub answers: BTreeMap<CallerId, Result<RangeReply, RangeError>>,
     /// In which of the fleets' turns each was given.
-    pub answered_in: BTreeMap<Token, u32>,
+    pub answered_in: BTreeMap<CallerId, u32>,
     next_token: u64,
     /// A store whose engine answers every read with an error.
     pub unreadable: Option<StoreId>,
@@ -251,9 +251,9 @@ impl World {
         let (engine, log) = &self.disks[&store];
         let LivenessConfig { support: support_duration, interval: heartbeat_interval } = self.times;
         let group = GroupConfig { seed: store.0, heartbeat_interval, support_duration, ..GroupConfig::default() };
-        let config = FleetConfig { store, boot, group: Arc::new(group), gc: self.gc };
+        let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
         let reader = Arc::new(SharedLog(Arc::clone(log)));
-        let (fleet, effects) = Fleet::boot(config, engine, reader, &log.heads(), self.time).unwrap();
+        let (fleet, effects) = RaftStore::boot(config, engine, reader, &log.heads(), self.time).unwrap();
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: self.time };
         let phase = Duration::from_millis(store.0 * 30);
         let liveness = Liveness::restore(self.times, boot, phase, &log.metas(), now).unwrap();
@@ -433,7 +433,7 @@ impl World {
     /// The IO thread of a receiver.
     fn receive(&mut self, to: StoreId, header: SnapshotHeader, frames: &[Bytes]) -> bool {
         let engine = &self.disks[&to].0;
-        let mut intake = Intake::new(&header);
+        let mut intake = SnapshotReceiver::new(&header);
         for frame in frames {
             intake.accept(engine, frame).unwrap();
         }
@@ -558,13 +558,13 @@ impl World {
         }
     }
 
-    pub fn ask(&mut self, store: StoreId, command: Command) -> Token {
+    pub fn ask(&mut self, store: StoreId, command: Command) -> CallerId {
         self.ask_of(store, USER, command)
     }
 
-    pub fn ask_of(&mut self, store: StoreId, range: RangeId, command: Command) -> Token {
+    pub fn ask_of(&mut self, store: StoreId, range: RangeId, command: Command) -> CallerId {
         self.next_token += 1;
-        let token = Token(self.next_token);
+        let token = CallerId(self.next_token);
         let request = RangeRequest { range, timeout: Duration::from_secs(3), command };
         self.nodes.get_mut(&store).unwrap().events.push(Event::Request { token, request });
         token

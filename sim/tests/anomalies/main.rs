@@ -1,7 +1,7 @@
 //! The known anomalies of isolation, as scripts, at each level: which can happen, and what happens instead. In the manner of
 //! Martin Kleppmann's Hermitage (github.com/ept/hermitage), against whole stores in virtual time.
 //!
-//! Each file of `scripts` is a script with the traces that it left. The table of `docs/isolation.md` is made of them. When
+//! Each file of `scripts` is a script with the traces that it left. The table of `docs/reference/isolation.md` is made of them. When
 //! behaviour has changed on purpose, `UPDATE=1 cargo test --release -p flotilla-sim --test anomalies` writes both anew; the
 //! difference is for review.
 
@@ -91,7 +91,7 @@ fn each_script_leaves_the_trace_that_is_written_behind_it() {
 
 #[test]
 fn the_table_of_the_docs_is_what_the_scripts_show() {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/isolation.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/isolation.md");
     let page = fs::read_to_string(&file).unwrap();
     assert_file(&file, &page_with_table(&page, all()));
 }

@@ -38,7 +38,7 @@ fn random_ops(
 ) -> Vec<LogOp> {
     let head = log.heads().into_iter().find(|(other, _)| *other == range).map(|(_, head)| head);
     let Some(head) = head else {
-        let birth = Birth { parent: RangeId(99), parent_replica: ReplicaId(4), at: LogIndex(12) };
+        let birth = SplitOrigin { parent: RangeId(99), parent_replica: ReplicaId(4), at: LogIndex(12) };
         let birth = random.random::<bool>().then_some(birth);
         let (trunc, hard) = (pos(10, 5), hard(term, 10));
         let mut ops = vec![LogOp::Create { range, replica: ReplicaId(term), birth, trunc, hard }];
@@ -58,8 +58,8 @@ fn random_ops(
         2 => LogOp::Truncate { range, through: head.last },
         3 => {
             let (term, leader_store) = (Term(term), StoreId(2));
-            let promise = Promise { term, leader_replica: ReplicaId(1), leader_store, epoch: 3 };
-            LogOp::Promise { range, promise: random.random::<bool>().then_some(promise) }
+            let promise = LeadSupport { term, leader_replica: ReplicaId(1), leader_store, epoch: 3 };
+            LogOp::LeadSupport { range, promise: random.random::<bool>().then_some(promise) }
         }
         4 => LogOp::Reset { range, at: pos(last + 5, term), hard: hard(term, last + 5) },
         5 => LogOp::DropBirth { range },

@@ -25,11 +25,11 @@ self_cell!(
 );
 
 /// Reads the live state for one thread. An iterator costs more to make than to use: this one is kept from look to look, and holds
-/// memtables and files that the engine is done with until it is used again, or [`Finder::rest`].
+/// memtables and files that the engine is done with until it is used again, or [`PointReader::rest`].
 ///
 /// HAZARD: the bounds of an iterator cannot be moved, so this one has none. One that looks for what is not there goes on over all range
 /// deletions behind the place, of which a store has many after it gave replicas away: a slow look is followed by bounded ones.
-pub struct Finder {
+pub struct PointReader {
     engine: Arc<RocksEngine>,
     kept: RefCell<Option<Kept>>,
     /// Since it was last asked to rest.
@@ -52,7 +52,7 @@ impl Drop for Stopwatch<'_> {
     }
 }
 
-impl Finder {
+impl PointReader {
     pub(super) const fn new(engine: Arc<RocksEngine>) -> Self {
         let spent = Cell::new(Duration::ZERO);
         Self { engine, kept: RefCell::new(None), used: Cell::new(false), wary_until: Cell::new(None), spent }
@@ -93,7 +93,7 @@ impl Finder {
     }
 }
 
-impl Reader for Finder {
+impl Reader for PointReader {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let _stopwatch = self.stopwatch();
         self.engine.get(key)

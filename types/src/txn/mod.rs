@@ -1,4 +1,4 @@
-//! What a transaction is made of (docs/transactions.md): who it is, what it locks, what its record says.
+//! What a transaction is made of (docs/design/transactions.md): who it is, what it locks, what its record says.
 
 mod lock;
 mod record;
@@ -42,7 +42,7 @@ pub fn is_ignored(ignored: &[SeqRange], seq: Seq) -> bool {
     ignored.iter().any(|range| range.from <= seq && seq <= range.to)
 }
 
-/// What a transaction may see of others (Adya 1999; docs/transactions.md, "Isolation").
+/// What a transaction may see of others (Adya 1999; docs/design/transactions.md, "Isolation").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Isolation {
     /// Each statement sees what was committed before it began.

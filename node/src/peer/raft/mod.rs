@@ -1,4 +1,4 @@
-//! The raft lane: frames behind their lengths, on a connection that speaks nothing else (docs/adr/0011-frames-without-http2.md).
+//! The raft lane: frames behind their lengths, on a connection that speaks nothing else (docs/design/adr/0011-frames-without-http2.md).
 //!
 //! ```text
 //!  dialler ── PREFACE, hello, frame, frame … ──► listener
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::clock::NodeClock;
     use crate::peer::directory::Directory;
-    use crate::peer::hello::{Me, fences};
+    use crate::peer::hello::{LocalNode, fences};
     use crate::peer::link::Link;
     use crate::peer::{Peers, serve};
 
@@ -119,19 +119,20 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
-        let [here, there] = [(&dirs[0], Me::local(1, 1)), (&dirs[1], Me::local(2, port))].map(|(dir, me)| {
-            let clock = Arc::new(NodeClock::new(Duration::ZERO));
-            clock.raise_bound(Timestamp::MAX);
-            let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {});
-            assert!(peers.me.set(me).is_ok());
-            peers
-        });
-        here.directory.learn(vec![Me::local(2, port).member()]);
+        let [here, there] =
+            [(&dirs[0], LocalNode::local(1, 1)), (&dirs[1], LocalNode::local(2, port))].map(|(dir, me)| {
+                let clock = Arc::new(NodeClock::new(Duration::ZERO));
+                clock.raise_bound(Timestamp::MAX);
+                let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {});
+                assert!(peers.me.set(me).is_ok());
+                peers
+            });
+        here.directory.learn(vec![LocalNode::local(2, port).member()]);
         tokio::spawn(serve(Arc::clone(&there), listener));
         let call = || dial::raft(Arc::clone(&here), Arc::new(Link::new(StoreId(2))));
         let refused = call().await;
         assert!(refused.message().contains("not known") && !fences(&refused), "{refused}");
-        let copy = Me::local(1, 1).member();
+        let copy = LocalNode::local(1, 1).member();
         there.directory.learn(vec![copy.clone()]);
         there.directory.present(copy, 2, 7, LogSeq(0)).unwrap();
         let refused = call().await;

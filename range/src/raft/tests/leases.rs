@@ -48,7 +48,7 @@ fn t16_a_durable_promise_outlives_a_crash() {
 fn t18_a_grant_of_an_older_term_does_not_count() {
     let mut net = led();
     let term = net.group(1).role().term;
-    let reply = BeatReply {
+    let reply = RaftHeartbeatResponse {
         range: RANGE,
         from: ReplicaId(2),
         to: ReplicaId(1),

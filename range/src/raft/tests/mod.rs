@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_storage::log::{Birth, HardState, LogEntry, LogHead, LogOp, LogPos, ReadLogError};
+use flotilla_storage::log::{HardState, LogEntry, LogHead, LogOp, LogPos, ReadLogError, SplitOrigin};
 use flotilla_storage::state::LeaseState;
 use flotilla_types::{
     Generation, Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
@@ -23,8 +23,8 @@ use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 
 use super::*;
-use crate::event::Ticket;
-use crate::message::{Ack, Beat, BeatReply, Envelope};
+use crate::event::AppendSeq;
+use crate::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 const RANGE: RangeId = RangeId(7);
 const INIT: LogPos = LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
@@ -90,7 +90,7 @@ impl LogRead for SharedDisk {
 impl SharedDisk {
     fn born(&self, replica: ReplicaId, at: LogPos) {
         let hard = HardState { term: at.term, vote: ReplicaId(0), commit: at.index };
-        let birth: Option<Birth> = None;
+        let birth: Option<SplitOrigin> = None;
         let head = LogHead { replica, birth, hard, hard_last: at, promise: None, trunc: at, last: at };
         self.0.lock().unwrap().head = Some(head);
     }
@@ -107,7 +107,7 @@ impl SharedDisk {
                     head.last = entries.last().unwrap().pos;
                 }
                 LogOp::Hard { hard, .. } => (head.hard, head.hard_last) = (*hard, head.last),
-                LogOp::Promise { promise, .. } => head.promise = *promise,
+                LogOp::LeadSupport { promise, .. } => head.promise = *promise,
                 LogOp::Reset { at, hard, .. } => {
                     disk.entries.clear();
                     (head.trunc, head.last, head.hard, head.hard_last) = (*at, *at, *hard, *at);
@@ -123,8 +123,8 @@ impl SharedDisk {
 enum Post {
     Raft(Envelope),
     Ack(Ack),
-    Beat(Beat),
-    Reply(BeatReply),
+    RaftHeartbeat(RaftHeartbeat),
+    Reply(RaftHeartbeatResponse),
     Release(ReplicaId, Term),
 }
 
@@ -273,8 +273,8 @@ impl Net {
             support: &view,
             may_campaign: true,
             busy: false,
-            ticket: Ticket(node.submitted + 1),
-            durable: Ticket(node.submitted - node.writing.len() as u64),
+            ticket: AppendSeq(node.submitted + 1),
+            durable: AppendSeq(node.submitted - node.writing.len() as u64),
         };
         f(&mut node.group, &ctx)
     }
@@ -287,7 +287,7 @@ impl Net {
         let node = self.nodes.get_mut(&from).unwrap();
         node.snapshots_wanted.extend(sends.wants_snapshot.iter().map(|(replica, _)| *replica));
         let raft = sends.messages.into_iter().map(|(to, m)| (to, Post::Raft(m)));
-        let beats = sends.beats.into_iter().map(|(to, m)| (to, Post::Beat(m)));
+        let beats = sends.beats.into_iter().map(|(to, m)| (to, Post::RaftHeartbeat(m)));
         let replies = sends.beat_replies.into_iter().map(|(to, m)| (to, Post::Reply(m)));
         for (to, post) in raft.chain(beats).chain(replies) {
             self.post.push_back((from, to.0, post));
@@ -423,7 +423,7 @@ impl Net {
                 Post::Raft(m) => return receive(group, ctx, sender, m),
                 Post::Ack(m) if group.confirm(m) => {}
                 Post::Ack(m) => group.receive_ack(ctx, sender, m),
-                Post::Beat(m) => group.receive_beat(ctx, sender, m),
+                Post::RaftHeartbeat(m) => group.receive_beat(ctx, sender, m),
                 Post::Reply(m) => group.receive_beat_reply(ctx, sender, m),
                 Post::Release(replica, term) => group.receive_release(ctx, *replica, *term),
             }

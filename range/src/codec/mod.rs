@@ -1,0 +1,5 @@
+//! The contents of a Raft log entry and their binary encoding.
+
+pub mod command;
+pub mod edit;
+pub mod entry;
