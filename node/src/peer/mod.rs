@@ -11,18 +11,18 @@
 //! never came are told apart; lanes break apart and are dialled again. How often two idle nodes talk depends on
 //! liveness alone, not on the number of ranges.
 
+mod connection;
 pub(crate) mod convert;
 pub mod directory;
-mod hello;
-mod lanes;
+mod handshake;
 mod link;
+mod listener;
 pub mod member;
-mod meters;
+mod metrics;
 mod outbox;
-mod port;
 mod raft;
-mod server;
-mod snapshots;
+mod service;
+mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -47,18 +47,18 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use self::directory::Directory;
-use self::hello::{LocalNode, Refusals};
+use self::handshake::{LocalNode, Refusals};
 use self::link::{HeartbeatItem, Link, RaftItem};
+pub use self::listener::serve;
 use self::member::Contact;
-use self::meters::{Lane, PeerMeters};
-pub use self::port::serve;
+use self::metrics::{Lane, PeerMeters};
 use crate::clock::NodeClock;
 use crate::lock::lock;
 use crate::ports::{Network, SnapshotOutlet};
 use crate::store::StoreHandle;
 
-pub(crate) use self::hello::{check_offset, malformed};
-pub(crate) use self::lanes::connect;
+pub(crate) use self::connection::connect;
+pub(crate) use self::handshake::{check_offset, malformed};
 
 /// How long a peer may take to answer a question of this node.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -194,7 +194,7 @@ impl Peers {
             client.heartbeats(stream::iter([frame])).await
         };
         if let Ok(Err(refused)) = tokio::time::timeout(ASK_TIMEOUT, presented).await
-            && hello::fences(&refused)
+            && handshake::fences(&refused)
         {
             self.fenced(refused.message());
         }
@@ -213,7 +213,7 @@ impl Peers {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let asked = async { question(lanes::client(self, peer).await?).await };
+        let asked = async { question(connection::client(self, peer).await?).await };
         tokio::time::timeout(timeout, asked)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not answer in {timeout:?}"))))
@@ -307,8 +307,8 @@ impl Peers {
         }
         let link = Arc::new(Link::new(peer));
         self.links.insert(peer, Arc::clone(&link));
-        self.spawn(lanes::keep(Arc::clone(self), Arc::clone(&link), Lane::Raft, raft::dial::raft));
-        self.spawn(lanes::keep(Arc::clone(self), link, Lane::Heartbeats, lanes::heartbeats));
+        self.spawn(connection::keep(Arc::clone(self), Arc::clone(&link), Lane::Raft, raft::client::raft));
+        self.spawn(connection::keep(Arc::clone(self), link, Lane::Heartbeats, connection::heartbeats));
     }
 
     fn meters(&self, peer: StoreId) -> Arc<PeerMeters> {
@@ -454,7 +454,7 @@ impl Network for PeerNetwork {
     }
 
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet> {
-        Box::new(snapshots::SnapshotSender::open(&self.0, to, header))
+        Box::new(snapshot::SnapshotSender::open(&self.0, to, header))
     }
 }
 

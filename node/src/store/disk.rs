@@ -19,7 +19,7 @@ use metrics::gauge;
 use rustix::fs::statvfs;
 
 use super::fatal::{Failure, OnFailure};
-use super::inbox::Inbox;
+use super::raftstore::mailbox::Inbox;
 
 const GIB: u64 = 1 << 30;
 /// While there is little room: short enough that a fast disk cannot fill the last part unseen.
@@ -72,16 +72,16 @@ fn watermark(total: u64, reserve: u64) -> u64 {
 }
 
 /// Watches one disk.
-pub(super) struct DiskWatch {
-    pub(super) dir: PathBuf,
-    pub(super) reserve: Reserve,
-    pub(super) reserve_bytes: u64,
-    pub(super) probe: Arc<dyn SpaceProbe>,
+pub(crate) struct DiskWatch {
+    pub(crate) dir: PathBuf,
+    pub(crate) reserve: Reserve,
+    pub(crate) reserve_bytes: u64,
+    pub(crate) probe: Arc<dyn SpaceProbe>,
 }
 
 /// What one look says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Roomy,
     Tight,
     Out,
@@ -90,7 +90,7 @@ pub(super) enum Verdict {
 impl DiskWatch {
     /// Before anything is opened: gives the reserve back if there is hardly any room, since the log cannot even be
     /// opened on a full disk.
-    pub(super) fn before_boot(&self) -> io::Result<Verdict> {
+    pub(crate) fn before_boot(&self) -> io::Result<Verdict> {
         let space = self.probe.space(&self.dir)?;
         if space.free >= self.reserve_bytes / 2 {
             return Ok(Verdict::Roomy);
@@ -101,7 +101,7 @@ impl DiskWatch {
     }
 
     /// One look, and how long the next can wait; `tight` is what the last one said.
-    pub(super) fn look(&self, tight: bool) -> io::Result<(Verdict, Duration)> {
+    pub(crate) fn look(&self, tight: bool) -> io::Result<(Verdict, Duration)> {
         let space = self.probe.space(&self.dir)?;
         let spare = space.free.saturating_sub(watermark(space.total, self.reserve_bytes));
         let pause = Duration::from_secs(spare / FASTEST).clamp(LOOK_EVERY, CALM);
@@ -131,7 +131,7 @@ impl DiskWatch {
     }
 
     /// Runs until `stop` is dropped.
-    pub(super) fn run(self, stop: &Receiver<()>, inbox: &Inbox, shown: &AtomicBool, on_failure: &OnFailure) {
+    pub(crate) fn run(self, stop: &Receiver<()>, inbox: &Inbox, shown: &AtomicBool, on_failure: &OnFailure) {
         let mut tight = false;
         loop {
             let mut pause = LOOK_EVERY;

@@ -82,7 +82,7 @@ impl OnFailure {
         Self(Arc::new(hear))
     }
 
-    pub(super) fn meet(&self, failure: impl Into<Failure>) {
+    pub(crate) fn meet(&self, failure: impl Into<Failure>) {
         (self.0)(failure.into());
     }
 }

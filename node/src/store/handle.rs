@@ -19,33 +19,33 @@ use flotilla_types::{
 use metrics::Counter;
 use tokio::sync::oneshot;
 
-use super::hashes::Hashes;
-use super::ident::Identity;
-use super::inbox::{Ask, Asked, Inbox};
-use super::intake::{Incoming, SnapshotIntake};
 use super::liveness::LivenessInbox;
+use super::raftstore::mailbox::{Ask, Asked, Inbox};
+use super::snapshot::receive::{Incoming, SnapshotIntake};
+use super::startup::identity::Identity;
+use super::workers::hash_results::Hashes;
 use crate::clock::NodeClock;
 
 /// The store, as its neighbours see it.
 #[derive(Clone)]
 pub struct StoreHandle {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
-pub(super) struct Shared {
-    pub(super) identity: Identity,
-    pub(super) boot: u32,
-    pub(super) recovered: LogSeq,
-    pub(super) synced: Arc<AtomicU64>,
-    pub(super) clock: Arc<NodeClock>,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) liveness: Arc<LivenessInbox>,
-    pub(super) view: Arc<ArcSwap<SupportView>>,
-    pub(super) hashes: Arc<Hashes>,
+pub(crate) struct Shared {
+    pub(crate) identity: Identity,
+    pub(crate) boot: u32,
+    pub(crate) recovered: LogSeq,
+    pub(crate) synced: Arc<AtomicU64>,
+    pub(crate) clock: Arc<NodeClock>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) liveness: Arc<LivenessInbox>,
+    pub(crate) view: Arc<ArcSwap<SupportView>>,
+    pub(crate) hashes: Arc<Hashes>,
     /// Gone once the store is closed, so that a handle keeps no engine open.
-    pub(super) incoming: arc_swap::ArcSwapOption<Incoming>,
-    pub(super) dropped: Counter,
-    pub(super) dropped_liveness: Counter,
+    pub(crate) incoming: arc_swap::ArcSwapOption<Incoming>,
+    pub(crate) dropped: Counter,
+    pub(crate) dropped_liveness: Counter,
 }
 
 impl StoreHandle {

@@ -20,7 +20,7 @@ use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 
 use super::fatal::{Failure, OnFailure};
-use super::inbox::Inbox;
+use super::raftstore::mailbox::Inbox;
 use crate::clock::{NodeClock, Readings};
 use crate::lock::lock;
 use crate::ports::Network;
@@ -34,7 +34,7 @@ const BOOT_WAIT_TOLD: Duration = Duration::from_secs(10);
 
 /// The mailbox of liveness. All but messages coalesces.
 #[derive(Default)]
-pub(super) struct LivenessInbox {
+pub(crate) struct LivenessInbox {
     state: Mutex<State>,
     filled: Condvar,
 }
@@ -88,12 +88,12 @@ impl LivenessInbox {
         self.put(|waiting| waiting.durable = waiting.durable.max(Some(ticket)));
     }
 
-    pub(super) fn peers(&self, peers: BTreeSet<StoreId>) {
+    pub(crate) fn peers(&self, peers: BTreeSet<StoreId>) {
         self.put(|waiting| waiting.peers = Some(peers));
     }
 
     /// Says whether there was room.
-    pub(super) fn message(&self, from: StoreId, sent: Timestamp, message: LivenessMessage) -> bool {
+    pub(crate) fn message(&self, from: StoreId, sent: Timestamp, message: LivenessMessage) -> bool {
         let mut room = false;
         self.put(|waiting| {
             room = waiting.messages.len() < MESSAGES_MAX;
@@ -105,20 +105,20 @@ impl LivenessInbox {
     }
 
     /// All that is believed of a peer is its wall clock.
-    pub(super) fn ahead(&self, from: StoreId, reply: HeartbeatReply) {
+    pub(crate) fn ahead(&self, from: StoreId, reply: HeartbeatReply) {
         self.put(|waiting| {
             waiting.ahead.insert(from, reply);
         });
     }
 
     /// A peer dropped what this store sent, since its time is too far ahead.
-    pub(super) fn refused(&self, by: StoreId) {
+    pub(crate) fn refused(&self, by: StoreId) {
         self.put(|waiting| {
             waiting.refused.insert(by);
         });
     }
 
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.state().closed = true;
         self.filled.notify_one();
     }
@@ -162,26 +162,26 @@ fn words(why: Suspicion) -> String {
 }
 
 /// What the liveness thread works with.
-pub(super) struct LivenessLoop {
-    pub(super) liveness: Liveness,
-    pub(super) inbox: Arc<LivenessInbox>,
-    pub(super) fleet: Arc<Inbox>,
-    pub(super) clock: Arc<NodeClock>,
-    pub(super) log: Arc<LogWriter>,
-    pub(super) network: Arc<dyn Network>,
-    pub(super) view: Arc<ArcSwap<SupportView>>,
+pub(crate) struct LivenessLoop {
+    pub(crate) liveness: Liveness,
+    pub(crate) inbox: Arc<LivenessInbox>,
+    pub(crate) fleet: Arc<Inbox>,
+    pub(crate) clock: Arc<NodeClock>,
+    pub(crate) log: Arc<LogWriter>,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) view: Arc<ArcSwap<SupportView>>,
     /// Counts the turns of the fleet's loop.
-    pub(super) turns: Arc<AtomicU64>,
+    pub(crate) turns: Arc<AtomicU64>,
     /// The disk is nearly full.
-    pub(super) tight: Arc<AtomicBool>,
-    pub(super) watch: ClockWatch,
-    pub(super) suspended: bool,
-    pub(super) on_failure: OnFailure,
+    pub(crate) tight: Arc<AtomicBool>,
+    pub(crate) watch: ClockWatch,
+    pub(crate) suspended: bool,
+    pub(crate) on_failure: OnFailure,
 }
 
 impl LivenessLoop {
     /// Runs until the mailbox is closed.
-    pub(super) fn run(mut self) {
+    pub(crate) fn run(mut self) {
         if !self.boot_wait() {
             return;
         }

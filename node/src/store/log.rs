@@ -10,28 +10,28 @@ use flotilla_storage::writer::LogObserver;
 use flotilla_types::{LogIndex, RangeId};
 
 use super::fatal::OnFailure;
-use super::meters::LogMeters;
+use super::metrics::LogMeters;
 use crate::lock::lock;
 
 /// Since when the batch is being written that is under way.
 #[derive(Debug, Default)]
-pub(super) struct Writing(Mutex<Option<Instant>>);
+pub(crate) struct Writing(Mutex<Option<Instant>>);
 
 impl Writing {
     /// For how long that is; zero between two batches.
-    pub(super) fn lasts(&self) -> Duration {
+    pub(crate) fn lasts(&self) -> Duration {
         lock(&self.0).map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
 /// Hears of every batch.
-pub(super) struct Observer {
-    pub(super) meters: LogMeters,
-    pub(super) on_failure: OnFailure,
-    pub(super) log: Arc<dyn LogStore>,
+pub(crate) struct Observer {
+    pub(crate) meters: LogMeters,
+    pub(crate) on_failure: OnFailure,
+    pub(crate) log: Arc<dyn LogStore>,
     /// The newest synced batch, for peers to remember (`peer::directory`).
-    pub(super) synced: Arc<AtomicU64>,
-    pub(super) writing: Arc<Writing>,
+    pub(crate) synced: Arc<AtomicU64>,
+    pub(crate) writing: Arc<Writing>,
 }
 
 impl LogObserver for Observer {
@@ -53,7 +53,7 @@ impl LogObserver for Observer {
 }
 
 /// The log as groups read it: old entries for a follower that lags.
-pub(super) struct LogReads(pub(super) Arc<dyn LogStore>);
+pub(crate) struct LogReads(pub(crate) Arc<dyn LogStore>);
 
 impl LogRead for LogReads {
     fn entries(

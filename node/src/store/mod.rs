@@ -13,32 +13,16 @@
 //! All thinking is in `range`; here is what turns its effects into disk and network, and nothing here blocks a thread of
 //! the runtime. Every queue has a size. Every thread has this store as its owner, which waits for it in `close`.
 
-mod answers;
-mod background;
-mod boot;
-mod bucket;
-mod callers;
 mod config;
-mod dir;
 mod disk;
 mod fatal;
-mod files;
-mod fleet;
-mod flusher;
-mod fresh;
 mod handle;
-mod hasher;
-mod hashes;
-mod ident;
-mod inbox;
-mod intake;
-mod io;
 mod liveness;
 mod log;
-mod marks;
-mod meters;
-mod outgoing;
-mod reclaim;
+mod metrics;
+mod raftstore;
+mod snapshot;
+mod startup;
 mod wiring;
 mod workers;
 
@@ -47,25 +31,27 @@ use std::thread::JoinHandle;
 
 use flotilla_storage::writer::LogWriter;
 
-pub use boot::StartError;
 pub use config::StoreConfig;
-pub use dir::{DirError, Opened, StoreDir};
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
 pub use fatal::{Failure, OnFailure};
-pub use fresh::FreshDir;
 pub use handle::StoreHandle;
-pub use ident::Identity;
-pub use intake::{IntakeError, SnapshotIntake};
+pub use snapshot::receive::{IntakeError, SnapshotIntake};
+pub use startup::boot::StartError;
+pub use startup::dir::{DirError, Opened, StoreDir};
+pub use startup::fresh::FreshDir;
+pub use startup::identity::Identity;
 
 use crate::ports::Ports;
-use background::Background;
-use bucket::Bucket;
 use handle::Shared;
-use hasher::Hasher;
-use outgoing::Outgoing;
-use reclaim::Reclaim;
+use snapshot::send::Outgoing;
+use startup::boot;
 use wiring::Wiring;
-use workers::Workers;
+use workers::background::Background;
+use workers::hasher::Hasher;
+use workers::rate_limiter::Bucket;
+use workers::reclaim::Reclaim;
+use workers::threads::{self, Workers};
+use workers::{flusher, io};
 
 /// A running store. Dropping it closes it.
 pub struct Store {
@@ -97,7 +83,7 @@ impl Store {
         let (config, on_failure) = (&wiring.config, wiring.config.on_failure.clone());
 
         let observer = log::Observer {
-            meters: meters::LogMeters::new(),
+            meters: metrics::LogMeters::new(),
             on_failure: on_failure.clone(),
             log: Arc::clone(&wiring.log),
             synced: Arc::clone(&wiring.synced),
@@ -139,7 +125,7 @@ impl Store {
         workers.hire("disk", move || disk.run(&stop, &inbox, &tight, &failure))?;
 
         let flusher = wiring.flusher(flush_requests);
-        store.flusher = Some(workers::spawn("flusher", &on_failure, move || flusher.run())?);
+        store.flusher = Some(threads::spawn("flusher", &on_failure, move || flusher.run())?);
         let background = Background {
             engine: Arc::clone(&wiring.engine),
             inbox: Arc::clone(&wiring.inbox),
@@ -151,9 +137,9 @@ impl Store {
             on_failure: on_failure.clone(),
         };
         let fleet = wiring.fleet_loop(fleet, booted.finder, Arc::clone(&writer), background, flush);
-        store.fleet = Some(workers::spawn("fleet", &on_failure, move || fleet.run(first))?);
+        store.fleet = Some(threads::spawn("fleet", &on_failure, move || fleet.run(first))?);
         let liveness = wiring.liveness_loop(liveness, writer);
-        store.liveness = Some(workers::spawn("liveness", &on_failure, move || liveness.run())?);
+        store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);
         let Identity { store: number, uuid, cluster } = wiring.identity;
         tracing::info!(store = %number, %uuid, %cluster, boot = wiring.boot, "the store starts");
         Ok((store, StoreHandle { shared }))
@@ -172,15 +158,15 @@ impl Store {
         self.outgoing.close();
         // Who is behind them sees the store go silent, not wrong: liveness first, then the fleet.
         self.shared.liveness.close();
-        workers::join("liveness", self.liveness.take());
-        workers::join("fleet", self.fleet.take());
+        threads::join("liveness", self.liveness.take());
+        threads::join("fleet", self.fleet.take());
         // The fleet's thread held the last queues into these.
         self.reclaim.end();
         self.workers.dismiss();
         // Waits until everything submitted is synced.
         self.log = None;
         self.flush = None;
-        workers::join("flusher", self.flusher.take());
+        threads::join("flusher", self.flusher.take());
     }
 }
 

@@ -13,51 +13,51 @@ use flotilla_storage::log::{LogSeq, LogStore};
 use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::LogWriter;
 
-use super::answers::Answers;
-use super::background::Background;
-use super::boot::{Booted, StartError};
-use super::bucket::Bucket;
 use super::config::StoreConfig;
-use super::fleet::RaftStoreLoop;
-use super::flusher::{FlushRequests, Flusher};
 use super::handle::Shared;
-use super::hashes::Hashes;
-use super::ident::Identity;
-use super::inbox::Inbox;
-use super::intake::Incoming;
-use super::io::IoQueue;
 use super::liveness::{LivenessInbox, LivenessLoop};
 use super::log::{LogReads, Writing};
-use super::marks::Marks;
-use super::meters;
+use super::metrics;
+use super::raftstore::event_loop::RaftStoreLoop;
+use super::raftstore::mailbox::Inbox;
+use super::raftstore::responses::Answers;
+use super::snapshot::receive::Incoming;
+use super::startup::boot::{Booted, StartError};
+use super::startup::identity::Identity;
+use super::workers::background::Background;
+use super::workers::flush_marks::Marks;
+use super::workers::flusher::{FlushRequests, Flusher};
+use super::workers::hash_results::Hashes;
+use super::workers::io::IoQueue;
+use super::workers::rate_limiter::Bucket;
 use crate::ports::Ports;
 
 /// What is shared.
-pub(super) struct Wiring {
-    pub(super) identity: Identity,
-    pub(super) boot: u32,
-    pub(super) recovered: LogSeq,
+pub(crate) struct Wiring {
+    pub(crate) identity: Identity,
+    pub(crate) boot: u32,
+    pub(crate) recovered: LogSeq,
     /// The newest synced batch of the log.
-    pub(super) synced: Arc<AtomicU64>,
-    pub(super) writing: Arc<Writing>,
-    pub(super) config: StoreConfig,
-    pub(super) ports: Ports,
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) log: Arc<dyn LogStore>,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) liveness: Arc<LivenessInbox>,
-    pub(super) view: Arc<ArcSwap<SupportView>>,
-    pub(super) hashes: Arc<Hashes>,
-    pub(super) marks: Arc<Marks>,
+    pub(crate) synced: Arc<AtomicU64>,
+    pub(crate) writing: Arc<Writing>,
+    pub(crate) config: StoreConfig,
+    pub(crate) ports: Ports,
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) log: Arc<dyn LogStore>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) liveness: Arc<LivenessInbox>,
+    pub(crate) view: Arc<ArcSwap<SupportView>>,
+    pub(crate) hashes: Arc<Hashes>,
+    pub(crate) marks: Arc<Marks>,
     /// Counts the turns of the fleet's loop.
-    pub(super) turns: Arc<AtomicU64>,
+    pub(crate) turns: Arc<AtomicU64>,
     /// The disk is nearly full.
-    pub(super) tight: Arc<AtomicBool>,
+    pub(crate) tight: Arc<AtomicBool>,
 }
 
 impl Wiring {
     /// The pure core of liveness as its records left it, and what is shared around it. The node's clock starts here.
-    pub(super) fn new(
+    pub(crate) fn new(
         identity: Identity,
         booted: &Booted,
         config: StoreConfig,
@@ -89,7 +89,7 @@ impl Wiring {
     }
 
     /// The fleet as both engines left it, with the first things that it wants.
-    pub(super) fn fleet(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
+    pub(crate) fn fleet(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
         let group = Arc::new(GroupConfig {
             heartbeat_interval: self.config.liveness.interval,
             support_duration: self.config.liveness.support,
@@ -102,7 +102,7 @@ impl Wiring {
         Ok(RaftStore::boot(config, self.engine.as_ref(), reads, &self.log.heads(), self.ports.clock.mono())?)
     }
 
-    pub(super) fn handle(&self, io: IoQueue) -> Arc<Shared> {
+    pub(crate) fn handle(&self, io: IoQueue) -> Arc<Shared> {
         let incoming = Arc::new(Incoming {
             store: self.identity.store,
             engine: Arc::clone(&self.engine),
@@ -123,12 +123,12 @@ impl Wiring {
             view: Arc::clone(&self.view),
             hashes: Arc::clone(&self.hashes),
             incoming: ArcSwapOption::new(Some(incoming)),
-            dropped: meters::dropped("fleet"),
-            dropped_liveness: meters::dropped("liveness"),
+            dropped: metrics::dropped("fleet"),
+            dropped_liveness: metrics::dropped("liveness"),
         })
     }
 
-    pub(super) fn flusher(&self, requests: Receiver<()>) -> Flusher {
+    pub(crate) fn flusher(&self, requests: Receiver<()>) -> Flusher {
         Flusher {
             engine: Arc::clone(&self.engine),
             log: Arc::clone(&self.log),
@@ -137,12 +137,12 @@ impl Wiring {
             marks: Arc::clone(&self.marks),
             boot: self.boot,
             on_failure: self.config.on_failure.clone(),
-            meters: meters::FlushMeters::new(),
+            meters: metrics::FlushMeters::new(),
             requests,
         }
     }
 
-    pub(super) fn fleet_loop(
+    pub(crate) fn fleet_loop(
         &self,
         fleet: RaftStore,
         finder: PointReader,
@@ -167,12 +167,12 @@ impl Wiring {
             flush,
             turns: Arc::clone(&self.turns),
             on_failure: self.config.on_failure.clone(),
-            meters: meters::FleetMeters::new(),
+            meters: metrics::FleetMeters::new(),
             answers: Answers::start(&self.ports.runtime),
         }
     }
 
-    pub(super) fn liveness_loop(&self, liveness: Liveness, log: Arc<LogWriter>) -> LivenessLoop {
+    pub(crate) fn liveness_loop(&self, liveness: Liveness, log: Arc<LogWriter>) -> LivenessLoop {
         LivenessLoop {
             liveness,
             inbox: Arc::clone(&self.liveness),

@@ -5,8 +5,8 @@
 //!          ◄──────── answer, answer … ──────────
 //! ```
 
-pub(super) mod dial;
-pub(super) mod listen;
+pub(super) mod client;
+pub(super) mod server;
 
 use std::io;
 use std::marker::PhantomData;
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::clock::NodeClock;
     use crate::peer::directory::Directory;
-    use crate::peer::hello::{LocalNode, fences};
+    use crate::peer::handshake::{LocalNode, fences};
     use crate::peer::link::Link;
     use crate::peer::{Peers, serve};
 
@@ -129,7 +129,7 @@ mod tests {
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
         tokio::spawn(serve(Arc::clone(&there), listener));
-        let call = || dial::raft(Arc::clone(&here), Arc::new(Link::new(StoreId(2))));
+        let call = || client::raft(Arc::clone(&here), Arc::new(Link::new(StoreId(2))));
         let refused = call().await;
         assert!(refused.message().contains("not known") && !fences(&refused), "{refused}");
         let copy = LocalNode::local(1, 1).member();

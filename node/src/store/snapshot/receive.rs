@@ -15,12 +15,12 @@ use flotilla_types::{KeySpan, RangeError, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-use super::background::stands_back;
-use super::bucket::Bucket;
-use super::handle::StoreHandle;
-use super::inbox::Inbox;
-use super::io::IoQueue;
-use super::meters;
+use crate::store::handle::StoreHandle;
+use crate::store::metrics;
+use crate::store::raftstore::mailbox::Inbox;
+use crate::store::workers::background::stands_back;
+use crate::store::workers::io::IoQueue;
+use crate::store::workers::rate_limiter::Bucket;
 
 /// Transfers at once: each holds some pairs and the index of a file in memory.
 const INCOMING_MAX: usize = 2;
@@ -44,20 +44,20 @@ pub enum IntakeError {
 }
 
 /// Takes snapshots in. Shared by all transfers.
-pub(super) struct Incoming {
-    pub(super) store: StoreId,
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) io: IoQueue,
-    pub(super) bucket: Bucket,
-    pub(super) open: AtomicUsize,
+pub(crate) struct Incoming {
+    pub(crate) store: StoreId,
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) io: IoQueue,
+    pub(crate) bucket: Bucket,
+    pub(crate) open: AtomicUsize,
     /// The disk has no room for another replica.
-    pub(super) tight: Arc<AtomicBool>,
+    pub(crate) tight: Arc<AtomicBool>,
 }
 
 impl Incoming {
     /// Admits a transfer, or says when to come again.
-    pub(super) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
+    pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
         if self.tight.load(Ordering::Relaxed) {
             return Err(RangeError::DiskFull { store: self.store });
         }
@@ -81,7 +81,7 @@ impl Incoming {
 
 impl Incoming {
     /// About how many bytes the values in each span take, told by an IO thread; dropped if there is no room for the question.
-    pub(super) fn sizes(&self, spans: Vec<KeySpan>) -> oneshot::Receiver<Vec<u64>> {
+    pub(crate) fn sizes(&self, spans: Vec<KeySpan>) -> oneshot::Receiver<Vec<u64>> {
         let (answer, sizes) = oneshot::channel();
         let engine = Arc::clone(&self.engine);
         let job = move || {
@@ -132,7 +132,7 @@ impl SnapshotIntake {
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
-        meters::snapshot_bytes("in").increment(frame.len() as u64);
+        metrics::snapshot_bytes("in").increment(frame.len() as u64);
         let mut work = self.work.take().ok_or(IntakeError::Busy)?;
         let (back, done) = oneshot::channel();
         let job = move || {
@@ -166,7 +166,7 @@ impl SnapshotIntake {
 impl Drop for SnapshotIntake {
     fn drop(&mut self) {
         self.incoming.open.fetch_sub(1, Ordering::AcqRel);
-        meters::snapshots("in", if self.handed_over { "delivered" } else { "broken" }).increment(1);
+        metrics::snapshots("in", if self.handed_over { "delivered" } else { "broken" }).increment(1);
         // Deleting files waits for a disk, and this may be a runtime's thread.
         if let Some(work) = self.work.take() {
             let _ = self.incoming.io.run(move || drop(work));
@@ -194,7 +194,7 @@ impl Drop for Work {
 }
 
 /// Deletes sorted files that nobody needs.
-pub(super) fn discard(engine: &dyn Engine, files: &[String]) {
+pub(crate) fn discard(engine: &dyn Engine, files: &[String]) {
     for file in files {
         if let Err(error) = engine.discard_ssts(&format!("{file}.sst")) {
             tracing::warn!(%error, file, "a file of a snapshot was not deleted; the next start does it");

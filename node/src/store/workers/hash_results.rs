@@ -18,7 +18,7 @@ type Which = (CheckId, RangeId);
 
 /// The results of checks on this store.
 #[derive(Default)]
-pub(super) struct Hashes(Mutex<State>);
+pub(crate) struct Hashes(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -33,7 +33,7 @@ impl Hashes {
         lock(&self.0)
     }
 
-    pub(super) fn put(&self, range: RangeId, check: CheckId, survey: Survey) {
+    pub(crate) fn put(&self, range: RangeId, check: CheckId, survey: Survey) {
         let survey = Arc::new(survey);
         let which = (check, range);
         let mut state = self.state();
@@ -50,7 +50,7 @@ impl Hashes {
     }
 
     /// The result, now or once it is there. Dropped senders say that too many wait.
-    pub(super) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<Survey>> {
+    pub(crate) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<Survey>> {
         let which = (check, range);
         let (waiter, result) = oneshot::channel();
         let mut state = self.state();
@@ -69,7 +69,7 @@ impl Hashes {
     }
 
     /// Whether somebody waits for it at this moment.
-    pub(super) fn is_awaited(&self, range: RangeId, check: CheckId) -> bool {
+    pub(crate) fn is_awaited(&self, range: RangeId, check: CheckId) -> bool {
         let which = (check, range);
         self.state().waiters.iter().any(|(wanted, waiter)| *wanted == which && !waiter.is_closed())
     }

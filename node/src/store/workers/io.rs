@@ -4,15 +4,15 @@ use crossbeam::channel::{Receiver, Sender, TrySendError, bounded, unbounded};
 use crossbeam::select;
 
 /// Threads: one more than what a flush before an ingest can block.
-pub(super) const THREADS: [&str; 2] = ["io-1", "io-2"];
+pub(crate) const THREADS: [&str; 2] = ["io-1", "io-2"];
 /// Jobs that wait.
 const QUEUE: usize = 64;
 
-pub(super) type Job = Box<dyn FnOnce() + Send>;
+pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
 /// Gives jobs to the IO threads.
 #[derive(Clone)]
-pub(super) struct IoQueue {
+pub(crate) struct IoQueue {
     any: Sender<Job>,
     /// Not bounded by itself: one for each range at most, a few names large. None may be refused, since its range could not go on.
     ingests: Sender<Job>,
@@ -20,23 +20,23 @@ pub(super) struct IoQueue {
 
 /// What the IO threads take jobs from.
 #[derive(Clone)]
-pub(super) struct Jobs {
+pub(crate) struct Jobs {
     any: Receiver<Job>,
     ingests: Receiver<Job>,
 }
 
 /// There was no room, or the threads ended.
 #[derive(Debug)]
-pub(super) struct NoRoom;
+pub(crate) struct NoRoom;
 
 impl IoQueue {
     /// Gives a job without waiting.
-    pub(super) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
+    pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
         give(&self.any, job)
     }
 
     /// Gives an ingest, which finds room however many wait.
-    pub(super) fn ingest(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
+    pub(crate) fn ingest(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
         give(&self.ingests, job)
     }
 }
@@ -48,13 +48,13 @@ fn give(to: &Sender<Job>, job: impl FnOnce() + Send + 'static) -> Result<(), NoR
 }
 
 /// The jobs' two ends, for one [`run`] per name in [`THREADS`].
-pub(super) fn queue() -> (IoQueue, Jobs) {
+pub(crate) fn queue() -> (IoQueue, Jobs) {
     let ((to_any, any), (to_ingests, ingests)) = (bounded(QUEUE), unbounded());
     (IoQueue { any: to_any, ingests: to_ingests }, Jobs { any, ingests })
 }
 
 /// Runs jobs until the sender of `stop` is gone, whoever still holds a queue.
-pub(super) fn run(jobs: &Jobs, stop: &Receiver<()>) {
+pub(crate) fn run(jobs: &Jobs, stop: &Receiver<()>) {
     loop {
         let job = select! {
             recv(jobs.any) -> job => job,

@@ -7,18 +7,18 @@ use flotilla_range::event::CallerId;
 use flotilla_types::{RangeError, RangeId, RangeReply};
 use tokio::sync::oneshot;
 
-pub(super) type Answer = Result<RangeReply, RangeError>;
+pub(crate) type Answer = Result<RangeReply, RangeError>;
 
 /// The open requests.
 #[derive(Default)]
-pub(super) struct Callers {
+pub(crate) struct Callers {
     places: Vec<Option<oneshot::Sender<Answer>>>,
     free: Vec<u64>,
 }
 
 impl Callers {
     /// A token that is unique while it is open.
-    pub(super) fn open(&mut self, caller: oneshot::Sender<Answer>) -> CallerId {
+    pub(crate) fn open(&mut self, caller: oneshot::Sender<Answer>) -> CallerId {
         let place = self.free.pop().unwrap_or(self.places.len() as u64);
         match self.places.get_mut(place as usize) {
             Some(free) => *free = Some(caller),
@@ -28,7 +28,7 @@ impl Callers {
     }
 
     /// The caller behind a token, which may be given out again from now on.
-    pub(super) fn close(&mut self, token: CallerId) -> Option<oneshot::Sender<Answer>> {
+    pub(crate) fn close(&mut self, token: CallerId) -> Option<oneshot::Sender<Answer>> {
         let caller = self.places.get_mut(token.0 as usize)?.take()?;
         self.free.push(token.0);
         Some(caller)
@@ -37,17 +37,17 @@ impl Callers {
 
 /// Follows one write through its steps, one at a time: a sample for the histograms.
 #[derive(Debug)]
-pub(super) struct Sample {
-    pub(super) token: CallerId,
-    pub(super) range: RangeId,
+pub(crate) struct Sample {
+    pub(crate) token: CallerId,
+    pub(crate) range: RangeId,
     /// When it came into the mailbox.
-    pub(super) since: Instant,
+    pub(crate) since: Instant,
     /// When the turn began that proposed it, or the last one until then.
-    pub(super) begun: Instant,
+    pub(crate) begun: Instant,
     /// When the next entry of its range was submitted: its own, unless another request has its keys.
-    pub(super) submitted: Option<Instant>,
+    pub(crate) submitted: Option<Instant>,
     /// When that was durable here: told by the log writer, since the fleet may hear of it later.
-    pub(super) durable: Arc<OnceLock<Instant>>,
+    pub(crate) durable: Arc<OnceLock<Instant>>,
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::meters::PeerMeters;
-use super::{Peers, convert, lanes};
+use super::metrics::PeerMeters;
+use super::{Peers, connection, convert};
 use crate::ports::{Broken, SnapshotOutlet};
 
 /// Frames between the reading thread and the socket: one under way, one being read.
@@ -68,7 +68,7 @@ async fn send(
             envelope: Some(convert::envelope_out(header.envelope)),
         })),
     };
-    let mut client = lanes::client(peers, to).await?;
+    let mut client = connection::client(peers, to).await?;
     let frames = futures::StreamExt::chain(futures::stream::iter([first]), ReceiverStream::new(parts));
     client.snapshot(frames).await.map(|_| ())
 }

@@ -21,13 +21,13 @@ const NETWORKS: [(u64, &str); 7] = [
 ];
 
 /// An error of the system, with what was being done.
-pub(super) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirError {
+pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirError {
     let path = path.to_owned();
     move |source| DirError::Io { action, path, source }
 }
 
 /// Takes the directory for this process; the lock goes with the file, also when the process is killed.
-pub(super) fn lock(dir: &Path) -> Result<File, DirError> {
+pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
     let path = dir.join("LOCK");
     let file = File::options().write(true).create(true).truncate(false).open(&path).map_err(failed("open", &path))?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -38,7 +38,7 @@ pub(super) fn lock(dir: &Path) -> Result<File, DirError> {
 }
 
 /// Refuses what is not a disk of this machine.
-pub(super) fn refuse_network(dir: &Path) -> Result<(), DirError> {
+pub(crate) fn refuse_network(dir: &Path) -> Result<(), DirError> {
     let found = statfs(dir).map_err(|error| failed("ask the file system of", dir)(error.into()))?;
     // The kernel gives 32 bits; the field's width and sign differ between machines.
     let number = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
@@ -49,7 +49,7 @@ pub(super) fn refuse_network(dir: &Path) -> Result<(), DirError> {
 }
 
 /// The names in a directory.
-pub(super) fn names(dir: &Path) -> Result<Vec<String>, DirError> {
+pub(crate) fn names(dir: &Path) -> Result<Vec<String>, DirError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed("read the directory", dir))? {
         let entry = entry.map_err(failed("read the directory", dir))?;
@@ -60,7 +60,7 @@ pub(super) fn names(dir: &Path) -> Result<Vec<String>, DirError> {
 }
 
 /// Writes a small file so that a crash leaves the old content or the new one, never a part.
-pub(super) fn write_synced(dir: &Path, name: &str, content: &[u8]) -> Result<(), DirError> {
+pub(crate) fn write_synced(dir: &Path, name: &str, content: &[u8]) -> Result<(), DirError> {
     let (path, temporary) = (dir.join(name), dir.join(format!("{name}.tmp")));
     let write = || -> io::Result<()> {
         let mut file = File::create(&temporary)?;
@@ -73,17 +73,17 @@ pub(super) fn write_synced(dir: &Path, name: &str, content: &[u8]) -> Result<(),
 }
 
 /// Makes the names in a directory durable.
-pub(super) fn sync_dir(dir: &Path) -> Result<(), DirError> {
+pub(crate) fn sync_dir(dir: &Path) -> Result<(), DirError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync the directory", dir))
 }
 
 /// Removes a file, if it is there.
-pub(super) fn remove_file(path: &Path) -> Result<(), DirError> {
+pub(crate) fn remove_file(path: &Path) -> Result<(), DirError> {
     there(fs::remove_file(path)).map_err(failed("remove", path))
 }
 
 /// Removes a directory with all in it, if it is there.
-pub(super) fn remove_dir(path: &Path) -> Result<(), DirError> {
+pub(crate) fn remove_dir(path: &Path) -> Result<(), DirError> {
     there(fs::remove_dir_all(path)).map_err(failed("remove", path))
 }
 

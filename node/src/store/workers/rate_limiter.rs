@@ -10,19 +10,19 @@ const BURST: Duration = Duration::from_millis(100);
 
 /// The bucket; shared by all that share the rate.
 #[derive(Debug)]
-pub(super) struct Bucket {
+pub(crate) struct Bucket {
     bytes_per_second: f64,
     /// When everything taken so far will have flowed.
     paid_until: Mutex<Instant>,
 }
 
 impl Bucket {
-    pub(super) fn new(bytes_per_second: u64) -> Self {
+    pub(crate) fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1) as f64, paid_until: Mutex::new(Instant::now()) }
     }
 
     /// Takes bytes, and says how long the taker has to wait for them.
-    pub(super) fn take(&self, bytes: usize, now: Instant) -> Duration {
+    pub(crate) fn take(&self, bytes: usize, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
         let mut paid = lock(&self.paid_until);
         let rested = now.checked_sub(BURST).unwrap_or(now);

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Error, Server};
 
-use super::raft::listen;
-use super::server::{HELLO_TIMEOUT, PeerService};
-use super::{Peers, lanes};
+use super::raft::server;
+use super::service::{HELLO_TIMEOUT, PeerService};
+use super::{Peers, connection};
 
 /// Connections between this module and gRPC's server, which takes them at once.
 const WAITING_MAX: usize = 16;
@@ -32,7 +32,7 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
     let server = Server::builder()
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(3)))
-        .initial_stream_window_size(lanes::STREAM_WINDOW)
+        .initial_stream_window_size(connection::STREAM_WINDOW)
         .initial_connection_window_size(32 << 20)
         .add_service(service);
     let (grpc, incoming) = mpsc::channel(WAITING_MAX);
@@ -58,7 +58,7 @@ async fn welcome(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<Tc
             // Nobody takes it while the node stops.
             let _ = grpc.send(connection).await;
         }
-        Ok(Ok(1..)) => listen::raft(peers, connection).await,
+        Ok(Ok(1..)) => server::raft(peers, connection).await,
         _ => {}
     }
 }

@@ -29,17 +29,17 @@ use flotilla_types::{CLOSING_LAG, Command, RangeError, StoreId};
 use metrics::Counter;
 use tokio::sync::oneshot;
 
-use super::answers::Answers;
-use super::background::Background;
 use super::callers::{Answer, Callers, Sample};
-use super::fatal::{Failure, OnFailure};
-use super::flusher::FlushRequests;
-use super::inbox::{Ask, Asked, Batch, Inbox};
-use super::liveness::LivenessInbox;
-use super::marks::Marks;
-use super::meters::FleetMeters;
+use super::mailbox::{Ask, Asked, Batch, Inbox};
+use super::responses::Answers;
 use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
+use crate::store::fatal::{Failure, OnFailure};
+use crate::store::liveness::LivenessInbox;
+use crate::store::metrics::FleetMeters;
+use crate::store::workers::background::Background;
+use crate::store::workers::flush_marks::Marks;
+use crate::store::workers::flusher::FlushRequests;
 
 /// A turn happens at least this often: liveness asks for nobody's support on behalf of a loop that hangs. It wakes the loop itself
 /// with each bound.
@@ -56,26 +56,26 @@ const BUSY: Duration = Duration::from_micros(500);
 const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// What the fleet's thread works with.
-pub(super) struct RaftStoreLoop {
-    pub(super) store: StoreId,
-    pub(super) fleet: RaftStore,
-    pub(super) engine: Arc<dyn Engine>,
+pub(crate) struct RaftStoreLoop {
+    pub(crate) store: StoreId,
+    pub(crate) fleet: RaftStore,
+    pub(crate) engine: Arc<dyn Engine>,
     /// The engine, for what a turn reads.
-    pub(super) finder: PointReader,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) clock: Arc<NodeClock>,
-    pub(super) view: Arc<ArcSwap<SupportView>>,
-    pub(super) log: Arc<LogWriter>,
-    pub(super) network: Arc<dyn Network>,
-    pub(super) keeper: Arc<dyn RangeTasks>,
-    pub(super) liveness: Arc<LivenessInbox>,
-    pub(super) marks: Arc<Marks>,
-    pub(super) background: Background,
-    pub(super) flush: FlushRequests,
-    pub(super) turns: Arc<AtomicU64>,
-    pub(super) on_failure: OnFailure,
-    pub(super) meters: FleetMeters,
-    pub(super) answers: Answers,
+    pub(crate) finder: PointReader,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) clock: Arc<NodeClock>,
+    pub(crate) view: Arc<ArcSwap<SupportView>>,
+    pub(crate) log: Arc<LogWriter>,
+    pub(crate) network: Arc<dyn Network>,
+    pub(crate) keeper: Arc<dyn RangeTasks>,
+    pub(crate) liveness: Arc<LivenessInbox>,
+    pub(crate) marks: Arc<Marks>,
+    pub(crate) background: Background,
+    pub(crate) flush: FlushRequests,
+    pub(crate) turns: Arc<AtomicU64>,
+    pub(crate) on_failure: OnFailure,
+    pub(crate) meters: FleetMeters,
+    pub(crate) answers: Answers,
 }
 
 /// What the loop remembers from turn to turn.
@@ -118,7 +118,7 @@ impl Running {
 
 impl RaftStoreLoop {
     /// Runs until the mailbox is closed. `first` are the effects of the boot.
-    pub(super) fn run(mut self, first: Vec<Effect>) {
+    pub(crate) fn run(mut self, first: Vec<Effect>) {
         let now = Instant::now();
         let mut running = Running {
             callers: Callers::default(),

@@ -10,7 +10,7 @@ use crate::lock::lock;
 
 /// The count.
 #[derive(Debug, Default)]
-pub(super) struct Marks(Mutex<State>);
+pub(crate) struct Marks(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -26,19 +26,19 @@ impl Marks {
     }
 
     /// A write of so many bytes was done.
-    pub(super) fn written(&self, bytes: usize) {
+    pub(crate) fn written(&self, bytes: usize) {
         let mut state = self.state();
         state.given += 1;
         state.bytes += bytes as u64;
     }
 
     /// Bytes of all writes.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.state().bytes
     }
 
     /// An ingest was given to an IO thread; its number is needed at its end.
-    pub(super) fn ingest_begins(&self) -> u64 {
+    pub(crate) fn ingest_begins(&self) -> u64 {
         let mut state = self.state();
         state.given += 1;
         let number = state.given;
@@ -47,12 +47,12 @@ impl Marks {
     }
 
     /// The ingest ended; it is durable by itself.
-    pub(super) fn ingest_ended(&self, number: u64) {
+    pub(crate) fn ingest_ended(&self, number: u64) {
         self.state().running.remove(&number);
     }
 
     /// So many changes, from the first one on, were done: a flush that begins now makes them durable.
-    pub(super) fn done(&self) -> u64 {
+    pub(crate) fn done(&self) -> u64 {
         let state = self.state();
         state.running.first().map_or(state.given, |number| number - 1)
     }

@@ -34,7 +34,7 @@ const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
 /// See the module's page.
 #[derive(Default)]
-pub(super) struct Reclaim(Mutex<State>);
+pub(crate) struct Reclaim(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -122,12 +122,12 @@ impl Reclaim {
     }
 
     /// Nothing is begun any more.
-    pub(super) fn end(&self) {
+    pub(crate) fn end(&self) {
         self.state().ended = true;
     }
 
     /// A replica of this span was destroyed.
-    pub(super) fn destroyed(&self, span: KeySpan) {
+    pub(crate) fn destroyed(&self, span: KeySpan) {
         let waiting = &mut self.state().destroyed;
         if waiting.len() < WAITING_MAX {
             waiting.push_back(span);
@@ -135,12 +135,12 @@ impl Reclaim {
     }
 
     /// Old versions of this span may go, about so many bytes.
-    pub(super) fn old_versions(&self, span: KeySpan, bytes: u64) {
+    pub(crate) fn old_versions(&self, span: KeySpan, bytes: u64) {
         self.state().old.add(span, bytes);
     }
 
     /// Begins with what waits, if it is time. To be called now and then.
-    pub(super) fn look(self: &Arc<Self>, io: &IoQueue, engine: &Arc<dyn Engine>) {
+    pub(crate) fn look(self: &Arc<Self>, io: &IoQueue, engine: &Arc<dyn Engine>) {
         let mut state = self.state();
         let waits = !state.destroyed.is_empty() || (!state.old.0.is_empty() && state.rested());
         if state.running || !waits || stands_back(engine.as_ref()) {

@@ -14,11 +14,11 @@ use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::flush_mark;
 use flotilla_storage::log::LogStore;
 
-use super::fatal::{Failure, OnFailure};
-use super::inbox::Inbox;
-use super::log::Writing;
-use super::marks::Marks;
-use super::meters::FlushMeters;
+use super::flush_marks::Marks;
+use crate::store::fatal::{Failure, OnFailure};
+use crate::store::log::Writing;
+use crate::store::metrics::FlushMeters;
+use crate::store::raftstore::mailbox::Inbox;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often it looks whether there are changes at all.
@@ -46,33 +46,33 @@ const FLUSH_GAP: Duration = Duration::from_millis(50);
 
 /// Asks for a flush. Requests coalesce.
 #[derive(Clone)]
-pub(super) struct FlushRequests(Sender<()>);
+pub(crate) struct FlushRequests(Sender<()>);
 
 impl FlushRequests {
-    pub(super) fn soon(&self) {
+    pub(crate) fn soon(&self) {
         // Full: one is asked for already. Disconnected: the flusher flushes as it stops.
         let _ = self.0.try_send(());
     }
 }
 
 /// The requests' two ends. The flusher stops when the last sender is gone.
-pub(super) fn requests() -> (FlushRequests, Receiver<()>) {
+pub(crate) fn requests() -> (FlushRequests, Receiver<()>) {
     let (sender, receiver) = bounded(1);
     (FlushRequests(sender), receiver)
 }
 
 /// What the flusher's thread works with.
-pub(super) struct Flusher {
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) log: Arc<dyn LogStore>,
+pub(crate) struct Flusher {
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) log: Arc<dyn LogStore>,
     /// Tells whether the log's disk stands still.
-    pub(super) writing: Arc<Writing>,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) marks: Arc<Marks>,
-    pub(super) boot: u32,
-    pub(super) on_failure: OnFailure,
-    pub(super) meters: FlushMeters,
-    pub(super) requests: Receiver<()>,
+    pub(crate) writing: Arc<Writing>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) marks: Arc<Marks>,
+    pub(crate) boot: u32,
+    pub(crate) on_failure: OnFailure,
+    pub(crate) meters: FlushMeters,
+    pub(crate) requests: Receiver<()>,
 }
 
 /// What tells a stall from a pause of the writes.
@@ -159,7 +159,7 @@ impl Progress {
 
 impl Flusher {
     /// Runs until nobody can ask any more, and flushes once more then.
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         let mut progress = Progress::new(Instant::now());
         loop {
             let pause = match self.marks.done() > progress.told {

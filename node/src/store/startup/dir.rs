@@ -21,13 +21,13 @@ use thiserror::Error;
 
 use super::files::{failed, lock, names, refuse_network, remove_file, write_synced};
 use super::fresh::FreshDir;
-use super::ident::Identity;
+use super::identity::Identity;
 
-pub(super) const FORMAT: &str = "flotilla store, format 2\n";
+pub(crate) const FORMAT: &str = "flotilla store, format 2\n";
 /// Read, too: heads of logs lay among their entries.
 const FORMER: &str = "flotilla store, format 1\n";
 /// The name of the engine's copy of the identity.
-pub(super) const IDENT_COPY: &str = "ident";
+pub(crate) const IDENT_COPY: &str = "ident";
 
 /// Why a directory is refused. Exit code 3.
 #[derive(Debug, Error)]
@@ -116,14 +116,14 @@ pub enum Opened {
 /// The directory of a store, locked and whole as far as files tell.
 #[derive(Debug)]
 pub struct StoreDir {
-    pub(super) place: Place,
-    pub(super) identity: Identity,
+    pub(crate) place: Place,
+    pub(crate) identity: Identity,
 }
 
 /// A locked directory.
 #[derive(Debug)]
-pub(super) struct Place {
-    pub(super) path: PathBuf,
+pub(crate) struct Place {
+    pub(crate) path: PathBuf,
     _lock: File,
 }
 
@@ -193,7 +193,7 @@ impl StoreDir {
     }
 
     /// Holds the copies of the identity against it.
-    pub(super) fn check_copies(&self, engine: &dyn Engine, log: &dyn LogStore) -> Result<(), DirError> {
+    pub(crate) fn check_copies(&self, engine: &dyn Engine, log: &dyn LogStore) -> Result<(), DirError> {
         let in_engine = engine.get(&keys::store_local(IDENT_COPY))?;
         for (part, copy) in [("kv", in_engine), ("log", log.meta(MetaKey::Identity))] {
             let refused = |what: String| DirError::Identity { dir: self.path().to_owned(), part, what };
@@ -208,13 +208,13 @@ impl StoreDir {
     }
 
     /// Before the first write: versions that read only the former format must refuse the store from now on.
-    pub(super) fn note_format(&self) -> Result<(), DirError> {
+    pub(crate) fn note_format(&self) -> Result<(), DirError> {
         write_synced(self.path(), "FORMAT", FORMAT.as_bytes())
     }
 }
 
 impl Place {
-    pub(super) fn new(path: &Path, lock: File) -> Self {
+    pub(crate) fn new(path: &Path, lock: File) -> Self {
         Self { path: path.to_owned(), _lock: lock }
     }
 }

@@ -20,8 +20,8 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use super::link::{HeartbeatItem, Link};
-use super::meters::Lane;
-use super::{Peers, convert, hello};
+use super::metrics::Lane;
+use super::{Peers, convert, handshake};
 
 /// What one frame should hold: enough to be worth a system call, little enough to be soon done. Each end of a lane keeps a buffer as
 /// large as its largest frame.
@@ -117,7 +117,7 @@ where
         if peers.stopping() {
             return;
         }
-        if hello::fences(&broke) {
+        if handshake::fences(&broke) {
             peers.fenced(broke.message());
         }
         // Said once for each new reason, not once for each try.

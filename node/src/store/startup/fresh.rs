@@ -13,7 +13,7 @@ use flotilla_types::{ClusterId, IdError, StoreId, StoreUuid};
 
 use super::dir::{DirError, FORMAT, IDENT_COPY, Place, StoreDir};
 use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
-use super::ident::Identity;
+use super::identity::Identity;
 
 /// Enough to make an engine that holds five empty ranges.
 const SMALL: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
@@ -26,14 +26,14 @@ pub struct FreshDir {
 }
 
 impl FreshDir {
-    pub(super) fn new(place: Place) -> Result<Self, DirError> {
+    pub(crate) fn new(place: Place) -> Result<Self, DirError> {
         let uuid = StoreUuid(rand::random());
         write_synced(&place.path, "NEW", format!("{uuid}\n").as_bytes())?;
         Ok(Self { place, uuid })
     }
 
     /// A process ended between NEW and IDENT.
-    pub(super) fn again(place: Place) -> Result<Self, DirError> {
+    pub(crate) fn again(place: Place) -> Result<Self, DirError> {
         let path = place.path.join("NEW");
         let text = fs::read_to_string(&path).map_err(failed("read", &path))?;
         let refused =

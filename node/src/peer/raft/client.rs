@@ -12,10 +12,10 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
 use super::{Framing, PREFACE, only_reads};
-use crate::peer::lanes::{FRAME_BYTES, PING_EVERY, PING_TIMEOUT, dial};
+use crate::peer::connection::{FRAME_BYTES, PING_EVERY, PING_TIMEOUT, dial};
 use crate::peer::link::{Link, RaftItem};
-use crate::peer::meters::Lane;
-use crate::peer::{Peers, clocks_apart, convert, hello};
+use crate::peer::metrics::Lane;
+use crate::peer::{Peers, clocks_apart, convert, handshake};
 
 /// One life of the raft lane.
 pub(in crate::peer) async fn raft(peers: Arc<Peers>, link: Arc<Link>) -> Status {
@@ -75,7 +75,7 @@ async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
     loop {
         match timeout(PING_EVERY + PING_TIMEOUT, answers.next()).await {
             Ok(Some(Ok(answer))) => match answer.refused {
-                Some(refusal) => return hello::refused(refusal),
+                Some(refusal) => return handshake::refused(refusal),
                 None => take_answer(peers, link, answer),
             },
             Ok(Some(Err(error))) => return Status::unavailable(format!("the connection broke: {error}")),

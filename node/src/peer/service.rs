@@ -12,8 +12,8 @@ use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, StoreId, Time
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::hello::{Caller, malformed, refusal};
-use super::meters::Lane;
+use super::handshake::{Caller, malformed, refusal};
+use super::metrics::Lane;
 use super::{Peers, convert};
 use crate::store::StoreHandle;
 
@@ -290,7 +290,7 @@ mod tests {
     use crate::clock::NodeClock;
     use crate::fixture::range_on;
     use crate::peer::directory::Directory;
-    use crate::peer::hello::LocalNode;
+    use crate::peer::handshake::LocalNode;
 
     #[tokio::test]
     async fn who_is_known_and_means_another_node_is_learnt_from_and_brings_no_look_at_the_registry() {

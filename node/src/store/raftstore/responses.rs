@@ -12,13 +12,13 @@ use super::callers::Answer;
 const TURNS_MAX: usize = 64;
 
 /// Answers and who waits for them.
-pub(super) type Turn = Vec<(oneshot::Sender<Answer>, Answer)>;
+pub(crate) type Turn = Vec<(oneshot::Sender<Answer>, Answer)>;
 
 /// See the module's page. The task behind it ends with it.
-pub(super) struct Answers(mpsc::Sender<Turn>);
+pub(crate) struct Answers(mpsc::Sender<Turn>);
 
 impl Answers {
-    pub(super) fn start(runtime: &Handle) -> Self {
+    pub(crate) fn start(runtime: &Handle) -> Self {
         let (to, mut turns) = mpsc::channel(TURNS_MAX);
         runtime.spawn(async move {
             while let Some(turn) = turns.recv().await {
@@ -28,7 +28,7 @@ impl Answers {
         Self(to)
     }
 
-    pub(super) fn give(&self, turn: Turn) {
+    pub(crate) fn give(&self, turn: Turn) {
         if let Err(refused) = self.0.try_send(turn) {
             tell(refused.into_inner());
         }

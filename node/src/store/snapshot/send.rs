@@ -12,11 +12,11 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::keys;
 use flotilla_types::StoreId;
 
-use super::bucket::Bucket;
-use super::inbox::Inbox;
-use super::meters;
 use crate::lock::lock;
 use crate::ports::Network;
+use crate::store::metrics;
+use crate::store::raftstore::mailbox::Inbox;
+use crate::store::workers::rate_limiter::Bucket;
 
 /// Transfers at once: more would only share the same rate, and each holds an engine snapshot.
 const OUTGOING_MAX: usize = 4;
@@ -24,7 +24,7 @@ const OUTGOING_MAX: usize = 4;
 const TRANSFER_MIN: Duration = Duration::from_secs(600);
 
 /// Sends snapshots. Shared by the fleet's thread and the transfers.
-pub(super) struct Outgoing {
+pub(crate) struct Outgoing {
     network: Arc<dyn Network>,
     inbox: Arc<Inbox>,
     bucket: Bucket,
@@ -40,7 +40,7 @@ struct State {
 }
 
 impl Outgoing {
-    pub(super) fn new(network: Arc<dyn Network>, inbox: Arc<Inbox>, bytes_per_second: u64) -> Self {
+    pub(crate) fn new(network: Arc<dyn Network>, inbox: Arc<Inbox>, bytes_per_second: u64) -> Self {
         Self {
             network,
             inbox,
@@ -56,7 +56,7 @@ impl Outgoing {
     }
 
     /// Starts a transfer of what `snapshot` shows; the fleet hears of its end whatever happens.
-    pub(super) fn start(self: &Arc<Self>, to: StoreId, header: SnapshotHeader, snapshot: Box<dyn Reader + Send>) {
+    pub(crate) fn start(self: &Arc<Self>, to: StoreId, header: SnapshotHeader, snapshot: Box<dyn Reader + Send>) {
         let id = header.id;
         let mut state = self.state();
         state.threads.retain(|thread| !thread.is_finished());
@@ -85,7 +85,7 @@ impl Outgoing {
     }
 
     fn ended(&self, id: SnapshotId, delivered: bool) {
-        meters::snapshots("out", if delivered { "delivered" } else { "broken" }).increment(1);
+        metrics::snapshots("out", if delivered { "delivered" } else { "broken" }).increment(1);
         self.inbox.rare(Event::SnapshotSent { id, delivered });
     }
 
@@ -94,7 +94,7 @@ impl Outgoing {
         let (range, replica) = (header.descriptor.range, header.envelope.from);
         let spans = keys::spans(range, &header.descriptor.span);
         let mut frames = FrameWriter::new(snapshot, header.id, spans);
-        let (sent, mut mebibytes) = (meters::snapshot_bytes("out"), 0.0);
+        let (sent, mut mebibytes) = (metrics::snapshot_bytes("out"), 0.0);
         let mut outlet = self.network.open_snapshot(to, header);
         loop {
             let frame = match frames.next_frame() {
@@ -136,7 +136,7 @@ impl Outgoing {
     }
 
     /// Ends all transfers and waits for them; an outlet's own deadline bounds the wait.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let threads = {
             let mut state = self.state();
             self.stopping.store(true, Ordering::Relaxed);

@@ -6,45 +6,45 @@
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// Of the fleet's thread.
-pub(super) struct FleetMeters {
-    pub(super) turn: Histogram,
-    pub(super) events: Histogram,
+pub(crate) struct FleetMeters {
+    pub(crate) turn: Histogram,
+    pub(crate) events: Histogram,
     /// From the mailbox into the turn that proposed it.
-    pub(super) queue: Histogram,
+    pub(crate) queue: Histogram,
     /// That turn, until the log writer had its entry.
-    pub(super) evaluate: Histogram,
+    pub(crate) evaluate: Histogram,
     /// From the log writer's queue to durable here.
-    pub(super) log_sync: Histogram,
+    pub(crate) log_sync: Histogram,
     /// From durable here to committed by a quorum and applied.
-    pub(super) quorum: Histogram,
+    pub(crate) quorum: Histogram,
     /// One write of the engine: everything that a turn applied.
-    pub(super) apply: Histogram,
+    pub(crate) apply: Histogram,
     /// All of it.
-    pub(super) write: Histogram,
-    pub(super) applied_bytes: Counter,
-    pub(super) mute_turns: Counter,
-    pub(super) mute_dropped: Counter,
-    pub(super) replicas: Gauge,
-    pub(super) leaders: Gauge,
-    pub(super) asleep: Gauge,
+    pub(crate) write: Histogram,
+    pub(crate) applied_bytes: Counter,
+    pub(crate) mute_turns: Counter,
+    pub(crate) mute_dropped: Counter,
+    pub(crate) replicas: Gauge,
+    pub(crate) leaders: Gauge,
+    pub(crate) asleep: Gauge,
     /// Voters elsewhere that lack much of what is led here.
-    pub(super) behind: Gauge,
+    pub(crate) behind: Gauge,
     /// How near the engine is to making writers wait, in percent.
-    pub(super) backlog: Gauge,
+    pub(crate) backlog: Gauge,
     /// Old versions that compactions dropped.
-    pub(super) collected: Counter,
-    pub(super) collected_bytes: Counter,
+    pub(crate) collected: Counter,
+    pub(crate) collected_bytes: Counter,
     /// Of the oldest threshold in force.
-    pub(super) gc_age: Gauge,
+    pub(crate) gc_age: Gauge,
     /// Locks in ranges that are led here, and the age of the oldest.
-    pub(super) locks: Gauge,
-    pub(super) lock_age: Gauge,
+    pub(crate) locks: Gauge,
+    pub(crate) lock_age: Gauge,
     /// How far back the closed timestamps of awake ranges lie that are led here; of the one that lies furthest.
-    pub(super) closed_age: Gauge,
+    pub(crate) closed_age: Gauge,
 }
 
 impl FleetMeters {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let step = |step| histogram!("flotilla_write_step_seconds", "step" => step);
         Self {
             turn: histogram!("flotilla_raftstore_iteration_seconds"),
@@ -74,14 +74,14 @@ impl FleetMeters {
 }
 
 /// Of the log writer.
-pub(super) struct LogMeters {
-    pub(super) sync: Histogram,
-    pub(super) submissions: Histogram,
-    pub(super) syncs: Counter,
+pub(crate) struct LogMeters {
+    pub(crate) sync: Histogram,
+    pub(crate) submissions: Histogram,
+    pub(crate) syncs: Counter,
 }
 
 impl LogMeters {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             sync: histogram!("flotilla_log_sync_seconds"),
             submissions: histogram!("flotilla_log_batch_submissions"),
@@ -91,16 +91,16 @@ impl LogMeters {
 }
 
 /// Of the flusher.
-pub(super) struct FlushMeters {
-    pub(super) flush: Histogram,
-    pub(super) log_bytes: Gauge,
-    pub(super) engine_bytes: Gauge,
-    pub(super) cache_bytes: Gauge,
-    pub(super) memtable_bytes: Gauge,
+pub(crate) struct FlushMeters {
+    pub(crate) flush: Histogram,
+    pub(crate) log_bytes: Gauge,
+    pub(crate) engine_bytes: Gauge,
+    pub(crate) cache_bytes: Gauge,
+    pub(crate) memtable_bytes: Gauge,
 }
 
 impl FlushMeters {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             flush: histogram!("flotilla_flush_seconds"),
             log_bytes: gauge!("flotilla_log_bytes"),
@@ -112,16 +112,16 @@ impl FlushMeters {
 }
 
 /// Messages that found no room.
-pub(super) fn dropped(queue: &'static str) -> Counter {
+pub(crate) fn dropped(queue: &'static str) -> Counter {
     counter!("flotilla_messages_dropped_total", "queue" => queue)
 }
 
 /// Bytes of snapshots, one way.
-pub(super) fn snapshot_bytes(direction: &'static str) -> Counter {
+pub(crate) fn snapshot_bytes(direction: &'static str) -> Counter {
     counter!("flotilla_snapshot_bytes_total", "direction" => direction)
 }
 
 /// Ends of snapshots, one way.
-pub(super) fn snapshots(direction: &'static str, outcome: &'static str) -> Counter {
+pub(crate) fn snapshots(direction: &'static str, outcome: &'static str) -> Counter {
     counter!("flotilla_snapshots_total", "direction" => direction, "outcome" => outcome)
 }

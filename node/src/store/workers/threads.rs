@@ -5,11 +5,11 @@ use std::thread::JoinHandle;
 use crossbeam::channel::{Receiver, Sender, bounded};
 use flotilla_storage::writer::panic_message;
 
-use super::StartError;
-use super::fatal::{Failure, OnFailure};
+use crate::store::StartError;
+use crate::store::fatal::{Failure, OnFailure};
 
 /// Threads that end when they are told to. Whoever starts one here waits for it in [`Workers::dismiss`].
-pub(super) struct Workers {
+pub(crate) struct Workers {
     on_failure: OnFailure,
     /// Their drop tells the threads behind them to end.
     stops: Vec<Sender<()>>,
@@ -17,25 +17,25 @@ pub(super) struct Workers {
 }
 
 impl Workers {
-    pub(super) const fn new(on_failure: OnFailure) -> Self {
+    pub(crate) const fn new(on_failure: OnFailure) -> Self {
         Self { on_failure, stops: Vec::new(), threads: Vec::new() }
     }
 
     /// A receiver that is disconnected when the workers are dismissed.
-    pub(super) fn stop(&mut self) -> Receiver<()> {
+    pub(crate) fn stop(&mut self) -> Receiver<()> {
         let (stop, stopped) = bounded(0);
         self.stops.push(stop);
         stopped
     }
 
     /// Starts one that ends on a [`Workers::stop`], or when the last who gives it work is gone.
-    pub(super) fn hire(&mut self, name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
+    pub(crate) fn hire(&mut self, name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
         self.threads.push(spawn(name, &self.on_failure, run)?);
         Ok(())
     }
 
     /// Tells all to end, and waits.
-    pub(super) fn dismiss(&mut self) {
+    pub(crate) fn dismiss(&mut self) {
         self.stops.clear();
         for thread in self.threads.drain(..) {
             join("a worker", Some(thread));
@@ -44,7 +44,7 @@ impl Workers {
 }
 
 /// A thread whose panic ends the process instead of leaving a store that limps.
-pub(super) fn spawn(
+pub(crate) fn spawn(
     name: &'static str,
     on_failure: &OnFailure,
     run: impl FnOnce() + Send + 'static,
@@ -60,7 +60,7 @@ pub(super) fn spawn(
 }
 
 /// Waits for a thread's end.
-pub(super) fn join(name: &'static str, thread: Option<JoinHandle<()>>) {
+pub(crate) fn join(name: &'static str, thread: Option<JoinHandle<()>>) {
     if thread.is_some_and(|thread| thread.join().is_err()) {
         tracing::error!(name, "a thread of the store panicked");
     }

@@ -19,12 +19,12 @@ use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
 use super::{Framing, PREFACE, only_reads};
-use crate::peer::hello::{self, Caller};
-use crate::peer::lanes::FRAME_BYTES;
+use crate::peer::connection::FRAME_BYTES;
+use crate::peer::handshake::{self, Caller};
 use crate::peer::link::RETRY_AFTER;
-use crate::peer::meters::Lane;
+use crate::peer::metrics::Lane;
 use crate::peer::outbox::{Outbox, Weighed};
-use crate::peer::server::HELLO_TIMEOUT;
+use crate::peer::service::HELLO_TIMEOUT;
 use crate::peer::{Peers, clocks_apart, convert};
 use crate::store::StoreHandle;
 
@@ -60,7 +60,7 @@ pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) 
         Err(refused) => Err(refused),
     };
     if let Err(refused) = refused {
-        let last = wire::RaftAnswer { refused: Some(hello::told(&refused)), ..wire::RaftAnswer::default() };
+        let last = wire::RaftAnswer { refused: Some(handshake::told(&refused)), ..wire::RaftAnswer::default() };
         // Who is refused ends the connection. Ended from here, with bytes on their way, it might lose the reason.
         let told = async {
             answers.send(&last).await?;

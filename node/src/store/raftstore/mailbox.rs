@@ -37,14 +37,14 @@ const ASKS_MAX: usize = 64;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// A request with its caller.
-pub(super) struct Asked {
-    pub(super) request: RangeRequest,
-    pub(super) answer: oneshot::Sender<Result<RangeReply, RangeError>>,
-    pub(super) since: Instant,
+pub(crate) struct Asked {
+    pub(crate) request: RangeRequest,
+    pub(crate) answer: oneshot::Sender<Result<RangeReply, RangeError>>,
+    pub(crate) since: Instant,
 }
 
 /// A question about the fleet itself.
-pub(super) enum Ask {
+pub(crate) enum Ask {
     All(oneshot::Sender<Vec<RangeStatus>>),
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
     /// How many replicas there are, and how many of them lead.
@@ -57,21 +57,21 @@ pub(super) enum Ask {
 
 /// Everything that waited, in the order in which the fleet should take it.
 #[derive(Default)]
-pub(super) struct Batch {
-    pub(super) persisted: Option<AppendSeq>,
-    pub(super) flushed: Option<FlushMark>,
-    pub(super) support_left: Vec<(StoreId, u64)>,
-    pub(super) support_changed: bool,
-    pub(super) suspended: Option<bool>,
-    pub(super) disk_full: Option<bool>,
-    pub(super) unreachable: BTreeSet<StoreId>,
-    pub(super) confirmed: BTreeMap<RangeId, RangeDescriptor>,
-    pub(super) protections: Option<Protections>,
+pub(crate) struct Batch {
+    pub(crate) persisted: Option<AppendSeq>,
+    pub(crate) flushed: Option<FlushMark>,
+    pub(crate) support_left: Vec<(StoreId, u64)>,
+    pub(crate) support_changed: bool,
+    pub(crate) suspended: Option<bool>,
+    pub(crate) disk_full: Option<bool>,
+    pub(crate) unreachable: BTreeSet<StoreId>,
+    pub(crate) confirmed: BTreeMap<RangeId, RangeDescriptor>,
+    pub(crate) protections: Option<Protections>,
     /// Ends of things that were asked for: bounded by them.
-    pub(super) rare: Vec<Event>,
-    pub(super) messages: Vec<(StoreId, PeerMessage)>,
-    pub(super) requests: Vec<Asked>,
-    pub(super) asks: Vec<Ask>,
+    pub(crate) rare: Vec<Event>,
+    pub(crate) messages: Vec<(StoreId, PeerMessage)>,
+    pub(crate) requests: Vec<Asked>,
+    pub(crate) asks: Vec<Ask>,
     message_bytes: usize,
     request_bytes: usize,
     /// Nothing to take, but a reason to look: the clock may have become readable.
@@ -111,7 +111,7 @@ impl Batch {
     }
 
     /// Moves all that is no request, no message and no question into events.
-    pub(super) fn take_own(&mut self, events: &mut Vec<Event>) {
+    pub(crate) fn take_own(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
         events.extend(self.flushed.take().map(Event::Flushed));
         events.extend(self.support_left.drain(..).map(|(peer, epoch)| Event::SupportLeft { peer, epoch }));
@@ -129,7 +129,7 @@ impl Batch {
 }
 
 /// The mailbox.
-pub(super) struct Inbox {
+pub(crate) struct Inbox {
     store: StoreId,
     state: Mutex<State>,
     filled: Condvar,
@@ -147,10 +147,10 @@ struct State {
 
 /// The mailbox was closed and everything in it taken.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Closed;
+pub(crate) struct Closed;
 
 impl Inbox {
-    pub(super) fn new(store: StoreId) -> Self {
+    pub(crate) fn new(store: StoreId) -> Self {
         Self { store, state: Mutex::default(), filled: Condvar::new() }
     }
 
@@ -172,7 +172,7 @@ impl Inbox {
         }
     }
 
-    pub(super) fn persisted(&self, ticket: AppendSeq) {
+    pub(crate) fn persisted(&self, ticket: AppendSeq) {
         let mut state = self.state();
         state.batch.persisted = state.batch.persisted.max(Some(ticket));
         if state.awaits_log {
@@ -180,61 +180,61 @@ impl Inbox {
         }
     }
 
-    pub(super) fn flushed(&self, mark: FlushMark) {
+    pub(crate) fn flushed(&self, mark: FlushMark) {
         self.put(|batch| batch.flushed = batch.flushed.max(Some(mark)));
     }
 
     /// What liveness has to tell, in one push.
-    pub(super) fn support(&self, left: Vec<(StoreId, u64)>, changed: bool) {
+    pub(crate) fn support(&self, left: Vec<(StoreId, u64)>, changed: bool) {
         self.put(|batch| {
             batch.support_left.extend(left);
             batch.support_changed |= changed;
         });
     }
 
-    pub(super) fn suspended(&self, suspended: bool) {
+    pub(crate) fn suspended(&self, suspended: bool) {
         self.put(|batch| batch.suspended = Some(suspended));
     }
 
-    pub(super) fn disk_full(&self, full: bool) {
+    pub(crate) fn disk_full(&self, full: bool) {
         self.put(|batch| batch.disk_full = Some(full));
     }
 
-    pub(super) fn unreachable(&self, peer: StoreId) {
+    pub(crate) fn unreachable(&self, peer: StoreId) {
         self.put(|batch| {
             batch.unreachable.insert(peer);
         });
     }
 
     /// The end of something that the fleet asked for, or a snapshot for which there was a permit.
-    pub(super) fn rare(&self, event: Event) {
+    pub(crate) fn rare(&self, event: Event) {
         self.put(|batch| batch.rare.push(event));
     }
 
     /// What was asked for by `Effect::Confirm`; the newest per range.
-    pub(super) fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
+    pub(crate) fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
         self.put(|batch| {
             batch.confirmed.insert(range, current);
         });
     }
 
     /// What is protected; the newest that was read.
-    pub(super) fn protections(&self, protections: Protections) {
+    pub(crate) fn protections(&self, protections: Protections) {
         self.put(|batch| batch.protections = Some(protections));
     }
 
     /// A push ended. As many are under way as the keeper carries out at once.
-    pub(super) fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
+    pub(crate) fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
         self.put(|batch| batch.rare.push(Event::Pushed { range, number, result }));
     }
 
     /// Looks again, though nothing happened.
-    pub(super) fn poke(&self) {
+    pub(crate) fn poke(&self) {
         self.put(|batch| batch.poked = true);
     }
 
     /// Takes a peer's messages as far as there is room; says how many were dropped.
-    pub(super) fn messages(&self, from: StoreId, messages: Vec<PeerMessage>) -> usize {
+    pub(crate) fn messages(&self, from: StoreId, messages: Vec<PeerMessage>) -> usize {
         let mut state = self.state();
         let mut dropped = 0;
         if state.closed {
@@ -254,7 +254,7 @@ impl Inbox {
     }
 
     /// Takes a request, or says why not.
-    pub(super) fn request(&self, asked: Asked) -> Result<(), RangeError> {
+    pub(crate) fn request(&self, asked: Asked) -> Result<(), RangeError> {
         let bytes = weight(&asked.request);
         let mut state = self.state();
         if state.closed {
@@ -271,7 +271,7 @@ impl Inbox {
     }
 
     /// Takes a question; a dropped one answers its asker by dropping the sender.
-    pub(super) fn ask(&self, ask: Ask) {
+    pub(crate) fn ask(&self, ask: Ask) {
         let mut state = self.state();
         if !state.closed && state.batch.asks.len() < ASKS_MAX {
             state.batch.asks.push(ask);
@@ -280,12 +280,12 @@ impl Inbox {
     }
 
     /// What a request to a stopped store is told.
-    pub(super) fn stopped(&self) -> RangeError {
+    pub(crate) fn stopped(&self) -> RangeError {
         RangeError::StoreNotServing { store: self.store, why: "it is stopping".to_owned() }
     }
 
     /// Takes no more; the fleet's thread ends after what is there.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         let mut state = self.state();
         state.closed = true;
         self.wake(state);
@@ -296,7 +296,7 @@ impl Inbox {
     ///
     /// # Errors
     /// The mailbox is closed and empty.
-    pub(super) fn take(&self, until: Instant, awaits_log: bool, batch: &mut Batch) -> Result<(), Closed> {
+    pub(crate) fn take(&self, until: Instant, awaits_log: bool, batch: &mut Batch) -> Result<(), Closed> {
         self.wait_for(until, awaits_log, |waiting, last| {
             if waiting.is_empty() || !(last || waiting.is_pressing(awaits_log)) {
                 return false;
@@ -311,7 +311,7 @@ impl Inbox {
     ///
     /// # Errors
     /// The mailbox is closed.
-    pub(super) fn take_own(&self, until: Instant, events: &mut Vec<Event>) -> Result<(), Closed> {
+    pub(crate) fn take_own(&self, until: Instant, events: &mut Vec<Event>) -> Result<(), Closed> {
         self.wait_for(until, true, |waiting, _| {
             let any = waiting.has_own(true);
             if any {

@@ -10,42 +10,42 @@ use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
 
-use super::fatal::OnFailure;
+use super::flush_marks::Marks;
 use super::hasher::{HashJob, HashQueue};
-use super::inbox::Inbox;
-use super::intake::discard;
 use super::io::IoQueue;
-use super::marks::Marks;
-use super::outgoing::Outgoing;
 use super::reclaim::Reclaim;
+use crate::store::fatal::OnFailure;
+use crate::store::raftstore::mailbox::Inbox;
+use crate::store::snapshot::receive::discard;
+use crate::store::snapshot::send::Outgoing;
 
 /// From this backlog on, in percent, the engine gets no work but what users and ranges want.
 const STANDS_BACK_AT: u8 = 50;
 
 /// Whether work that can wait has to.
-pub(super) fn stands_back(engine: &dyn Engine) -> bool {
+pub(crate) fn stands_back(engine: &dyn Engine) -> bool {
     engine.backlog() >= STANDS_BACK_AT
 }
 
 /// Gives work to the IO threads. Nothing here waits.
-pub(super) struct Background {
-    pub(super) engine: Arc<dyn Engine>,
-    pub(super) inbox: Arc<Inbox>,
-    pub(super) marks: Arc<Marks>,
-    pub(super) io: IoQueue,
-    pub(super) outgoing: Arc<Outgoing>,
-    pub(super) reclaim: Arc<Reclaim>,
-    pub(super) hashes: HashQueue,
-    pub(super) on_failure: OnFailure,
+pub(crate) struct Background {
+    pub(crate) engine: Arc<dyn Engine>,
+    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) marks: Arc<Marks>,
+    pub(crate) io: IoQueue,
+    pub(crate) outgoing: Arc<Outgoing>,
+    pub(crate) reclaim: Arc<Reclaim>,
+    pub(crate) hashes: HashQueue,
+    pub(crate) on_failure: OnFailure,
 }
 
 impl Background {
-    pub(super) fn send_snapshot(&self, to: StoreId, header: SnapshotHeader, snapshot: Box<dyn Reader + Send>) {
+    pub(crate) fn send_snapshot(&self, to: StoreId, header: SnapshotHeader, snapshot: Box<dyn Reader + Send>) {
         self.outgoing.start(to, header, snapshot);
     }
 
     /// Flushes, then ingests: law 1 holds for an ingest only behind a flush (docs/design/durability.md, "Snapshots").
-    pub(super) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
+    pub(crate) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
         let (engine, inbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.inbox), Arc::clone(&self.marks));
         let on_failure = self.on_failure.clone();
         let job = move || match install(engine.as_ref(), id, &files, &cleared) {
@@ -63,18 +63,18 @@ impl Background {
     }
 
     /// To be called now and then: work that can wait begins when there is time for it.
-    pub(super) fn look(&self) {
+    pub(crate) fn look(&self) {
         self.reclaim.look(&self.io, &self.engine);
     }
 
-    pub(super) fn discard(&self, files: Vec<String>) {
+    pub(crate) fn discard(&self, files: Vec<String>) {
         let engine = Arc::clone(&self.engine);
         if self.io.run(move || discard(engine.as_ref(), &files)).is_err() {
             tracing::debug!("files of a refused snapshot stay until the next start");
         }
     }
 
-    pub(super) fn hash(
+    pub(crate) fn hash(
         &self,
         descriptor: RangeDescriptor,
         replica: ReplicaId,

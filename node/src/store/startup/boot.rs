@@ -13,9 +13,9 @@ use flotilla_storage::rocks::{PointReader, RocksEngine};
 use flotilla_types::{RecordError, RecordReader, RecordWriter, StoreId};
 use thiserror::Error;
 
-use super::config::StoreConfig;
 use super::dir::{DirError, StoreDir};
-use super::disk::{DiskWatch, Verdict, default_reserve};
+use crate::store::config::StoreConfig;
+use crate::store::disk::{DiskWatch, Verdict, default_reserve};
 
 const VERSION: u8 = 1;
 
@@ -88,19 +88,19 @@ impl StartError {
 }
 
 /// A store whose parts are open and belong together, in its new boot.
-pub(super) struct Booted {
-    pub(super) engine: Arc<dyn Engine>,
+pub(crate) struct Booted {
+    pub(crate) engine: Arc<dyn Engine>,
     /// For the fleet's thread.
-    pub(super) finder: PointReader,
-    pub(super) log: Arc<dyn LogStore>,
-    pub(super) boot: u32,
+    pub(crate) finder: PointReader,
+    pub(crate) log: Arc<dyn LogStore>,
+    pub(crate) boot: u32,
     /// How far the log was synced before this boot.
-    pub(super) recovered: LogSeq,
-    pub(super) disk: DiskWatch,
+    pub(crate) recovered: LogSeq,
+    pub(crate) disk: DiskWatch,
 }
 
 /// Opens everything, checks that it belongs together, and counts the boot.
-pub(super) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
+pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
     let disk = watch(dir, config)?;
     let full = || StartError::DiskFull(dir.path().display().to_string());
     let system = |source| StartError::System { action: "ask the disk for its room", source };

@@ -9,9 +9,9 @@ use flotilla_range::event::Event;
 use flotilla_storage::engine::Reader;
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId};
 
-use super::bucket::Bucket;
-use super::hashes::Hashes;
-use super::inbox::Inbox;
+use super::hash_results::Hashes;
+use super::rate_limiter::Bucket;
+use crate::store::raftstore::mailbox::Inbox;
 
 /// Checks that wait, each with an engine snapshot; past it one is skipped, and whoever asks for it asks in vain.
 const QUEUE: usize = 16;
@@ -20,21 +20,21 @@ const QUEUE: usize = 16;
 const UNAWAITED_MAX: Duration = Duration::from_secs(30);
 
 /// One replica to be hashed, as a snapshot shows it.
-pub(super) struct HashJob {
-    pub(super) descriptor: RangeDescriptor,
-    pub(super) replica: ReplicaId,
-    pub(super) check: CheckId,
-    pub(super) applied: LogIndex,
-    pub(super) snapshot: Box<dyn Reader + Send>,
+pub(crate) struct HashJob {
+    pub(crate) descriptor: RangeDescriptor,
+    pub(crate) replica: ReplicaId,
+    pub(crate) check: CheckId,
+    pub(crate) applied: LogIndex,
+    pub(crate) snapshot: Box<dyn Reader + Send>,
     /// When the snapshot was taken.
-    pub(super) since: Instant,
+    pub(crate) since: Instant,
 }
 
 /// Gives jobs to the thread, which ends when this is gone.
-pub(super) struct HashQueue(Sender<HashJob>);
+pub(crate) struct HashQueue(Sender<HashJob>);
 
 impl HashQueue {
-    pub(super) fn add(&self, job: HashJob) {
+    pub(crate) fn add(&self, job: HashJob) {
         if let Err(refused) = self.0.try_send(job) {
             let range = refused.into_inner().descriptor.range;
             tracing::warn!(%range, "a check was skipped: too many wait already");
@@ -43,7 +43,7 @@ impl HashQueue {
 }
 
 /// What the thread works with.
-pub(super) struct Hasher {
+pub(crate) struct Hasher {
     jobs: Receiver<HashJob>,
     bucket: Bucket,
     hashes: Arc<Hashes>,
@@ -53,12 +53,12 @@ pub(super) struct Hasher {
 }
 
 impl Hasher {
-    pub(super) fn new(bucket: Bucket, hashes: Arc<Hashes>, inbox: Arc<Inbox>, stop: Receiver<()>) -> (HashQueue, Self) {
+    pub(crate) fn new(bucket: Bucket, hashes: Arc<Hashes>, inbox: Arc<Inbox>, stop: Receiver<()>) -> (HashQueue, Self) {
         let (queue, jobs) = bounded(QUEUE);
         (HashQueue(queue), Self { jobs, bucket, hashes, inbox, stop })
     }
 
-    pub(super) fn run(self) {
+    pub(crate) fn run(self) {
         for job in &self.jobs {
             self.hash(&job);
         }

@@ -1,0 +1,4 @@
+//! Snapshot transfer.
+
+pub(super) mod receive;
+pub(super) mod send;

@@ -1,0 +1,11 @@
+//! Background threads.
+
+pub(super) mod background;
+pub(super) mod flush_marks;
+pub(super) mod flusher;
+pub(super) mod hash_results;
+pub(super) mod hasher;
+pub(super) mod io;
+pub(super) mod rate_limiter;
+pub(super) mod reclaim;
+pub(super) mod threads;
