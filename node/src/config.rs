@@ -77,8 +77,8 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_DEAD_AFTER", value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     pub dead_after: Duration,
     /// How often the replicas of each range are compared with each other; 0s: never.
-    #[arg(long, env = "FLOTILLA_CHECK_INTERVAL", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
-    pub check_interval: Duration,
+    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+    pub consistency_check_interval: Duration,
     /// For how long a version can be read after it was overwritten or deleted; the same on all nodes.
     #[arg(long, env = "FLOTILLA_GC_TTL", value_name = "TIME", default_value = "4h", value_parser = humantime::parse_duration)]
     pub gc_ttl: Duration,
@@ -98,11 +98,11 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT", default_value_t = TxnConfig::default().resolved_per_second)]
     pub txn_resolve_rate: u32,
     /// How the threads of this node get a processor that others want, too.
-    #[arg(long, env = "FLOTILLA_SCHEDULING", value_enum, default_value_t = Scheduling::Batch)]
-    pub scheduling: Scheduling,
+    #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum, default_value_t = SchedPolicy::Batch)]
+    pub sched_policy: SchedPolicy,
     /// Whether the log writer goes before all other threads.
-    #[arg(long, env = "FLOTILLA_LOG_PRIORITY", value_enum, default_value_t = Priority::Normal)]
-    pub log_priority: Priority,
+    #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum, default_value_t = Priority::Normal)]
+    pub raft_log_priority: Priority,
     /// Largest key of an application.
     #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE", default_value = "16KiB")]
     pub key_max: ByteSize,
@@ -131,13 +131,13 @@ pub struct StartArgs {
     #[arg(long, hide = true)]
     pub until_stdin_closes: bool,
     /// For tests: lets this node's wall clock be wrong by so many milliseconds.
-    #[arg(long, env = "FLOTILLA_CLOCK_WRONG_BY_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
-    pub clock_wrong_by_ms: i64,
+    #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
+    pub clock_skew_ms: i64,
 }
 
-/// `--scheduling`.
+/// `--sched_policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Scheduling {
+pub enum SchedPolicy {
     /// They wait for their turn, and do more in it: more is done with many clients.
     Batch,
     /// They interrupt others: few clients are answered sooner beside other busy programs.
@@ -194,17 +194,17 @@ pub struct NodeConfig {
     /// When a silent node's replicas are replaced.
     pub dead_after: Duration,
     /// How often the replicas of each range are compared; zero: never.
-    pub check_interval: Duration,
+    pub consistency_check_interval: Duration,
     /// When old versions go.
     pub gc: GcConfig,
     /// Bounds on transactions.
     pub txn: TxnConfig,
     /// Of the log writer.
-    pub log_priority: LogPriority,
+    pub raft_log_priority: LogPriority,
     /// Sizes, room and the default deadline.
     pub door: DoorConfig,
     /// For tests: the wall clock is wrong by so much.
-    pub clock_wrong_by_ms: i64,
+    pub clock_skew_ms: i64,
 }
 
 /// Settings that make no sense. Exit code 2.
@@ -305,7 +305,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             liveness: LivenessConfig { support: args.support_duration, interval: args.heartbeat_interval },
             max_offset: args.max_offset,
             dead_after: args.dead_after,
-            check_interval: args.check_interval,
+            consistency_check_interval: args.consistency_check_interval,
             gc: GcConfig { ttl: args.gc_ttl, every: args.gc_interval, ..GcConfig::default() },
             txn: TxnConfig {
                 locks_max: args.txn_locks_max,
@@ -314,7 +314,7 @@ impl TryFrom<StartArgs> for NodeConfig {
                 resolved_per_second: args.txn_resolve_rate,
                 ..TxnConfig::default()
             },
-            log_priority: match args.log_priority {
+            raft_log_priority: match args.raft_log_priority {
                 Priority::Raised => LogPriority::Raised,
                 Priority::Normal => LogPriority::Normal,
             },
@@ -324,7 +324,7 @@ impl TryFrom<StartArgs> for NodeConfig {
                 in_flight_bytes_max: bytes(args.request_memory),
                 timeout: args.request_timeout,
             },
-            clock_wrong_by_ms: args.clock_wrong_by_ms,
+            clock_skew_ms: args.clock_skew_ms,
         };
         config.validate()?;
         Ok(config)
@@ -351,12 +351,12 @@ impl NodeConfig {
             liveness: LivenessConfig::default(),
             max_offset: Duration::from_millis(250),
             dead_after: Duration::from_secs(300),
-            check_interval: Duration::from_secs(24 * 3600),
+            consistency_check_interval: Duration::from_secs(24 * 3600),
             gc: GcConfig::default(),
             txn: TxnConfig::default(),
-            log_priority: LogPriority::Normal,
+            raft_log_priority: LogPriority::Normal,
             door: DoorConfig::default(),
-            clock_wrong_by_ms: 0,
+            clock_skew_ms: 0,
         }
     }
 

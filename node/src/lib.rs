@@ -8,13 +8,11 @@ pub mod config;
 pub mod demo;
 #[cfg(test)]
 mod fixture;
-pub mod http;
-pub mod limits;
+pub mod microbench;
 mod lock;
-pub mod logs;
+pub mod observability;
 pub mod peer;
 pub mod ports;
-mod profile;
 pub mod rpc;
 pub mod run;
 pub mod store;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::{Parser, Subcommand};
-use flotilla_node::config::{LogFormat, NodeConfig, Scheduling, StartArgs};
+use flotilla_node::config::{LogFormat, NodeConfig, SchedPolicy, StartArgs};
 use flotilla_node::demo::{self, DemoArgs};
-use flotilla_node::limits::{self, LimitsArgs};
+use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::run::{Node, NodeError, Progress};
-use flotilla_node::{http, logs};
+use flotilla_node::observability::{http, logs};
 use flotilla_storage::scheduling;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
@@ -49,7 +49,7 @@ enum Command {
     Demo(DemoArgs),
     /// For the load harness: do what parts of a node do, each alone.
     #[command(hide = true)]
-    Limits(LimitsArgs),
+    Microbench(MicrobenchArgs),
     #[command(flatten)]
     Client(flotilla_client::cli::Command),
 }
@@ -58,8 +58,8 @@ fn main() -> ExitCode {
     let line = Line::parse();
     // Now, since threads inherit it.
     let takes_turns = match &line.command {
-        Command::Start(args) => args.scheduling == Scheduling::Batch,
-        Command::Limits(_) => true,
+        Command::Start(args) => args.sched_policy == SchedPolicy::Batch,
+        Command::Microbench(_) => true,
         _ => false,
     };
     let turns = if takes_turns { scheduling::take_turns() } else { Ok(()) };
@@ -73,7 +73,7 @@ fn main() -> ExitCode {
             logs::start_quiet();
             runtime.block_on(demo::run(args))
         }
-        Command::Limits(args) => match runtime.block_on(limits::run(args)) {
+        Command::Microbench(args) => match runtime.block_on(microbench::run(args)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string(), 1),
         },

@@ -1,4 +1,4 @@
-//! Whole nodes and their parts, with real sockets and disks. One program, since each takes minutes to compile; only `visibility.rs` has a process of its own, for its metrics.
+//! Whole nodes and their parts, with real sockets and disks. One program, since each takes minutes to compile; only `observability.rs` has a process of its own, for its metrics.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
@@ -6,8 +6,8 @@ mod api;
 mod binary;
 mod cluster;
 mod protect;
-mod refusals;
-mod served;
+mod rejections;
+mod test_node;
 mod store;
 mod streams;
 mod txns;

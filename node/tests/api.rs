@@ -13,7 +13,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-use crate::served::{Served, cluster, get, put, reason, served, text};
+use crate::test_node::{Served, cluster, get, put, reason, served, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_written_is_read_swapped_batched_scanned_and_removed() {

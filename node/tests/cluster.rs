@@ -20,7 +20,7 @@ use flotilla_types::{KeySpan, keys};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::served::{is_member, only};
+use crate::test_node::{is_member, only};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -41,7 +41,7 @@ async fn node(dir: &Path, join: &[&Node]) -> Node {
 
 async fn node_that_checks(dir: &Path, join: &[&Node], every: Duration) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
-    config.check_interval = every;
+    config.consistency_check_interval = every;
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     Node::start(config, None).await.unwrap()
 }
@@ -165,7 +165,7 @@ async fn a_fourth_node_whose_clock_lags_behind_misses_no_write_and_finds_out() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = vec![first.peer_address().to_string()];
-    config.clock_wrong_by_ms = -60_000;
+    config.clock_skew_ms = -60_000;
     let fourth = Node::start(config, None).await.unwrap();
     is_member(&fourth).await;
     let put = || async { sound.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };

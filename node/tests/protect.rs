@@ -15,7 +15,7 @@ use flotilla_types::keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::served::patient;
+use crate::test_node::patient;
 
 struct At {
     node: Node,
@@ -26,8 +26,8 @@ struct At {
 impl At {
     async fn start(dir: &Path, ahead: Duration, ttl: Duration) -> Self {
         let gc = GcConfig { ttl, every: Duration::from_millis(200), worth_bytes: 1, ..GcConfig::default() };
-        let clock_wrong_by_ms = i64::try_from(ahead.as_millis()).unwrap();
-        let config = NodeConfig { gc, clock_wrong_by_ms, ..patient(dir.join("store")) };
+        let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
+        let config = NodeConfig { gc, clock_skew_ms, ..patient(dir.join("store")) };
         let node = Node::start(config, None).await.unwrap();
         let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
         Self { node, kv: KvClient::new(channel.clone()), admin: AdminClient::new(channel) }

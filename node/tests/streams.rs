@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::served::{Served, cluster, get, is_member, put, reason, text};
+use crate::test_node::{Served, cluster, get, is_member, put, reason, text};
 
 /// Both halves of a stream.
 struct Talk {

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::served::{self, Served, reason, text};
+use crate::test_node::{self, Served, reason, text};
 
 /// A cluster of one node, whose keys are cut at `c`, `e` and `g`.
 async fn cluster() -> Served {
@@ -21,7 +21,7 @@ async fn cluster() -> Served {
 }
 
 async fn cluster_with(txn: TxnConfig) -> Served {
-    let mut served = served::cluster(|config| config.txn = txn).await;
+    let mut served = test_node::cluster(|config| config.txn = txn).await;
     for cut in ["c", "e", "g"] {
         served.admin.split(v1::SplitRequest { key: keys::user(cut.as_bytes()).into_bytes() }).await.unwrap();
     }
@@ -504,7 +504,7 @@ async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_
 
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
-    let mut at = served::cluster(|config| {
+    let mut at = test_node::cluster(|config| {
         config.door.limits.request_bytes = 64 << 10;
         config.door.in_flight_bytes_max = 64 << 10;
     })

@@ -18,7 +18,7 @@ use flotilla_types::{ConfTarget, Key, KeySpan, RangeDescriptor, RangeId, Replica
 use futures::future::join_all;
 use tokio::task::JoinSet;
 
-use super::keeper::RangeWorker;
+use super::range_worker::RangeWorker;
 use crate::peer::Peers;
 use crate::store::StoreHandle;
 

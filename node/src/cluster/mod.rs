@@ -4,11 +4,11 @@
 //! The list of nodes is one record of the system range (`registry`); every node keeps a copy (`peer::directory`) and
 //! looks at the record now and then, or when somebody calls whom it does not know.
 
-mod auditor;
+mod consistency;
 mod driver;
 mod ids;
 mod joining;
-mod keeper;
+mod range_worker;
 mod protections;
 mod registry;
 #[cfg(test)]
@@ -26,12 +26,12 @@ use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid}
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
 
-use self::auditor::ConsistencyChecker;
+use self::consistency::ConsistencyChecker;
 use self::driver::Driver;
 use self::ids::RangeIds;
 use self::joining::find_others;
 pub use self::joining::{InitHandler, InitRefused, Membership, become_member};
-pub use self::keeper::RangeWorker;
+pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::survey_in;
 use crate::peer::member::{Contact, Member};
@@ -65,7 +65,7 @@ pub struct ClusterConfig {
     /// What the driver aims at.
     pub checker: CheckerConfig,
     /// How often the replicas of each range are compared; zero: never.
-    pub check_interval: Duration,
+    pub consistency_check_interval: Duration,
     /// How often leaders look at their old versions.
     pub gc_interval: Duration,
     /// Peer addresses of `--join`: a member that does not reach the others looks for them there.
@@ -110,10 +110,10 @@ impl Cluster {
             dead_after: config.dead_after,
         };
         tasks.spawn(driver.run());
-        if !config.check_interval.is_zero() {
+        if !config.consistency_check_interval.is_zero() {
             let (router, store, keeper) = (router.clone(), store.clone(), Arc::clone(keeper));
             let cluster = Arc::clone(&cluster);
-            let auditor = ConsistencyChecker { cluster, router, store, keeper, every: config.check_interval };
+            let auditor = ConsistencyChecker { cluster, router, store, keeper, every: config.consistency_check_interval };
             tasks.spawn(auditor.run());
         }
         (cluster, tasks)

@@ -6,7 +6,7 @@
 //! The nodes are processes of their own, so that a kill is a kill: what was not on the disk is gone.
 
 mod children;
-mod work;
+mod workload;
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use flotilla_types::{KeySpan, keys};
 use thiserror::Error;
 
 use children::{ChildError, Children};
-use work::{Gap, Work};
+use workload::{Gap, Work};
 
 /// The demo writes at least so much before and again after the kill.
 const WRITES_BEFORE: usize = 600;
@@ -120,7 +120,7 @@ async fn show(args: &DemoArgs, say: &mut Say) -> Result<(), DemoError> {
 
     let mut lost = 0;
     for address in nodes.client_addresses() {
-        let missing = work::verify(address, &written.acknowledged).await?;
+        let missing = workload::verify(address, &written.acknowledged).await?;
         say.line(format!(
             "through {address}: {} of them read back, {missing} missing",
             written.acknowledged.len() - missing
@@ -174,7 +174,7 @@ async fn replicated(client: &Client, voters: usize) -> Result<(), DemoError> {
 /// Cuts the keys of the work into ranges and spreads their leaders.
 async fn split(client: &Client, nodes: usize) -> Result<(), DemoError> {
     for range in 0..RANGES {
-        let key = keys::user(work::prefix(range).as_bytes());
+        let key = keys::user(workload::prefix(range).as_bytes());
         until("a range is split", || async { client.split(&key).await.ok() }).await?;
     }
     for (n, range) in ranges(client).await?.iter().enumerate() {

@@ -15,10 +15,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use super::door::{Admission, Method};
+use super::admission::{Admission, Method};
 use super::protect;
-use super::refusal::{of_kv, refusal};
-use super::site::{InitError, NodeContext, NodeView, ReplicaView};
+use super::status::{of_kv, refusal};
+use super::context::{InitError, NodeContext, NodeView, ReplicaView};
 
 /// Ranges in one message of a listing: some 200 KiB.
 const RANGES_PER_PAGE: usize = 500;

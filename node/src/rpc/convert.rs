@@ -5,7 +5,7 @@ use flotilla_kv::{LockWait, OpenTxn};
 use flotilla_proto::v1;
 use flotilla_types::{Key, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
 
-use super::site::{NodeView, ReplicaView};
+use super::context::{NodeView, ReplicaView};
 
 pub(crate) fn node(node: NodeView) -> v1::Node {
     v1::Node {

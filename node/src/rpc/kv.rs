@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::door::{Admission, Entered, Method};
-use super::refusal::{internal, of_kv};
+use super::admission::{Admission, Entered, Method};
+use super::status::{internal, of_kv};
 use super::{operations, stream, txn};
 
 /// Chunks of a scan that wait for a slow reader.

@@ -8,15 +8,14 @@
 
 mod admin;
 mod convert;
-mod door;
-mod front;
+mod admission;
+mod router;
 mod kv;
 mod operations;
 mod protect;
-mod refusal;
-mod room;
+mod status;
 mod serve;
-mod site;
+mod context;
 mod stream;
 mod txn;
 
@@ -29,13 +28,13 @@ use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-pub use door::DoorConfig;
-pub use front::GrpcRouter;
+pub use admission::DoorConfig;
+pub use router::GrpcRouter;
 pub use serve::serve;
-pub use site::{InitError, NodeContext, NodeView, ReplicaView};
+pub use context::{InitError, NodeContext, NodeView, ReplicaView};
 
 use admin::AdminService;
-use door::Admission;
+use admission::Admission;
 use kv::KvService;
 
 /// A client that vanished without a word is noticed within the two: not later than a dead gateway would be, since others may be

@@ -7,8 +7,8 @@ use flotilla_types::{BatchOp, Compare, Increment, Key, OneShot, Whole, Write, Wr
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::door::{Admission, Entered};
-use super::refusal::{internal, of_kv, refusal};
+use super::admission::{Admission, Entered};
+use super::status::{internal, of_kv, refusal};
 
 type Answer<T> = Result<T, Status>;
 

@@ -9,8 +9,8 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan, Protection, RequestId, keys};
 use tonic::Status;
 
-use super::door::Entered;
-use super::refusal::{of_kv, refusal};
+use super::admission::Entered;
+use super::status::{of_kv, refusal};
 
 pub(super) async fn protect(entered: &Entered, asked: v1::ProtectRequest) -> Result<v1::ProtectResponse, Status> {
     let spans: Vec<KeySpan> = if asked.spans.is_empty() {

@@ -28,9 +28,9 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::door::{Admission, Entered, Method, Places, full};
+use super::admission::{Admission, Entered, Method, Places, full};
 use super::operations;
-use super::refusal::refusal;
+use super::status::refusal;
 
 /// Operations of one stream that are under way at a time: enough to keep a node busy, and a quarter of the room that all share.
 const UNDER_WAY_MAX: usize = 1024;

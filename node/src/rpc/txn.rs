@@ -15,9 +15,9 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::door::{Admission, Entered, not_serving};
+use super::admission::{Admission, Entered, not_serving};
 use super::kv::message;
-use super::refusal::{of_kv, reason, refusal};
+use super::status::{of_kv, reason, refusal};
 use super::stream::unreadable;
 
 const HANDLE_VERSION: u8 = 1;

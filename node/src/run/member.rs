@@ -86,7 +86,7 @@ impl Member {
         let cluster_config = ClusterConfig {
             dead_after: config.dead_after,
             checker,
-            check_interval: config.check_interval,
+            consistency_check_interval: config.consistency_check_interval,
             gc_interval: config.gc.every,
             join: config.join.clone(),
         };
@@ -144,7 +144,7 @@ fn store_config(config: &NodeConfig) -> StoreConfig {
         engine: RocksOptions { cache_bytes, ..defaults.engine },
         liveness: config.liveness,
         gc: config.gc,
-        log_priority: config.log_priority,
+        log_priority: config.raft_log_priority,
         reserve_bytes: config.reserve_bytes,
         ..defaults
     }

@@ -9,7 +9,7 @@
 //! which cluster the node belongs to, if any.
 
 mod member;
-mod site;
+mod context;
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,11 +26,11 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::member::Member;
-use self::site::NodeSite;
+use self::context::NodeSite;
 use crate::clock::NodeClock;
 use crate::cluster::{InitHandler, InitRefused, become_member};
 use crate::config::{ConfigError, NodeConfig};
-use crate::http;
+use crate::observability::http;
 use crate::peer::directory::{Directory, DirectoryError};
 use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
@@ -142,7 +142,7 @@ impl Node {
         let http_address = pages.as_ref().map(address_of).transpose()?;
         let contact = contact(&config, addresses, http_address);
         let clock = Arc::new(NodeClock::new(config.max_offset));
-        clock.set_wrong_by_ns(config.clock_wrong_by_ms.saturating_mul(1_000_000));
+        clock.set_wrong_by_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
         let stop_life = CancellationToken::new();
         let (fenced_tx, fenced) = watch::channel(None);
@@ -169,7 +169,7 @@ impl Node {
                 stop_services.clone().cancelled_owned(),
             )),
             spawn_serving("nodes", serve_nodes(Arc::clone(&peers), nodes, stop_services.clone())),
-            tokio::spawn(site::report_health(Arc::clone(&site), health, stop_services.clone())),
+            tokio::spawn(context::report_health(Arc::clone(&site), health, stop_services.clone())),
         ];
         if let Some(pages) = pages {
             let ailing: http::Ailing = {

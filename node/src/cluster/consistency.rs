@@ -18,7 +18,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
 use super::Cluster;
-use super::keeper::RangeWorker;
+use super::range_worker::RangeWorker;
 use crate::store::StoreHandle;
 
 /// How long one range's check may take: some hundred MiB at the rate at which stores hash.

@@ -1,6 +1,8 @@
 //! The door: what is checked before a request is looked at any further. Sizes and shapes, the caller's deadline, and
 //! whether there is room.
 
+mod limiter;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -16,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::refusal::{overloaded, refusal};
-use super::room::Room;
-use super::site::NodeContext;
+use super::status::{overloaded, refusal};
+use self::limiter::Room;
+use super::context::NodeContext;
 
 /// What is kept of a caller's deadline for the answer's way, at most.
 const WAY_BACK: Duration = Duration::from_millis(250);
@@ -297,7 +299,7 @@ impl Entered {
     /// nodes carries the sender's clock.
     pub(crate) async fn after(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
         let Some(token) = token else { return Ok(()) };
-        self.router.reach(token.into(), self.deadline).await.map_err(|error| super::refusal::of_kv(&error))
+        self.router.reach(token.into(), self.deadline).await.map_err(|error| super::status::of_kv(&error))
     }
 
     /// The caller's request id, or a fresh one.
@@ -305,7 +307,7 @@ impl Entered {
         match given {
             Some(bytes) => RequestId::try_from(&bytes[..])
                 .map_err(|error| refusal(Reason::Invalid, &format!("request_id: {error}"))),
-            None => self.router.request_id().map_err(|error| super::refusal::of_kv(&error)),
+            None => self.router.request_id().map_err(|error| super::status::of_kv(&error)),
         }
     }
 }

@@ -14,8 +14,8 @@ use flotilla_storage::rocks::RocksEngine;
 use flotilla_types::{Key, LogIndex, RangeId, ReplicaId, StoreUuid, Term, Timestamp};
 use serde::Serialize;
 
-use super::LimitsError;
-use crate::http::cpu_seconds;
+use super::MicrobenchError;
+use crate::observability::http::cpu_seconds;
 use crate::store::StoreConfig;
 
 /// A put of 256 bytes, with its key, request id and timestamp.
@@ -37,7 +37,7 @@ struct Done {
     cpu_seconds: f64,
 }
 
-pub(super) fn measure(dir: &Path, at_once: &[u16], duration: Duration) -> Result<(), LimitsError> {
+pub(super) fn measure(dir: &Path, at_once: &[u16], duration: Duration) -> Result<(), MicrobenchError> {
     std::fs::create_dir_all(dir)?;
     let mut file = File::create(dir.join("file"))?;
     for at_once in at_once {
@@ -68,8 +68,8 @@ fn repeat(
     part: &'static str,
     at_once: u16,
     duration: Duration,
-    mut write: impl FnMut() -> Result<(), LimitsError>,
-) -> Result<Done, LimitsError> {
+    mut write: impl FnMut() -> Result<(), MicrobenchError>,
+) -> Result<Done, MicrobenchError> {
     let (began, cpu, mut writes) = (Instant::now(), cpu_seconds(), 0);
     while began.elapsed() < duration {
         write()?;
@@ -86,7 +86,7 @@ struct Log {
 }
 
 impl Log {
-    fn open(dir: &Path) -> Result<Self, LimitsError> {
+    fn open(dir: &Path) -> Result<Self, MicrobenchError> {
         let (log, _) = EngineLog::open(dir, StoreUuid(rand::random()))?;
         let create = |range| LogOp::Create {
             range: RangeId(range),
@@ -100,7 +100,7 @@ impl Log {
     }
 
     /// Appends so many entries, to one range after the other, and syncs them together.
-    fn append(&mut self, count: u16) -> Result<(), LimitsError> {
+    fn append(&mut self, count: u16) -> Result<(), MicrobenchError> {
         let entry = |turn: u64| {
             let pos = LogPos { index: LogIndex(turn / RANGES + 1), term: Term(1) };
             let entry = LogEntry { pos, kind: 0, data: self.data.clone(), context: Bytes::new() };
@@ -114,7 +114,7 @@ impl Log {
 }
 
 /// Writes so many versions in one batch.
-fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), LimitsError> {
+fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), MicrobenchError> {
     let mut batch = WriteBatch::default();
     let value = noise(BYTES);
     for _ in 0..count {

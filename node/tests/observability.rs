@@ -10,7 +10,7 @@ use clap::Parser;
 use flotilla_client::cli::{Command, Outcome, execute};
 use flotilla_client::{Client, Options, TxnOptions};
 use flotilla_node::config::NodeConfig;
-use flotilla_node::http::install_metrics;
+use flotilla_node::observability::http::install_metrics;
 use flotilla_node::run::{Node, Progress};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

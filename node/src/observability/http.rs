@@ -13,7 +13,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use rustix::time::{ClockId, clock_gettime};
 use tokio::net::TcpListener;
 
-use crate::profile::{self, ProfileError};
+use super::profile::{self, ProfileError};
 
 /// How often histograms are folded, so that they do not grow between two scrapes.
 const UPKEEP: Duration = Duration::from_secs(5);

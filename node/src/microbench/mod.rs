@@ -2,7 +2,7 @@
 //!
 //! They run in this program, and not in the harness, so that compiler, allocator, threads and settings are those of a node.
 
-mod calls;
+mod grpc;
 mod disk;
 
 use std::future::pending;
@@ -17,7 +17,7 @@ use crate::rpc;
 
 /// Options of `flotilla limits`.
 #[derive(Debug, Args)]
-pub struct LimitsArgs {
+pub struct MicrobenchArgs {
     #[command(subcommand)]
     part: Part,
 }
@@ -25,7 +25,7 @@ pub struct LimitsArgs {
 #[derive(Debug, Subcommand)]
 enum Part {
     /// Answer puts, by calls and on streams, and do nothing else for them.
-    Calls {
+    Grpc {
         /// Where clients connect.
         #[arg(long, value_name = "ADDR")]
         listen: String,
@@ -37,7 +37,7 @@ enum Part {
         dir: PathBuf,
         /// How many writes share one batch; several numbers are tried one after the other.
         #[arg(long, value_delimiter = ',', default_value = "1,256", value_parser = clap::value_parser!(u16).range(1..=4096))]
-        at_once: Vec<u16>,
+        batch_sizes: Vec<u16>,
         /// How long to write, each time.
         #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
         duration: Duration,
@@ -46,7 +46,7 @@ enum Part {
 
 /// There is nothing to compare with.
 #[derive(Debug, Error)]
-pub enum LimitsError {
+pub enum MicrobenchError {
     /// A socket or a file failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
@@ -61,14 +61,14 @@ pub enum LimitsError {
 /// Does what was asked for. Answers calls until the process is ended.
 ///
 /// # Errors
-/// See [`LimitsError`].
-pub async fn run(args: LimitsArgs) -> Result<(), LimitsError> {
+/// See [`MicrobenchError`].
+pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
     match args.part {
-        Part::Calls { listen } => {
-            rpc::serve(calls::answer, TcpListener::bind(listen).await?, pending()).await;
+        Part::Grpc { listen } => {
+            rpc::serve(grpc::answer, TcpListener::bind(listen).await?, pending()).await;
             Ok(())
         }
         // Nothing else runs here that a busy thread could hold up.
-        Part::Disk { dir, at_once, duration } => disk::measure(&dir, &at_once, duration),
+        Part::Disk { dir, batch_sizes, duration } => disk::measure(&dir, &batch_sizes, duration),
     }
 }

@@ -11,7 +11,7 @@ use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Code, Status};
 
-use crate::served::{is_member, only, patient};
+use crate::test_node::{is_member, only, patient};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -1,0 +1,5 @@
+//! Operator-facing diagnostics: the process log, and the HTTP endpoints for metrics, health and CPU profiles.
+
+pub mod http;
+pub mod logs;
+mod profile;
