@@ -48,7 +48,7 @@ const EMPTY: [(&str, Kind, bool); 2] = [("empty-call", Kind::Put, true), ("empty
 const WHOLES: [(&str, &str); 4] =
     [("empty-call", "put"), ("empty-call", "get"), ("empty-stream", "stream-put"), ("empty-stream", "stream-get")];
 
-/// What a part of a node did alone, as `flotilla limits disk` tells it.
+/// What a part of a node did alone, as `flotilla microbench disk` tells it.
 #[derive(Debug, Serialize, Deserialize)]
 struct Alone {
     part: String,
@@ -90,7 +90,7 @@ async fn disk(args: &Args, dir: &Path) -> Result<Vec<Alone>, Failure> {
     let at_once: Vec<String> = args.clients.iter().map(ToString::to_string).collect();
     let program = args.timed.local.program()?;
     let mut command = Command::new(&program);
-    command.args(["limits", "disk", "--at-once", &at_once.join(","), "--dir"]).arg(&own).kill_on_drop(true);
+    command.args(["microbench", "disk", "--batch-sizes", &at_once.join(","), "--dir"]).arg(&own).kill_on_drop(true);
     let failed = |error| ServerError::System(format!("measure with {}", program.display()), error);
     let output = command.output().await.map_err(failed)?;
     if !output.status.success() {
@@ -106,7 +106,7 @@ async fn disk(args: &Args, dir: &Path) -> Result<Vec<Alone>, Failure> {
 async fn idlers(args: &Args, dir: &Path) -> Result<Vec<Series>, Failure> {
     let ports = free_ports()?;
     let nodes = ports.into_iter().map(|node| {
-        let arguments = ["limits", "calls", "--listen", &node.client].map(str::to_owned).to_vec();
+        let arguments = ["microbench", "grpc", "--listen", &node.client].map(str::to_owned).to_vec();
         (node, arguments)
     });
     let mut servers = Servers::start("idlers", &args.timed.local.program()?, nodes, dir)?;

@@ -8,8 +8,8 @@ pub mod config;
 pub mod demo;
 #[cfg(test)]
 mod fixture;
-pub mod microbench;
 mod lock;
+pub mod microbench;
 pub mod observability;
 pub mod peer;
 pub mod ports;

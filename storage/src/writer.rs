@@ -134,7 +134,7 @@ fn raise_priority() {
         tracing::warn!(
             %error,
             "the log writer runs at normal priority, so that writes wait longer on busy cores: allow it to raise its \
-             priority (CAP_SYS_NICE, or LimitNICE={RAISED_NICE} in the unit), or say --log-priority normal"
+             priority (CAP_SYS_NICE, or LimitNICE={RAISED_NICE} in the unit), or say --raft-log-priority normal"
         );
     }
 }

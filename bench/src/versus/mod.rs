@@ -147,7 +147,7 @@ fn tell_plan(args: &Versus) {
 /// node leaves free of the disk that all share.
 async fn start(side: Side, args: &Versus, values: &Arc<Values>, dir: &Path) -> Result<Servers, Failure> {
     let log_priority = if side == Side::Raised { "raised" } else { "normal" };
-    let mut cluster = args.timed.local.start(side.name(), dir, &["--log-priority", log_priority]).await?;
+    let mut cluster = args.timed.local.start(side.name(), dir, &["--raft-log-priority", log_priority]).await?;
     local::fill(&mut cluster, values, args.keys, args.ranges).await?;
     Ok(cluster)
 }

@@ -104,7 +104,7 @@ impl<'a> Settings<'a> {
         let (version, settings) = match side {
             Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
             Side::Flotilla => (flotilla, "defaults, with --disk-reserve 256MiB"),
-            Side::Raised => (flotilla, "defaults, with --log-priority raised and --disk-reserve 256MiB"),
+            Side::Raised => (flotilla, "defaults, with --raft-log-priority raised and --disk-reserve 256MiB"),
         };
         Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second > 0.0 }
     }

@@ -8,8 +8,8 @@ mod consistency;
 mod driver;
 mod ids;
 mod joining;
-mod range_worker;
 mod protections;
+mod range_worker;
 mod registry;
 #[cfg(test)]
 mod tests;
@@ -113,7 +113,8 @@ impl Cluster {
         if !config.consistency_check_interval.is_zero() {
             let (router, store, keeper) = (router.clone(), store.clone(), Arc::clone(keeper));
             let cluster = Arc::clone(&cluster);
-            let auditor = ConsistencyChecker { cluster, router, store, keeper, every: config.consistency_check_interval };
+            let auditor =
+                ConsistencyChecker { cluster, router, store, keeper, every: config.consistency_check_interval };
             tasks.spawn(auditor.run());
         }
         (cluster, tasks)

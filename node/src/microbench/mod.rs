@@ -2,8 +2,8 @@
 //!
 //! They run in this program, and not in the harness, so that compiler, allocator, threads and settings are those of a node.
 
-mod grpc;
 mod disk;
+mod grpc;
 
 use std::future::pending;
 use std::path::PathBuf;

@@ -14,11 +14,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::convert;
 use super::admission::{Admission, Method};
+use super::context::{InitError, NodeContext, NodeView, ReplicaView};
+use super::convert;
 use super::protect;
 use super::status::{of_kv, refusal};
-use super::context::{InitError, NodeContext, NodeView, ReplicaView};
 
 /// Ranges in one message of a listing: some 200 KiB.
 const RANGES_PER_PAGE: usize = 500;

@@ -7,15 +7,15 @@
 //! An operation on keys is the same (operations.rs) whether it came by a call of its own or with many others (stream.rs).
 
 mod admin;
-mod convert;
 mod admission;
-mod router;
+mod context;
+mod convert;
 mod kv;
 mod operations;
 mod protect;
-mod status;
+mod router;
 mod serve;
-mod context;
+mod status;
 mod stream;
 mod txn;
 
@@ -29,9 +29,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 pub use admission::DoorConfig;
+pub use context::{InitError, NodeContext, NodeView, ReplicaView};
 pub use router::GrpcRouter;
 pub use serve::serve;
-pub use context::{InitError, NodeContext, NodeView, ReplicaView};
 
 use admin::AdminService;
 use admission::Admission;

@@ -8,8 +8,8 @@
 //! All ports answer from the beginning: the public services and the pages say what they wait for, and the peers' port says
 //! which cluster the node belongs to, if any.
 
-mod member;
 mod context;
+mod member;
 
 use std::io;
 use std::net::SocketAddr;
@@ -25,8 +25,8 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::member::Member;
 use self::context::NodeSite;
+use self::member::Member;
 use crate::clock::NodeClock;
 use crate::cluster::{InitHandler, InitRefused, become_member};
 use crate::config::{ConfigError, NodeConfig};

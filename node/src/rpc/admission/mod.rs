@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use super::status::{overloaded, refusal};
 use self::limiter::Room;
 use super::context::NodeContext;
+use super::status::{overloaded, refusal};
 
 /// What is kept of a caller's deadline for the answer's way, at most.
 const WAY_BACK: Duration = Duration::from_millis(250);
