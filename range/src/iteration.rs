@@ -8,8 +8,8 @@ use flotilla_storage::log::LogOp;
 use flotilla_types::{RangeId, StoreId};
 
 use crate::event::{AppendSeq, Effect};
-use crate::message::{Ack, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
-use crate::raft::{Extension, GroupReady, Proposal, Sends};
+use crate::message::{PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::raft::{GroupReady, Sends};
 use crate::raftstore::flush::{AfterFlush, PostFlushAction};
 
 /// When ranges have read for so long in a turn, no further request is begun in it. A thousand reads from a slow disk take seconds, in which
@@ -32,15 +32,14 @@ pub(crate) struct IterationOutput {
     pub(crate) awaits_log: bool,
     /// To send then.
     acks: Vec<(StoreId, PeerMessage)>,
-    confirmed: BTreeMap<StoreId, Vec<Ack>>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
     pub(crate) beats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
     pub(crate) beat_replies: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
     pub(crate) effects: Vec<Effect>,
     /// Answers to what the batch writes.
     pub(crate) replies: Vec<Effect>,
-    /// Ranges whose state was written.
-    pub(crate) written: Vec<RangeId>,
+    /// Ranges that applied something.
+    pub(crate) applied: Vec<RangeId>,
     /// What may be done once the batch is flushed.
     pub(crate) acts: Vec<PostFlushAction>,
     /// At which `time_spent` of the engine no further request is begun. None before `limit_reading`.
@@ -48,16 +47,6 @@ pub(crate) struct IterationOutput {
 }
 
 impl IterationOutput {
-    /// Room for what mostly follows from so many events.
-    pub(crate) fn with_room(events: usize) -> Self {
-        Self {
-            log_ops: Vec::with_capacity(events),
-            messages: Vec::with_capacity(events),
-            replies: Vec::with_capacity(events),
-            ..Self::default()
-        }
-    }
-
     /// From now on reads count. Those before do not, so that the first range always has time for a request.
     pub(crate) fn limit_reading(&mut self, engine: &dyn Reader) {
         self.reading_ends = Some(engine.time_spent() + READING_MAX);
@@ -87,19 +76,6 @@ impl IterationOutput {
         self.numbers.extend(ready.number.map(|number| (range, number)));
     }
 
-    /// Takes up an entry that a leader proposed past the library.
-    pub(crate) fn propose(&mut self, range: RangeId, proposal: Proposal) {
-        self.log_ops.push(LogOp::Append { range, entries: proposal.entries });
-        let messages = proposal.messages.into_iter();
-        self.messages.extend(messages.map(|(to, envelope)| (to, PeerMessage::Raft(envelope))));
-    }
-
-    /// Takes up entries that a follower gives to the log past the library.
-    pub(crate) fn extend(&mut self, range: RangeId, leader: StoreId, extension: Extension) {
-        self.log_ops.push(LogOp::Append { range, entries: extension.entries });
-        self.confirmed.entry(leader).or_default().push(extension.ack);
-    }
-
     /// Looks at the engine as it is after everything that was gathered so far.
     pub(crate) fn look(&mut self, effect: Effect) {
         self.close_batch();
@@ -123,7 +99,6 @@ impl IterationOutput {
         let mut effects = self.done;
         effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flush.count());
         flush.wait(self.acts);
-        self.acks.extend(self.confirmed.into_iter().map(|(to, acks)| (to, PeerMessage::Acks(acks))));
         effects.extend(append.map(|ticket| Effect::Append { ticket, ops: self.log_ops, acks: self.acks }));
         effects.extend(self.messages.into_iter().map(|(to, message)| Effect::Send { to, message }));
         let beats = self.beats.into_iter().map(|(to, beats)| (to, PeerMessage::Beats(beats)));

@@ -32,25 +32,6 @@ pub struct Envelope {
     pub message: Bytes,
 }
 
-/// A follower's word that its log holds all that it was sent, packed with others.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ack {
-    /// Range.
-    pub range: RangeId,
-    /// The follower.
-    pub from: ReplicaId,
-    /// The leader.
-    pub to: ReplicaId,
-    /// The term of both.
-    pub term: Term,
-    /// The last entry.
-    pub last: LogIndex,
-    /// The follower's committed index.
-    pub commit: LogIndex,
-    /// As in `Envelope`.
-    pub promised: u64,
-}
-
 /// A leader's heartbeat to one follower, packed with others (leases 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftHeartbeat {
@@ -98,8 +79,6 @@ pub struct RaftHeartbeatResponse {
 pub enum PeerMessage {
     /// Raft lane.
     Raft(Envelope),
-    /// Raft lane: all that one sync of a follower's log confirms to a store.
-    Acks(Vec<Ack>),
     /// Heartbeat lane: all beats of one turn between two stores.
     Beats(Vec<RaftHeartbeat>),
     /// Heartbeat lane.
@@ -128,7 +107,7 @@ impl PeerMessage {
     pub const fn lane(&self) -> Lane {
         match self {
             Self::Beats(_) | Self::BeatReplies(_) => Lane::Heartbeats,
-            Self::Raft(_) | Self::Acks(_) | Self::Release { .. } | Self::Removed { .. } => Lane::Raft,
+            Self::Raft(_) | Self::Release { .. } | Self::Removed { .. } => Lane::Raft,
         }
     }
 }

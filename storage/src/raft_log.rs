@@ -16,7 +16,6 @@ mod v1;
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hint::black_box;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -100,16 +99,6 @@ struct Memory {
 impl Memory {
     fn head(&self, range: RangeId) -> Option<LogHead> {
         self.heads.get(&range).map(|head| **head)
-    }
-
-    /// Looks at the heads of the logs that a batch appends to. Those of very many ranges are far from the processor, which fetches them
-    /// together here, and would wait for one after the other while the batch is staged.
-    fn look_ahead(&self, batch: &LogBatch) {
-        let heads = batch.ops.iter().filter_map(|op| match op {
-            LogOp::Append { range, .. } => self.heads.get(range),
-            _ => None,
-        });
-        black_box(heads.fold(0, |seen, head| seen ^ head.replica.0 ^ head.hard.term.0 ^ head.last.index.0));
     }
 }
 
@@ -317,7 +306,6 @@ impl LogStore for EngineLog {
         let mut out = EngineBatch::with_capacity(batch.ops.len() + 1);
         let (mut heads, mut metas, mut replaces) = (BTreeMap::new(), BTreeMap::new(), false);
         let refused = |error| sort("stage a log batch", &error);
-        self.memory().look_ahead(batch);
         for op in &batch.ops {
             let mut staged =
                 Staged { log: self, heads: &mut heads, metas: &mut metas, replaces: &mut replaces, out: &mut out };

@@ -6,7 +6,7 @@ use flotilla_proto::gate::{WireError, needed};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::{Chunk, Survey};
 use flotilla_range::liveness::{GivenHint, Heartbeat, HeartbeatReply};
-use flotilla_range::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
+use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
 
 pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
@@ -27,30 +27,6 @@ pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
         to: ReplicaId(envelope.to),
         promised: envelope.promised,
         message: envelope.message,
-    }
-}
-
-pub(super) fn ack_out(ack: Ack) -> wire::Ack {
-    wire::Ack {
-        range_id: ack.range.0,
-        from: ack.from.0,
-        to: ack.to.0,
-        term: ack.term.0,
-        last: ack.last.0,
-        commit: ack.commit.0,
-        promised: ack.promised,
-    }
-}
-
-pub(super) fn ack_in(ack: wire::Ack) -> Ack {
-    Ack {
-        range: RangeId(ack.range_id),
-        from: ReplicaId(ack.from),
-        to: ReplicaId(ack.to),
-        term: Term(ack.term),
-        last: LogIndex(ack.last),
-        commit: LogIndex(ack.commit),
-        promised: ack.promised,
     }
 }
 

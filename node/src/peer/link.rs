@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_kv::SendError;
 use flotilla_proto::internal::ForwardedRequest;
 use flotilla_range::liveness::LivenessMessage;
-use flotilla_range::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
+use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
@@ -35,7 +35,6 @@ const STUCK_REST_MAX: Duration = Duration::from_secs(60);
 /// What travels on the raft lane.
 pub(super) enum RaftItem {
     Envelope(Envelope),
-    Acks(Vec<Ack>),
     Release { range: RangeId, replica: ReplicaId, term: Term },
     Removed { range: RangeId, next: ReplicaId },
     Request(Box<ForwardedRequest>),
@@ -52,7 +51,6 @@ impl Weighed for RaftItem {
     fn weight(&self) -> usize {
         match self {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
-            Self::Acks(acks) => 64 * acks.len(),
             Self::Release { .. } | Self::Removed { .. } => 48,
             Self::Request(request) => 48 + request.encoded_len(),
         }

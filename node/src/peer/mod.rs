@@ -408,7 +408,6 @@ impl Network for PeerNetwork {
         for (to, message) in turn {
             let item = match message {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
-                PeerMessage::Acks(acks) => RaftItem::Acks(acks),
                 PeerMessage::Release { range, replica, term } => RaftItem::Release { range, replica, term },
                 PeerMessage::Removed { range, next } => RaftItem::Removed { range, next },
                 PeerMessage::Beats(beats) => {

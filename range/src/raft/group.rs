@@ -13,11 +13,8 @@ use raft::{ProgressState, RawNode, StateRole};
 
 use super::elections::{Chance, Elections};
 use super::log::LogView;
-use super::quick::Extended;
 use super::support::Ctx;
 use super::types::{AfterEnd, GroupBoot, GroupConfig, LossReason, Peer, Reader, Role, RoleState, SnapshotIn};
-use crate::event::AppendSeq;
-use crate::message::Ack;
 use crate::util::lazy_box::{ConstDefault, LazyBox};
 use crate::util::max_by_replica::MaxByReplica;
 
@@ -78,8 +75,6 @@ pub(super) struct LeaderTerm {
     /// The commit index that appends tell, and whether they tell each at once.
     pub(super) told: LogIndex,
     pub(super) tells_at_once: bool,
-    /// What the library is to be told before it is called (`quick`).
-    pub(super) confirmed: Option<Ack>,
 }
 
 impl ConstDefault for LeaderTerm {
@@ -97,7 +92,6 @@ impl ConstDefault for LeaderTerm {
         stuck: false,
         told: LogIndex(0),
         tells_at_once: false,
-        confirmed: None,
     };
     const UNCHANGED: &'static Self = &Self::NEW;
 }
@@ -143,8 +137,6 @@ pub(super) struct Pending {
     pub(super) number: u64,
     /// It has log ops of its own that are not known to be durable; else it waits for those before it.
     pub(super) writes: bool,
-    /// Entries went past the library before (`quick`), with this submission: what it says may rest on them.
-    pub(super) behind: AppendSeq,
     pub(super) messages: Vec<Message>,
     /// It holds a vote.
     pub(super) elects: bool,
@@ -193,8 +185,6 @@ pub struct Group {
     pub(super) seen: (StateRole, u64, u64, u64),
     pub(super) reported: RoleState,
     pub(super) wants_catch_up: bool,
-    /// What the library is to be told before it is called (`quick`).
-    pub(super) extended: Option<Extended>,
 }
 
 /// The library's configuration of a descriptor.
@@ -325,7 +315,6 @@ impl Group {
             seen: (StateRole::Follower, hard.term.0, 0, hard.vote.0),
             reported: RoleState { term: hard.term, ..RoleState::default() },
             wants_catch_up: false,
-            extended: None,
         };
         group.node.raft.set_randomized_election_timeout(Self::fixed_timeout());
         if let Some(descriptor) = boot.descriptor {
@@ -342,9 +331,9 @@ impl Group {
             return R::default();
         }
         let call = || {
-            self.tell_library(ctx);
-            // It was only noted that these are durable, since nothing waited for them. What has messages is left to `persisted`.
-            self.release_while(ctx, |ready| !ready.writes && !ready.awaited);
+            // `notes_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds messages
+            // is left to `persisted`, whose caller sends them.
+            self.release_while(|ready| !ready.writes && !ready.awaited);
             f(self)
         };
         match catch_unwind(AssertUnwindSafe(call)) {
@@ -375,7 +364,6 @@ impl Group {
         }
         self.reported = RoleState { role: Role::Follower, leader: None, ..self.reported };
         self.pending.clear();
-        self.extended = None;
         self.restoring = None;
         self.lost = Some(Box::new(why));
     }
@@ -384,11 +372,6 @@ impl Group {
     #[must_use]
     pub fn lost(&self) -> Option<&LossReason> {
         self.lost.as_deref()
-    }
-
-    /// Whether a snapshot is between `ready` and `restored`.
-    pub(crate) const fn is_restoring(&self) -> bool {
-        self.restoring.is_some()
     }
 
     /// The applied descriptor is new: who lives where.

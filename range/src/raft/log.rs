@@ -120,11 +120,6 @@ impl LogView {
         self.cache_bytes
     }
 
-    /// Something of each part that an append needs (`fleet::ahead`).
-    pub(crate) fn glance(&self) -> u64 {
-        self.cache.back().map_or(0, |entry| entry.index) ^ self.cache_bytes as u64
-    }
-
     /// Gives back room that no entry takes.
     pub(crate) fn shrink(&mut self) {
         self.cache.shrink_to_fit();

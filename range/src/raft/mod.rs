@@ -11,8 +11,6 @@
 //!        promise  hold, U (lease)
 //! ```
 //!
-//! What busy replicas do most of the time goes past the library (`quick`).
-//!
 //! Left out: applying entries after a commit that is not durable here (raft 0.7 cannot), and asynchronous reads of the
 //! log for slow followers: an entry that fell out of the cache is read in the call.
 
@@ -22,7 +20,6 @@ mod group;
 mod lease;
 mod log;
 mod propose;
-mod quick;
 mod ready;
 mod receive;
 mod support;
@@ -35,7 +32,6 @@ pub(crate) mod wire;
 pub use group::Group;
 pub(crate) use lease::majority_value;
 pub(crate) use propose::NEAR;
-pub use quick::{Extension, Proposal};
 pub use support::{Ctx, Given, Support};
 pub use types::{
     AfterEnd, GroupBoot, GroupConfig, GroupReady, LogRead, LossReason, Peer, Reader, Refused, Role, RoleState, Sends,

@@ -233,7 +233,7 @@ impl Group {
         message.set_msg_type(MessageType::MsgSnapshot);
         (message.from, message.to, message.term) = (self.me.0, to.0, self.node.raft.term);
         message.set_snapshot(snapshot);
-        let message = wire::write(&mut message);
+        let message = wire::write(message);
         Some((at, Envelope { range: self.range, from: self.me, to, promised: 0, message }))
     }
 

@@ -34,8 +34,7 @@ impl Group {
         if !self.has_news() {
             return None;
         }
-        let mut out =
-            if self.has_ready() { self.guard(ctx, |group| group.take_ready(ctx)) } else { GroupReady::default() };
+        let mut out = if self.has_ready() { self.guard(ctx, Self::take_ready) } else { GroupReady::default() };
         out.releases = self.former.changed().map(|former| std::mem::take(&mut former.releases)).unwrap_or_default();
         out.wants_catch_up = std::mem::take(&mut self.wants_catch_up);
         // It may just have been lost.
@@ -47,7 +46,7 @@ impl Group {
         (!out.is_empty()).then_some(out)
     }
 
-    fn take_ready(&mut self, ctx: &Ctx<'_>) -> GroupReady {
+    fn take_ready(&mut self) -> GroupReady {
         let mut ready = self.node.ready();
         let entries = ready.take_entries();
         let raft_hard = self.node.raft.hard_state();
@@ -76,7 +75,6 @@ impl Group {
         });
         let mut after = Vec::new();
         if let Some(snapshot) = &snapshot {
-            self.replaces(0);
             after.push(LogOp::Reset { range, at: snapshot.pos, hard });
             self.node.raft.raft_log.store.reset(snapshot.pos);
             // Until the ingest is durable the log must not know a commit index above its end (docs/design/durability.md, "Snapshots").
@@ -85,8 +83,7 @@ impl Group {
         if self.hard_is_due(&entries, elected, snapshot.is_some()) {
             out.log_ops.push(LogOp::Hard { range, hard });
         }
-        if let Some(first) = entries.first() {
-            self.replaces(first.index);
+        if !entries.is_empty() {
             let append = LogOp::Append { range, entries: entries.iter().cloned().map(to_log).collect() };
             self.node.raft.raft_log.store.append(entries);
             if snapshot.is_some() { after.push(append) } else { out.log_ops.insert(0, append) }
@@ -106,9 +103,7 @@ impl Group {
         let restores = snapshot.as_ref().map(|snapshot| snapshot.pos.index.0);
         let promise = self.promise;
         let awaited = !waiting.is_empty() || (writes && !only_entries(&out.log_ops));
-        let behind = self.extended_by().unwrap_or_default();
-        let pending =
-            Pending { number, writes, behind, messages: waiting, elects: elected, awaited, promise, restores };
+        let pending = Pending { number, writes, messages: waiting, elects: elected, awaited, promise, restores };
         self.pending.push_back(pending);
         if let Some(snapshot) = snapshot {
             out.snapshot = Some(snapshot.clone());
@@ -116,7 +111,7 @@ impl Group {
         } else if writes {
             out.number = Some(number);
         } else if self.pending.len() == 1 {
-            out.sends.append(self.release_pending(ctx, number));
+            out.sends.append(self.release_pending(number));
         }
         out
     }
@@ -137,8 +132,8 @@ impl Group {
         let (raft, persisted) = (&self.node.raft, self.node.raft.raft_log.persisted);
         let others = || raft.prs().iter().any(|(id, progress)| *id != self.me.0 && progress.matched > persisted);
         let confirmed = || raft.state == StateRole::Leader && (raft.prs().is_singleton() || others());
-        let waits = !self.pending.is_empty() || self.extended.is_some();
-        waits && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || confirmed())
+        !self.pending.is_empty()
+            && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || confirmed())
     }
 
     /// Whether the hard state is written with these entries (docs/design/durability.md, "Log").
@@ -151,7 +146,7 @@ impl Group {
     /// The log ops of this ready, and of all before, are durable. Returns what waited for it; then ask `ready` again.
     pub fn persisted(&mut self, ctx: &Ctx<'_>, number: u64) -> Sends {
         self.guard(ctx, |group| {
-            let sends = group.release_pending(ctx, number);
+            let sends = group.release_pending(number);
             group.observe(ctx);
             sends
         })
@@ -167,16 +162,16 @@ impl Group {
         quiet
     }
 
-    fn release_pending(&mut self, ctx: &Ctx<'_>, number: u64) -> Sends {
-        self.release_while(ctx, |ready| !ready.writes || ready.number <= number)
+    fn release_pending(&mut self, number: u64) -> Sends {
+        self.release_while(|ready| !ready.writes || ready.number <= number)
     }
 
-    /// Tells the library that the oldest readies are durable, as long as `due` says so of them and what went past it before is, too.
-    pub(super) fn release_while(&mut self, ctx: &Ctx<'_>, due: impl Fn(&Pending) -> bool) -> Sends {
+    /// Reports the oldest readies to raft-rs as durable, for as long as `due` accepts them. Returns their held messages.
+    pub(super) fn release_while(&mut self, due: impl Fn(&Pending) -> bool) -> Sends {
         let mut sends = Sends::default();
         let (mut reached, mut restored) = (None, None);
         while let Some(front) = self.pending.front() {
-            if !due(front) || front.behind > ctx.durable {
+            if !due(front) {
                 break;
             }
             let Some(done) = self.pending.pop_front() else { break };
@@ -261,7 +256,7 @@ impl Group {
     /// The commit index that an append tells. Followers hear of commits with each heartbeat, and apply together what came meanwhile, which
     /// costs less. An append tells them of very much before that; at the end of a term, since whoever leads next has to apply it first; and
     /// of a change of the membership: until they have applied it they need votes of replicas that may be gone.
-    pub(super) fn told(&mut self, append: &Message) -> LogIndex {
+    fn told(&mut self, append: &Message) -> LogIndex {
         let committed = self.committed();
         let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
         let much = bytes >= LARGE_APPEND || committed.0 >= self.tenure.told.0 + UNTOLD_MAX;
@@ -292,7 +287,7 @@ impl Group {
                 kind => {
                     let responds = matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse);
                     let promised = if responds { self.promised_to(to, message.term) } else { 0 };
-                    let message = wire::write(&mut message);
+                    let message = wire::write(message);
                     sends.messages.push((store, Envelope { range: self.range, from: self.me, to, promised, message }));
                 }
             }

@@ -7,12 +7,11 @@ use raft::{INVALID_ID, StateRole};
 
 use super::filter::{Verdict, View, always_passes};
 use super::group::Group;
-use super::quick::answer;
 use super::support::Ctx;
 use super::types::LossReason;
 use super::wire;
 use crate::codec::entry::verify;
-use crate::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 /// Whether an entry is what its proposer made. A new leader's own entry carries nothing.
 fn is_whole(range: RangeId, entry: &Entry) -> bool {
@@ -42,37 +41,21 @@ impl Group {
     }
 
     fn receive_kind(&mut self, ctx: &Ctx<'_>, from: StoreId, envelope: &Envelope, snapshot: bool) {
-        let expected = |message: &Message| (message.get_msg_type() == MessageType::MsgSnapshot) == snapshot;
-        if let Some(message) = self.open(from, envelope).filter(expected) {
-            self.receive_opened(ctx, from, message, envelope.promised);
-        }
-    }
-
-    /// What an envelope holds, if it is for this replica and whole.
-    pub(crate) fn open(&self, from: StoreId, envelope: &Envelope) -> Option<Message> {
         if envelope.range != self.range || envelope.to != self.me {
-            return None;
+            return;
         }
-        let message = wire::parse(&envelope.message, self.config.message_bytes_max)?;
-        if self.config.verify_entries && !message.entries.iter().all(|entry| is_whole(self.range, entry)) {
-            // The sender sends it again; what was damaged on its way does not reach the log.
-            tracing::warn!(range = %self.range, %from, "an entry's checksum does not match: its message is dropped");
-            return None;
-        }
-        let named = message.from == envelope.from.0 && message.to == envelope.to.0;
-        (named && is_continuous(&message)).then_some(message)
-    }
-
-    /// Takes what `open` gave.
-    pub(crate) fn receive_opened(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, promised: u64) {
-        self.guard(ctx, |group| group.take(ctx, from, message, promised));
-    }
-
-    /// Takes a follower's word that it holds what it was sent.
-    pub fn receive_ack(&mut self, ctx: &Ctx<'_>, from: StoreId, ack: &Ack) {
-        if ack.range == self.range && ack.to == self.me {
-            self.guard(ctx, |group| group.take(ctx, from, answer(ack), ack.promised));
-        }
+        self.guard(ctx, |group| {
+            let Some(message) = wire::parse(&envelope.message, group.config.message_bytes_max) else { return };
+            let expected = (message.get_msg_type() == MessageType::MsgSnapshot) == snapshot;
+            if group.config.verify_entries && !message.entries.iter().all(|entry| is_whole(group.range, entry)) {
+                // The sender sends it again; what was damaged on its way does not reach the log.
+                tracing::warn!(range = %group.range, %from, "an entry's checksum does not match: its message is dropped");
+                return;
+            }
+            if expected && is_continuous(&message) && message.from == envelope.from.0 && message.to == envelope.to.0 {
+                group.take(ctx, from, message, envelope.promised);
+            }
+        });
     }
 
     /// Takes a leader's heartbeat.

@@ -8,8 +8,6 @@ use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
 
-use crate::event::AppendSeq;
-
 /// Support that this store gives a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Given {
@@ -55,8 +53,4 @@ pub struct Ctx<'a> {
     pub may_campaign: bool,
     /// The processor is what the store has too little of: what costs less is worth some milliseconds.
     pub busy: bool,
-    /// Names what this step gives to the log.
-    pub ticket: AppendSeq,
-    /// Everything up to this submission is durable.
-    pub durable: AppendSeq,
 }

@@ -30,9 +30,9 @@ fn numbers(message: &mut Message) -> [&mut u64; 9] {
 }
 
 /// Serializes a raft message.
-pub(crate) fn write(message: &mut Message) -> Bytes {
+pub(crate) fn write(mut message: Message) -> Bytes {
     let entries: usize = message.entries.iter().map(|entry| ENTRY + entry.data.len() + entry.context.len()).sum();
-    let numbers = numbers(message).map(|number| *number);
+    let numbers = numbers(&mut message).map(|number| *number);
     let there = numbers.iter().enumerate().filter(|(_, number)| **number != 0);
     let there: u32 = there.fold(0, |there, (at, _)| there | (1 << at));
     let room = HEAD + 8 * there.count_ones() as usize + message.context.len() + entries;
@@ -161,7 +161,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_message_survives_the_wire_whole_or_not_at_all(message in any_message(), cut in any::<prop::sample::Index>()) {
-            let bytes = write(&mut message.clone());
+            let bytes = write(message.clone());
             prop_assert_eq!(parse(&bytes, bytes.len()), Some(message));
             prop_assert_eq!(parse(&bytes, bytes.len() - 1), None, "too large");
             prop_assert_eq!(parse(&bytes.slice(..cut.index(bytes.len())), 1 << 20), None, "torn");

@@ -8,7 +8,6 @@
 //! a range with this one, `sleep` and `sleepers` keep idle ranges at no cost.
 
 mod admission;
-mod ahead;
 pub mod boot;
 mod cache_budget;
 mod destroy;
@@ -34,9 +33,9 @@ use flotilla_types::{KeySpan, Protections, RangeError, RangeId, ReplicaDescripto
 use crate::event::{AppendSeq, Effect, Event, FlushMark, Now};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
-use crate::message::{Ack, Envelope, PeerMessage, RaftHeartbeatResponse};
+use crate::message::{PeerMessage, RaftHeartbeatResponse};
 use crate::raft::{self, Ctx, Group, GroupBoot, GroupConfig, GroupReady, LogRead, Role, Support};
-use crate::raftstore::boot::{self, BootError};
+use crate::raftstore::boot::BootError;
 use crate::raftstore::cache_budget::CacheBudget;
 use crate::raftstore::flush::{AfterFlush, PostFlushAction};
 pub use crate::replica::LocksSeen;
@@ -83,8 +82,6 @@ pub struct RaftStore {
     writing: BTreeMap<AppendSeq, Vec<(RangeId, u64)>>,
     /// The last of them that somebody waits for.
     awaited: AppendSeq,
-    /// The last that is known to be durable.
-    durable: AppendSeq,
     suspended: bool,
     /// Since when it is suspended, or is not.
     suspended_at: Duration,
@@ -167,7 +164,6 @@ impl RaftStore {
             next_ticket: AppendSeq(1),
             writing: BTreeMap::new(),
             awaited: AppendSeq(0),
-            durable: AppendSeq(0),
             suspended: false,
             suspended_at: mono,
             leaders_leave_at: None,
@@ -292,18 +288,14 @@ impl RaftStore {
     /// One turn. See the module's page.
     pub fn step(&mut self, events: Vec<Event>, now: Now, engine: &dyn Reader, support: &dyn Support) -> Vec<Effect> {
         let may_campaign = !self.suspended && !self.draining;
-        let persisted = |event: &Event| if let Event::Persisted(through) = event { Some(*through) } else { None };
-        self.durable = events.iter().filter_map(persisted).fold(self.durable, AppendSeq::max);
-        let (busy, ticket, durable) = (self.busy, self.next_ticket, self.durable);
-        let ctx = Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy, ticket, durable };
-        let mut turn = IterationOutput::with_room(events.len());
+        let ctx = Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy: self.busy };
+        let mut turn = IterationOutput::default();
         if !self.unborn.is_empty() {
             self.replay_births(&ctx, engine, &mut turn);
         }
         if std::mem::take(&mut self.fresh) {
             self.start_asleep(&ctx);
         }
-        self.look_ahead(&events);
         for event in events {
             self.take(&ctx, event, engine, &mut turn);
         }
@@ -461,8 +453,12 @@ impl RaftStore {
         turn: &mut IterationOutput,
     ) {
         match message {
-            PeerMessage::Raft(envelope) => self.raft_message(ctx, from, &envelope, engine, turn),
-            PeerMessage::Acks(acks) => acks.iter().for_each(|ack| self.ack(ctx, from, ack, turn)),
+            PeerMessage::Raft(envelope) => {
+                self.meet(ctx, envelope.range, envelope.to, engine, turn);
+                self.answer_removed(envelope.range, envelope.from, from, turn);
+                self.wake(ctx, envelope.range, false);
+                self.visit(envelope.range, |group| group.receive(ctx, from, &envelope));
+            }
             PeerMessage::Beats(beats) => {
                 for beat in &beats {
                     self.meet(ctx, beat.range, beat.to, engine, turn);
@@ -482,41 +478,6 @@ impl RaftStore {
                 }
             }
             PeerMessage::Removed { range, next } => self.told_removed(ctx, range, next, turn),
-        }
-    }
-
-    fn raft_message(
-        &mut self,
-        ctx: &Ctx<'_>,
-        from: StoreId,
-        envelope: &Envelope,
-        engine: &dyn Reader,
-        turn: &mut IterationOutput,
-    ) {
-        let range = envelope.range;
-        let awake = |replica: &&mut Box<Replica>| replica.id() == envelope.to && !replica.slumber.asleep;
-        let Some(replica) = self.replicas.get_mut(&range).filter(awake) else {
-            self.meet(ctx, range, envelope.to, engine, turn);
-            self.answer_removed(range, envelope.from, from, turn);
-            self.wake(ctx, range, false);
-            self.visit(range, |group| group.receive(ctx, from, envelope));
-            return;
-        };
-        let Some(mut message) = replica.group.open(from, envelope) else { return };
-        if let Some(extension) = replica.group.receive_quickly(ctx, from, &mut message) {
-            replica.keeping.appended(&extension.entries);
-            return turn.extend(range, from, extension);
-        }
-        self.answer_removed(range, envelope.from, from, turn);
-        self.visit(range, |group| group.receive_opened(ctx, from, message, envelope.promised));
-    }
-
-    fn ack(&mut self, ctx: &Ctx<'_>, from: StoreId, ack: &Ack, turn: &mut IterationOutput) {
-        let replica = self.replicas.get_mut(&ack.range).filter(|replica| !replica.slumber.asleep);
-        if !replica.is_some_and(|replica| replica.group.confirm(ack)) {
-            self.answer_removed(ack.range, ack.from, from, turn);
-            self.wake(ctx, ack.range, false);
-            self.visit(ack.range, |group| group.receive_ack(ctx, from, ack));
         }
     }
 
@@ -541,19 +502,9 @@ impl RaftStore {
             self.touched.insert(range);
         }
         if group.awaits_log() {
-            let extended = group.extended_by();
             self.awaited = self.last_ticket();
-            self.await_extension(range, extended);
         }
         Some(told)
-    }
-
-    /// Entries that went to the log past the library are waited for.
-    fn await_extension(&mut self, range: RangeId, by: Option<AppendSeq>) {
-        if let Some(by) = by {
-            self.awaited = self.awaited.max(by);
-            self.writing.entry(by).or_default().push((range, 0));
-        }
     }
 
     /// A group begins anew, and its numbers with it: those that the former one waits for would count for it.
@@ -592,11 +543,8 @@ impl RaftStore {
         for (_, reply) in &mut sends.beat_replies {
             (reply.applied, reply.sum) = (applied.pos.index, applied.sum);
         }
-        self.tell_sleep(ctx, range, &mut sends, turn);
+        self.tell_sleep(ctx, range, &mut sends);
         if !(sends.beats.is_empty() && sends.beat_replies.is_empty()) {
-            if let Some(replica) = self.replicas.get_mut(&range) {
-                replica.write_state(turn);
-            }
             self.truncate(ctx, range, turn);
             let keep_from = self.replicas.get(&range).map(|replica| replica.keeping.keep_from).unwrap_or_default();
             sends.beats.iter_mut().for_each(|(_, beat)| beat.keep_from = keep_from);
@@ -671,15 +619,12 @@ impl RaftStore {
         self.settle(ctx, range, turn);
         let Some(replica) = self.replicas.get_mut(&range) else { return self.caches.note(range, 0) };
         self.caches.note(range, replica.group.cached_bytes());
-        let awaits_log = replica.group.awaits_log();
-        let extended = replica.group.extended_by().filter(|_| awaits_log);
-        turn.awaits_log |= awaits_log;
+        turn.awaits_log |= replica.group.awaits_log();
         if let Some(why) = replica.newly_lost() {
             turn.effects.push(Effect::Lost { range, why });
             replica.role_changed(ctx, replica.group.role(), &mut turn.effects);
             self.lose_unborn_of(range, turn);
         }
-        self.await_extension(range, extended);
         let Some(replica) = self.replicas.get_mut(&range) else { return };
         // A leader that was just elected, and requests whose latches came free, go on in the next turn, on an engine that
         // shows what this one wrote.
@@ -728,7 +673,6 @@ impl RaftStore {
             }
         }
         replica.proven(&ready.reads);
-        ahead::look_at_entries(&ready.committed);
         let mut committed = &ready.committed[..];
         while !committed.is_empty() {
             let Some(replica) = self.replicas.get_mut(&range) else { break };
@@ -752,6 +696,7 @@ impl RaftStore {
             if changed {
                 self.descriptor_changed(ctx, range, &before, turn);
             }
+            turn.applied.push(range);
         }
         self.send(ctx, range, ready.sends, turn);
     }
@@ -806,14 +751,14 @@ impl RaftStore {
         let append = (!turn.log_ops.is_empty() || !turn.numbers.is_empty()).then_some(self.next_ticket);
         if let Some(ticket) = append {
             self.next_ticket = AppendSeq(ticket.0 + 1);
-            self.writing.entry(ticket).or_default().append(&mut turn.numbers);
+            self.writing.insert(ticket, std::mem::take(&mut turn.numbers));
         }
         if turn.awaits_log {
             self.awaited = self.last_ticket();
         }
-        let written = std::mem::take(&mut turn.written);
+        let applied = std::mem::take(&mut turn.applied);
         let effects = turn.finish(append, &mut self.flush);
-        self.await_flush(written);
+        self.await_flush(applied);
         effects
     }
 }

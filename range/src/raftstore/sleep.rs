@@ -118,7 +118,7 @@ impl RaftStore {
     }
 
     /// Fills in what heartbeats and their answers say about sleep. A follower that may sleep does, before it says so.
-    pub(super) fn tell_sleep(&mut self, ctx: &Ctx<'_>, range: RangeId, sends: &mut Sends, turn: &mut IterationOutput) {
+    pub(super) fn tell_sleep(&mut self, ctx: &Ctx<'_>, range: RangeId, sends: &mut Sends) {
         let Some(replica) = self.replicas.get_mut(&range) else { return };
         sends.beats.iter_mut().for_each(|(_, beat)| beat.sleep_at = replica.slumber.offered);
         if sends.beat_replies.is_empty() {
@@ -128,7 +128,7 @@ impl RaftStore {
             && replica.may_doze(ctx)
             && let Some(promise) = replica.group.promise()
         {
-            replica.fall_asleep(turn);
+            replica.fall_asleep();
             self.awake.remove(&range);
             self.sleepers.follows(range, promise.leader_store, replica.voter_stores(), replica.is_users());
         }
@@ -170,7 +170,7 @@ impl RaftStore {
             && replica.all_sleep(ctx)
             && !(replica.lacks_room(ctx, self.disk_full) && replica.ripens(&self.config.gc))
         {
-            replica.fall_asleep(turn);
+            replica.fall_asleep();
             self.sleepers.leads(range, replica.crew(ctx), replica.is_users());
             self.awake.remove(&range);
             self.truncate(ctx, range, turn);

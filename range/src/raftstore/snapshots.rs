@@ -36,10 +36,11 @@ impl RaftStore {
             let Some((at, envelope)) = replica.group.snapshot_envelope(to) else { continue };
             let descriptor = replica.state.descriptor.clone();
             let Some(store) = descriptor.replica(to).map(|replica| replica.store) else { continue };
-            replica.write_state(turn);
             let id = self.outgoing.begin(Open { range, to, at: at.index });
-            let header = Box::new(SnapshotHeader { id, descriptor, envelope });
-            turn.look(Effect::SendSnapshot { to: store, header });
+            turn.look(Effect::SendSnapshot {
+                to: store,
+                header: Box::new(SnapshotHeader { id, descriptor, envelope }),
+            });
         }
     }
 

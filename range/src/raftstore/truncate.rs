@@ -27,12 +27,12 @@ impl RaftStore {
         self.truncate(ctx, range, turn);
     }
 
-    /// The engine changes of the turn are given out: the states of these ranges are covered by the present mark.
-    pub(super) fn await_flush(&mut self, written: Vec<RangeId>) {
+    /// The engine changes of the turn are given out: what these ranges applied is covered by the present mark.
+    pub(super) fn await_flush(&mut self, applied: Vec<RangeId>) {
         let mark = self.flush.written();
-        for range in written {
+        for range in applied {
             let Some(replica) = self.replicas.get_mut(&range) else { continue };
-            if replica.keeping.applied(mark, replica.written()) {
+            if replica.keeping.applied(mark, replica.state.applied.pos.index) {
                 self.flush.wait_for(mark, PostFlushAction::MayTruncate { range });
             }
         }
@@ -44,7 +44,6 @@ impl RaftStore {
         for range in ranges {
             let Some(replica) = self.replicas.get_mut(&range) else { continue };
             replica.keeping.urgent = true;
-            replica.write_state(turn);
             unflushed |= replica.keeping.flushed < replica.state.applied.pos.index;
             self.truncate(ctx, range, turn);
         }

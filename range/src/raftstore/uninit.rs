@@ -121,7 +121,7 @@ mod tests {
         (message.from, message.to, message.term, message.index, message.log_term) = (1, to, term, 10, 5);
         message.set_msg_type(MessageType::MsgRequestVote);
         let (from, to) = (ReplicaId(1), ReplicaId(to));
-        let envelope = Envelope { range: RANGE, from, to, promised: 0, message: wire::write(&mut message) };
+        let envelope = Envelope { range: RANGE, from, to, promised: 0, message: wire::write(message) };
         Event::Message { from: StoreId(1), message: PeerMessage::Raft(envelope) }
     }
 

@@ -10,7 +10,7 @@ use flotilla_types::{CheckId, Key, LogIndex, RangeDescriptor, RequestId, Term, T
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 
-use crate::codec::command::{Command, Versions};
+use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::codec::entry::Payload;
 use crate::raftstore::boot::INITIAL;
@@ -57,8 +57,6 @@ pub(crate) struct Effects {
     pub(crate) txns: TxnEffects,
     /// The threshold of old versions was raised.
     pub(crate) gc: Option<Raised>,
-    /// It changed more than versions, so that the state has to be written with it.
-    pub(crate) binds: bool,
 }
 
 /// What an entry did to transactions.
@@ -88,8 +86,8 @@ impl TxnEffects {
 }
 
 impl State {
-    /// Applies one entry to the state and adds its changes to the batch; the caller adds
-    /// `write_applied`, now or with a later batch (`Effects::binds`).
+    /// Applies one entry to the state and adds its changes to the batch; the caller ends the range's part of the batch
+    /// with `write_applied`.
     ///
     /// # Errors
     /// The entry cannot be read: the replica is lost.
@@ -98,7 +96,6 @@ impl State {
         let mut effects = Effects::default();
         // A new leader's empty entry carries nothing.
         if entry.kind != 0 {
-            effects.binds = true;
             self.apply_conf(entry, batch, &mut effects)?;
         } else if !entry.data.is_empty() {
             self.apply_payload(entry.pos, entry.data.clone(), batch, &mut effects)?;
@@ -131,7 +128,6 @@ impl State {
             let valid = pos.term == payload.term && self.admits(&decoded, pos.term);
             if valid {
                 effects.accepted = true;
-                effects.binds |= !is_repeatable(&decoded);
                 self.apply_command(command.request, decoded, pos, batch, effects);
             }
         }
@@ -250,12 +246,6 @@ impl State {
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }
     }
-}
-
-/// Whether a replica that has applied a command already may do so again, with all that came after it: the same versions are written to
-/// the same places.
-const fn is_repeatable(command: &Command) -> bool {
-    matches!(command, Command::Write(Versions { finished: None, .. }) | Command::Close { .. })
 }
 
 #[cfg(test)]

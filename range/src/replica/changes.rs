@@ -166,8 +166,7 @@ impl Replica {
     /// The look at the engine that a check asks for.
     pub(super) fn hash(&self, check: CheckId) -> Effect {
         let State { descriptor, applied, .. } = &self.state;
-        let descriptor = Box::new(descriptor.clone());
-        Effect::Hash { descriptor, replica: self.id(), check, applied: applied.pos.index }
+        Effect::Hash { descriptor: Box::new(descriptor.clone()), replica: self.id(), check, applied: applied.pos.index }
     }
 
     /// Answers whoever asked for the change that stood at this entry.
@@ -189,7 +188,6 @@ impl Replica {
         self.sums.take();
         self.transactions.take();
         self.keeping.restart(state.applied.pos.index);
-        self.unwritten = 0;
         self.state = state;
     }
 }

@@ -80,9 +80,6 @@ const TURN_BYTES: usize = 4 << 20;
 /// What a message to followers holds beside a command that has an entry for itself: some hundred bytes.
 const ENVELOPE_BYTES: usize = 1 << 10;
 
-/// How many entries of mere versions may be applied until the state is written: a start applies them again.
-const UNWRITTEN_MAX: u8 = 32;
-
 /// Asks for commands that no client would repeat under an id.
 const NOBODY: RequestId = RequestId([0; 16]);
 
@@ -192,8 +189,6 @@ pub(crate) struct Replica {
     pub(crate) diverged: bool,
     /// The loss of the group was told, and its callers were answered.
     loss_told: bool,
-    /// How many entries were applied since the engine was given the state.
-    unwritten: u8,
     /// Whether it sleeps, and what it knows about that.
     pub(crate) slumber: SleepState,
     /// When its next turn is, if nothing happens before.
@@ -232,7 +227,6 @@ impl Replica {
             wrong: None,
             diverged: false,
             loss_told: false,
-            unwritten: 0,
             slumber: SleepState::default(),
             planned: None,
         }
@@ -245,27 +239,6 @@ impl Replica {
 
     const fn store(&self) -> StoreId {
         self.group.store()
-    }
-
-    /// Something of each part that most messages and requests need (`fleet::ahead`).
-    pub(crate) fn glance(&self) -> u64 {
-        let state = &self.state;
-        let own = [
-            state.applied.pos.index.0,
-            state.applied.closed.wall,
-            state.lease.term.0,
-            state.thresholds.gc.wall,
-            state.descriptor.next_replica.0,
-            state.descriptor.generation.0,
-            self.keeping.bytes,
-            self.max_served.wall,
-            u64::from(self.slumber.asleep),
-            u64::from(self.unwritten),
-            self.slumber.offered.0,
-            self.work.granted.len() as u64,
-            self.latches.len() as u64,
-        ];
-        own.into_iter().fold(self.group.glance(), |seen, next| seen ^ next)
     }
 
     /// Whether something waits for the next turn.
@@ -503,20 +476,22 @@ impl Replica {
                 }
             };
             let result = match evaluated {
-                Ok(Evaluated::Propose(command, reply)) => match self.fill(ctx, &mut filling, id, &command, turn) {
-                    Ok(()) => {
-                        let mut token = Some(open.token);
-                        if transact::is_pipelined(&open.request.command) {
-                            // Whether it comes to pass its coordinator finds out.
-                            token = None;
-                            let held = Held { token: open.token, reply: reply.clone(), deadline: open.deadline };
-                            self.give(ctx, held, &mut turn.effects);
+                Ok(Evaluated::Propose(command, reply)) => {
+                    match self.fill(ctx, &mut filling, id, &command, &mut turn.effects) {
+                        Ok(()) => {
+                            let mut token = Some(open.token);
+                            if transact::is_pipelined(&open.request.command) {
+                                // Whether it comes to pass its coordinator finds out.
+                                token = None;
+                                let held = Held { token: open.token, reply: reply.clone(), deadline: open.deadline };
+                                self.give(ctx, held, &mut turn.effects);
+                            }
+                            filling.callers.push(Proposed { token, latch, reply, deadline: open.deadline });
+                            continue;
                         }
-                        filling.callers.push(Proposed { token, latch, reply, deadline: open.deadline });
-                        continue;
+                        Err(error) => Err(error),
                     }
-                    Err(error) => Err(error),
-                },
+                }
                 Ok(Evaluated::Answer(reply)) => Ok(reply),
                 Ok(Evaluated::Remember(lock, reply)) => {
                     self.remember_lock(*lock);
@@ -543,7 +518,7 @@ impl Replica {
             self.release(latch);
         }
         if !filling.commands.is_empty() || self.closes_alone(ctx) {
-            self.propose(ctx, filling.commands, filling.callers, turn);
+            self.propose(ctx, filling.commands, filling.callers, &mut turn.effects);
         }
     }
 
@@ -554,14 +529,14 @@ impl Replica {
         filling: &mut Filling,
         id: RequestId,
         command: &Command,
-        turn: &mut IterationOutput,
+        effects: &mut Vec<Effect>,
     ) -> Result<(), RangeError> {
         let body = command.encode();
         self.check_size(body.len())?;
         self.note_written(ctx, id, command);
         if filling.entry > 0 && filling.entry + body.len() > ENTRY_BYTES {
             let (commands, callers) = (std::mem::take(&mut filling.commands), std::mem::take(&mut filling.callers));
-            self.propose(ctx, commands, callers, turn);
+            self.propose(ctx, commands, callers, effects);
             filling.entry = 0;
         }
         filling.entry += body.len();
@@ -702,24 +677,15 @@ impl Replica {
         ctx: &Ctx<'_>,
         mut commands: Vec<EntryCommand>,
         callers: Vec<Proposed>,
-        turn: &mut IterationOutput,
+        effects: &mut Vec<Effect>,
     ) {
         commands.extend(self.untold_close());
         let payload = Payload { term: self.group.term(), commands };
-        let data = payload.encode(self.state.descriptor.range);
-        let pos = match self.group.propose_quickly(ctx, &data) {
-            Some((pos, proposal)) => {
-                self.keeping.appended(&proposal.entries);
-                turn.propose(self.state.descriptor.range, proposal);
-                Ok(pos)
-            }
-            None => self.group.propose(ctx, data),
-        };
-        match pos {
+        match self.group.propose(ctx, payload.encode(self.state.descriptor.range)) {
             Ok(pos) => {
                 self.told_close();
                 self.work.proposed.insert(pos.index, pos.term, ctx.mono, callers);
-                turn.effects.push(Effect::Count("flotilla_proposals_total", 1));
+                effects.push(Effect::Count("flotilla_proposals_total", 1));
             }
             Err(refused) => {
                 // Nothing was appended, so nothing was done.
@@ -732,7 +698,7 @@ impl Replica {
                 };
                 for caller in callers {
                     let result = Err(error.clone());
-                    turn.effects.extend(caller.token.map(|token| Effect::Reply { token, result }));
+                    effects.extend(caller.token.map(|token| Effect::Reply { token, result }));
                     self.release(caller.latch);
                 }
             }
@@ -750,14 +716,12 @@ impl Replica {
         entries: &[LogEntry],
         turn: &mut IterationOutput,
     ) -> Result<(usize, Option<Box<SplitChild>>), String> {
-        // Its own until all entries were read: one that cannot be read leaves nothing behind (docs/design/durability.md, "Apply").
+        // Its own until it ends with `A`: an entry that cannot be read leaves nothing behind (docs/durability.md, "Apply").
         let mut own = std::mem::take(&mut turn.own);
         let (mut applied, mut born, closed) = (0, None, self.state.applied.closed);
-        let mut binds = self.state.applied.via_snapshot;
         for entry in entries {
             let done = self.state.apply(entry, &mut own)?;
             applied += 1;
-            binds |= done.binds;
             self.sums.applied(&self.state.applied);
             if done.lease {
                 // Of what a leader remembers, nothing counts before its own lease began.
@@ -799,35 +763,11 @@ impl Replica {
         if self.state.applied.closed > closed {
             self.closing.rose = ctx.mono;
         }
+        self.state.write_applied(&mut own);
         turn.batch.append(&mut own);
         turn.own = own;
-        self.unwritten = u8::try_from(applied).unwrap_or(u8::MAX).saturating_add(self.unwritten);
-        // Also if the group was lost on the way: the batch holds all that the state tells of.
-        if binds || self.unwritten >= UNWRITTEN_MAX {
-            self.put_state(turn);
-        }
         self.group.advance_applied(ctx, self.state.applied.pos);
         Ok((applied, born))
-    }
-
-    /// The applied index that the engine was given.
-    pub(crate) fn written(&self) -> LogIndex {
-        LogIndex(self.state.applied.pos.index.0 - u64::from(self.unwritten))
-    }
-
-    /// Gives the engine the state that goes with what was applied, unless it has it: before anybody looks at the engine for it, or the range
-    /// sleeps. Not if memory and engine may have parted: one that is lost may have come further in memory, and a snapshot that is being put
-    /// in place brings a state of its own, at any moment.
-    pub(crate) fn write_state(&mut self, turn: &mut IterationOutput) {
-        if self.unwritten > 0 && self.group.lost().is_none() && !self.group.is_restoring() {
-            self.put_state(turn);
-        }
-    }
-
-    fn put_state(&mut self, turn: &mut IterationOutput) {
-        self.unwritten = 0;
-        self.state.write_applied(&mut turn.batch);
-        turn.written.push(self.state.descriptor.range);
     }
 
     fn reply_applied(&mut self, ctx: &Ctx<'_>, entry: &LogEntry, accepted: bool, replies: &mut Vec<Effect>) {

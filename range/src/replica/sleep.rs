@@ -12,7 +12,6 @@ use super::Replica;
 use crate::iteration::IterationOutput;
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Role};
-use crate::raftstore::Member;
 
 /// What a replica knows about its sleep.
 #[derive(Debug, Default)]
@@ -124,8 +123,7 @@ impl Replica {
     }
 
     /// It sleeps from now on, and needs little room. A map that was emptied still has that of some entries.
-    pub(crate) fn fall_asleep(&mut self, turn: &mut IterationOutput) {
-        self.write_state(turn);
+    pub(crate) fn fall_asleep(&mut self) {
         self.slumber.asleep = true;
         debug_assert!(self.work.open.is_empty() && self.work.deadlines.is_empty() && self.work.changing.is_empty());
         self.work.take();

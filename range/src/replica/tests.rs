@@ -6,7 +6,6 @@ use bytes::Bytes;
 use flotilla_storage::log::{LogPos, LogStore as _};
 
 use super::*;
-use crate::event::AppendSeq;
 use crate::liveness::SupportView;
 use crate::raft::{GroupBoot, GroupConfig};
 use crate::raftstore::boot;
@@ -32,15 +31,7 @@ fn replica() -> Replica {
 }
 
 fn ctx(support: &SupportView) -> Ctx<'_> {
-    Ctx {
-        now: Timestamp::from_wall(1),
-        mono: Duration::ZERO,
-        support,
-        may_campaign: true,
-        busy: false,
-        ticket: AppendSeq(1),
-        durable: AppendSeq(0),
-    }
+    Ctx { now: Timestamp::from_wall(1), mono: Duration::ZERO, support, may_campaign: true, busy: false }
 }
 
 fn entry(index: u64, data: &'static [u8]) -> LogEntry {
@@ -52,10 +43,7 @@ fn entry(index: u64, data: &'static [u8]) -> LogEntry {
 fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
     let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    replica.unwritten = 1;
-    let why = replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut turn).err().unwrap();
-    replica.group.lose(&ctx, LossReason::Damaged(why));
-    replica.write_state(&mut turn);
+    assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut turn).is_err());
     assert!(turn.batch.is_empty());
 }
 
@@ -63,8 +51,10 @@ fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
 fn what_needs_the_state_beside_it_gets_it_although_the_library_has_failed_meanwhile() {
     let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    replica.state.applied.via_snapshot = true;
     replica.group.lose(&ctx, LossReason::Panic("on purpose".to_owned()));
     replica.apply_committed(&ctx, &[entry(11, b"")], &mut turn).unwrap();
-    assert_eq!(replica.written(), LogIndex(11));
+    let mut expected = flotilla_storage::engine::WriteBatch::default();
+    replica.state.write_applied(&mut expected);
+    assert_eq!(replica.state.applied.pos.index, LogIndex(11));
+    assert_eq!(turn.batch, expected);
 }

@@ -239,7 +239,6 @@ mod tests {
     use flotilla_types::{Command, Key, RangeId, RangeRequest, Read, ReadAt};
 
     use super::*;
-    use crate::event::AppendSeq;
     use crate::liveness::SupportView;
     use crate::replica::LockWaitState;
 
@@ -247,15 +246,7 @@ mod tests {
     fn the_clock_is_looked_at_for_the_first_who_waits_for_it_and_for_nobody_once_all_are_gone() {
         let (now, mono, step) = (Timestamp::from_wall(1 << 60), Duration::from_secs(9), Duration::from_millis(10));
         let support = SupportView::default();
-        let ctx = Ctx {
-            now,
-            mono,
-            support: &support,
-            may_campaign: true,
-            busy: false,
-            ticket: AppendSeq(1),
-            durable: AppendSeq(0),
-        };
+        let ctx = Ctx { now, mono, support: &support, may_campaign: true, busy: false };
         let mut waits = Waits::NEW;
         for steps in [2, 1, 3] {
             let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: Key::MAX } };

@@ -93,7 +93,6 @@ async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
 fn put(frame: &mut wire::RaftFrame, item: RaftItem) {
     match item {
         RaftItem::Envelope(envelope) => frame.envelopes.push(convert::envelope_out(envelope)),
-        RaftItem::Acks(acks) => frame.acks.extend(acks.into_iter().map(convert::ack_out)),
         RaftItem::Release { range, replica, term } => {
             frame.releases.push(wire::Release { range_id: range.0, replica_id: replica.0, term: term.0 });
         }

@@ -18,7 +18,7 @@ use tokio_util::codec::{Decoder, Encoder};
 
 /// What a dialler says first. HTTP/2 begins with a `P`, so that one byte tells the two apart. The number rises when nodes
 /// from before a change cannot replicate with those from after it.
-const PREFACE: &[u8; 8] = b"\x00raft/2\n";
+const PREFACE: &[u8; 8] = b"\x00raft/3\n";
 
 /// Messages as they stand on the connection: four bytes for the length, most significant first, and the message.
 struct Framing<M> {

@@ -202,9 +202,6 @@ impl Listener {
         }
         let mut messages: Vec<_> =
             frame.envelopes.into_iter().map(|envelope| PeerMessage::Raft(convert::envelope_in(envelope))).collect();
-        if !frame.acks.is_empty() {
-            messages.push(PeerMessage::Acks(frame.acks.into_iter().map(convert::ack_in).collect()));
-        }
         messages.extend(frame.releases.into_iter().map(|release| PeerMessage::Release {
             range: RangeId(release.range_id),
             replica: ReplicaId(release.replica_id),

@@ -357,7 +357,6 @@ impl Inbox {
 fn weight_of_message(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Raft(envelope) => 64 + envelope.message.len(),
-        PeerMessage::Acks(acks) => 64 * acks.len(),
         PeerMessage::Beats(beats) => 64 * beats.len(),
         PeerMessage::BeatReplies(replies) => 72 * replies.len(),
         _ => 64,

@@ -11,7 +11,7 @@ fn post(net: &mut Net, from: u64, to: u64, kind: MessageType, term: u64, set: im
     message.set_msg_type(kind);
     (message.from, message.to, message.term) = (from, to, term);
     set(&mut message);
-    let message = wire::write(&mut message);
+    let message = wire::write(message);
     let envelope = Envelope { range: RANGE, from: ReplicaId(from), to: ReplicaId(to), promised: 0, message };
     net.with(to, |group, ctx| group.receive(ctx, StoreId(from), &envelope));
 }
@@ -169,7 +169,7 @@ fn another_incarnation_is_not_meant() {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgHeartbeat);
     (message.from, message.to, message.term) = (1, 9, 40);
-    let message = wire::write(&mut message);
+    let message = wire::write(message);
     let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(9), promised: 0, message };
     net.with(2, |group, ctx| group.receive(ctx, StoreId(1), &envelope));
     assert_eq!(net.group(2).role(), before);

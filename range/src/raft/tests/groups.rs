@@ -139,8 +139,13 @@ fn the_log_is_awaited_only_if_something_follows_from_it() {
     for store in 1..=3 {
         assert!(!net.group(store).awaits_log(), "{store}: the others' logs count, and its own tells the leader itself");
     }
+    // Any other response of a follower waits in its group.
+    net.with(1, |group, ctx| group.read_index(ctx, 42)).unwrap();
+    net.settle();
+    assert!(net.group(2).awaits_log());
     net.stalled = [1, 3].into();
     net.settle();
+    assert!(!net.group(2).awaits_log());
     assert!(net.group(1).awaits_log(), "one more log makes a quorum");
     net.stalled = [3].into();
     net.sync(1);
@@ -356,7 +361,7 @@ fn t17_a_snapshot_leaves_the_promise_alone() {
     let metadata = message.mut_snapshot().mut_metadata();
     (metadata.index, metadata.term) = (40, 6);
     metadata.set_conf_state(net.group(1).conf().clone());
-    let message = wire::write(&mut message);
+    let message = wire::write(message);
     let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message };
     net.post.push_back((1, 2, Post::Raft(envelope)));
     net.cut = [3].into();

@@ -117,7 +117,7 @@ fn t13_a_timeout_now_delayed_past_the_next_term_does_nothing() {
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgTimeoutNow);
     (message.from, message.to, message.term) = (1, 2, 6);
-    let message = wire::write(&mut message);
+    let message = wire::write(message);
     let late = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message };
     net.with(2, |group, ctx| group.receive(ctx, StoreId(1), &late));
     assert_eq!(net.group(2).role().role, Role::Follower);

@@ -23,8 +23,7 @@ use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 
 use super::*;
-use crate::event::AppendSeq;
-use crate::message::{Ack, Envelope, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
 const RANGE: RangeId = RangeId(7);
 const INIT: LogPos = LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
@@ -122,7 +121,6 @@ impl SharedDisk {
 #[derive(Debug, Clone)]
 enum Post {
     Raft(Envelope),
-    Ack(Ack),
     RaftHeartbeat(RaftHeartbeat),
     Reply(RaftHeartbeatResponse),
     Release(ReplicaId, Term),
@@ -133,10 +131,6 @@ struct Node {
     disk: SharedDisk,
     /// What was given to the log writer and is not synced.
     writing: VecDeque<GroupReady>,
-    /// How often something was given to it.
-    submitted: u64,
-    /// What is to be told to a store when that is synced.
-    acks: Vec<(u64, u64, Ack)>,
     descriptor: RangeDescriptor,
     applied: LogPos,
     lease: LeaseState,
@@ -147,24 +141,6 @@ struct Node {
     catch_up: bool,
     snapshots_wanted: Vec<ReplicaId>,
     clock: u64,
-}
-
-impl Node {
-    fn submit(&mut self, ready: GroupReady) {
-        self.submitted += 1;
-        self.writing.push_back(ready);
-    }
-}
-
-/// What the fleet does: snapshots are told apart by where their frames came from, and most others need no turn.
-fn receive(group: &mut Group, ctx: &Ctx<'_>, from: StoreId, envelope: &Envelope) -> Option<Extension> {
-    group.receive_snapshot(ctx, from, envelope);
-    let mut message = group.open(from, envelope).filter(|message| !message.has_snapshot())?;
-    let extension = group.receive_quickly(ctx, from, &mut message);
-    if extension.is_none() {
-        group.receive_opened(ctx, from, message, envelope.promised);
-    }
-    extension
 }
 
 struct Net {
@@ -240,8 +216,6 @@ impl Net {
             group,
             disk,
             writing: VecDeque::new(),
-            submitted: 0,
-            acks: Vec::new(),
             descriptor: d.clone(),
             applied,
             lease,
@@ -273,8 +247,6 @@ impl Net {
             support: &view,
             may_campaign: true,
             busy: false,
-            ticket: AppendSeq(node.submitted + 1),
-            durable: AppendSeq(node.submitted - node.writing.len() as u64),
         };
         f(&mut node.group, &ctx)
     }
@@ -306,13 +278,13 @@ impl Net {
             node.reads.extend(ready.reads);
             if !ready.log_ops.is_empty() {
                 let (number, log_ops, acks) = (ready.number, ready.log_ops, ready.acks);
-                node.submit(GroupReady { number, log_ops, acks, ..GroupReady::default() });
+                node.writing.push_back(GroupReady { number, log_ops, acks, ..GroupReady::default() });
             }
             if let Some(snapshot) = ready.snapshot {
                 node.applied = snapshot.pos;
                 let (d, lease) = (node.descriptor.clone(), node.lease);
                 let after = self.with(store, |group, ctx| group.restored(ctx, &d, &lease));
-                self.nodes.get_mut(&store).unwrap().submit(after);
+                self.nodes.get_mut(&store).unwrap().writing.push_back(after);
             }
             for entry in ready.committed {
                 self.apply(store, &entry);
@@ -339,17 +311,14 @@ impl Net {
         }
     }
 
-    /// The oldest submission becomes durable, also on a stalled disk.
+    /// Makes the oldest log write durable, even if the store's disk is stalled.
     fn sync_next(&mut self, store: u64) {
         let written = self.nodes.get_mut(&store).unwrap().writing.pop_front().unwrap();
         self.nodes[&store].disk.write(&written.log_ops);
         self.send(store, Sends { messages: written.acks, ..Sends::default() });
-        let node = self.nodes.get_mut(&store).unwrap();
-        let synced = node.submitted - node.writing.len() as u64;
-        let acks = node.acks.extract_if(.., |(by, ..)| *by <= synced);
-        self.post.extend(acks.map(|(_, to, ack)| (store, to, Post::Ack(ack))));
-        let number = written.number.unwrap_or_default();
-        if !self.with(store, |group, _| group.notes_persisted(number)) {
+        if let Some(number) = written.number
+            && !self.with(store, |group, _| group.notes_persisted(number))
+        {
             let sends = self.with(store, |group, ctx| group.persisted(ctx, number));
             self.send(store, sends);
         }
@@ -417,24 +386,16 @@ impl Net {
         let heard = self.nodes[&from].clock;
         let node = self.nodes.get_mut(&to).unwrap();
         node.clock = node.clock.max(heard);
-        let sender = StoreId(from);
-        let extension = self.with(to, |group, ctx| {
-            match post {
-                Post::Raft(m) => return receive(group, ctx, sender, m),
-                Post::Ack(m) if group.confirm(m) => {}
-                Post::Ack(m) => group.receive_ack(ctx, sender, m),
-                Post::RaftHeartbeat(m) => group.receive_beat(ctx, sender, m),
-                Post::Reply(m) => group.receive_beat_reply(ctx, sender, m),
-                Post::Release(replica, term) => group.receive_release(ctx, *replica, *term),
+        self.with(to, |group, ctx| match post {
+            // What the fleet does: snapshots are told apart by where their frames came from.
+            Post::Raft(m) => {
+                group.receive(ctx, StoreId(from), m);
+                group.receive_snapshot(ctx, StoreId(from), m);
             }
-            None
+            Post::RaftHeartbeat(m) => group.receive_beat(ctx, StoreId(from), m),
+            Post::Reply(m) => group.receive_beat_reply(ctx, StoreId(from), m),
+            Post::Release(replica, term) => group.receive_release(ctx, *replica, *term),
         });
-        if let Some(Extension { entries, ack }) = extension {
-            let log_ops = vec![LogOp::Append { range: RANGE, entries }];
-            let node = self.nodes.get_mut(&to).unwrap();
-            node.submit(GroupReady { log_ops, ..GroupReady::default() });
-            node.acks.push((node.submitted, from, ack));
-        }
     }
 
     /// Lets time pass in steps of 50 ms; stops as soon as `until` holds, and says whether it did.
@@ -492,17 +453,7 @@ impl Net {
     }
 
     fn put(&mut self, store: u64, text: &'static str) -> Result<LogPos, Refused> {
-        let data = Bytes::from_static(text.as_bytes());
-        let quickly = self.with(store, |group, ctx| group.propose_quickly(ctx, &data));
-        let at = match quickly {
-            Some((at, Proposal { entries, messages })) => {
-                self.send(store, Sends { messages, ..Sends::default() });
-                let log_ops = vec![LogOp::Append { range: RANGE, entries }];
-                self.nodes.get_mut(&store).unwrap().submit(GroupReady { log_ops, ..GroupReady::default() });
-                at
-            }
-            None => self.with(store, |group, ctx| group.propose(ctx, data))?,
-        };
+        let at = self.with(store, |group, ctx| group.propose(ctx, Bytes::from_static(text.as_bytes())))?;
         self.nodes.get_mut(&store).unwrap().proposed.insert(at.index, Bytes::from_static(text.as_bytes()));
         Ok(at)
     }
