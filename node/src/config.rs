@@ -306,7 +306,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             max_offset: args.max_offset,
             dead_after: args.dead_after,
             consistency_check_interval: args.consistency_check_interval,
-            gc: GcConfig { ttl: args.gc_ttl, every: args.gc_interval, ..GcConfig::default() },
+            gc: GcConfig { ttl: args.gc_ttl, interval: args.gc_interval, ..GcConfig::default() },
             txn: TxnConfig {
                 locks_max: args.txn_locks_max,
                 bytes_max: bytes(args.txn_bytes_max),
@@ -385,7 +385,7 @@ impl NodeConfig {
         let times = [
             ("dead-after", self.dead_after),
             ("request-timeout", self.door.timeout),
-            ("gc-interval", self.gc.every),
+            ("gc-interval", self.gc.interval),
             ("txn-age-max", self.txn.age_max),
         ];
         for (option, time) in times {

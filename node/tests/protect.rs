@@ -25,7 +25,7 @@ struct At {
 
 impl At {
     async fn start(dir: &Path, ahead: Duration, ttl: Duration) -> Self {
-        let gc = GcConfig { ttl, every: Duration::from_millis(200), worth_bytes: 1, ..GcConfig::default() };
+        let gc = GcConfig { ttl, interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
         let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
         let config = NodeConfig { gc, clock_skew_ms, ..patient(dir.join("store")) };
         let node = Node::start(config, None).await.unwrap();

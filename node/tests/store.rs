@@ -48,8 +48,8 @@ async fn a_store_keeps_what_it_acknowledged_over_restarts() {
 async fn old_versions_are_refused_after_their_time_and_then_go_from_the_disk() {
     let gc = GcConfig {
         ttl: Duration::from_secs(4),
-        every: Duration::from_millis(100),
-        worth_bytes: 1,
+        interval: Duration::from_millis(100),
+        min_garbage_bytes: 1,
         ..GcConfig::default()
     };
     let dir = tempfile::tempdir().unwrap();

@@ -1,8 +1,9 @@
-//! Hashing a replica, so that replicas can be compared (docs/design/durability.md, "Checking that replicas agree").
+//! Replica hashing and comparison for consistency checks (docs/design/durability.md, "Checking that replicas agree").
 //!
-//! The hash covers what a range must hold alike everywhere, and leaves out by definition what it need not: replica-local
-//! records, the `via_snapshot` flag, and versions that garbage collection may remove whenever it likes. It is made of
-//! chunks, so that two replicas that differ can say where. Reading checks the engine's own checksums on the way.
+//! The hash covers the data that must be identical on all replicas at the same applied index. It excludes data that may
+//! legitimately differ: replica-local records, the `via_snapshot` flag, and versions that garbage collection may remove
+//! at any time. The data is hashed in chunks so that a mismatch can be located. Reading the data also verifies the
+//! engine's block checksums.
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::keys::{self, RangeRecord};
@@ -10,24 +11,24 @@ use flotilla_storage::mvcc;
 use flotilla_storage::state::{Applied, Thresholds};
 use flotilla_types::{LogIndex, RangeDescriptor, ReplicaDescriptor, ReplicaHash, ReplicaId, ReplicaKind, Timestamp};
 
-/// Bytes of keys and values in a chunk.
+/// The target size of a chunk, in bytes of keys and values.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// The hash of one stretch of a replica's content.
+/// The hash of a contiguous run of a replica's key-value pairs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// Its first physical key.
+    /// The first physical key of the chunk.
     pub first: Vec<u8>,
-    /// Over its keys and values.
+    /// The hash of the chunk's keys and values.
     pub hash: u64,
-    /// How many it holds.
+    /// The number of key-value pairs in the chunk.
     pub pairs: u64,
 }
 
-/// Hashes a replica's content as a reader, an engine snapshot, shows it.
+/// Hashes a replica's data as seen through `reader`, which should be an engine snapshot.
 ///
 /// # Errors
-/// The content cannot be read: the replica is damaged.
+/// Fails if the data cannot be read or decoded, which means that the replica is damaged.
 pub fn hash(
     reader: &dyn Reader,
     descriptor: &RangeDescriptor,
@@ -35,71 +36,75 @@ pub fn hash(
     applied: LogIndex,
 ) -> Result<ReplicaHash, EngineError> {
     let (_, chunks) = chunks(reader, descriptor, &mut |_| true)?;
-    Ok(Survey::of(replica, applied, chunks).hash)
+    Ok(ChunkedHash::new(replica, applied, chunks).hash)
 }
 
-/// A replica's hash and what it is made of.
+/// A replica's hash together with the chunks from which it was computed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Survey {
-    /// Over all of it.
+pub struct ChunkedHash {
+    /// The hash of the whole replica.
     pub hash: ReplicaHash,
-    /// In key order.
+    /// The chunks, in key order.
     pub chunks: Vec<Chunk>,
 }
 
-impl Survey {
-    fn of(replica: ReplicaId, applied: LogIndex, chunks: Vec<Chunk>) -> Self {
+impl ChunkedHash {
+    fn new(replica: ReplicaId, applied: LogIndex, chunks: Vec<Chunk>) -> Self {
         let mut whole = Hasher::default();
         chunks.iter().for_each(|chunk| whole.add(&chunk.hash.to_be_bytes()));
         let pairs = chunks.iter().map(|chunk| chunk.pairs).sum();
-        Self { hash: ReplicaHash { replica, applied, hash: whole.end(), pairs }, chunks }
+        Self { hash: ReplicaHash { replica, applied, hash: whole.finish(), pairs }, chunks }
     }
 }
 
-/// What the hashes of a range's replicas say about them.
+/// The result of comparing the hashes of a range's replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Finding {
-    /// Nobody reported; or some differ, and who has not reported may make a majority; or they reported at several indexes.
-    Nothing,
-    /// All that reported are the same, and somebody who votes did not.
+pub enum CheckOutcome {
+    /// No conclusion is possible: no replica reported a hash, the hashes are for different applied indexes, or they
+    /// differ and a missing hash could still produce a majority.
+    Inconclusive,
+    /// All reported hashes are equal, but a voter did not report.
     Incomplete,
-    /// All that vote reported, and all that reported are the same.
-    Same,
-    /// These differ from what more than half of the range's replicas hold.
-    Wrong(Vec<ReplicaId>),
-    /// They differ, and no more than half of the range's replicas are the same.
+    /// All voters reported, and all reported hashes are equal.
+    Consistent,
+    /// These replicas differ from the majority of the range's replicas.
+    Inconsistent(Vec<ReplicaId>),
+    /// All replicas reported, and no hash has a majority.
     NoMajority,
 }
 
-/// Compares what the replicas of a range hashed for one check. Learners count like voters: what they hold they got by the
-/// same log.
+/// Compares the hashes that a range's replicas computed for one check.
+///
+/// Learners count towards the majority like voters, because they apply the same log. Hashes from replicas that are not
+/// in `descriptor` are ignored.
 #[must_use]
-pub fn compare(descriptor: &RangeDescriptor, hashes: &[ReplicaHash]) -> Finding {
+pub fn compare(descriptor: &RangeDescriptor, hashes: &[ReplicaHash]) -> CheckOutcome {
     let of_range = |hash: &&ReplicaHash| descriptor.replica(hash.replica).is_some();
     let hashes: Vec<_> = hashes.iter().filter(of_range).collect();
-    let Some(first) = hashes.first() else { return Finding::Nothing };
+    let Some(first) = hashes.first() else { return CheckOutcome::Inconclusive };
     if hashes.iter().any(|hash| hash.applied != first.applied) {
-        return Finding::Nothing;
+        return CheckOutcome::Inconclusive;
     }
     if hashes.iter().all(|hash| hash.hash == first.hash) {
-        // A learner that is being filled hashes nothing, and gets what the voters hold.
+        // Only voters must report. A learner that awaits its snapshot has nothing to hash, and will receive a voter's
+        // data.
         let mut voters = descriptor.replicas.iter().filter(|replica| replica.kind != ReplicaKind::Learner);
         let reported = |voter: &ReplicaDescriptor| hashes.iter().any(|hash| hash.replica == voter.replica);
-        return if voters.all(reported) { Finding::Same } else { Finding::Incomplete };
+        return if voters.all(reported) { CheckOutcome::Consistent } else { CheckOutcome::Incomplete };
     }
-    let holders = |hash: u64| hashes.iter().filter(|other| other.hash == hash).count();
-    match hashes.iter().find(|hash| holders(hash.hash) * 2 > descriptor.replicas.len()) {
-        Some(right) => {
-            let wrong = hashes.iter().filter(|hash| hash.hash != right.hash);
-            Finding::Wrong(wrong.map(|hash| hash.replica).collect())
+    let occurrences = |hash: u64| hashes.iter().filter(|other| other.hash == hash).count();
+    match hashes.iter().find(|hash| occurrences(hash.hash) * 2 > descriptor.replicas.len()) {
+        Some(majority) => {
+            let minority = hashes.iter().filter(|hash| hash.hash != majority.hash);
+            CheckOutcome::Inconsistent(minority.map(|hash| hash.replica).collect())
         }
-        // Somebody who has not reported may make a majority.
-        None if hashes.len() < descriptor.replicas.len() => Finding::Nothing,
-        None => Finding::NoMajority,
+        // A replica that has not reported could still produce a majority.
+        None if hashes.len() < descriptor.replicas.len() => CheckOutcome::Inconclusive,
+        None => CheckOutcome::NoMajority,
     }
 }
 
-/// Where two replicas that differ begin to differ: the first physical key of the first chunk that is not the same.
+/// Returns the first physical key of the first chunk in which two replicas differ, or `None` if they are equal.
 #[must_use]
 pub fn first_difference(one: &[Chunk], other: &[Chunk]) -> Option<Vec<u8>> {
     let differs = one.iter().zip(other).find(|(one, other)| one != other);
@@ -107,45 +112,48 @@ pub fn first_difference(one: &[Chunk], other: &[Chunk]) -> Option<Vec<u8>> {
     differs.map(|(one, other)| one.first.clone().min(other.first.clone())).or_else(|| Some(longer()?.first.clone()))
 }
 
-/// The same as `hash`, with `goes_on` called after each chunk, with about as many bytes as it took: for a caller that
-/// must leave the disk to others. `None`: it said no.
+/// Hashes a replica's data like [`hash`], and also returns the chunks.
+///
+/// `should_continue` is called after each chunk with the approximate number of bytes read, so that the caller can
+/// throttle or cancel the work. Returns `None` if the callback returned false.
 ///
 /// # Errors
-/// The content cannot be read: the replica is damaged.
-pub fn survey(
+/// Fails if the data cannot be read or decoded, which means that the replica is damaged.
+pub fn hash_chunked(
     reader: &dyn Reader,
     descriptor: &RangeDescriptor,
     replica: ReplicaId,
     applied: LogIndex,
-    goes_on: &mut dyn FnMut(usize) -> bool,
-) -> Result<Option<Survey>, EngineError> {
-    let (whole, chunks) = chunks(reader, descriptor, goes_on)?;
-    Ok(whole.then(|| Survey::of(replica, applied, chunks)))
+    should_continue: &mut dyn FnMut(usize) -> bool,
+) -> Result<Option<ChunkedHash>, EngineError> {
+    let (complete, chunks) = chunks(reader, descriptor, should_continue)?;
+    Ok(complete.then(|| ChunkedHash::new(replica, applied, chunks)))
 }
 
-/// Hashes a replica's content chunk by chunk, until `goes_on` says no; says whether it never did.
+/// Hashes a replica chunk by chunk until `should_continue` returns false. Returns whether it ran to completion, and the
+/// chunks.
 fn chunks(
     reader: &dyn Reader,
     descriptor: &RangeDescriptor,
-    goes_on: &mut dyn FnMut(usize) -> bool,
+    should_continue: &mut dyn FnMut(usize) -> bool,
 ) -> Result<(bool, Vec<Chunk>), EngineError> {
     let range = descriptor.range;
     let thresholds = reader.get(&keys::range_record(range, RangeRecord::Thresholds))?;
     let thresholds = thresholds.map(|bytes| Thresholds::decode(&bytes)).transpose().map_err(damaged)?;
     let (gc, applied) = (thresholds.unwrap_or_default().gc, keys::range_record(range, RangeRecord::Applied));
-    let mut walk = Walk { gc, applied, ..Walk::default() };
+    let mut builder = ChunkBuilder { gc, applied, ..ChunkBuilder::default() };
     for (start, end) in keys::spans(range, &descriptor.span) {
         let mut cursor = reader.cursor(&start, &end);
-        let mut there = cursor.seek(&start)?;
-        while there {
-            walk.take(cursor.key(), cursor.value())?;
-            if walk.bytes >= CHUNK_BYTES && !walk.close(goes_on) {
-                return Ok((false, walk.chunks));
+        let mut valid = cursor.seek(&start)?;
+        while valid {
+            builder.visit(cursor.key(), cursor.value())?;
+            if builder.bytes >= CHUNK_BYTES && !builder.finish_chunk(should_continue) {
+                return Ok((false, builder.chunks));
             }
-            there = cursor.next()?;
+            valid = cursor.next()?;
         }
     }
-    Ok((walk.close(goes_on), walk.chunks))
+    Ok((builder.finish_chunk(should_continue), builder.chunks))
 }
 
 fn damaged(error: impl ToString) -> EngineError {
@@ -153,12 +161,12 @@ fn damaged(error: impl ToString) -> EngineError {
 }
 
 #[derive(Default)]
-struct Walk {
+struct ChunkBuilder {
     gc: Timestamp,
-    /// Where the range's applied state lies.
+    /// The key of the range's applied state.
     applied: Vec<u8>,
-    /// The key whose newest version at or below the threshold was met already.
-    settled: Vec<u8>,
+    /// The last key whose newest version at or below the GC threshold has been seen.
+    last_retained: Vec<u8>,
     chunks: Vec<Chunk>,
     first: Vec<u8>,
     hasher: Hasher,
@@ -166,8 +174,8 @@ struct Walk {
     pairs: u64,
 }
 
-impl Walk {
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
+impl ChunkBuilder {
+    fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<(), EngineError> {
         if key == self.applied {
             let applied = Applied::decode(value).map_err(damaged)?;
             self.add(key, &Applied { via_snapshot: false, ..applied }.encode());
@@ -177,17 +185,17 @@ impl Walk {
         Ok(())
     }
 
-    /// Of a key's versions at or below the threshold only the newest is read by anybody, and not even that if it says
-    /// that the key is gone.
+    /// Returns whether GC may remove this version. Of a key's versions at or below the threshold only the newest must
+    /// be kept, unless it is an MVCC tombstone. Must be called in key order.
     fn is_collectable(&mut self, key: &[u8], value: &[u8]) -> Result<bool, EngineError> {
         let Some((prefix, timestamp)) = keys::split_version(key) else { return Ok(false) };
         if timestamp > self.gc {
             return Ok(false);
         }
-        if prefix == self.settled {
+        if prefix == self.last_retained {
             return Ok(true);
         }
-        prefix.clone_into(&mut self.settled);
+        prefix.clone_into(&mut self.last_retained);
         mvcc::is_deletion(value)
     }
 
@@ -203,19 +211,20 @@ impl Walk {
         self.pairs += 1;
     }
 
-    /// Ends the chunk at hand; says whether to go on.
-    fn close(&mut self, goes_on: &mut dyn FnMut(usize) -> bool) -> bool {
+    /// Finishes the current chunk and returns whether to continue.
+    fn finish_chunk(&mut self, should_continue: &mut dyn FnMut(usize) -> bool) -> bool {
         if self.pairs == 0 {
             return true;
         }
         let (first, pairs) = (std::mem::take(&mut self.first), std::mem::take(&mut self.pairs));
         self.bytes = 0;
-        self.chunks.push(Chunk { first, hash: std::mem::take(&mut self.hasher).end(), pairs });
-        goes_on(CHUNK_BYTES)
+        self.chunks.push(Chunk { first, hash: std::mem::take(&mut self.hasher).finish(), pairs });
+        should_continue(CHUNK_BYTES)
     }
 }
 
-/// Two checksums that run over the bytes and over the bytes' checksums: against accidents, not against malice.
+/// A 64-bit checksum: a CRC of all bytes, and a rolling mix of the CRCs of the individual inputs. It detects accidental
+/// corruption and is not cryptographic.
 #[derive(Default)]
 struct Hasher {
     low: u32,
@@ -228,7 +237,7 @@ impl Hasher {
         self.high = self.high.rotate_left(5).wrapping_mul(0x9e37_79b1) ^ crc32c::crc32c(bytes);
     }
 
-    fn end(self) -> u64 {
+    fn finish(self) -> u64 {
         u64::from(self.high) << 32 | u64::from(self.low)
     }
 }
@@ -277,8 +286,8 @@ mod tests {
         (found.hash, found.pairs)
     }
 
-    fn surveyed(engine: &MemoryEngine) -> Vec<Chunk> {
-        survey(engine, &descriptor(), ReplicaId(1), LogIndex(5), &mut |_| true).unwrap().unwrap().chunks
+    fn chunks_of(engine: &MemoryEngine) -> Vec<Chunk> {
+        hash_chunked(engine, &descriptor(), ReplicaId(1), LogIndex(5), &mut |_| true).unwrap().unwrap().chunks
     }
 
     fn write(engine: &MemoryEngine, n: u64, at: u64, value: Option<&[u8]>) {
@@ -288,20 +297,20 @@ mod tests {
     }
 
     #[test]
-    fn equal_replicas_hash_alike_and_one_flipped_value_is_found_in_its_chunk() {
+    fn changed_value_changes_only_its_chunk() {
         let (one, other) = (replica(1), replica(2));
         assert_eq!(hashed(&one), hashed(&other));
         assert_eq!(hashed(&one).1, 3002);
         write(&other, 2500, 20, Some(b"flipped"));
         assert_ne!(hashed(&one).0, hashed(&other).0);
-        let (one, other) = (surveyed(&one), surveyed(&other));
+        let (one, other) = (chunks_of(&one), chunks_of(&other));
         let differ: Vec<_> = one.iter().zip(&other).filter(|(a, b)| a.hash != b.hash).map(|(a, _)| a).collect();
         assert!(one.len() == 3 && differ.len() == 1);
         assert!(differ[0].first <= keys::version(&user(2500), Timestamp::from_wall(20)));
     }
 
     #[test]
-    fn a_replica_that_only_lags_in_collecting_garbage_is_not_accused() {
+    fn collectable_versions_do_not_affect_hash() {
         let (one, other) = (replica(1), replica(2));
         write(&other, 7, 9, Some(b"kept: the newest at the threshold"));
         assert_ne!(hashed(&one), hashed(&other));
@@ -312,7 +321,7 @@ mod tests {
         write(&other, 9999, 5, Some(b"below a deletion"));
         assert_eq!(hashed(&one), hashed(&other));
         write(&other, 9999, 11, None);
-        assert_ne!(hashed(&one), hashed(&other), "above the threshold everything counts");
+        assert_ne!(hashed(&one), hashed(&other), "every version above the threshold is hashed");
     }
 
     fn three() -> RangeDescriptor {
@@ -320,7 +329,7 @@ mod tests {
         RangeDescriptor { replicas: [replica(1), replica(2), replica(3)].into_iter().collect(), ..descriptor() }
     }
 
-    fn said(hashes: &[(u64, u64, u64)]) -> Finding {
+    fn outcome(hashes: &[(u64, u64, u64)]) -> CheckOutcome {
         let hash = |(replica, applied, hash): &(u64, u64, u64)| ReplicaHash {
             replica: ReplicaId(*replica),
             applied: LogIndex(*applied),
@@ -331,44 +340,56 @@ mod tests {
     }
 
     #[test]
-    fn most_of_a_ranges_replicas_say_which_are_wrong() {
-        assert_eq!(said(&[(1, 9, 7), (2, 9, 7), (3, 9, 7)]), Finding::Same);
-        assert_eq!(said(&[(1, 9, 7), (2, 9, 8), (3, 9, 7)]), Finding::Wrong(vec![ReplicaId(2)]));
-        assert_eq!(said(&[(1, 9, 6), (2, 9, 8), (3, 9, 7)]), Finding::NoMajority);
-        assert_eq!(said(&[(1, 9, 7), (3, 9, 7)]), Finding::Incomplete, "the same as far as they were asked");
-        assert_eq!(said(&[(1, 9, 7), (3, 9, 8)]), Finding::Nothing, "the third will tell");
-        assert_eq!(said(&[(1, 9, 7), (2, 8, 7), (3, 9, 7)]), Finding::Nothing, "not at one index");
-        assert_eq!((said(&[(1, 9, 7)]), said(&[])), (Finding::Incomplete, Finding::Nothing));
-        assert_eq!(said(&[(1, 9, 7), (4, 9, 8), (2, 9, 7), (3, 9, 7)]), Finding::Same, "a stranger says nothing");
+    fn majority_identifies_inconsistent_replicas() {
+        assert_eq!(outcome(&[(1, 9, 7), (2, 9, 7), (3, 9, 7)]), CheckOutcome::Consistent);
+        assert_eq!(outcome(&[(1, 9, 7), (2, 9, 8), (3, 9, 7)]), CheckOutcome::Inconsistent(vec![ReplicaId(2)]));
+        assert_eq!(outcome(&[(1, 9, 6), (2, 9, 8), (3, 9, 7)]), CheckOutcome::NoMajority);
+        assert_eq!(outcome(&[(1, 9, 7), (3, 9, 7)]), CheckOutcome::Incomplete, "one voter did not report");
+        assert_eq!(
+            outcome(&[(1, 9, 7), (3, 9, 8)]),
+            CheckOutcome::Inconclusive,
+            "the third replica could produce a majority"
+        );
+        assert_eq!(
+            outcome(&[(1, 9, 7), (2, 8, 7), (3, 9, 7)]),
+            CheckOutcome::Inconclusive,
+            "the applied indexes differ"
+        );
+        assert_eq!((outcome(&[(1, 9, 7)]), outcome(&[])), (CheckOutcome::Incomplete, CheckOutcome::Inconclusive));
+        assert_eq!(
+            outcome(&[(1, 9, 7), (4, 9, 8), (2, 9, 7), (3, 9, 7)]),
+            CheckOutcome::Consistent,
+            "a non-member's hash is ignored"
+        );
     }
 
     #[test]
-    fn the_only_voter_is_the_same_as_itself_while_its_learners_are_being_filled() {
+    fn single_voter_is_consistent_without_learner_hashes() {
         let mut range = three();
         range.replicas[1..].iter_mut().for_each(|replica| replica.kind = ReplicaKind::Learner);
         let hash = |n| ReplicaHash { replica: ReplicaId(n), applied: LogIndex(9), hash: 7, pairs: 1 };
-        assert_eq!(compare(&range, &[hash(1)]), Finding::Same);
-        assert_eq!(compare(&range, &[hash(2), hash(3)]), Finding::Incomplete, "nobody of them votes");
-        assert_eq!(compare(&descriptor(), &[hash(1)]), Finding::Same);
+        assert_eq!(compare(&range, &[hash(1)]), CheckOutcome::Consistent);
+        assert_eq!(compare(&range, &[hash(2), hash(3)]), CheckOutcome::Incomplete, "only learners reported");
+        assert_eq!(compare(&descriptor(), &[hash(1)]), CheckOutcome::Consistent);
     }
 
     #[test]
-    fn a_survey_that_its_caller_ends_says_nothing() {
+    fn cancelled_hash_returns_none() {
         let mut left = 2;
-        let mut goes_on = |_| {
+        let mut should_continue = |_| {
             left -= 1;
             left > 0
         };
-        let survey = survey(&replica(1), &descriptor(), ReplicaId(1), LogIndex(5), &mut goes_on).unwrap();
-        assert_eq!((survey, left), (None, 0), "two of three chunks were read");
+        let result = hash_chunked(&replica(1), &descriptor(), ReplicaId(1), LogIndex(5), &mut should_continue).unwrap();
+        assert_eq!((result, left), (None, 0), "two of three chunks were read");
     }
 
     #[test]
-    fn the_first_chunk_that_differs_says_where() {
+    fn first_difference_locates_changed_chunk() {
         let (one, other) = (replica(1), replica(2));
-        assert_eq!(first_difference(&surveyed(&one), &surveyed(&other)), None);
+        assert_eq!(first_difference(&chunks_of(&one), &chunks_of(&other)), None);
         write(&other, 2500, 20, Some(b"flipped"));
-        let found = first_difference(&surveyed(&one), &surveyed(&other)).unwrap();
+        let found = first_difference(&chunks_of(&one), &chunks_of(&other)).unwrap();
         let (key, _) = keys::decode_version(&found).unwrap();
         assert!(key <= user(2500) && key > user(1000), "{key}");
     }

@@ -1,7 +1,12 @@
-//! The boundary of the fleet: all that can happen to it, and all that it can want.
+//! The inputs ([`Event`]) and outputs ([`Effect`]) of the raftstore.
 //!
-//! One turn of the shell's loop: take every waiting event, call `RaftStore::step` once, carry out the effects in order.
-//! If `RaftStore::has_work` says so, step again at once; else wait for an event or until `RaftStore::next_wake`.
+//! The raftstore does no I/O itself. An I/O layer (the node, the simulator or a test) drives it in a loop:
+//!
+//! 1. Take all pending events and call `RaftStore::step` once.
+//! 2. Execute the returned effects in order. The order carries the durability guarantees: for example, a reply follows
+//!    the engine write that it acknowledges.
+//! 3. If `RaftStore::has_work` is true, step again immediately. Otherwise wait for an event or until
+//!    `RaftStore::next_wake`.
 
 use std::time::Duration;
 
@@ -15,255 +20,268 @@ use flotilla_types::{
 
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
 
-/// The time of one step, as values.
+/// The clock readings that are used throughout one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
-    /// A fresh reading of the store's HLC, at or below its durable bound.
+    /// A fresh reading of the store's HLC, at or below the durable HLC upper bound.
     pub hlc: Timestamp,
-    /// Monotonic time since the process started; paces retries, decides nothing about safety (leases 1.5).
+    /// Monotonic time since the process started. It paces retries and timers; safety never depends on it
+    /// (docs/design/leases.md, 1.5).
     pub mono: Duration,
 }
 
-/// Names a request so that its answer finds the caller. Chosen by the shell; unique while it is open.
+/// Identifies a request so that its reply can be routed to the caller. The I/O layer assigns it, and it must be unique
+/// among the requests in flight.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallerId(pub u64);
 
-/// Names a submission to the log writer. Ascends by one with each `Effect::Append`.
+/// The sequence number of a submission to the log writer. Each [`Effect::Append`] increments it by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct AppendSeq(pub u64);
 
-/// Counts the engine changes of one boot: the first `Effect::Write` or `Effect::Ingest` that is carried out makes it 1.
+/// The number of engine changes since the store started. The first [`Effect::Write`] or [`Effect::Ingest`] has mark 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct FlushMark(pub u64);
 
-/// What can happen to a fleet.
+/// An input to the raftstore.
 #[derive(Debug)]
 pub enum Event {
-    /// Another store's message; its clock reading was taken in already.
+    /// A message arrived from another store. The I/O layer has already forwarded the HLC to the sender's clock reading.
     Message {
-        /// The sender.
+        /// The sending store.
         from: StoreId,
-        /// What it said.
+        /// The message.
         message: PeerMessage,
     },
-    /// A client's request, from this node's gateway or another's.
+    /// A client request arrived from the gateway on this node or on another one.
     Request {
-        /// Where the answer goes.
-        token: CallerId,
-        /// What is asked.
+        /// The id that the [`Effect::Reply`] will carry.
+        caller: CallerId,
+        /// The request.
         request: RangeRequest,
     },
-    /// The log writer synced all submissions up to and including this one.
+    /// The log writer has synced all submissions up to and including this one.
     Persisted(AppendSeq),
-    /// All engine writes up to this mark would survive a crash now.
+    /// All engine changes up to and including this mark are durable.
     Flushed(FlushMark),
-    /// The old log entries of these ranges keep log files from being deleted (`LogStore::purge`).
+    /// Old log entries of these ranges prevent log files from being deleted (see `LogStore::purge`).
     Pinned(Vec<RangeId>),
-    /// The liveness of this store durably left its support of a peer's epoch (leases 2.5): promises that rest on it may
-    /// be broken from now on.
-    SupportLeft {
-        /// Whose.
+    /// This store has durably withdrawn its support for an epoch of a peer. Replicas whose lead support depends on that
+    /// epoch may now vote for another leader (docs/design/leases.md, 2.5).
+    SupportWithdrawn {
+        /// The store that is no longer supported.
         peer: StoreId,
-        /// Which epoch.
+        /// The epoch for which support was withdrawn.
         epoch: u64,
     },
-    /// Epochs or hints changed: look at elections and sleep again.
+    /// Support epochs or hints changed, so elections and sleeping ranges must be re-evaluated.
     SupportChanged,
-    /// The connection of a lane to a peer broke, or messages to it were dropped because its queue was full.
+    /// A connection to this peer broke, or messages to it were dropped because its send queue was full.
     Unreachable(StoreId),
-    /// The frames of a snapshot arrived whole and lie in sorted files, ready to be ingested.
+    /// All frames of a snapshot were received and written to SSTs, which are ready for ingestion.
     SnapshotReceived {
-        /// What was announced.
+        /// The header that preceded the frames.
         header: SnapshotHeader,
-        /// Names of its sorted files, ready for `Effect::Ingest`.
+        /// The names of the SSTs, to be passed to [`Effect::Ingest`] or [`Effect::Discard`].
         files: Vec<String>,
     },
-    /// A snapshot that this store sent ended.
+    /// An outgoing snapshot transfer ended, successfully or not.
     SnapshotSent {
-        /// Which transfer.
+        /// The transfer.
         id: SnapshotId,
-        /// The receiver has verified all frames.
+        /// Whether the receiver verified all frames.
         delivered: bool,
     },
-    /// `Effect::Ingest` ended: the files are part of the engine, durably.
+    /// An [`Effect::Ingest`] completed: the SSTs are durably part of the engine.
     Ingested(SnapshotId),
-    /// A range's content could not be read, by a hash or a snapshot: its replica here is damaged.
+    /// A replica's data could not be read while it was being hashed or sent as a snapshot. The replica is quarantined.
     Damaged {
-        /// Which range.
+        /// The range.
         range: RangeId,
-        /// Which replica: another one is not meant.
+        /// The damaged replica. The event is ignored if the store now holds a different replica of the range.
         replica: ReplicaId,
-        /// What was found.
-        why: String,
+        /// A description of the read error.
+        reason: String,
     },
-    /// A check found the replica here to hold something else than most of its range (docs/design/durability.md, "Checking that
-    /// replicas agree").
-    Wrong {
-        /// Which range.
+    /// A consistency check found that the local replica differs from the majority of its range
+    /// (docs/design/durability.md, "Checking that replicas agree").
+    Inconsistent {
+        /// The range.
         range: RangeId,
-        /// Which replica: another one is not meant.
+        /// The inconsistent replica. The event is ignored if the store now holds a different replica of the range.
         replica: ReplicaId,
-        /// What was found.
-        why: String,
+        /// A description of the difference.
+        reason: String,
     },
-    /// A check found no majority among the replicas of a range, or found them the same again.
+    /// A consistency check found that no majority of a range's replicas agree, or that they agree again.
     Diverged {
-        /// Which range.
+        /// The range.
         range: RangeId,
-        /// Whether nobody may be served.
+        /// If true, the range rejects requests until a later check clears the flag.
         diverged: bool,
     },
-    /// `Effect::Confirm` was answered.
-    Confirmed {
-        /// Whose key was asked for.
+    /// The response to an [`Effect::LookupDescriptor`].
+    DescriptorFound {
+        /// The range that requested the lookup.
         range: RangeId,
-        /// The range that owns it, read consistently.
+        /// The descriptor of the range that owns the key, from a consistent read.
         current: RangeDescriptor,
     },
-    /// `Effect::Push` was answered, or given up. If the transaction has ended, its locks on the keys named were cleared.
+    /// An [`Effect::Push`] completed or timed out. If the pushed transaction has ended, its locks on the given keys
+    /// have been resolved.
     Pushed {
-        /// Whose request pushed.
+        /// The range that issued the push.
         range: RangeId,
-        /// Names the push.
+        /// The number that the [`Effect::Push`] carried.
         number: u64,
-        /// `None`: no answer came in time.
+        /// The outcome, or `None` if no response arrived in time.
         result: Option<PushResult>,
     },
-    /// The cluster's protected timestamps were read. A store that hears of none raises no GC threshold.
+    /// The cluster's protected timestamps were read. A store raises no GC threshold before the first such event.
     Protections(Protections),
-    /// The disk's watermark was passed, one way or the other.
+    /// Free disk space fell below the watermark (`true`) or rose above it again (`false`).
     DiskFull(bool),
-    /// How near the engine is to making writers wait, in percent (`Engine::backlog`).
+    /// The engine's flush and compaction backlog, in percent of the level at which it stalls writes (see
+    /// `Engine::backlog`).
     Backlog(u8),
-    /// Requests wait long for their turns, or do not any more: the processor is what the store has too little of.
+    /// The node became CPU-bound, so that requests queue for the CPU (`true`), or is no longer CPU-bound (`false`).
     Busy(bool),
-    /// The store is suspended or serves again (leases 1.4).
+    /// The store was suspended because its clock is not trusted (`true`), or resumed (`false`) (docs/design/leases.md,
+    /// 1.4).
     Suspended(bool),
-    /// The process is about to stop: hand all leaderships over. `RaftStore::led` tells when it is done.
+    /// The process is about to stop, so all leaderships must be transferred. The drain is complete when
+    /// `RaftStore::transferable_leaders` returns zero.
     Drain,
 }
 
-/// What a fleet can want. Carried out in order. Large parts of rare ones are boxed: each turn moves many effects.
+/// An action that the I/O layer executes for the raftstore, in the order returned.
+///
+/// Large payloads of rare variants are boxed to keep the enum small, because every iteration moves many effects.
 #[derive(Debug)]
 pub enum Effect {
-    /// Write to the engine before the next effect is carried out. A failure stops the store.
+    /// Write the batch to the engine before executing the next effect. A failure stops the store.
     Write(WriteBatch),
-    /// Give to the log writer; tell `Event::Persisted` when it is durable.
+    /// Submit operations to the log writer, and report [`Event::Persisted`] once they are durable.
     Append {
-        /// Names the submission.
-        ticket: AppendSeq,
-        /// What to write, atomically.
+        /// The sequence number of this submission.
+        seq: AppendSeq,
+        /// The operations, to be written atomically.
         ops: Vec<LogOp>,
-        /// What to send as soon as it is durable, as by `Effect::Send`.
+        /// Messages to send, as with [`Effect::Send`], as soon as the operations are durable.
         acks: Vec<(StoreId, PeerMessage)>,
     },
-    /// Send on the message's lane. May be dropped; then tell `Event::Unreachable`.
+    /// Send a message on the connection for its class. The message may be dropped, in which case report
+    /// [`Event::Unreachable`].
     Send {
-        /// To which store.
+        /// The destination store.
         to: StoreId,
-        /// What.
+        /// The message.
         message: PeerMessage,
     },
-    /// Answer a request. Exactly one for each `Event::Request`.
+    /// Reply to a request. Each [`Event::Request`] gets exactly one reply.
     Reply {
-        /// Whose.
-        token: CallerId,
-        /// The answer.
+        /// The id that the request carried.
+        caller: CallerId,
+        /// The response or the error.
         result: Result<RangeReply, RangeError>,
     },
-    /// Take an engine snapshot now, and stream its replicated spans to a store on the bulk lane. Tell
-    /// `Event::SnapshotSent` whatever happens.
+    /// Take an engine snapshot now and stream the range's replicated spans to a store over the bulk connection. Always
+    /// report [`Event::SnapshotSent`], even on failure.
     SendSnapshot {
-        /// To which store.
+        /// The destination store.
         to: StoreId,
-        /// Goes ahead of the frames.
+        /// The header, which is sent before the frames.
         header: Box<SnapshotHeader>,
     },
-    /// On the IO pool: flush the engine, then ingest the files. Tell `Event::Ingested`. A failure stops the store.
+    /// On the I/O pool, flush the engine and then ingest the SSTs. Report [`Event::Ingested`]. A failure stops the
+    /// store.
     Ingest {
-        /// Which transfer.
+        /// The transfer.
         id: SnapshotId,
-        /// The files of `Event::SnapshotReceived`.
+        /// The SSTs from [`Event::SnapshotReceived`].
         files: Vec<String>,
-        /// Files without pairs to be built first and ingested with the others: what the replica held beyond the
-        /// snapshot's span.
+        /// Additional SSTs to build and ingest together with `files`. They hold no key-value pairs and only delete the
+        /// data that the replica held outside the snapshot's span.
         cleared: Vec<SstFile>,
     },
-    /// The files of a refused snapshot may be deleted.
+    /// Delete the SSTs of a rejected snapshot.
     Discard {
-        /// The files of `Event::SnapshotReceived`.
+        /// The SSTs from [`Event::SnapshotReceived`].
         files: Vec<String>,
     },
-    /// Take an engine snapshot now, hash the range's replicated spans in the background, and keep the result for
-    /// whoever compares the replicas. Tell `Event::Damaged` if the spans cannot be read.
+    /// Take an engine snapshot now, hash the range's replicated spans in the background, and keep the result for the
+    /// consistency checker. Report [`Event::Damaged`] if the spans cannot be read.
     Hash {
-        /// What to hash.
+        /// The descriptor that defines the spans to hash.
         descriptor: Box<RangeDescriptor>,
-        /// By which replica.
+        /// The local replica.
         replica: ReplicaId,
-        /// For which check.
+        /// The consistency check that requested the hash.
         check: CheckId,
-        /// Applied index that the snapshot shows.
+        /// The applied index that the engine snapshot reflects.
         applied: flotilla_types::LogIndex,
     },
-    /// A replica of this span was destroyed, durably: its space may come back. Whoever lives there by now keeps all of it.
+    /// Compact the span of a replica whose destruction is durable, to reclaim its disk space. Another replica may own
+    /// the span by now, and its data must be preserved.
     Reclaim {
-        /// The logical keys.
+        /// The span, in logical keys.
         span: KeySpan,
     },
-    /// A range's threshold would survive a crash: give it to `Engine::gc`, and have the span collected if the garbage is
-    /// worth it.
+    /// Pass a GC threshold that is now durable to `Engine::gc`, and compact the span if it holds enough garbage.
     PublishGc {
-        /// The logical keys.
+        /// The span, in logical keys.
         span: KeySpan,
-        /// Reads at or below are refused.
+        /// The GC threshold. Reads at or below it are rejected.
         threshold: Timestamp,
-        /// About how many bytes the range's leader thinks will go; 0 if nobody looked.
+        /// The leader's estimate of the collectable bytes, or 0 if there is no estimate.
         garbage: u64,
     },
-    /// A replica of this span is destroyed: nothing in it goes by a threshold, until the next one is published.
+    /// Remove the GC threshold of a destroyed replica's span. Compactions collect no versions there until another
+    /// threshold is published.
     WithdrawGc {
-        /// The logical keys.
+        /// The span, in logical keys.
         span: KeySpan,
     },
-    /// Flush the engine soon: something waits for a mark.
+    /// Flush the engine soon, because an action is waiting for a flush mark.
     Flush,
-    /// This store leads the range and its descriptor is new, or it just became leader: keep the addressing records true.
-    Lead {
-        /// The descriptor.
+    /// Bring the range's addressing records up to date. Emitted when the local replica becomes leader, and when it
+    /// applies a new descriptor as leader.
+    PublishDescriptor {
+        /// The range's current descriptor.
         descriptor: Box<RangeDescriptor>,
     },
-    /// Read the addressing record of the range that owns the key, consistently, and tell `Event::Confirmed`. If it cannot
-    /// be read, tell nothing: the fleet asks again.
-    Confirm {
-        /// Who asks.
+    /// Look up the range that owns a key with a consistent read of the addressing records, and report
+    /// [`Event::DescriptorFound`]. On failure report nothing; the raftstore retries.
+    LookupDescriptor {
+        /// The range that requests the lookup.
         range: RangeId,
-        /// Its start key.
+        /// The start key of that range.
         key: Key,
     },
-    /// A transaction stands in the way of a request: ask the record at its anchor, bringing along who waits for the pusher.
-    /// If it has ended, clear its locks on these keys. Tell `Event::Pushed`; it may be lost: the fleet pushes again.
+    /// Push a transaction that blocks a request: send the push to the transaction's record at its anchor, together with
+    /// the transactions that wait for the pusher. If the transaction has ended, resolve its locks on `keys`. Report
+    /// [`Event::Pushed`]. The event may be lost, in which case the raftstore pushes again.
     Push {
-        /// Whose request pushes.
+        /// The range that issues the push.
         range: RangeId,
-        /// Names the push.
+        /// Identifies the push within the range. It is echoed in [`Event::Pushed`].
         number: u64,
-        /// Where the transaction stands in the way.
+        /// The keys on which the transaction's locks block the request.
         keys: Vec<Key>,
-        /// What to ask.
+        /// The push request.
         push: Box<PushTxn>,
     },
-    /// The set of stores that share a range with this one changed: liveness must know.
+    /// The set of stores that share a range with this one changed. Pass the new set to store liveness.
     Peers(std::collections::BTreeSet<StoreId>),
-    /// A replica is out of order and waits to be replaced; a person may want to know.
-    Lost {
-        /// Range.
+    /// A replica was quarantined and must be replaced. Report this to the operator.
+    Quarantined {
+        /// The range.
         range: RangeId,
-        /// What happened.
-        why: String,
+        /// Why the replica was quarantined.
+        reason: String,
     },
-    /// Something to be counted: a metric's name and by how much.
+    /// Increment the named counter by the given amount.
     Count(&'static str, u64),
-    /// Something that took time: a histogram's name and how long.
-    Took(&'static str, Duration),
+    /// Record a duration in the named histogram.
+    Timing(&'static str, Duration),
 }

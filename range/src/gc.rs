@@ -1,47 +1,51 @@
-//! When a range's old versions may go: the settings, how high the threshold may be, and what there is to gain.
+//! MVCC garbage collection policy: the settings, the upper limit for a range's GC threshold, and the garbage estimate.
 //!
-//! The leader alone decides (`replica/gc`), by its clock and by an estimate of the garbage; the threshold is in force
-//! where and when the command was applied. What became of it on a disk is each store's own business
-//! (`flotilla_storage::gc`).
+//! Only the leader decides to raise the threshold (`replica::gc`), based on its clock and its estimate of the garbage.
+//! The new threshold takes effect on each replica when that replica applies the command. Each store then removes the
+//! old versions from disk independently (`flotilla_storage::gc`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{Timestamp, nanoseconds};
 
-/// Steps in which garbage ripens, and how many are told apart at most.
-const STEPS_PER_TTL: u64 = 32;
-const STEPS_MAX: usize = 128;
+/// The number of buckets per TTL in a [`GarbageByAge`], and the maximum number of buckets that it keeps.
+const BUCKETS_PER_TTL: u64 = 32;
+const MAX_BUCKETS: usize = 128;
 
-/// When old versions go.
+/// Settings for MVCC garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcConfig {
-    /// For how long a version can be read after it was overwritten or deleted. Longer than clocks differ, and at least
-    /// four times as long as a client may send a request again: its version is the record that it was done.
+    /// How long a version stays readable after it was overwritten or deleted.
+    ///
+    /// The TTL must exceed the maximum clock offset. It must also be at least four times the client retry window,
+    /// because a retry is deduplicated by finding the version that the first attempt wrote.
     pub ttl: Duration,
-    /// Between two looks of a leader at whether raising the threshold is worth it.
-    pub every: Duration,
-    /// So many bytes of garbage are worth it.
-    pub worth_bytes: u64,
-    /// So many delete markers are worth a walk over the range by each of its replicas.
-    pub worth_markers: u64,
+    /// How often a leader checks whether raising the threshold is worthwhile.
+    pub interval: Duration,
+    /// The estimated garbage, in bytes, at which raising the threshold is worthwhile.
+    pub min_garbage_bytes: u64,
+    /// The number of collectable MVCC tombstones at which every replica of the range runs tombstone GC.
+    pub min_tombstones: u64,
 }
 
 impl GcConfig {
-    /// How long versions can be read, unless said otherwise.
+    /// The default TTL.
     pub const TTL: Duration = Duration::from_secs(4 * 3600);
 }
 
 impl Default for GcConfig {
     fn default() -> Self {
-        Self { ttl: Self::TTL, every: Duration::from_secs(600), worth_bytes: 1 << 20, worth_markers: 4096 }
+        Self { ttl: Self::TTL, interval: Duration::from_secs(600), min_garbage_bytes: 1 << 20, min_tombstones: 4096 }
     }
 }
 
-/// How high a range's threshold may be (docs/design/durability.md, "Old versions"). `now`: the present, or when the protections were read.
-/// `protected`: the least timestamp that somebody protects in the range. `lock`: the oldest lock of the range: its transaction may
-/// still commit there, and read.
-pub(crate) fn highest(
+/// Returns the highest GC threshold that a range may have (docs/design/durability.md, "Old versions").
+///
+/// The result is at most `now - ttl`, where `now` is the current time or the time at which the protected timestamps
+/// were read. It is also below `protected`, the lowest protected timestamp in the range, and below `lock`, the
+/// timestamp of the range's oldest lock, whose transaction may still read and commit there.
+pub(crate) fn max_threshold(
     now: Timestamp,
     ttl: Duration,
     protected: Option<Timestamp>,
@@ -51,7 +55,7 @@ pub(crate) fn highest(
     below.fold(now.minus(ttl), Timestamp::min)
 }
 
-/// The highest timestamp below this one; zero has none.
+/// Returns the timestamp immediately before `timestamp`, saturating at zero.
 fn before(timestamp: Timestamp) -> Timestamp {
     match (timestamp.logical.checked_sub(1), timestamp.wall.checked_sub(1)) {
         (Some(logical), _) => Timestamp { wall: timestamp.wall, logical },
@@ -60,25 +64,27 @@ fn before(timestamp: Timestamp) -> Timestamp {
     }
 }
 
-/// Garbage, in bytes or in markers, by when it became garbage: when what hides it was written. An estimate, and of bounded size.
+/// A histogram of garbage (bytes or MVCC tombstones) by the time at which it became garbage, which is when the newer
+/// version was written. The histogram is an estimate and has a bounded size.
 #[derive(Debug, Default)]
-pub(crate) struct Ages(BTreeMap<u64, u64>);
+pub(crate) struct GarbageByAge(BTreeMap<u64, u64>);
 
-impl Ages {
+impl GarbageByAge {
     pub(crate) const NONE: Self = Self(BTreeMap::new());
 
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// So much became garbage at a time. It counts as a little younger than it is.
-    pub(crate) fn add(&mut self, ttl: Duration, at: Timestamp, bytes: u64) {
-        if bytes == 0 {
+    /// Records garbage that was created at `at`. The time is rounded up to the end of its bucket, so garbage never
+    /// counts as collectable too early.
+    pub(crate) fn add(&mut self, ttl: Duration, at: Timestamp, amount: u64) {
+        if amount == 0 {
             return;
         }
-        let step = (nanoseconds(ttl) / STEPS_PER_TTL).max(1);
-        *self.0.entry((at.wall / step).saturating_add(1).saturating_mul(step)).or_default() += bytes;
-        while self.0.len() > STEPS_MAX
+        let width = (nanoseconds(ttl) / BUCKETS_PER_TTL).max(1);
+        *self.0.entry((at.wall / width).saturating_add(1).saturating_mul(width)).or_default() += amount;
+        while self.0.len() > MAX_BUCKETS
             && let Some((_, oldest)) = self.0.pop_first()
             && let Some(mut next) = self.0.first_entry()
         {
@@ -86,12 +92,12 @@ impl Ages {
         }
     }
 
-    /// What a threshold would let go.
+    /// Returns the amount of garbage that `threshold` would make collectable.
     pub(crate) fn up_to(&self, threshold: Timestamp) -> u64 {
-        self.0.range(..=threshold.wall).map(|(_, bytes)| bytes).sum()
+        self.0.range(..=threshold.wall).map(|(_, amount)| amount).sum()
     }
 
-    /// That went.
+    /// Removes the garbage that `threshold` has made collectable.
     pub(crate) fn forget(&mut self, threshold: Timestamp) {
         self.0 = self.0.split_off(&threshold.wall.saturating_add(1));
     }
@@ -106,23 +112,23 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_stays_below_what_somebody_needs() {
+    fn threshold_stays_below_protections_and_locks() {
         let (now, ttl) = (at(1000), Duration::from_nanos(100));
-        assert_eq!(highest(now, ttl, None, None), at(900));
-        assert_eq!(highest(now, ttl, Some(at(950)), Some(at(990))), at(900));
-        assert_eq!(highest(now, ttl, None, Some(at(900))), Timestamp { wall: 899, logical: u32::MAX });
+        assert_eq!(max_threshold(now, ttl, None, None), at(900));
+        assert_eq!(max_threshold(now, ttl, Some(at(950)), Some(at(990))), at(900));
+        assert_eq!(max_threshold(now, ttl, None, Some(at(900))), Timestamp { wall: 899, logical: u32::MAX });
         assert_eq!(
-            highest(now, ttl, Some(Timestamp { wall: 7, logical: 3 }), Some(at(900))),
+            max_threshold(now, ttl, Some(Timestamp { wall: 7, logical: 3 }), Some(at(900))),
             Timestamp { wall: 7, logical: 2 }
         );
-        assert_eq!(highest(now, ttl, Some(Timestamp::ZERO), None), Timestamp::ZERO);
-        assert_eq!(highest(at(5), ttl, None, None), Timestamp::ZERO);
+        assert_eq!(max_threshold(now, ttl, Some(Timestamp::ZERO), None), Timestamp::ZERO);
+        assert_eq!(max_threshold(at(5), ttl, None, None), Timestamp::ZERO);
     }
 
     #[test]
-    fn garbage_counts_once_it_is_old_enough_and_until_it_went() {
+    fn garbage_counts_from_its_bucket_until_collected() {
         let ttl = Duration::from_nanos(320);
-        let mut ages = Ages::default();
+        let mut ages = GarbageByAge::default();
         ages.add(ttl, at(1005), 7);
         ages.add(ttl, at(1007), 1);
         ages.add(ttl, at(1100), 2);
@@ -134,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn however_long_it_ripens_the_estimate_stays_small_and_whole() {
+    fn histogram_stays_bounded_and_keeps_its_total() {
         let ttl = Duration::from_nanos(320);
-        let mut ages = Ages::default();
+        let mut ages = GarbageByAge::default();
         (0..10_000).for_each(|n| ages.add(ttl, at(n * 10), 1));
-        assert!(ages.0.len() <= STEPS_MAX);
+        assert!(ages.0.len() <= MAX_BUCKETS);
         assert_eq!(ages.up_to(Timestamp::MAX), 10_000);
     }
 }

@@ -99,7 +99,7 @@ impl IterationOutput {
         let mut effects = self.done;
         effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flush.count());
         flush.wait(self.acts);
-        effects.extend(append.map(|ticket| Effect::Append { ticket, ops: self.log_ops, acks: self.acks }));
+        effects.extend(append.map(|ticket| Effect::Append { seq: ticket, ops: self.log_ops, acks: self.acks }));
         effects.extend(self.messages.into_iter().map(|(to, message)| Effect::Send { to, message }));
         let beats = self.beats.into_iter().map(|(to, beats)| (to, PeerMessage::Beats(beats)));
         let replies = self.beat_replies.into_iter().map(|(to, replies)| (to, PeerMessage::BeatReplies(replies)));

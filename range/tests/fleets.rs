@@ -24,7 +24,7 @@ fn three_stores_elect_leaders_and_keep_what_they_acknowledge() {
     world.run_until("all replicas agree", |world| {
         let user = |node: &Node| {
             let status = node.fleet.status_of(USER).unwrap();
-            (status.applied, status.sum)
+            (status.applied, status.checksum)
         };
         world.nodes.values().map(user).collect::<BTreeSet<_>>().len() == 1
     });
@@ -207,7 +207,7 @@ fn a_replica_that_is_lost_answers_all_that_wait_for_it() {
     assert_eq!(world.lost, [USER], "it is told once");
     let fleet = &world.nodes[&leader].fleet;
     let replica = fleet.status_of(USER).unwrap().descriptor.on_store(leader).unwrap().replica;
-    assert_eq!(fleet.out_of_order(), [(USER, replica)], "and to be replaced");
+    assert_eq!(fleet.unhealthy_replicas(), [(USER, replica)], "and to be replaced");
 }
 
 #[test]

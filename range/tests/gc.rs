@@ -16,7 +16,8 @@ use crate::world::txns::{header, meta, now};
 use crate::world::{USER, World, put, text, user};
 
 const TTL: Duration = Duration::from_secs(10);
-const SHORT: GcConfig = GcConfig { ttl: TTL, every: Duration::from_secs(2), worth_bytes: 1, worth_markers: u64::MAX };
+const SHORT: GcConfig =
+    GcConfig { ttl: TTL, interval: Duration::from_secs(2), min_garbage_bytes: 1, min_tombstones: u64::MAX };
 
 fn world() -> World {
     World::with_gc(SHORT)
@@ -242,7 +243,7 @@ fn a_leader_with_room_lets_old_versions_go_for_a_followers_full_disk() {
 
 #[test]
 fn on_a_full_disk_a_leader_that_fell_asleep_too_soon_finds_what_the_terms_before_left() {
-    let mut world = World::with_gc(GcConfig { every: Duration::from_secs(20), ..SHORT });
+    let mut world = World::with_gc(GcConfig { interval: Duration::from_secs(20), ..SHORT });
     world.write(1, put("k", "1")).unwrap();
     world.write(2, put("k", "2")).unwrap();
     let heir = world.follower();
@@ -273,7 +274,7 @@ fn a_replica_that_comes_by_a_snapshot_has_the_threshold() {
 
 #[test]
 fn delete_markers_go_with_what_they_hide_without_a_compaction() {
-    let mut world = World::with_gc(GcConfig { worth_markers: 2, ..SHORT });
+    let mut world = World::with_gc(GcConfig { min_tombstones: 2, ..SHORT });
     world.write(1, put("a", "1")).unwrap();
     world.write(2, put("b", "1")).unwrap();
     world.write(3, put("b", "2")).unwrap();

@@ -114,7 +114,7 @@ fn a_store_that_drains_ends_up_leading_nothing() {
     let leader = world.leader(USER).unwrap();
     world.nodes.get_mut(&leader).unwrap().events.push(Event::Drain);
     let began = world.time;
-    world.run_until("it leads nothing", |world| world.nodes[&leader].fleet.led() == 0);
+    world.run_until("it leads nothing", |world| world.nodes[&leader].fleet.leader_count() == 0);
     assert!(world.time - began < Duration::from_secs(1));
     world.kill(leader);
     world.write(2, put("k", "2")).unwrap();
@@ -129,7 +129,9 @@ fn what_a_store_led_that_drains_is_shared_among_the_others() {
         world.run_until("the hand-over", |world| world.leader(range) == Some(drains));
     }
     world.nodes.get_mut(&drains).unwrap().events.push(Event::Drain);
-    world.run_until("both others lead some", |world| rest.iter().all(|store| world.nodes[store].fleet.led() > 0));
+    world.run_until("both others lead some", |world| {
+        rest.iter().all(|store| world.nodes[store].fleet.leader_count() > 0)
+    });
 }
 
 #[test]
@@ -140,7 +142,7 @@ fn a_drain_is_not_done_before_who_waits_for_the_next_leader_was_answered() {
     world.nodes.get_mut(&leader).unwrap().events.push(Event::Drain);
     world.tick();
     let token = world.ask(leader, get("k"));
-    world.run_until("the drain", |world| world.nodes[&leader].fleet.led_with_heirs() == 0);
+    world.run_until("the drain", |world| world.nodes[&leader].fleet.transferable_leaders() == 0);
     assert!(world.answers.contains_key(&token));
 }
 

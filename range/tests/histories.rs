@@ -132,7 +132,7 @@ fn run(seed: u64) -> Run {
             down = None;
         }
         world.tick();
-        run.asleep += usize::from(world.nodes.values().any(|node| !node.down && node.fleet.asleep() > 0));
+        run.asleep += usize::from(world.nodes.values().any(|node| !node.down && node.fleet.asleep_count() > 0));
         let now = world.time;
         let ended: Vec<_> = open
             .iter()

@@ -232,10 +232,10 @@ fn a_pinned_log_is_given_up_and_who_was_away_gets_a_snapshot() {
     world.flush(follower);
     world.tick();
     assert!(log(&world, follower.0).0 >= first, "nobody gets from the leader what the follower would keep");
-    assert!(world.nodes[&leader].fleet.behind() > 0, "the range cannot do without the two others");
+    assert!(world.nodes[&leader].fleet.lagging_voters() > 0, "the range cannot do without the two others");
     world.restart(away);
     world.run_until("it catches up", |world| log(world, away.0).1 == log(world, leader.0).1);
-    world.run_until("it is not behind any more", |world| world.nodes[&leader].fleet.behind() == 0);
+    world.run_until("it is not behind any more", |world| world.nodes[&leader].fleet.lagging_voters() == 0);
     assert!(world.snapshots > 0);
     world.kill(leader);
     read_all(&mut world, 40);
@@ -259,7 +259,8 @@ fn a_state_that_was_not_written_yet_does_not_land_on_that_of_a_snapshot() {
     world.during_ingest = Some(Event::Pinned(vec![USER]));
     write_some(&mut world, 33, 1);
     world.run_until("the snapshot is in place", |world| world.during_ingest.is_none());
-    let applied = |world: &World| world.nodes[&away].fleet.status_of(USER).map(|status| (status.applied, status.sum));
+    let applied =
+        |world: &World| world.nodes[&away].fleet.status_of(USER).map(|status| (status.applied, status.checksum));
     let before = applied(&world);
     world.flush(away);
     world.kill(away);
@@ -360,7 +361,7 @@ fn damage_found_in_a_removed_replica_does_not_cost_the_store_its_next_one() {
     let next = replica(&world);
     world.may_lose = Some(store);
     for (replica, lost) in [(former, vec![]), (next, vec![USER])] {
-        world.nodes.get_mut(&store).unwrap().push(Event::Damaged { range: USER, replica, why: "rot".to_owned() });
+        world.nodes.get_mut(&store).unwrap().push(Event::Damaged { range: USER, replica, reason: "rot".to_owned() });
         world.tick();
         assert_eq!(world.lost, lost);
     }
@@ -399,7 +400,11 @@ fn a_replica_that_lost_its_log_does_not_begin_anew_under_its_old_id() {
     world.may_lose = Some(hurt);
     world.restart(hurt);
     assert_eq!(world.lost, [USER]);
-    assert_eq!(world.nodes[&hurt].fleet.out_of_order(), [(USER, head.replica)], "whoever places replicas can see it");
+    assert_eq!(
+        world.nodes[&hurt].fleet.unhealthy_replicas(),
+        [(USER, head.replica)],
+        "whoever places replicas can see it"
+    );
     write_some(&mut world, 10, 5);
     world.pass(Duration::from_secs(5));
     assert!(!holders(&world).contains(&hurt.0), "it takes part in nothing");
@@ -407,7 +412,7 @@ fn a_replica_that_lost_its_log_does_not_begin_anew_under_its_old_id() {
     world.move_to(&others);
     world.move_to(&[1, 2, 3]);
     world.run_until("a new replica", |world| holders(world) == [1, 2, 3]);
-    assert!(world.nodes[&hurt].fleet.out_of_order().is_empty(), "it was replaced");
+    assert!(world.nodes[&hurt].fleet.unhealthy_replicas().is_empty(), "it was replaced");
     read_all(&mut world, 15);
 }
 

@@ -11,11 +11,11 @@ use crate::world::{USER, World, get, put, text};
 const RANGES: usize = 4_000;
 
 fn asleep(world: &World) -> usize {
-    world.nodes.values().filter(|node| !node.down).map(|node| node.fleet.asleep()).sum()
+    world.nodes.values().filter(|node| !node.down).map(|node| node.fleet.asleep_count()).sum()
 }
 
 fn all_asleep(world: &World) -> bool {
-    world.nodes.values().filter(|node| !node.down).all(|node| node.fleet.asleep() == node.fleet.count())
+    world.nodes.values().filter(|node| !node.down).all(|node| node.fleet.asleep_count() == node.fleet.replica_count())
 }
 
 fn settled() -> World {
@@ -148,7 +148,7 @@ fn a_store_that_stops_hands_over_what_it_leads_in_its_sleep() {
     let mut world = settled();
     let leader = world.leader(USER).unwrap();
     world.nodes.get_mut(&leader).unwrap().push(Event::Drain);
-    world.run_until("it leads nothing", |world| world.nodes[&leader].fleet.led() == 0);
+    world.run_until("it leads nothing", |world| world.nodes[&leader].fleet.leader_count() == 0);
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
 }
 
@@ -173,7 +173,8 @@ fn thousands_of_idle_ranges_cost_three_stores_next_to_nothing_and_a_dead_store_w
     let mut world = World::with_ranges(RANGES as u64);
     let all = |world: &World, stores: &[u64]| {
         stores.iter().map(|store| &world.nodes[&StoreId(*store)]).all(|node| {
-            node.fleet.asleep() == node.fleet.count() && node.fleet.status().iter().all(|range| range.leader.is_some())
+            node.fleet.asleep_count() == node.fleet.replica_count()
+                && node.fleet.status().iter().all(|range| range.leader.is_some())
         })
     };
     for _ in 0..40 {
@@ -183,7 +184,7 @@ fn thousands_of_idle_ranges_cost_three_stores_next_to_nothing_and_a_dead_store_w
         }
     }
     assert!(all(&world, &[1, 2, 3]), "all sleep, and know who leads");
-    let led: Vec<_> = world.nodes.values().map(|node| node.fleet.led()).collect();
+    let led: Vec<_> = world.nodes.values().map(|node| node.fleet.leader_count()).collect();
     assert_eq!(led.iter().sum::<usize>(), RANGES + 5, "{led:?}");
     let (sent, began) = (world.range_messages, std::time::Instant::now());
     world.pass(Duration::from_secs(20));
@@ -196,9 +197,9 @@ fn thousands_of_idle_ranges_cost_three_stores_next_to_nothing_and_a_dead_store_w
     for _ in 0..40 {
         world.pass(Duration::from_millis(250));
         let node = &world.nodes[&StoreId(2)].fleet;
-        most_awake = most_awake.max(node.count() - node.asleep());
+        most_awake = most_awake.max(node.replica_count() - node.asleep_count());
     }
     assert!(most_awake <= led[0] + 200, "{most_awake} ranges woke; the dead store led {}", led[0]);
-    let led: usize = [2, 3].iter().map(|store| world.nodes[&StoreId(*store)].fleet.led()).sum();
+    let led: usize = [2, 3].iter().map(|store| world.nodes[&StoreId(*store)].fleet.leader_count()).sum();
     assert_eq!(led, RANGES + 5);
 }

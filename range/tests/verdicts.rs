@@ -13,7 +13,7 @@ fn wrong(world: &mut World, store: StoreId) {
     let replica = world.descriptor().unwrap().on_store(store).unwrap().replica;
     world.may_lose = Some(store);
     let why = "it holds something else".to_owned();
-    world.nodes.get_mut(&store).unwrap().push(Event::Wrong { range: USER, replica, why });
+    world.nodes.get_mut(&store).unwrap().push(Event::Inconsistent { range: USER, replica, reason: why });
 }
 
 fn tell_diverged(world: &mut World, range: RangeId, diverged: bool) {
@@ -48,7 +48,7 @@ fn a_leader_that_is_wrong_hands_over_before_it_is_given_up() {
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
     world.write(2, put("k", "2")).unwrap();
     let status = world.nodes[&leader].fleet.status_of(USER).unwrap();
-    assert!(status.is_lost);
+    assert!(status.is_quarantined);
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn a_verdict_on_another_replica_is_not_taken() {
     let leader = world.leader(USER).unwrap();
     let other = world.descriptor().unwrap().next_replica;
     let why = "it was replaced meanwhile".to_owned();
-    world.nodes.get_mut(&leader).unwrap().push(Event::Wrong { range: USER, replica: other, why });
+    world.nodes.get_mut(&leader).unwrap().push(Event::Inconsistent { range: USER, replica: other, reason: why });
     (0..1000).for_each(|_| world.tick());
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
 }

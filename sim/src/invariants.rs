@@ -48,9 +48,9 @@ impl Invariants {
                 continue;
             }
             let sums = self.sums.entry(id).or_default();
-            let known = *sums.entry(range.applied).or_insert(range.sum);
-            if known != range.sum {
-                let (at, sum) = (range.applied, range.sum);
+            let known = *sums.entry(range.applied).or_insert(range.checksum);
+            if known != range.checksum {
+                let (at, sum) = (range.applied, range.checksum);
                 return Err(format!("{id} on {store} applied other commands: sum {sum:x} at {at}, not {known:x}"));
             }
             if sums.len() > SUMS_MAX {

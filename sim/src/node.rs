@@ -74,8 +74,8 @@ const fn old_versions(seed: u64) -> GcConfig {
         1 => Duration::from_secs(8),
         _ => Duration::from_secs(20),
     };
-    let worth_markers = if seed.is_multiple_of(2) { 3 } else { u64::MAX };
-    GcConfig { ttl, every: Duration::from_millis(500 + seed % 7 * 500), worth_bytes: 1, worth_markers }
+    let min_tombstones = if seed.is_multiple_of(2) { 3 } else { u64::MAX };
+    GcConfig { ttl, interval: Duration::from_millis(500 + seed % 7 * 500), min_garbage_bytes: 1, min_tombstones }
 }
 
 /// Reads the log for a fleet.
@@ -335,7 +335,7 @@ impl Host {
         let mut peers = None;
         for effect in effects {
             match effect {
-                Effect::Append { ticket, ops, acks } => self.submit(env, ops, Submitter::RaftStore(ticket, acks)),
+                Effect::Append { seq: ticket, ops, acks } => self.submit(env, ops, Submitter::RaftStore(ticket, acks)),
                 Effect::Peers(stores) => {
                     if let Some(node) = &mut self.node {
                         node.suspicion.peers = stores.len();
@@ -345,13 +345,13 @@ impl Host {
                 Effect::Send { to, message } => {
                     env.wants.push(Want::Send { to, sent, post: Post::Range(message) });
                 }
-                Effect::Reply { token, result } => env.wants.push(Want::Answer { token, sent, result }),
-                Effect::Lead { descriptor } => env.wants.push(Want::Lead(*descriptor)),
-                Effect::Confirm { range, key } => env.wants.push(Want::Confirm(range, key)),
+                Effect::Reply { caller: token, result } => env.wants.push(Want::Answer { token, sent, result }),
+                Effect::PublishDescriptor { descriptor } => env.wants.push(Want::Lead(*descriptor)),
+                Effect::LookupDescriptor { range, key } => env.wants.push(Want::Confirm(range, key)),
                 Effect::Push { range, number, keys, push } => {
                     env.wants.push(Want::Push { range, number, keys, push });
                 }
-                Effect::Lost { range, why } => env.wants.push(Want::Lost { range, why }),
+                Effect::Quarantined { range, reason: why } => env.wants.push(Want::Lost { range, why }),
                 Effect::Count(what, by) => env.wants.push(Want::Count(what, by)),
                 Effect::Flush => {
                     let soon = Duration::from_millis(env.random.random_range(2..40));
@@ -527,7 +527,7 @@ impl Host {
                     LivenessEffect::Send(to, message) => self.send_liveness(env, to, message),
                     LivenessEffect::SupportLeft(peer, epoch) => {
                         env.wants.push(Want::Count("support left", 1));
-                        self.tell(env, Event::SupportLeft { peer, epoch });
+                        self.tell(env, Event::SupportWithdrawn { peer, epoch });
                     }
                     LivenessEffect::ViewChanged => changed = true,
                 }

@@ -369,7 +369,7 @@ impl World {
                 self.numbers += 1;
                 let token = CallerId(self.numbers);
                 self.open.insert(token, (from, to, call));
-                self.tell(to, Event::Request { token, request });
+                self.tell(to, Event::Request { caller: token, request });
             }
             Post::Reply(call, result) => {
                 let hit = |ambush: &Ambush| result.as_ref().is_ok_and(|reply| ambush.waits_for(&reply.reply));
@@ -443,7 +443,7 @@ impl World {
                 }
                 Wish::Confirmed { gateway, range, current } => {
                     self.trace.count("records confirmed");
-                    self.tell(gateway, Event::Confirmed { range, current: *current });
+                    self.tell(gateway, Event::DescriptorFound { range, current: *current });
                 }
                 Wish::Pushed { gateway, range, number, result } => {
                     self.trace.count("pushes answered");
@@ -495,7 +495,7 @@ impl World {
         self.numbers += 1;
         let token = CallerId(self.numbers);
         self.open.insert(token, (store, store, call));
-        self.tell(store, Event::Request { token, request: RangeRequest { range, timeout: patience, command } });
+        self.tell(store, Event::Request { caller: token, request: RangeRequest { range, timeout: patience, command } });
         let told = Arc::new(Mutex::new(None));
         let tell = Arc::clone(&told);
         self.executor.spawn(store, async move {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_kv::{KvError, Router};
-use flotilla_range::check::{Finding, Survey, compare, first_difference};
+use flotilla_range::check::{CheckOutcome, ChunkedHash, compare, first_difference};
 use flotilla_storage::keys;
 use flotilla_types::{CheckId, Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaHash, ReplicaId, StoreId};
 use futures::StreamExt as _;
@@ -63,16 +63,16 @@ struct Known {
 
 impl Known {
     /// How long its next check can wait after what this one found; nothing if it could not be made.
-    fn pause(&mut self, found: Option<&Finding>, every: Duration) -> Duration {
+    fn pause(&mut self, found: Option<&CheckOutcome>, every: Duration) -> Duration {
         match found {
-            Some(Finding::Same) => (self.differs, self.diverged) = (false, false),
-            Some(Finding::Wrong(_)) => self.differs = true,
-            Some(Finding::NoMajority) => (self.differs, self.diverged) = (true, true),
-            Some(Finding::Nothing | Finding::Incomplete) | None => {}
+            Some(CheckOutcome::Consistent) => (self.differs, self.diverged) = (false, false),
+            Some(CheckOutcome::Inconsistent(_)) => self.differs = true,
+            Some(CheckOutcome::NoMajority) => (self.differs, self.diverged) = (true, true),
+            Some(CheckOutcome::Inconclusive | CheckOutcome::Incomplete) | None => {}
         }
         let pause = match found {
             _ if self.diverged => AGAIN,
-            Some(Finding::Nothing) | None => SOON,
+            Some(CheckOutcome::Inconclusive) | None => SOON,
             Some(_) => every,
         };
         pause.min(every)
@@ -165,7 +165,7 @@ impl ConsistencyChecker {
     }
 
     /// One range: has it hashed, compares, and has done what follows.
-    async fn check(&self, start: &Key) -> Result<Finding, KvError> {
+    async fn check(&self, start: &Key) -> Result<CheckOutcome, KvError> {
         let check = CheckId(rand::random());
         let deadline = self.store.clock().mono() + CHECK_TIME;
         let range = self.router.check(start, check, deadline).await?;
@@ -175,10 +175,10 @@ impl ConsistencyChecker {
         let finding = compare(&range, &hashes);
         metrics::counter!("flotilla_range_checks_total", "found" => label(&finding)).increment(1);
         match &finding {
-            Finding::Nothing | Finding::Incomplete => {}
-            Finding::Same => self.tell_diverged(&range, false).await,
-            Finding::Wrong(wrong) => self.replace(&range, wrong, &surveys).await,
-            Finding::NoMajority => {
+            CheckOutcome::Inconclusive | CheckOutcome::Incomplete => {}
+            CheckOutcome::Consistent => self.tell_diverged(&range, false).await,
+            CheckOutcome::Inconsistent(wrong) => self.replace(&range, wrong, &surveys).await,
+            CheckOutcome::NoMajority => {
                 let other = surveys.iter().find(|survey| survey.hash.hash != surveys[0].hash.hash);
                 let differs = other.and_then(|other| first_difference(&surveys[0].chunks, &other.chunks));
                 let differs = differs.map_or_else(String::new, |key| at(&key));
@@ -195,7 +195,7 @@ impl ConsistencyChecker {
 
     /// What the replicas hashed. Once one has answered, the others have as long again: a store that was away, and got its
     /// replica by a snapshot, will not answer at all.
-    async fn surveys(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<Survey> {
+    async fn surveys(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<ChunkedHash> {
         let asked = range.replicas.iter().map(|replica| async move {
             let survey = self.cluster.survey(replica.store, range.range, check, deadline).await;
             let survey = survey.inspect_err(|why| tracing::debug!(store = %replica.store, why, "no hash")).ok();
@@ -217,7 +217,7 @@ impl ConsistencyChecker {
     }
 
     /// Gives up what most of the range's replicas contradict. The placement driver replaces it.
-    async fn replace(&self, range: &RangeDescriptor, wrong: &[ReplicaId], surveys: &[Survey]) {
+    async fn replace(&self, range: &RangeDescriptor, wrong: &[ReplicaId], surveys: &[ChunkedHash]) {
         let right = surveys.iter().find(|survey| !wrong.contains(&survey.hash.replica));
         let Some(right) = right else { return };
         for survey in surveys.iter().filter(|survey| wrong.contains(&survey.hash.replica)) {
@@ -257,13 +257,13 @@ fn at(physical: &[u8]) -> String {
     }
 }
 
-const fn label(finding: &Finding) -> &'static str {
+const fn label(finding: &CheckOutcome) -> &'static str {
     match finding {
-        Finding::Nothing => "nothing",
-        Finding::Incomplete => "incomplete",
-        Finding::Same => "same",
-        Finding::Wrong(_) => "wrong",
-        Finding::NoMajority => "no_majority",
+        CheckOutcome::Inconclusive => "nothing",
+        CheckOutcome::Incomplete => "incomplete",
+        CheckOutcome::Consistent => "same",
+        CheckOutcome::Inconsistent(_) => "wrong",
+        CheckOutcome::NoMajority => "no_majority",
     }
 }
 
@@ -294,26 +294,28 @@ mod tests {
     #[test]
     fn a_range_without_a_majority_is_looked_at_again_and_again_until_its_replicas_are_the_same() {
         let (range, mut memory) = listed();
-        let mut pause = |found: Option<Finding>| {
+        let mut pause = |found: Option<CheckOutcome>| {
             // It is listed in between.
             memory.learn(vec![range.clone()], SOON, |_| 1);
             memory.ranges.get_mut(&RangeId(7)).unwrap().pause(found.as_ref(), DAY)
         };
-        assert_eq!(pause(Some(Finding::Nothing)), SOON);
-        assert_eq!(pause(Some(Finding::Incomplete)), DAY, "it is too large, or a store is away for long");
-        for found in [Some(Finding::NoMajority), Some(Finding::Nothing), Some(Finding::Incomplete), None] {
+        assert_eq!(pause(Some(CheckOutcome::Inconclusive)), SOON);
+        assert_eq!(pause(Some(CheckOutcome::Incomplete)), DAY, "it is too large, or a store is away for long");
+        for found in
+            [Some(CheckOutcome::NoMajority), Some(CheckOutcome::Inconclusive), Some(CheckOutcome::Incomplete), None]
+        {
             assert_eq!(pause(found), AGAIN);
         }
-        assert_eq!(pause(Some(Finding::Same)), DAY);
+        assert_eq!(pause(Some(CheckOutcome::Consistent)), DAY);
         assert_eq!(pause(None), SOON);
     }
 
     #[test]
     fn what_was_cut_off_a_range_whose_replicas_differ_comes_at_once() {
         for (found, due, again) in [
-            (Finding::Same, SOON, DAY),
-            (Finding::Wrong(vec![ReplicaId(2)]), Duration::ZERO, DAY),
-            (Finding::NoMajority, Duration::ZERO, AGAIN),
+            (CheckOutcome::Consistent, SOON, DAY),
+            (CheckOutcome::Inconsistent(vec![ReplicaId(2)]), Duration::ZERO, DAY),
+            (CheckOutcome::NoMajority, Duration::ZERO, AGAIN),
         ] {
             let (range, mut memory) = listed();
             memory.ranges.get_mut(&RangeId(7)).unwrap().pause(Some(&found), DAY);
@@ -321,7 +323,7 @@ mod tests {
             memory.learn(vec![left, right], SOON, |_| 1);
             let cut_off = memory.ranges.get_mut(&RangeId(8)).unwrap();
             assert_eq!(cut_off.due, due, "{found:?}");
-            assert_eq!(cut_off.pause(Some(&Finding::Incomplete), DAY), again, "{found:?}");
+            assert_eq!(cut_off.pause(Some(&CheckOutcome::Incomplete), DAY), again, "{found:?}");
         }
     }
 }

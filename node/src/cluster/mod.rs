@@ -21,7 +21,7 @@ use std::time::Duration;
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::CheckerConfig;
 use flotilla_proto::internal as wire;
-use flotilla_range::check::Survey;
+use flotilla_range::check::ChunkedHash;
 use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
@@ -151,7 +151,7 @@ impl Cluster {
         range: RangeId,
         check: CheckId,
         deadline: Duration,
-    ) -> Result<Survey, String> {
+    ) -> Result<ChunkedHash, String> {
         let late = || format!("the replica on {store} did not hash {range} in time");
         if store == self.me.store {
             let survey = self.store.hash(range, check, deadline).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_proto::gate::{WireError, needed};
 use flotilla_proto::internal as wire;
-use flotilla_range::check::{Chunk, Survey};
+use flotilla_range::check::{Chunk, ChunkedHash};
 use flotilla_range::liveness::{GivenHint, Heartbeat, HeartbeatReply};
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
@@ -122,8 +122,8 @@ pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatReply {
     }
 }
 
-pub(super) fn survey_out(survey: &Survey) -> wire::HashResponse {
-    let Survey { hash, chunks } = survey;
+pub(super) fn survey_out(survey: &ChunkedHash) -> wire::HashResponse {
+    let ChunkedHash { hash, chunks } = survey;
     let chunk =
         |chunk: &Chunk| wire::HashChunk { first: chunk.first.clone().into(), hash: chunk.hash, pairs: chunk.pairs };
     wire::HashResponse {
@@ -138,9 +138,9 @@ pub(super) fn survey_out(survey: &Survey) -> wire::HashResponse {
 }
 
 /// `None`: no replica there hashed the range.
-pub(crate) fn survey_in(answer: wire::HashResponse) -> Option<Survey> {
+pub(crate) fn survey_in(answer: wire::HashResponse) -> Option<ChunkedHash> {
     let hash = answer.hash?;
-    Some(Survey {
+    Some(ChunkedHash {
         hash: ReplicaHash {
             replica: ReplicaId(hash.replica_id),
             applied: LogIndex(hash.applied_index),

@@ -87,7 +87,7 @@ impl Member {
             dead_after: config.dead_after,
             checker,
             consistency_check_interval: config.consistency_check_interval,
-            gc_interval: config.gc.every,
+            gc_interval: config.gc.interval,
             join: config.join.clone(),
         };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &keeper, cluster_config);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use flotilla_range::check::Survey;
+use flotilla_range::check::ChunkedHash;
 use flotilla_range::event::Event;
 use flotilla_range::liveness::{HeartbeatReply, LivenessMessage, SupportView};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
@@ -188,8 +188,8 @@ impl StoreHandle {
         counts.await.unwrap_or_default()
     }
 
-    /// Replicas to be replaced although their stores live, as far as this store sees (`RaftStore::out_of_order`), and how often a range
-    /// of the store changed since it started (`RaftStore::changes`).
+    /// Replicas to be replaced although their stores live, as far as this store sees (`RaftStore::unhealthy_replicas`), and how often a range
+    /// of the store changed since it started (`RaftStore::descriptor_changes`).
     pub async fn out_of_order(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
         let (answer, found) = oneshot::channel();
         self.shared.inbox.ask(Ask::OutOfOrder(answer));
@@ -197,14 +197,14 @@ impl StoreHandle {
     }
 
     /// This store's hash of a range for a check, once it is made; `None` if it is not by the deadline (monotonic).
-    pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<Survey>> {
+    pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<ChunkedHash>> {
         let left = deadline.saturating_sub(self.shared.clock.mono());
         tokio::time::timeout(left, self.shared.hashes.get(range, check)).await.ok()?.ok()
     }
 
     /// A check found this store's replica of a range to be wrong: it is given up and waits to be replaced.
     pub fn give_up(&self, range: RangeId, replica: ReplicaId, why: String) {
-        self.shared.inbox.rare(Event::Wrong { range, replica, why });
+        self.shared.inbox.rare(Event::Inconsistent { range, replica, reason: why });
     }
 
     /// A check found the replicas of a range to differ without a majority, or to be the same again: whether the range is

@@ -436,7 +436,7 @@ impl Cluster {
             loop {
                 let mut found = Vec::new();
                 for handle in self.handles() {
-                    found.extend(handle.inspect_range(USER).await.map(|status| (status.applied, status.sum)));
+                    found.extend(handle.inspect_range(USER).await.map(|status| (status.applied, status.checksum)));
                 }
                 if found.len() == self.handles().len() && found.iter().all(|(applied, _)| *applied == found[0].0) {
                     return found.into_iter().map(|(_, sum)| sum).collect();

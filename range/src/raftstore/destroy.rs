@@ -131,7 +131,7 @@ impl RaftStore {
         }
         self.lost_ask_at = ctx.mono + ORPHANED;
         let keys = self.lost.iter().map(|(range, lost)| (*range, lost.descriptor.span.start.clone()));
-        turn.effects.extend(keys.map(|(range, key)| Effect::Confirm { range, key }));
+        turn.effects.extend(keys.map(|(range, key)| Effect::LookupDescriptor { range, key }));
     }
 
     /// A replica that heard no leader for a minute may have been forgotten: it asks, and asks again after another minute.
@@ -143,7 +143,7 @@ impl RaftStore {
                 return;
             }
             let key = replica.state.descriptor.span.start.clone();
-            turn.effects.push(Effect::Confirm { range, key });
+            turn.effects.push(Effect::LookupDescriptor { range, key });
         }
     }
 }

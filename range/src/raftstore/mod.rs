@@ -238,20 +238,20 @@ impl RaftStore {
                 }
                 Err(why) => {
                     fleet.lost.insert(range, Lost { me: found.me, descriptor: found.state.descriptor });
-                    effects.push(Effect::Lost { range, why });
+                    effects.push(Effect::Quarantined { range, reason: why });
                 }
             }
         }
         for (range, _) in fleet.unborn.iter().filter(|(_, head)| !fleet.is_expected(head)) {
             let why = "its log is here, and the split that made it cannot be found any more".to_owned();
-            effects.push(Effect::Lost { range: *range, why });
+            effects.push(Effect::Quarantined { range: *range, reason: why });
         }
         for replica in fleet.replicas.values() {
             fleet.peers.count(&[], &replica.state.descriptor.replicas);
         }
         if !repairs.is_empty() {
             // Whatever the group writes comes behind it.
-            effects.insert(0, Effect::Append { ticket: fleet.next_ticket, ops: repairs, acks: Vec::new() });
+            effects.insert(0, Effect::Append { seq: fleet.next_ticket, ops: repairs, acks: Vec::new() });
             fleet.next_ticket = AppendSeq(fleet.next_ticket.0 + 1);
         }
         effects.push(Effect::Peers(fleet.peers.stores()));
@@ -320,10 +320,10 @@ impl RaftStore {
     fn take(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, turn: &mut IterationOutput) {
         match event {
             Event::Message { from, message } => self.message(ctx, from, message, engine, turn),
-            Event::Request { token, request } => {
+            Event::Request { caller: token, request } => {
                 let range = request.range;
                 if let Some(error) = self.refusal(ctx, &request) {
-                    return turn.effects.push(Effect::Reply { token, result: Err(error) });
+                    return turn.effects.push(Effect::Reply { caller: token, result: Err(error) });
                 }
                 // While a snapshot is put in place the engine may show more, or less, than was applied. And what a start replays, to make
                 // children again, it shows in the next step.
@@ -340,7 +340,7 @@ impl RaftStore {
                     }
                     None => {
                         let error = RangeError::RangeNotFound { range, store: self.config.store };
-                        turn.effects.push(Effect::Reply { token, result: Err(error) });
+                        turn.effects.push(Effect::Reply { caller: token, result: Err(error) });
                     }
                 }
             }
@@ -350,7 +350,7 @@ impl RaftStore {
                     self.after_flush(ctx, act, through, turn);
                 }
             }
-            Event::SupportLeft { peer, epoch } => {
+            Event::SupportWithdrawn { peer, epoch } => {
                 self.left.insert(peer, ctx.mono);
                 self.sleepers.support_left(peer, epoch);
                 self.support_changed = true;
@@ -372,12 +372,12 @@ impl RaftStore {
             Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, turn),
             Event::SnapshotSent { id, delivered } => self.snapshot_sent(ctx, id, delivered),
             Event::Ingested(id) => self.ingested(ctx, id, engine, turn),
-            Event::Damaged { range, replica, why } => {
+            Event::Damaged { range, replica, reason: why } => {
                 if let Some(group) = self.group(range).filter(|group| group.me() == replica) {
                     group.lose(ctx, raft::LossReason::Damaged(why));
                 }
             }
-            Event::Wrong { range, replica, why } => {
+            Event::Inconsistent { range, replica, reason: why } => {
                 self.wake(ctx, range, false);
                 if let Some(found) = self.replicas.get_mut(&range).filter(|found| found.id() == replica) {
                     found.wrong = Some(Box::new((why, ctx.mono)));
@@ -389,7 +389,7 @@ impl RaftStore {
                     replica.diverged = diverged;
                 }
             }
-            Event::Confirmed { range, current } => self.confirmed(ctx, range, &current, turn),
+            Event::DescriptorFound { range, current } => self.confirmed(ctx, range, &current, turn),
             Event::Pushed { range, number, result } => {
                 if let Some(replica) = self.replicas.get_mut(&range) {
                     replica.pushed(ctx, number, result.as_ref(), &mut turn.effects);
@@ -621,7 +621,7 @@ impl RaftStore {
         self.caches.note(range, replica.group.cached_bytes());
         turn.awaits_log |= replica.group.awaits_log();
         if let Some(why) = replica.newly_lost() {
-            turn.effects.push(Effect::Lost { range, why });
+            turn.effects.push(Effect::Quarantined { range, reason: why });
             replica.role_changed(ctx, replica.group.role(), &mut turn.effects);
             self.lose_unborn_of(range, turn);
         }
@@ -669,7 +669,7 @@ impl RaftStore {
         if let Some(role) = ready.role {
             replica.role_changed(ctx, role, &mut turn.effects);
             if role.role == Role::Leader {
-                turn.effects.push(Effect::Lead { descriptor: Box::new(replica.state.descriptor.clone()) });
+                turn.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.state.descriptor.clone()) });
             }
         }
         replica.proven(&ready.reads);
@@ -716,7 +716,7 @@ impl RaftStore {
             turn.effects.push(Effect::Peers(self.peers.stores()));
         }
         if replica.group.role().role == Role::Leader {
-            turn.effects.push(Effect::Lead { descriptor: Box::new(after.clone()) });
+            turn.effects.push(Effect::PublishDescriptor { descriptor: Box::new(after.clone()) });
             // Whoever is gone does not hear it from the log any more.
             for gone in before.iter().filter(|replica| after.replica(replica.replica).is_none()) {
                 turn.messages.push((gone.store, PeerMessage::Removed { range, next: gone.replica.next() }));

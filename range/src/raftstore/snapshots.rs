@@ -80,10 +80,10 @@ impl RaftStore {
         if let Some(replica) = self.replicas.get_mut(&range) {
             replica.asked = ctx.mono;
             let key = replica.state.descriptor.span.start.clone();
-            turn.effects.push(Effect::Confirm { range, key });
+            turn.effects.push(Effect::LookupDescriptor { range, key });
         } else if let Some(lost) = self.lost.get(&range) {
             let key = lost.descriptor.span.start.clone();
-            turn.effects.push(Effect::Confirm { range, key });
+            turn.effects.push(Effect::LookupDescriptor { range, key });
         }
     }
 

@@ -79,7 +79,7 @@ impl RaftStore {
             }
             Err(why) => {
                 self.lost.insert(range, Lost { me, descriptor: born.state.descriptor });
-                turn.effects.push(Effect::Lost { range, why: why.to_string() });
+                turn.effects.push(Effect::Quarantined { range, reason: why.to_string() });
             }
         }
     }
@@ -170,7 +170,7 @@ impl RaftStore {
         let children = self.unborn.iter().filter(|(_, head)| head.birth.is_some_and(|birth| birth.parent == parent));
         for (range, _) in children.filter(|(_, head)| !self.is_expected(head)) {
             let why = "its log is here, and the split that made it cannot be replayed any more".to_owned();
-            turn.effects.push(Effect::Lost { range: *range, why });
+            turn.effects.push(Effect::Quarantined { range: *range, reason: why });
         }
     }
 

@@ -20,7 +20,7 @@ pub struct RangeStatus {
     /// Its applied index.
     pub applied: LogIndex,
     /// Running checksum of all applied commands.
-    pub sum: u64,
+    pub checksum: u64,
     /// Replicas that applied other commands than this leader: to be replaced.
     pub diverged: Vec<ReplicaId>,
     /// Where its leader lives, if it knows one.
@@ -32,7 +32,7 @@ pub struct RangeStatus {
     /// Everything at or below was given up.
     pub truncated: LogIndex,
     /// It is out of order and waits to be replaced.
-    pub is_lost: bool,
+    pub is_quarantined: bool,
     /// It sleeps: nothing is asked of it.
     pub asleep: bool,
     /// Reads at or below are refused; zero if there is no such threshold.
@@ -46,13 +46,13 @@ impl RangeStatus {
             leads: replica.group.usable(),
             term: replica.group.role().term,
             applied: replica.state.applied.pos.index,
-            sum: replica.state.applied.sum,
+            checksum: replica.state.applied.sum,
             diverged: replica.sums.diverged(),
             leader: replica.leader_store(),
             committed: replica.group.committed(),
             last: replica.group.last().index,
             truncated: replica.group.truncated().index,
-            is_lost: replica.group.lost().is_some(),
+            is_quarantined: replica.group.lost().is_some(),
             asleep: replica.slumber.asleep,
             gc_threshold: replica.state.thresholds.gc,
         }
@@ -62,13 +62,13 @@ impl RangeStatus {
 impl RaftStore {
     /// How many ranges are led here.
     #[must_use]
-    pub fn led(&self) -> usize {
+    pub fn leader_count(&self) -> usize {
         self.leaders.len()
     }
 
     /// How many replicas sleep.
     #[must_use]
-    pub fn asleep(&self) -> usize {
+    pub fn asleep_count(&self) -> usize {
         self.sleepers.len()
     }
 
@@ -85,14 +85,14 @@ impl RaftStore {
     /// For how long the awake range that is led here and has not closed for longest has closed nothing: what lies further back
     /// than that, and three seconds more, is read at followers.
     #[must_use]
-    pub fn closed_nothing_for(&self, mono: Duration) -> Duration {
+    pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
         let leaders = self.awake_leaders().filter(|led| led.group.usable());
         leaders.map(|led| led.closed_nothing_for(mono)).max().unwrap_or_default()
     }
 
     /// How many voters elsewhere lack much of the ranges that are led here: until they have it, these cannot do without the others.
     #[must_use]
-    pub fn behind(&self) -> usize {
+    pub fn lagging_voters(&self) -> usize {
         let awake = self.awake_leaders().map(|led| {
             let others = led.state.descriptor.voters_incoming().filter(|voter| voter.replica != led.id());
             others.filter(|voter| !led.is_near(voter.replica)).count()
@@ -102,7 +102,7 @@ impl RaftStore {
 
     /// How many of them have another voter that could lead, or callers that wait until it does: what a drain waits for.
     #[must_use]
-    pub fn led_with_heirs(&self) -> usize {
+    pub fn transferable_leaders(&self) -> usize {
         let leads = |replica: &Replica| replica.group.role().role == Role::Leader;
         let led = self.replicas.values().filter(|replica| leads(replica) || replica.keeps_waiting());
         let others = |led: &RangeDescriptor| led.voters_incoming().any(|voter| voter.store != self.config.store);
@@ -111,7 +111,7 @@ impl RaftStore {
 
     /// How many replicas live here.
     #[must_use]
-    pub fn count(&self) -> usize {
+    pub fn replica_count(&self) -> usize {
         self.replicas.len()
     }
 
@@ -126,7 +126,7 @@ impl RaftStore {
     /// Replicas that are to be replaced although their stores live: those here that are out of order, and those that
     /// leaders here saw apply other commands than they did.
     #[must_use]
-    pub fn out_of_order(&self) -> Vec<(RangeId, ReplicaId)> {
+    pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
         let mut found: Vec<_> = self.lost.iter().map(|(range, lost)| (*range, lost.me)).collect();
         for (range, replica) in &self.replicas {
             found.extend(replica.group.lost().map(|_| (*range, replica.id())));
@@ -142,7 +142,7 @@ impl RaftStore {
 
     /// How often a range of this store got another descriptor since the store started.
     #[must_use]
-    pub const fn changes(&self) -> u64 {
+    pub const fn descriptor_changes(&self) -> u64 {
         self.changes
     }
 

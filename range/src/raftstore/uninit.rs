@@ -138,7 +138,7 @@ mod tests {
             let effects = step(event);
             assert!(!votes(&effects), "its vote is not durable: {effects:?}");
             let ticket =
-                |effect: &Effect| if let Effect::Append { ticket, .. } = effect { Some(*ticket) } else { None };
+                |effect: &Effect| if let Effect::Append { seq: ticket, .. } = effect { Some(*ticket) } else { None };
             effects.iter().find_map(ticket)
         };
         let (older, newer): (Option<AppendSeq>, Option<AppendSeq>) = (logged(asks(7, 6)), logged(asks(8, 7)));

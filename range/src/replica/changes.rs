@@ -180,7 +180,7 @@ impl Replica {
             // The library put an empty entry in its place, or the term had ended: it was not done and never will be.
             Err(self.not_leaseholder())
         };
-        replies.push(Effect::Reply { token, result });
+        replies.push(Effect::Reply { caller: token, result });
     }
 
     /// A snapshot took the place of everything that was here.

@@ -117,7 +117,7 @@ impl Replica {
         if !leads {
             effects.push(Effect::Count("flotilla_follower_reads_total", 1));
         }
-        effects.push(Effect::Reply { token, result });
+        effects.push(Effect::Reply { caller: token, result });
         true
     }
 

@@ -19,7 +19,7 @@ use crate::codec::edit::Edit;
 use crate::eval::recent_writes::Before;
 use crate::eval::{BIRTH_SLACK, Failed};
 use crate::event::Effect;
-use crate::gc::{Ages, GcConfig, highest};
+use crate::gc::{GarbageByAge, GcConfig, max_threshold};
 use crate::raft::Ctx;
 use crate::replica::apply::Raised;
 use crate::util::lazy_box::ConstDefault;
@@ -39,9 +39,9 @@ const OVERHEAD: u64 = 40;
 /// What a leader knows of its range's garbage.
 #[derive(Debug)]
 pub(super) struct Garbage {
-    ages: Ages,
+    ages: GarbageByAge,
     /// Delete markers that no walk went for.
-    markers: Ages,
+    markers: GarbageByAge,
     /// Bytes hidden by this replica's writes, and markers that it wrote, that are not yet among the ages.
     hidden: Vec<(Timestamp, u64, u64)>,
     /// What was there before the term began, as far as nobody looked yet.
@@ -67,8 +67,8 @@ struct Look {
 
 impl ConstDefault for Garbage {
     const NEW: Self = Self {
-        ages: Ages::NONE,
-        markers: Ages::NONE,
+        ages: GarbageByAge::NONE,
+        markers: GarbageByAge::NONE,
         hidden: Vec::new(),
         look: None,
         fresh: false,
@@ -324,8 +324,8 @@ impl Replica {
         let range = self.state.descriptor.range;
         if std::mem::take(&mut self.garbage.fresh) {
             // Not all ranges of a store at the same time.
-            let spread = config.every.mul_f64((range.0 % 16) as f64 / 16.0);
-            self.garbage.look_at = ctx.mono + config.every + spread;
+            let spread = config.interval.mul_f64((range.0 % 16) as f64 / 16.0);
+            self.garbage.look_at = ctx.mono + config.interval + spread;
             return;
         }
         for (at, bytes, markers) in std::mem::take(&mut self.garbage.hidden) {
@@ -335,7 +335,7 @@ impl Replica {
         if self.look_back(ctx, config, engine) {
             return;
         }
-        self.garbage.look_at = ctx.mono + config.every;
+        self.garbage.look_at = ctx.mono + config.interval;
         // Whoever was told that a timestamp is protected has a pledge that it is known here: of this leader, or of one whose
         // lease ended before this one began.
         if protections.as_of < self.state.lease.start.max(self.garbage.pledged) {
@@ -350,10 +350,10 @@ impl Replica {
             }
         };
         let protected = protections.least(&self.state.descriptor.span);
-        let threshold = highest(ctx.now.min(protections.as_of), config.ttl, protected, oldest);
+        let threshold = max_threshold(ctx.now.min(protections.as_of), config.ttl, protected, oldest);
         let garbage = self.garbage.ages.up_to(threshold);
-        let sweep = self.garbage.markers.up_to(threshold) >= config.worth_markers.max(1);
-        let worth = sweep || garbage >= config.worth_bytes.max(1);
+        let sweep = self.garbage.markers.up_to(threshold) >= config.min_tombstones.max(1);
+        let worth = sweep || garbage >= config.min_garbage_bytes.max(1);
         if !worth || threshold <= self.state.thresholds.gc {
             return;
         }
@@ -370,7 +370,7 @@ impl Replica {
     /// Whether enough old versions are known, and wait until they may go.
     pub(crate) fn ripens(&self, config: &GcConfig) -> bool {
         let hidden: u64 = self.garbage.hidden.iter().map(|(_, bytes, _)| bytes).sum();
-        hidden + self.garbage.ages.up_to(Timestamp::MAX) >= config.worth_bytes.max(1)
+        hidden + self.garbage.ages.up_to(Timestamp::MAX) >= config.min_garbage_bytes.max(1)
     }
 
     /// Whether the disk of one of its replicas has no room, which a follower's gets only by what its leader lets go. `here`: this

@@ -293,7 +293,7 @@ impl Replica {
         }
         match self.admit(ctx, &open) {
             Ok(spans) => self.sequence(ctx, spans, open),
-            Err(error) => effects.push(Effect::Reply { token, result: Err(error) }),
+            Err(error) => effects.push(Effect::Reply { caller: token, result: Err(error) }),
         }
     }
 
@@ -322,7 +322,7 @@ impl Replica {
             Admin::Check { check } => self.check(ctx, token, check),
         };
         if let Some(result) = answered {
-            effects.push(Effect::Reply { token, result });
+            effects.push(Effect::Reply { caller: token, result });
         }
     }
 
@@ -413,7 +413,7 @@ impl Replica {
         let late = self.work.changed().map(|work| work.proposed.late(ctx.mono));
         for token in late.into_iter().flatten() {
             let why = "the command is in the log and was not committed in time".to_owned();
-            effects.push(Effect::Reply { token, result: Err(RangeError::Ambiguous { why }) });
+            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
         }
         while let Some(latch) = self.overdue(ctx.mono) {
             let error = RangeError::DeadlineExceeded { range: self.state.descriptor.range };
@@ -460,7 +460,7 @@ impl Replica {
             if let Some(key) = self.stands_behind(engine, &open) {
                 match self.check_lock_waits(&open) {
                     Ok(()) => self.lock_waits.join(*open, &key, ctx.mono),
-                    Err(error) => turn.effects.push(Effect::Reply { token: open.token, result: Err(error) }),
+                    Err(error) => turn.effects.push(Effect::Reply { caller: open.token, result: Err(error) }),
                 }
                 self.release(latch);
                 continue;
@@ -513,7 +513,7 @@ impl Replica {
                 Ok(reply) => {
                     self.give(ctx, Held { token: open.token, reply, deadline: open.deadline }, &mut turn.effects)
                 }
-                Err(error) => turn.effects.push(Effect::Reply { token: open.token, result: Err(error) }),
+                Err(error) => turn.effects.push(Effect::Reply { caller: open.token, result: Err(error) }),
             }
             self.release(latch);
         }
@@ -698,7 +698,7 @@ impl Replica {
                 };
                 for caller in callers {
                     let result = Err(error.clone());
-                    effects.extend(caller.token.map(|token| Effect::Reply { token, result }));
+                    effects.extend(caller.token.map(|token| Effect::Reply { caller: token, result }));
                     self.release(caller.latch);
                 }
             }
@@ -782,7 +782,7 @@ impl Replica {
                     self.give(ctx, Held { token, reply, deadline }, replies);
                 }
                 // Another entry took the place, or the term had ended: this one was not done and never will be.
-                Some(token) => replies.push(Effect::Reply { token, result: Err(self.not_leaseholder()) }),
+                Some(token) => replies.push(Effect::Reply { caller: token, result: Err(self.not_leaseholder()) }),
                 None => {}
             }
             self.release(latch);
@@ -811,14 +811,14 @@ impl Replica {
         for caller in work.proposed.into_callers() {
             let why = "leadership moved while the command was in the log".to_owned();
             let result = Err(RangeError::Ambiguous { why });
-            effects.extend(caller.token.map(|token| Effect::Reply { token, result }));
+            effects.extend(caller.token.map(|token| Effect::Reply { caller: token, result }));
         }
         for (_, token) in work.changing.into_values() {
             let why = "leadership moved while the change was in the log".to_owned();
-            effects.push(Effect::Reply { token, result: Err(RangeError::Ambiguous { why }) });
+            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
         }
         for open in work.open.into_values() {
-            effects.push(Effect::Reply { token: open.token, result: Err(self.not_leaseholder()) });
+            effects.push(Effect::Reply { caller: open.token, result: Err(self.not_leaseholder()) });
         }
         self.refuse_waiting_reads(effects);
         self.transactions.take();
@@ -840,7 +840,7 @@ impl Replica {
         }
         for open in self.take_waiting_reads().into_iter().chain(self.take_waiting_for_leader()) {
             let error = RangeError::StoreNotServing { store: self.store(), why: why.clone() };
-            effects.push(Effect::Reply { token: open.token, result: Err(error) });
+            effects.push(Effect::Reply { caller: open.token, result: Err(error) });
         }
         self.begin_nothing();
     }
@@ -854,7 +854,7 @@ impl Replica {
 
     fn answer(&mut self, latch: LatchId, result: Result<RangeReply, RangeError>, effects: &mut Vec<Effect>) {
         if let Some(open) = self.close(latch) {
-            effects.push(Effect::Reply { token: open.token, result });
+            effects.push(Effect::Reply { caller: open.token, result });
         }
         self.release(latch);
     }

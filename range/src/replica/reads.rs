@@ -59,7 +59,7 @@ impl Replica {
         match self.read(ctx, engine, open, effects) {
             Ok(Some(reply)) => self.give(ctx, Held { token, reply, deadline }, effects),
             Ok(None) => {}
-            Err(error) => effects.push(Effect::Reply { token, result: Err(error) }),
+            Err(error) => effects.push(Effect::Reply { caller: token, result: Err(error) }),
         }
         self.release(latch);
     }
@@ -161,7 +161,7 @@ impl Replica {
     /// Gives an answer once the clock has reached its timestamp (leases 6.4).
     pub(super) fn give(&mut self, ctx: &Ctx<'_>, held: Held, out: &mut Vec<Effect>) {
         if held.reply.timestamp <= ctx.now {
-            return out.push(Effect::Reply { token: held.token, result: Ok(held.reply) });
+            return out.push(Effect::Reply { caller: held.token, result: Ok(held.reply) });
         }
         out.push(Effect::Count("flotilla_commit_waits_total", 1));
         self.waits.hold(ctx, held);
@@ -174,7 +174,7 @@ impl Replica {
         }
         let Due { reads, answers, late_reads, late_answers } = self.waits.due(ctx);
         for held in answers {
-            effects.push(Effect::Reply { token: held.token, result: Ok(held.reply) });
+            effects.push(Effect::Reply { caller: held.token, result: Ok(held.reply) });
         }
         for open in reads {
             self.again(ctx, open, effects);
@@ -222,7 +222,7 @@ impl Replica {
                 if let Some(waits) = self.lock_waits.changed() {
                     waits.refused(&open);
                 }
-                effects.push(Effect::Reply { token: open.token, result: Err(error) });
+                effects.push(Effect::Reply { caller: open.token, result: Err(error) });
             }
         }
     }
@@ -242,7 +242,7 @@ impl Replica {
 
     fn refuse_reads(&self, reads: Vec<PendingRequest>, effects: &mut Vec<Effect>) {
         let refused =
-            reads.into_iter().map(|open| Effect::Reply { token: open.token, result: Err(self.not_leaseholder()) });
+            reads.into_iter().map(|open| Effect::Reply { caller: open.token, result: Err(self.not_leaseholder()) });
         effects.extend(refused);
     }
 
@@ -286,6 +286,6 @@ fn blockers(
 fn doubt(late: Vec<Held>, effects: &mut Vec<Effect>) {
     for Held { token, reply, .. } in late {
         let why = format!("done at {}, and this store's clock has not come so far in time", reply.timestamp);
-        effects.push(Effect::Reply { token, result: Err(RangeError::Ambiguous { why }) });
+        effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
     }
 }

@@ -412,7 +412,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         if let Err(error) = self.check_lock_waits(&open) {
-            return effects.push(Effect::Reply { token: open.token, result: Err(error) });
+            return effects.push(Effect::Reply { caller: open.token, result: Err(error) });
         }
         effects.push(Effect::Count("flotilla_txn_lock_waits_total", 1));
         self.lock_waits.wait(open, blockers, ctx.mono);
@@ -463,12 +463,12 @@ impl Replica {
             Some(Released::Aborted(open)) => {
                 effects.push(waited(ctx, &open));
                 let result = Err(RangeError::Txn(TxnRefusal::Aborted));
-                effects.push(Effect::Reply { token: open.token, result });
+                effects.push(Effect::Reply { caller: open.token, result });
             }
             Some(Released::Unwilling(open, by)) => {
                 effects.push(waited(ctx, &open));
                 let result = unwilling(ctx, &open, by);
-                effects.push(Effect::Reply { token: open.token, result });
+                effects.push(Effect::Reply { caller: open.token, result });
             }
             None => {}
         }
@@ -489,7 +489,7 @@ impl Replica {
             effects.push(waited(ctx, &open));
             let late = RangeError::DeadlineExceeded { range };
             let error = by.map_or(late, |by| RangeError::Txn(TxnRefusal::LockTimeout(by)));
-            effects.push(Effect::Reply { token: open.token, result: Err(error) });
+            effects.push(Effect::Reply { caller: open.token, result: Err(error) });
         }
         for due in self.lock_waits.due(ctx.mono) {
             effects.push(Effect::Count("flotilla_txn_pushes_total", 1));
@@ -516,7 +516,7 @@ const FINISHED_BYTES: usize = 128;
 
 /// It does not wait any longer for the locks that it met: one that meets others waits anew.
 fn waited(ctx: &Ctx<'_>, open: &PendingRequest) -> Effect {
-    Effect::Took("flotilla_txn_lock_wait_seconds", open.story.waited(ctx.mono))
+    Effect::Timing("flotilla_txn_lock_wait_seconds", open.story.waited(ctx.mono))
 }
 
 fn told(ctx: &Ctx<'_>, result: PushResult) -> Evaluated {

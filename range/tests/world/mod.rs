@@ -265,13 +265,13 @@ impl World {
         for effect in effects {
             match effect {
                 Effect::Peers(peers) => self.liveness(store, LivenessEvent::Peers(peers)),
-                Effect::Append { ticket, ops, .. } => {
+                Effect::Append { seq: ticket, ops, .. } => {
                     self.disks[&store].1.write(&LogBatch { ops }).unwrap();
                     self.nodes.get_mut(&store).unwrap().events.push(Event::Persisted(ticket));
                 }
-                Effect::Lost { range, .. } if self.may_lose == Some(store) => self.lost.push(range),
+                Effect::Quarantined { range, .. } if self.may_lose == Some(store) => self.lost.push(range),
                 Effect::PublishGc { span, threshold, .. } => self.disks[&store].0.gc().publish(&span, threshold),
-                Effect::Lost { range, why } => panic!("{range} is lost at boot: {why}"),
+                Effect::Quarantined { range, reason: why } => panic!("{range} is lost at boot: {why}"),
                 other => panic!("not expected at boot: {other:?}"),
             }
         }
@@ -333,7 +333,7 @@ impl World {
                         }
                     }
                     LivenessEffect::SupportLeft(peer, epoch) => {
-                        node.events.push(Event::SupportLeft { peer, epoch });
+                        node.events.push(Event::SupportWithdrawn { peer, epoch });
                     }
                     LivenessEffect::ViewChanged => {}
                 }
@@ -359,7 +359,7 @@ impl World {
                         engine.write(&batch).unwrap();
                         node.written += 1;
                     }
-                    Effect::Append { ticket, ops, acks } => {
+                    Effect::Append { seq: ticket, ops, acks } => {
                         let resets = ops.iter().any(|op| matches!(op, LogOp::Reset { .. }));
                         if resets && dies(&mut self.crash_at, store, Point::BeforeReset) {
                             return self.kill(store);
@@ -377,7 +377,7 @@ impl World {
                         self.range_messages += 1;
                         self.network.push_back((store, to, hlc, Post::Range(message)));
                     }
-                    Effect::Reply { token, result } => {
+                    Effect::Reply { caller: token, result } => {
                         assert!(self.answers.insert(token, result).is_none(), "answered twice: {token:?}");
                         self.answered_in.insert(token, self.turns);
                     }
@@ -405,7 +405,7 @@ impl World {
                     Effect::WithdrawGc { span } => engine.gc().forget(&span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::Flush => self.flushes.push(store),
-                    Effect::Confirm { range, .. } => self.confirms.push((store, range)),
+                    Effect::LookupDescriptor { range, .. } => self.confirms.push((store, range)),
                     Effect::Discard { files } => {
                         files.iter().for_each(|file| engine.discard_ssts(file).unwrap());
                     }
@@ -413,10 +413,12 @@ impl World {
                         let hash = hash(engine.snapshot().as_ref(), &descriptor, replica, applied).unwrap();
                         self.hashes.insert((store, descriptor.range, check), hash);
                     }
-                    Effect::Lost { range, .. } if self.unreadable == Some(store) || self.may_lose == Some(store) => {
+                    Effect::Quarantined { range, .. }
+                        if self.unreadable == Some(store) || self.may_lose == Some(store) =>
+                    {
                         self.lost.push(range);
                     }
-                    Effect::Lost { range, why } => panic!("{range} is lost on {store}: {why}"),
+                    Effect::Quarantined { range, reason: why } => panic!("{range} is lost on {store}: {why}"),
                     Effect::Count(what, by) => *self.counts.entry(what).or_default() += by,
                     _ => {}
                 }
@@ -495,7 +497,7 @@ impl World {
         }
         for (store, range) in std::mem::take(&mut self.confirms) {
             if let Some(current) = self.descriptor_of(range) {
-                self.nodes.get_mut(&store).unwrap().events.push(Event::Confirmed { range, current });
+                self.nodes.get_mut(&store).unwrap().events.push(Event::DescriptorFound { range, current });
             }
         }
         for _ in 0..self.network.len() {
@@ -566,7 +568,7 @@ impl World {
         self.next_token += 1;
         let token = CallerId(self.next_token);
         let request = RangeRequest { range, timeout: Duration::from_secs(3), command };
-        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { token, request });
+        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller: token, request });
         token
     }
 

@@ -248,7 +248,7 @@ impl RaftStoreLoop {
             let range = request.range;
             running.sample = Some(Sample { token, range, since, begun: now, submitted: None, durable: Arc::default() });
         }
-        Event::Request { token, request }
+        Event::Request { caller: token, request }
     }
 
     /// Answers what only looks at the fleet. A drain is given back.
@@ -256,8 +256,12 @@ impl RaftStoreLoop {
         match ask {
             Ask::All(answer) => drop(answer.send(self.fleet.status())),
             Ask::One(range, answer) => drop(answer.send(self.fleet.status_of(range))),
-            Ask::Counts(answer) => drop(answer.send((self.fleet.count() as u64, self.fleet.led() as u64))),
-            Ask::OutOfOrder(answer) => drop(answer.send((self.fleet.out_of_order(), self.fleet.changes()))),
+            Ask::Counts(answer) => {
+                drop(answer.send((self.fleet.replica_count() as u64, self.fleet.leader_count() as u64)))
+            }
+            Ask::OutOfOrder(answer) => {
+                drop(answer.send((self.fleet.unhealthy_replicas(), self.fleet.descriptor_changes())))
+            }
             Ask::Drain(answer) => return Some(answer),
         }
         None
@@ -267,9 +271,9 @@ impl RaftStoreLoop {
         for effect in effects {
             match effect {
                 Effect::Write(batch) => self.write(&batch)?,
-                Effect::Append { ticket, ops, acks } => self.append(ticket, ops, acks, running)?,
+                Effect::Append { seq: ticket, ops, acks } => self.append(ticket, ops, acks, running)?,
                 Effect::Send { to, message } => running.sends.push((to, message)),
-                Effect::Reply { token, result } => running.replies.push((token, result)),
+                Effect::Reply { caller: token, result } => running.replies.push((token, result)),
                 Effect::SendSnapshot { to, header } => {
                     self.background.send_snapshot(to, *header, self.engine.snapshot());
                 }
@@ -287,18 +291,18 @@ impl RaftStoreLoop {
                 }
                 Effect::WithdrawGc { span } => self.engine.gc().forget(&span),
                 Effect::Flush => self.flush.soon(),
-                Effect::Lead { descriptor } => self.keeper.lead(*descriptor),
-                Effect::Confirm { range, key } => self.keeper.confirm(range, key),
+                Effect::PublishDescriptor { descriptor } => self.keeper.lead(*descriptor),
+                Effect::LookupDescriptor { range, key } => self.keeper.confirm(range, key),
                 Effect::Push { range, number, keys, push } => self.keeper.push(Push { range, number, keys, push }),
                 Effect::Peers(peers) => self.liveness.peers(peers),
-                Effect::Lost { range, why } => {
+                Effect::Quarantined { range, reason: why } => {
                     tracing::error!(%range, why, "a replica is lost: it helps nobody and waits to be replaced");
                     self.keeper.lost(range, &why);
                 }
                 Effect::Count(name, by) => {
                     running.counters.entry(name).or_insert_with(|| metrics::counter!(name)).increment(by);
                 }
-                Effect::Took(name, time) => metrics::histogram!(name).record(time),
+                Effect::Timing(name, time) => metrics::histogram!(name).record(time),
             }
         }
         if !running.sends.is_empty() {
@@ -376,10 +380,10 @@ impl RaftStoreLoop {
         if running.counted_at.elapsed() >= COUNT_EVERY {
             running.counted_at = Instant::now();
             self.background.look();
-            self.meters.replicas.set(self.fleet.count() as f64);
-            self.meters.leaders.set(self.fleet.led() as f64);
-            self.meters.asleep.set(self.fleet.asleep() as f64);
-            self.meters.behind.set(self.fleet.behind() as f64);
+            self.meters.replicas.set(self.fleet.replica_count() as f64);
+            self.meters.leaders.set(self.fleet.leader_count() as f64);
+            self.meters.asleep.set(self.fleet.asleep_count() as f64);
+            self.meters.behind.set(self.fleet.lagging_voters() as f64);
             let (versions, bytes) = self.engine.gc().collected();
             self.meters.collected.absolute(versions);
             self.meters.collected_bytes.absolute(bytes);
@@ -389,12 +393,12 @@ impl RaftStoreLoop {
             let age = locks.oldest.map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.meters.locks.set(locks.count as f64);
             self.meters.lock_age.set(age.as_secs_f64());
-            let age = CLOSING_LAG + self.fleet.closed_nothing_for(self.clock.mono());
+            let age = CLOSING_LAG + self.fleet.max_closed_timestamp_stall(self.clock.mono());
             self.meters.closed_age.set(age.as_secs_f64());
         }
         if !running.draining.is_empty() && running.drain_looked_at.elapsed() >= DRAIN_LOOK_EVERY {
             running.drain_looked_at = Instant::now();
-            if self.fleet.led_with_heirs() == 0 {
+            if self.fleet.transferable_leaders() == 0 {
                 running.draining.drain(..).for_each(|drained| {
                     let _ = drained.send(());
                 });

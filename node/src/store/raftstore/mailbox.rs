@@ -114,7 +114,7 @@ impl Batch {
     pub(crate) fn take_own(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
         events.extend(self.flushed.take().map(Event::Flushed));
-        events.extend(self.support_left.drain(..).map(|(peer, epoch)| Event::SupportLeft { peer, epoch }));
+        events.extend(self.support_left.drain(..).map(|(peer, epoch)| Event::SupportWithdrawn { peer, epoch }));
         if std::mem::take(&mut self.support_changed) {
             events.push(Event::SupportChanged);
         }
@@ -122,7 +122,7 @@ impl Batch {
         events.extend(self.disk_full.take().map(Event::DiskFull));
         events.extend(std::mem::take(&mut self.unreachable).into_iter().map(Event::Unreachable));
         let confirmed = std::mem::take(&mut self.confirmed).into_iter();
-        events.extend(confirmed.map(|(range, current)| Event::Confirmed { range, current }));
+        events.extend(confirmed.map(|(range, current)| Event::DescriptorFound { range, current }));
         events.extend(self.protections.take().map(Event::Protections));
         events.append(&mut self.rare);
     }
@@ -211,7 +211,7 @@ impl Inbox {
         self.put(|batch| batch.rare.push(event));
     }
 
-    /// What was asked for by `Effect::Confirm`; the newest per range.
+    /// What was asked for by `Effect::LookupDescriptor`; the newest per range.
     pub(crate) fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
         self.put(|batch| {
             batch.confirmed.insert(range, current);

@@ -102,7 +102,7 @@ impl Outgoing {
                 Ok(None) => return outlet.finish(),
                 Err(error) => {
                     let why = format!("send a snapshot of it: {error}");
-                    self.inbox.rare(Event::Damaged { range, replica, why });
+                    self.inbox.rare(Event::Damaged { range, replica, reason: why });
                     return false;
                 }
             };

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use flotilla_range::check::Survey;
+use flotilla_range::check::ChunkedHash;
 use flotilla_types::{CheckId, RangeId};
 use tokio::sync::oneshot;
 
@@ -22,10 +22,10 @@ pub(crate) struct Hashes(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    results: BTreeMap<Which, Arc<Survey>>,
+    results: BTreeMap<Which, Arc<ChunkedHash>>,
     /// In the order in which they came: the oldest go first when there are too many.
     order: VecDeque<Which>,
-    waiters: Vec<(Which, oneshot::Sender<Arc<Survey>>)>,
+    waiters: Vec<(Which, oneshot::Sender<Arc<ChunkedHash>>)>,
 }
 
 impl Hashes {
@@ -33,7 +33,7 @@ impl Hashes {
         lock(&self.0)
     }
 
-    pub(crate) fn put(&self, range: RangeId, check: CheckId, survey: Survey) {
+    pub(crate) fn put(&self, range: RangeId, check: CheckId, survey: ChunkedHash) {
         let survey = Arc::new(survey);
         let which = (check, range);
         let mut state = self.state();
@@ -50,7 +50,7 @@ impl Hashes {
     }
 
     /// The result, now or once it is there. Dropped senders say that too many wait.
-    pub(crate) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<Survey>> {
+    pub(crate) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<ChunkedHash>> {
         let which = (check, range);
         let (waiter, result) = oneshot::channel();
         let mut state = self.state();
@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn the_newest_results_are_kept_whatever_their_checks_are_called() {
         let hashes = Arc::new(Hashes::default());
-        let survey = |pairs| Survey {
+        let survey = |pairs| ChunkedHash {
             hash: ReplicaHash { replica: ReplicaId(1), applied: LogIndex(1), hash: 7, pairs },
             chunks: Vec::new(),
         };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use flotilla_range::check::survey;
+use flotilla_range::check::hash_chunked;
 use flotilla_range::event::Event;
 use flotilla_storage::engine::Reader;
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId};
@@ -80,12 +80,12 @@ impl Hasher {
         if !goes_on(0) {
             return;
         }
-        match survey(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut goes_on) {
+        match hash_chunked(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut goes_on) {
             Ok(None) => tracing::debug!(%range, "a hash was ended: nobody waits for it"),
             Ok(Some(survey)) => self.hashes.put(range, check, survey),
             Err(error) => {
                 let why = format!("hash it: {error}");
-                self.inbox.rare(Event::Damaged { range, replica: job.replica, why });
+                self.inbox.rare(Event::Damaged { range, replica: job.replica, reason: why });
             }
         }
     }
