@@ -1,5 +1,5 @@
-//! What is looked at before the log is opened, because raft-engine would pass over it in silence: a missing file, and
-//! pages that a failed fsync left in memory only.
+//! Checks that run before the Raft log is opened. They cover two failures that raft-engine would silently ignore: a
+//! missing log file, and pages that a failed fsync left only in the page cache.
 
 use std::fs::{self, DirEntry, File};
 use std::path::Path;
@@ -8,10 +8,10 @@ use rustix::fs::{Advice, fadvise};
 
 use crate::log::LogFatal;
 
-/// Examines the files of a log.
+/// Checks that the log files are numbered consecutively, then syncs them and evicts them from the page cache.
 ///
 /// # Errors
-/// A file is missing between others, or the disk failed.
+/// Fails if a file is missing from the sequence, or on an I/O error.
 pub(crate) fn examine(dir: &Path) -> Result<(), LogFatal> {
     let io = |error: std::io::Error| LogFatal::Io(format!("examine the log: {error}"));
     let name = |entry: std::io::Result<DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
@@ -23,11 +23,11 @@ pub(crate) fn examine(dir: &Path) -> Result<(), LogFatal> {
         let what = format!("the file after {:016}.raftlog is missing; what lies in older files would be lost", gap[0]);
         return Err(LogFatal::Damaged(what));
     }
-    // Old entries are copied to `.rewrite` files.
+    // `.rewrite` files hold the old entries that purges have copied.
     for name in names.iter().filter(|name| name.ends_with(".raftlog") || name.ends_with(".rewrite")) {
         let file = File::open(dir.join(name)).map_err(io)?;
         file.sync_data().map_err(io)?;
-        // From here on reads come from the disk: a page that survived a failed fsync must not pass as durable.
+        // Force recovery to read from disk. A cached page whose fsync failed must not be mistaken for durable data.
         fadvise(&file, 0, None, Advice::DontNeed).map_err(|error| io(error.into()))?;
     }
     Ok(())

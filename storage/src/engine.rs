@@ -1,12 +1,13 @@
-//! The contract of the ordered store that holds the state of all replicas of one store ("KV" in docs/design/durability.md).
+//! The interface of the KV engine: the ordered key-value store that holds the state of all replicas of one store.
 //!
-//! Promises, held alike by RocksDB (`rocks`) and by the twin in memory (`memory`):
-//! - One memtable sequence: a `WriteBatch` is atomic, and after a crash the content equals what it was at some earlier
-//!   instant (law 1). No write is durable by itself; `flush` makes everything written before it durable.
-//! - `get_flushed` sees only what a crash would keep.
-//! - `ingest` is atomic and durable when it returns; the caller has flushed before (law 1).
+//! Both implementations, [`crate::rocks`] and [`crate::memory`], guarantee the following:
+//! - A [`WriteBatch`] is atomic, and after a crash the engine is in a state that it had at some earlier instant
+//!   (docs/design/durability.md, law 1).
+//! - A write is not durable by itself. [`Engine::flush`] makes all earlier writes durable.
+//! - [`Engine::get_flushed`] sees only data that would survive a crash.
+//! - [`Engine::ingest`] is atomic, and durable when it returns. The caller must flush first to preserve law 1.
 //!
-//! All calls may block on a disk: never call them on a tokio thread.
+//! Any call may block on disk I/O, so never call the engine from a tokio thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,23 +19,23 @@ use crate::SstFile;
 use crate::gc::GcThresholds;
 use crate::keys::PhysicalSpan;
 
-/// An engine failure. None of these is retried: the replica or the store stops.
+/// A failure of the KV engine. Callers do not retry: they quarantine the replica or stop the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EngineError {
-    /// The disk reported an error, or refuses writes after one.
+    /// The disk reported an I/O error, or the engine rejects writes after an earlier one.
     #[error("{action}: {cause}")]
     Io {
-        /// What was being done, as verb and object.
+        /// The operation that failed, as a verb phrase such as "write a batch".
         action: &'static str,
-        /// The engine's own words.
+        /// The underlying error message.
         cause: String,
     },
     /// A checksum does not match, or a record cannot be decoded.
     #[error("corrupt data while trying to {action}: {cause}")]
     Corrupt {
-        /// What was being done.
+        /// The operation that failed, as a verb phrase such as "read a lock".
         action: &'static str,
-        /// What was found.
+        /// A description of the corruption.
         cause: String,
     },
     /// The disk is full.
@@ -42,7 +43,7 @@ pub enum EngineError {
     DiskFull,
 }
 
-/// One change of a batch. Keys are physical (see `keys`).
+/// One operation of a [`WriteBatch`]. Keys are physical keys (see [`crate::keys`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// Sets a key.
@@ -53,12 +54,12 @@ pub enum Change {
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
-/// Changes that are applied all together or not at all, in order.
+/// A sequence of changes that is applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WriteBatch {
-    /// In the order in which they take effect.
+    /// The changes, in the order in which they take effect.
     pub changes: Vec<Change>,
-    /// Bytes of all keys and values, for budgets.
+    /// Total size of all keys and values, used to enforce size limits.
     pub bytes: usize,
 }
 
@@ -82,160 +83,169 @@ impl WriteBatch {
         self.changes.push(Change::DeleteRange(start, end));
     }
 
-    /// Whether there is nothing to do.
+    /// Returns whether the batch contains no changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// Moves another batch's changes behind this one's.
+    /// Moves all changes of `other` to the end of this batch.
     pub fn append(&mut self, other: &mut Self) {
         self.bytes += std::mem::take(&mut other.bytes);
         self.changes.append(&mut other.changes);
     }
 }
 
-/// A position in an ordered view, bounded to [lower, upper) of the call that made it.
+/// A bidirectional iterator over the keys in the bounds [lower, upper) that were passed to [`Reader::cursor`].
 ///
-/// `key` and `value` are valid after a positioning call returned `Ok(true)`, until the next one.
+/// Each positioning call returns whether the cursor is now on a key. `key` and `value` are valid from a call that
+/// returned `Ok(true)` until the next positioning call.
 pub trait Cursor {
-    /// Goes to the first key at or above `key` (clamped to the bounds).
+    /// Moves to the first key within the bounds that is at or above `key`.
     ///
     /// # Errors
-    /// A read error; the cursor must not be used any more.
+    /// Fails on a read error, after which the cursor must not be used.
     fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError>;
-    /// Goes to the last key strictly below `key` (clamped to the bounds).
+    /// Moves to the last key within the bounds that is strictly below `key`.
     ///
     /// # Errors
-    /// A read error; the cursor must not be used any more.
+    /// Fails on a read error, after which the cursor must not be used.
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError>;
-    /// Goes to the next key.
+    /// Moves to the next key.
     ///
     /// # Errors
-    /// A read error; the cursor must not be used any more.
+    /// Fails on a read error, after which the cursor must not be used.
     fn next(&mut self) -> Result<bool, EngineError>;
-    /// Goes to the previous key.
+    /// Moves to the previous key.
     ///
     /// # Errors
-    /// A read error; the cursor must not be used any more.
+    /// Fails on a read error, after which the cursor must not be used.
     fn prev(&mut self) -> Result<bool, EngineError>;
-    /// The key here.
+    /// Returns the key at the current position.
     fn key(&self) -> &[u8];
-    /// The value here.
+    /// Returns the value at the current position.
     fn value(&self) -> &[u8];
 }
 
-/// An ordered view of the engine: the live state, or a snapshot.
+/// Read access to the engine's live state or to an engine snapshot.
 pub trait Reader {
-    /// The value of a key.
+    /// Returns the value of `key`, or `None` if the key does not exist.
     ///
     /// # Errors
-    /// A read error.
+    /// Fails on an I/O error or corrupt data.
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
-    /// A cursor over [lower, upper), positioned nowhere.
+    /// Creates an unpositioned cursor over [lower, upper).
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a>;
-    /// The first key in [seek, upper) that has what `keys::filter_prefix` says of `seek`, as the newest version of a key at or
-    /// below a timestamp, or its first lock. Asks the filters, and those tell by that prefix: `seek` must have the form of what is
-    /// looked for, a bare prefix finds nothing.
+    /// Returns the first key-value pair in [seek, upper) whose key has the same [`crate::keys::filter_prefix`] as
+    /// `seek`.
+    ///
+    /// This finds the newest version of a key at or below a timestamp, or the first lock on a key, and uses the prefix
+    /// bloom filters. `seek` must therefore be a complete version or lock key. A bare prefix finds nothing.
     ///
     /// # Errors
-    /// A read error.
+    /// Fails on an I/O error or corrupt data.
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError>;
-    /// How long all its reads have taken, with what they waited for the disk; those of a cursor count once it is dropped. Never gets
-    /// less. Stays zero in a reader that keeps no account; one that wraps another has to pass it on.
+    /// Returns the total time spent in this reader's reads, including disk waits. The value never decreases.
+    ///
+    /// A cursor's time is added when the cursor is dropped. Readers that do not measure time return zero. A reader that
+    /// wraps another reader must forward this call.
     fn time_spent(&self) -> Duration {
         Duration::ZERO
     }
 }
 
-/// A sorted file that is being written. One that is dropped before its end stays until `Engine::discard_ssts`.
+/// Writes one SST for later ingestion. An unfinished file stays on disk until [`Engine::discard_ssts`] removes it.
 pub trait SstBuilder: Send + Sync {
-    /// Adds pairs, in ascending order and above all that it has.
+    /// Adds key-value pairs. The keys must be ascending and greater than all keys added before.
     ///
     /// # Errors
-    /// The disk failed or is full, or the pairs are not ascending.
+    /// Fails on an I/O error, a full disk, or keys that are out of order.
     fn add(&mut self, pairs: &[(Vec<u8>, Bytes)]) -> Result<(), EngineError>;
-    /// Ends the file. When it is ingested, it empties [start, end) before it sets its pairs, which lie there.
+    /// Finishes the file. Ingesting it will clear [start, end) and then write its pairs, which must lie in that span.
     ///
     /// # Errors
-    /// The disk failed or is full.
+    /// Fails on an I/O error or a full disk.
     fn finish(self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError>;
 }
 
-/// The engine proper. Shared by threads.
+/// The KV engine of a store, shared by all of the store's threads.
 pub trait Engine: Reader + Send + Sync + 'static {
-    /// A frozen view; holds the files it needs until dropped, and holds back thresholds that are published meanwhile.
+    /// Takes an engine snapshot: a consistent read-only view of the current state.
+    ///
+    /// Until it is dropped, the snapshot pins the files it needs and delays GC thresholds that are published later.
     fn snapshot(&self) -> Box<dyn Reader + Send>;
-    /// Applies a batch atomically to the live state. Not durable until a flush.
+    /// Applies a batch atomically to the live state. The batch is not durable until the next flush.
     ///
     /// # Errors
-    /// The disk failed or is full: nothing was applied.
+    /// Fails on an I/O error or a full disk, in which case nothing was applied.
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError>;
-    /// Makes everything written before the call durable.
+    /// Flushes the memtables, making all earlier writes durable.
     ///
     /// # Errors
-    /// The disk failed; the engine refuses all writes from then on.
+    /// Fails on an I/O error, after which the engine rejects all writes.
     fn flush(&self) -> Result<(), EngineError>;
-    /// The value of a key as a crash right now would leave it.
+    /// Returns the value that `key` would have after a crash at this moment.
     ///
     /// # Errors
-    /// A read error.
+    /// Fails on an I/O error or corrupt data.
     fn get_flushed(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError>;
-    /// Begins a sorted file for a later `ingest`.
+    /// Starts an SST called `name` for a later [`Engine::ingest`].
     ///
     /// # Errors
-    /// The disk failed or is full.
+    /// Fails on an I/O error or a full disk.
     fn begin_sst(&self, name: &str) -> Result<Box<dyn SstBuilder>, EngineError>;
-    /// Builds a whole sorted file.
+    /// Builds a complete SST called `name` in one call.
     ///
     /// # Errors
-    /// The disk failed or is full, or the pairs are not ascending.
+    /// Fails on an I/O error, a full disk, or keys that are out of order.
     fn build_sst(&self, name: &str, file: &SstFile) -> Result<(), EngineError> {
         let mut builder = self.begin_sst(name)?;
         builder.add(&file.pairs)?;
         builder.finish(&file.start, &file.end)
     }
-    /// Takes sorted files into the live state, all or none, durable on return.
-    /// The caller has flushed all that they overlap.
+    /// Ingests the named SSTs atomically. They are durable when the call returns.
+    ///
+    /// The caller must first flush all writes that overlap the files.
     ///
     /// # Errors
-    /// The disk failed, or a flush would have been needed.
+    /// Fails on an I/O error, or if a file is missing or corrupt.
     fn ingest(&self, names: &[String]) -> Result<(), EngineError>;
-    /// Removes sorted files that were not ingested, whole or not: all whose name starts with `prefix`.
+    /// Deletes all SSTs, finished or not, that have not been ingested and whose name starts with `prefix`.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Fails on an I/O error.
     fn discard_ssts(&self, prefix: &str) -> Result<(), EngineError>;
-    /// Gives back the room of what was deleted within a span, by rewriting the files that hold it. Takes long; changes nothing
-    /// that a reader sees.
+    /// Compacts `span` to reclaim the disk space of deleted data. Blocks until done, which may take long.
     fn reclaim(&self, span: &PhysicalSpan);
-    /// The thresholds that old versions go by.
+    /// Returns the GC thresholds that this engine's compaction filters use.
     fn gc(&self) -> &Arc<GcThresholds>;
-    /// Rewrites the files that hold versions of a span, without those that no read above the thresholds in force sees.
-    /// Takes long. May keep some: it is a compaction like those that the engine does by itself.
+    /// Compacts `span` down to the bottommost level to drop versions that the active GC thresholds make invisible.
+    ///
+    /// Blocks until done, which may take long. As in an automatic compaction, some garbage may remain (see
+    /// [`crate::gc::Collector`]).
     fn collect(&self, span: &PhysicalSpan);
-    /// About how many bytes of keys and values lie in each span. What was written since the last flush may be missing, and
-    /// what was deleted may still count.
+    /// Estimates the size in bytes of each span. Unflushed writes may be missing, and deleted data may still count.
     fn approximate_bytes(&self, spans: &[PhysicalSpan]) -> Vec<u64>;
-    /// How near the engine is to making writers wait for its flushes and compactions, in percent; at 100 it does. Cheap enough to
-    /// ask many times a second.
+    /// Returns how close the engine is to a write stall, in percent. At 100, the engine delays writes until flushes and
+    /// compactions catch up. Cheap enough to call many times a second.
     fn backlog(&self) -> u8;
-    /// Says whether few writes come at this moment, so that compactions that could wait disturb nobody. To be said again and again.
+    /// Reports whether the write load is currently low, in which case the engine starts L0 compactions earlier. Call
+    /// this periodically: the engine re-evaluates the setting only during the call.
     ///
     /// # Errors
-    /// The disk failed or is full. That costs only speed.
+    /// Fails on an I/O error or a full disk. A failure affects only performance.
     fn at_leisure(&self, leisure: bool) -> Result<(), EngineError>;
-    /// Bytes on disk, for placement and admission.
+    /// Returns the size of the engine's data in bytes, for replica placement and admission control.
     fn used_bytes(&self) -> u64;
-    /// What it keeps in memory.
+    /// Returns the engine's current memory usage.
     fn memory(&self) -> EngineMemory;
 }
 
-/// Bytes of memory.
+/// Memory usage of the engine, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EngineMemory {
-    /// Blocks of files that were read.
+    /// Bytes in the block cache.
     pub cache: u64,
-    /// What was written and is not in files yet.
+    /// Bytes in memtables.
     pub memtables: u64,
 }

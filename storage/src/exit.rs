@@ -1,9 +1,12 @@
-//! The end of a process that must not go on.
+//! Immediate process exit after a fatal error.
 
-/// Ends the process with a status, without a last look at anything. `std::process::exit` would let RocksDB finish the compaction that it is
-/// at, on a disk that fails or is full, while other threads go on. After a crash nothing is missing, so after this nothing is.
+/// Exits the process with `status`, without running exit handlers or C++ static destructors.
+///
+/// `std::process::exit` would wait for RocksDB to finish its current compaction, possibly on a failing or full disk,
+/// while other threads keep running. Skipping that is safe, because the store recovers from this exit as it does from a
+/// crash.
 #[expect(unsafe_code, reason = "the standard library has no such call")]
 pub fn at_once(status: i32) -> ! {
-    // SAFETY: it touches no memory of this process.
+    // SAFETY: `_exit` has no preconditions and does not access this process's memory.
     unsafe { libc::_exit(status) }
 }

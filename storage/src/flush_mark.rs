@@ -1,8 +1,10 @@
-//! The flush mark: one record that tells how much of the engine's history is durable (docs/design/durability.md, "Apply").
+//! The flush mark: one record that shows how much of the KV engine's history is durable (docs/design/durability.md,
+//! "Apply").
 //!
-//! Every so often the store writes the count of its changes so far as `00 mark`. Once the flushed tier shows that record,
-//! everything written before it is flushed too, because the engine loses only from the end (law 1). One read per store
-//! replaces one per range. The count starts anew at each boot, so the record names the boot.
+//! The store counts its engine writes and periodically stores the count under the key `00 mark`. A crash loses only a
+//! suffix of the writes (law 1), so once the record is visible in flushed data, all earlier writes are flushed too. One
+//! read per store thus replaces one read per range. The count restarts at each boot, so the record includes the boot
+//! number.
 
 use bytes::Bytes;
 use flotilla_types::{RecordReader, RecordWriter};
@@ -12,20 +14,21 @@ use crate::keys;
 
 const VERSION: u8 = 1;
 
-/// Marks that `count` changes of this boot were written.
+/// Writes a flush mark stating that `count` engine writes of boot number `boot` precede it.
 ///
 /// # Errors
-/// The disk failed or is full.
+/// Fails on an I/O error or a full disk.
 pub fn put(engine: &dyn Engine, boot: u32, count: u64) -> Result<(), EngineError> {
     let mut batch = WriteBatch::default();
     batch.put(keys::flush_mark(), Bytes::from(RecordWriter::new(VERSION).u32(boot).u64(count).finish()));
     engine.write(&batch)
 }
 
-/// How many changes of this boot would survive a crash now, as far as marks tell.
+/// Returns the count in the newest flushed mark: at least that many writes of this boot would survive a crash. Returns
+/// zero if no mark of this boot has been flushed.
 ///
 /// # Errors
-/// The mark cannot be read.
+/// Fails if the mark cannot be read or decoded.
 pub fn flushed(engine: &dyn Engine, boot: u32) -> Result<u64, EngineError> {
     let Some(bytes) = engine.get_flushed(&keys::flush_mark())? else { return Ok(0) };
     let read = || {

@@ -1,17 +1,22 @@
-//! Which old versions may go, and who may say so (docs/design/durability.md, "Old versions").
+//! MVCC garbage collection in compaction filters (docs/design/durability.md, "Old versions").
 //!
-//! A range's log raises its threshold: reads at or below it are refused. Of a key's versions at or below, reads above see
-//! only the newest, and not even that one if it says that the key is gone. What nobody can see is dropped while RocksDB
-//! rewrites files anyway, by a compaction filter, each replica for itself and without a single write.
+//! Each range has a GC threshold, which is raised through its Raft log. Reads at or below the threshold are rejected.
+//! Of a key's versions at or below the threshold, the remaining reads can see only the newest, and not even that if it
+//! is an MVCC tombstone. A compaction filter drops the invisible versions while RocksDB rewrites files anyway. Each
+//! replica does so independently and without any writes.
+//!
+//! A threshold passes through these stages before it takes effect:
 //!
 //! ```text
-//!  Gc applied ─► flushed ─► publish ─► incoming ─► sealed ─(no older view is open)─► active ─► filters made from now on
+//! Gc applied ─► flushed ─► publish ─► incoming ─► sealed ─(older snapshots closed)─► active ─► new filters
 //! ```
-//! Two things make that safe:
-//! - *A threshold is published once it is flushed.* What a filter drops is gone at once and for good, while the write that
-//!   raised the threshold could still be lost with the memtable: the replica would serve reads of what is not there.
-//! - *No view that was open before sees it in force.* RocksDB's snapshots do not bind filters. A hash or a snapshot for
-//!   another store carries the threshold of its own moment and would miss versions above it.
+//!
+//! Two rules make this safe:
+//! - *A threshold is published only after it is flushed.* A filter's deletions are permanent, while an unflushed
+//!   threshold can be lost in a crash. The replica would then serve reads of versions that no longer exist.
+//! - *A threshold becomes active only after all older engine snapshots are closed.* RocksDB snapshots do not protect
+//!   data from compaction filters. A consistency check or an outgoing Raft snapshot uses the threshold in its engine
+//!   snapshot, and would miss versions above that threshold.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};
@@ -23,7 +28,8 @@ use flotilla_types::{KeySpan, Timestamp};
 use crate::keys;
 use crate::mvcc;
 
-/// The thresholds that filters of one engine act on. Nothing of it is durable: a start publishes what it finds.
+/// The GC thresholds that one engine's compaction filters use. They are held in memory only, and the store publishes
+/// them again at startup.
 #[derive(Debug, Default)]
 pub struct GcThresholds {
     state: Mutex<State>,
@@ -34,28 +40,29 @@ pub struct GcThresholds {
 #[derive(Debug, Default)]
 struct State {
     active: Arc<Thresholds>,
-    /// Waits for the views that were opened in an epoch below its own.
+    /// Thresholds that become active when all snapshots from epochs below the given one are closed.
     sealed: Option<(u64, Thresholds)>,
-    /// Waits for the sealed ones: so that they need not wait for views of later epochs, and two maps are enough.
+    /// Thresholds published while `sealed` is occupied. Keeping them separate means that the sealed thresholds never
+    /// wait for newer snapshots, and that two pending sets suffice.
     incoming: Thresholds,
     epoch: u64,
-    /// Open views, by the epoch in which they were opened.
+    /// The number of open engine snapshots, by the epoch in which they were taken.
     views: BTreeMap<u64, usize>,
 }
 
 impl GcThresholds {
-    /// From some time on, versions in the span that no read above the threshold can see may go. A lower threshold than one
-    /// that was published before changes nothing.
+    /// Allows compactions to drop the versions in `span` that no read above `threshold` can see. This takes effect once
+    /// the currently open engine snapshots are closed. Publishing never lowers a threshold.
     ///
-    /// The caller vouches that the engine would find this threshold after a crash, for the whole span, and that reads at
-    /// or below are refused.
+    /// The caller guarantees that the threshold is flushed for the whole span, and that reads at or below it are
+    /// rejected.
     pub fn publish(&self, span: &KeySpan, threshold: Timestamp) {
         let mut state = self.state();
         state.incoming.raise(keys::version_span(span), threshold);
         state.advance();
     }
 
-    /// Nothing in the span goes any more because of what was published so far, except by compactions under way.
+    /// Withdraws all thresholds published for `span`. Compactions that are already running still use them.
     pub fn forget(&self, span: &KeySpan) {
         let span = keys::version_span(span);
         let mut state = self.state();
@@ -66,7 +73,7 @@ impl GcThresholds {
         }
     }
 
-    /// Whoever looks at the engine through a frozen view keeps this as long as the view, and takes it first.
+    /// Registers an engine snapshot. Call this before taking the snapshot, and keep the guard as long as the snapshot.
     #[must_use]
     pub fn view(self: &Arc<Self>) -> ViewGuard {
         let mut state = self.state();
@@ -75,7 +82,7 @@ impl GcThresholds {
         ViewGuard { thresholds: Arc::clone(self), epoch }
     }
 
-    /// For one compaction. `full`: it takes in all that the engine has in files.
+    /// Creates the filter for one compaction. `full` means that the compaction includes all of the engine's SSTs.
     #[must_use]
     pub fn collector(self: &Arc<Self>, full: bool) -> Collector {
         let active = Arc::clone(&self.state().active);
@@ -83,31 +90,31 @@ impl GcThresholds {
         Collector { thresholds, active, full, current, threshold: None, settled: false, versions: 0, bytes: 0 }
     }
 
-    /// The threshold in force for a key, if there is one.
+    /// Returns the active threshold for `key`, if there is one.
     #[must_use]
     pub fn active_for(&self, key: &flotilla_types::Key) -> Option<Timestamp> {
         self.state().active.of(&keys::version_prefix(key))
     }
 
-    /// The least threshold that is in force anywhere.
+    /// Returns the lowest active threshold, or `None` if none is active.
     #[must_use]
     pub fn oldest(&self) -> Option<Timestamp> {
         self.state().active.by_start.values().map(|(_, threshold)| *threshold).min()
     }
 
-    /// Versions dropped since the engine was opened, and their bytes of keys and values.
+    /// Returns the number of versions dropped since the engine was opened, and their total size in bytes.
     #[must_use]
     pub fn collected(&self) -> (u64, u64) {
         (self.versions.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 
-    /// The process died: nothing is published any more.
+    /// Discards all thresholds, to simulate a process crash.
     pub(crate) fn crash(&self) {
         let mut state = self.state();
         (state.active, state.sealed, state.incoming) = Default::default();
     }
 
-    /// Every change of the state is whole before anything can panic, so a poisoned lock is still good.
+    /// Locks the state. No update can panic halfway through, so a poisoned lock is safe to use.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -130,7 +137,7 @@ impl State {
     }
 }
 
-/// Holds back thresholds that are published while a view is open.
+/// A guard for one open engine snapshot. Thresholds published after its creation stay inactive until it is dropped.
 #[derive(Debug)]
 pub struct ViewGuard {
     thresholds: Arc<GcThresholds>,
@@ -150,8 +157,8 @@ impl Drop for ViewGuard {
     }
 }
 
-/// Thresholds by spans of physical keys. Invariant: the spans do not overlap. They cover what ranges covered at some time,
-/// so there are no more of them than ranges had bounds.
+/// A map from non-overlapping spans of physical keys to thresholds. All span bounds are current or former range bounds,
+/// which limits the size of the map.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Thresholds {
     by_start: BTreeMap<Vec<u8>, (Vec<u8>, Timestamp)>,
@@ -174,7 +181,7 @@ impl Thresholds {
         self.add(at, end, threshold);
     }
 
-    /// Adds a span that is not covered, as part of its left neighbour if that has the same threshold.
+    /// Inserts a span that overlaps no other, merging it into an adjacent left neighbour that has the same threshold.
     fn add(&mut self, start: Vec<u8>, end: Vec<u8>, threshold: Timestamp) {
         if start >= end {
             return;
@@ -187,7 +194,7 @@ impl Thresholds {
         }
     }
 
-    /// Takes out what lies within a span.
+    /// Removes the parts of the map that lie within the given span, and returns them in key order.
     fn cut(&mut self, (start, end): &keys::PhysicalSpan) -> Vec<(Vec<u8>, Vec<u8>, Timestamp)> {
         let mut inside = Vec::new();
         while let Some((piece, (until, threshold))) = self.by_start.range::<Vec<u8>, _>(..end).next_back()
@@ -209,32 +216,35 @@ impl Thresholds {
     }
 }
 
-/// Decides about the versions that one compaction meets. It meets them in order: of one key the newest first.
+/// The GC filter of one compaction. It sees keys in order, and so the versions of each key from newest to oldest.
 ///
-/// A version goes only if *this* compaction met a newer one at or below the threshold: another compaction's meeting says
-/// nothing, since what it met may have gone. A delete marker that is the newest at or below the threshold goes only if the
-/// compaction takes in everything, else an older version in a file that is not part of it would come back to life.
+/// A version is dropped only if *this* compaction has seen a newer version at or below the threshold. A newer version
+/// seen by another compaction is no evidence, because it may have been dropped since. If the newest version at or below
+/// the threshold is an MVCC tombstone, it is dropped only by a full compaction. Otherwise an older version in a file
+/// outside the compaction would reappear.
 ///
-/// It never writes and decides by key and value alone. It does not see that a version was deleted in the engine, which
-/// happens when a replica is destroyed: such a version stands for a newer one, as it is part of the key's true history.
-/// HAZARD: it is not if the replica had diverged. Thresholds of a destroyed replica's span are forgotten for that reason,
-/// until the next one is published there.
+/// The filter never writes, and decides from keys and values alone. It also sees versions that a range deletion hides,
+/// as after a replica was destroyed. Such a version can still justify dropping older ones, because it is part of the
+/// key's true history.
+///
+/// HAZARD: that is false if the destroyed replica had diverged. The thresholds of a destroyed replica's span are
+/// therefore withdrawn until a new one is published there.
 #[derive(Debug)]
 pub struct Collector {
     thresholds: Arc<GcThresholds>,
     active: Arc<Thresholds>,
     full: bool,
-    /// The key whose versions come at this moment, and its threshold.
+    /// The version prefix of the current key, to which `threshold` applies.
     current: Vec<u8>,
     threshold: Option<Timestamp>,
-    /// Its newest version at or below the threshold was met.
+    /// Whether the current key's newest version at or below the threshold has been seen.
     settled: bool,
     versions: u64,
     bytes: u64,
 }
 
 impl Collector {
-    /// Whether what the compaction meets may go.
+    /// Returns whether the compaction should drop this key-value pair. Must be called in key order.
     pub fn drops(&mut self, key: &[u8], value: &[u8]) -> bool {
         if self.active.by_start.is_empty() {
             return false;

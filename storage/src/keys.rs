@@ -1,16 +1,19 @@
-//! The key map: where everything of a store lies in its engine. This file is the only one that knows.
+//! The physical key layout of the KV engine. No other module knows it.
+//!
+//! The first byte of a key selects a region:
 //!
 //! ```text
-//! 00 name                              store-local        flush mark, copy of the identity
-//! 01 range be64, kind                  id-local           A applied, D descriptor, L lease, G thresholds
-//! 01 range be64, z kind                replica-local      zi own replica id; never leaves the store
-//! 02 range be64                        tombstone          replica ids below are gone for good
-//! 03 enc(anchor), kind, id 16          key-local          t transaction record, f finished record
-//! 04 enc(key), kind 1, transaction 16  locks              1 exclusive, 2 shared
-//! 05 enc(key), !wall be64, !logical be32   versions       newest first
+//! 00 name                                  store-local         flush mark, copy of the store's identity
+//! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds
+//! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
+//! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
+//! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
+//! 04 enc(key), kind (1), txn id (16)       locks               1 exclusive, 2 shared
+//! 05 enc(key), !wall (be64), !logical (be32)   MVCC versions   newest first
 //! ```
-//! `enc` writes `00` as `00 FF` and ends with `00 01`: order-preserving and prefix-free, so that suffixes never mix with
-//! longer keys and plain byte order is key order.
+//!
+//! `enc` escapes `00` as `00 FF` and appends the terminator `00 01`. The encoding preserves order and is prefix-free,
+//! so the suffixes of one key never interleave with longer keys and RocksDB's bytewise comparator sorts correctly.
 
 use flotilla_types::{Key, KeySpan, RangeId, RequestId, Strength, Timestamp, TxnId};
 use thiserror::Error;
@@ -24,15 +27,15 @@ const VERSION: u8 = 0x05;
 const LOCK_EXCLUSIVE: u8 = 1;
 const LOCK_SHARED: u8 = 2;
 
-/// Bytes that follow `enc(key)` in a version's key.
+/// Length of the suffix that follows `enc(key)` in a version key.
 pub const VERSION_SUFFIX: usize = 12;
-/// Bytes that follow `enc(key)` in a lock's key.
+/// Length of the suffix that follows `enc(key)` in a lock key.
 pub const LOCK_SUFFIX: usize = 17;
 
-/// A start and an end (excluded) in physical keys.
+/// A span of physical keys: inclusive start and exclusive end.
 pub type PhysicalSpan = (Vec<u8>, Vec<u8>);
 
-/// A physical key that this map did not write.
+/// A physical key that does not have the expected layout.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("not a physical key of {expected}: {key:02x?}")]
 pub struct KeyError {
@@ -40,30 +43,30 @@ pub struct KeyError {
     key: Vec<u8>,
 }
 
-/// The flush mark (docs/design/durability.md, "Apply").
+/// Returns the key of the flush mark (see [`mod@crate::flush_mark`]).
 #[must_use]
 pub fn flush_mark() -> Vec<u8> {
     store_local("mark")
 }
 
-/// A store-local fact.
+/// Returns the key of the store-local record called `name`.
 #[must_use]
 pub fn store_local(name: &str) -> Vec<u8> {
     [&[STORE], name.as_bytes()].concat()
 }
 
-/// What is kept once per range.
+/// The kinds of record that are stored once per range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RangeRecord {
-    /// `state::Applied`.
+    /// The applied state, [`crate::state::Applied`].
     Applied,
-    /// The descriptor.
+    /// The range descriptor.
     Descriptor,
-    /// `state::LeaseState`.
+    /// The lease, [`crate::state::LeaseState`].
     Lease,
-    /// `state::Thresholds`.
+    /// The GC and dedup thresholds, [`crate::state::Thresholds`].
     Thresholds,
-    /// The replica id of this store's replica. Replica-local.
+    /// The id of this store's replica of the range. This record is not replicated.
     ReplicaId,
 }
 
@@ -81,7 +84,7 @@ impl RangeRecord {
     }
 }
 
-/// The key of a range's record.
+/// Returns the key of one of a range's records.
 #[must_use]
 pub fn range_record(range: RangeId, record: RangeRecord) -> Vec<u8> {
     let mut key = range_prefix(RANGE, range);
@@ -89,10 +92,10 @@ pub fn range_record(range: RangeId, record: RangeRecord) -> Vec<u8> {
     key
 }
 
-/// Which record of which range a key of region 01 is.
+/// Decodes a key written by [`range_record`].
 ///
 /// # Errors
-/// It is none.
+/// Fails if `key` is not a range record key.
 pub fn decode_range_record(key: &[u8]) -> Result<(RangeId, RangeRecord), KeyError> {
     let refused = || KeyError { expected: "a range's record", key: key.to_vec() };
     let (region, rest) = key.split_first().ok_or_else(refused)?;
@@ -104,25 +107,25 @@ pub fn decode_range_record(key: &[u8]) -> Result<(RangeId, RangeRecord), KeyErro
     Ok((RangeId(u64::from_be_bytes(*id)), record))
 }
 
-/// Whether a key is that of a replica-local record, which never travels and is never hashed.
+/// Returns whether `key` belongs to a replica-local record. Raft snapshots and consistency checks skip such records.
 #[must_use]
 pub fn is_replica_local(key: &[u8]) -> bool {
     key.first() == Some(&RANGE) && key.get(9) == Some(&b'z')
 }
 
-/// All records of all ranges.
+/// Returns the span that contains the records of all ranges.
 #[must_use]
 pub fn all_range_records() -> PhysicalSpan {
     (vec![RANGE], vec![RANGE + 1])
 }
 
-/// The key of a range's tombstone.
+/// Returns the key of a range's replica tombstone.
 #[must_use]
 pub fn tombstone(range: RangeId) -> Vec<u8> {
     range_prefix(TOMBSTONE, range)
 }
 
-/// The key of a finished record: what became of a request that wrote several keys.
+/// Returns the key of a dedup record, which stores the result of a multi-key request for its retries.
 #[must_use]
 pub fn finished(anchor: &Key, id: RequestId) -> Vec<u8> {
     let mut key = encoded(ANCHOR, anchor);
@@ -131,7 +134,7 @@ pub fn finished(anchor: &Key, id: RequestId) -> Vec<u8> {
     key
 }
 
-/// The key of a transaction's record.
+/// Returns the key of a transaction record.
 #[must_use]
 pub fn txn_record(anchor: &Key, id: TxnId) -> Vec<u8> {
     let mut key = encoded(ANCHOR, anchor);
@@ -140,7 +143,7 @@ pub fn txn_record(anchor: &Key, id: TxnId) -> Vec<u8> {
     key
 }
 
-/// The key of a transaction's lock on a key.
+/// Returns the key of transaction `id`'s lock on `key`.
 #[must_use]
 pub fn lock(key: &Key, strength: Strength, id: TxnId) -> Vec<u8> {
     let mut physical = encoded(LOCK, key);
@@ -149,14 +152,14 @@ pub fn lock(key: &Key, strength: Strength, id: TxnId) -> Vec<u8> {
     physical
 }
 
-/// What all locks on a key start with, and nothing else does.
+/// Returns the prefix that the locks on `key`, and no other physical keys, start with.
 #[must_use]
 pub fn lock_prefix(key: &Key) -> Vec<u8> {
     encoded(LOCK, key)
 }
 
-/// Where a search for the locks on a key begins: not above any of them, and of their form, so that the filter over prefixes takes
-/// it for one of them.
+/// Returns the seek key for the locks on `key`. It sorts before all of them and has the length of a lock key, so that
+/// [`filter_prefix`] maps it to the same prefix.
 #[must_use]
 pub fn lock_seek(key: &Key) -> Vec<u8> {
     let mut seek = lock_prefix(key);
@@ -164,16 +167,16 @@ pub fn lock_seek(key: &Key) -> Vec<u8> {
     seek
 }
 
-/// All locks on all keys of a span.
+/// Returns the physical span that contains all locks on keys in `span`.
 #[must_use]
 pub fn lock_span(span: &KeySpan) -> PhysicalSpan {
     (encoded(LOCK, &span.start), encoded(LOCK, &span.end))
 }
 
-/// Key and transaction of a lock's key.
+/// Decodes a lock key into the locked key and the transaction id.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `physical` is not a lock key.
 pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
     let refused = || KeyError { expected: "a lock", key: physical.to_vec() };
     let body = physical.strip_prefix(&[LOCK]).ok_or_else(refused)?;
@@ -185,16 +188,16 @@ pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
     Ok((decode_escaped(body).ok_or_else(refused)?, TxnId(*id)))
 }
 
-/// All finished records, and records of transactions, of a range.
+/// Returns the physical span that contains all dedup records and transaction records anchored in `span`.
 #[must_use]
 pub fn finished_span(span: &KeySpan) -> PhysicalSpan {
     (encoded(ANCHOR, &span.start), encoded(ANCHOR, &span.end))
 }
 
-/// Anchor and request id of a finished record's key.
+/// Decodes a dedup record key into the anchor key and the request id.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `physical` is not a dedup record key, for example because it is a transaction record key.
 pub fn decode_finished(physical: &[u8]) -> Result<(Key, RequestId), KeyError> {
     let refused = || KeyError { expected: "a finished record", key: physical.to_vec() };
     let body = physical.strip_prefix(&[ANCHOR]).ok_or_else(refused)?;
@@ -203,7 +206,7 @@ pub fn decode_finished(physical: &[u8]) -> Result<(Key, RequestId), KeyError> {
     Ok((key, RequestId(*id)))
 }
 
-/// The key of one version.
+/// Returns the physical key of the version of `key` at `timestamp`.
 #[must_use]
 pub fn version(key: &Key, timestamp: Timestamp) -> Vec<u8> {
     let mut physical = encoded(VERSION, key);
@@ -212,19 +215,20 @@ pub fn version(key: &Key, timestamp: Timestamp) -> Vec<u8> {
     physical
 }
 
-/// What all versions of a key start with, and nothing else does.
+/// Returns the prefix that the versions of `key`, and no other physical keys, start with.
 #[must_use]
 pub fn version_prefix(key: &Key) -> Vec<u8> {
     encoded(VERSION, key)
 }
 
-/// All versions of all keys of a span.
+/// Returns the physical span that contains all versions of keys in `span`.
 #[must_use]
 pub fn version_span(span: &KeySpan) -> PhysicalSpan {
     (encoded(VERSION, &span.start), encoded(VERSION, &span.end))
 }
 
-/// The smallest physical key above all keys that start with `prefix`, which must not end in `FF` bytes alone.
+/// Returns the smallest physical key above all keys that start with `prefix`, which must contain a byte other than
+/// `FF`.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
@@ -237,16 +241,16 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     end
 }
 
-/// Key and timestamp of a version's key.
+/// Decodes a version key into the logical key and the timestamp.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `physical` is not a version key.
 pub fn decode_version(physical: &[u8]) -> Result<(Key, Timestamp), KeyError> {
     let decoded = split_version(physical).and_then(|(prefix, at)| Some((decode_escaped(&prefix[1..])?, at)));
     decoded.ok_or_else(|| KeyError { expected: "a version", key: physical.to_vec() })
 }
 
-/// What a version's key starts with, and its timestamp; nothing if it is no version's key.
+/// Splits a version key into its [`version_prefix`] and timestamp without allocating. Returns `None` for other keys.
 #[must_use]
 pub fn split_version(physical: &[u8]) -> Option<(&[u8], Timestamp)> {
     let (rest, logical) = physical.split_last_chunk::<4>()?;
@@ -256,8 +260,10 @@ pub fn split_version(physical: &[u8]) -> Option<(&[u8], Timestamp)> {
     is_version.then_some((prefix, timestamp))
 }
 
-/// The four spans that hold all replicated state of a range, and its replica-local records beside it. Every scan,
-/// snapshot, deletion and hash uses this one function; tombstones lie outside on purpose.
+/// Returns the four physical spans that hold a range's replicated state and its replica-local records.
+///
+/// Scans, Raft snapshots, replica destruction and consistency checks all use this function. The replica tombstone is
+/// deliberately outside these spans, because it must outlive the replica.
 #[must_use]
 pub fn spans(range: RangeId, span: &KeySpan) -> [PhysicalSpan; 4] {
     let in_region = |region| (encoded(region, &span.start), encoded(region, &span.end));
@@ -269,8 +275,8 @@ pub fn spans(range: RangeId, span: &KeySpan) -> [PhysicalSpan; 4] {
     ]
 }
 
-/// How many bytes at the start of a key its bloom filter covers: all of `05 enc(key)` for versions, all of
-/// `04 enc(key)` for locks, and whole keys elsewhere.
+/// Returns the part of `key` that the bloom filters cover: `05 enc(key)` for versions, `04 enc(key)` for locks, and the
+/// whole key otherwise. This is RocksDB's prefix extractor.
 #[must_use]
 pub fn filter_prefix(key: &[u8]) -> &[u8] {
     let suffix = match key.first() {
@@ -278,7 +284,7 @@ pub fn filter_prefix(key: &[u8]) -> &[u8] {
         Some(&LOCK) => LOCK_SUFFIX,
         _ => 0,
     };
-    // Bounds of spans are shorter than keys: they carry no suffix.
+    // Span bounds have no suffix, so they can be too short to strip one.
     if key.len() > suffix + 2 { &key[..key.len() - suffix] } else { key }
 }
 
@@ -303,7 +309,7 @@ fn encoded(region: u8, key: &Key) -> Vec<u8> {
     physical
 }
 
-/// Undoes `enc`; the terminator must be the last two bytes.
+/// Reverses `enc`. Returns `None` if an escape is invalid or the input does not end with the terminator.
 fn decode_escaped(escaped: &[u8]) -> Option<Key> {
     let body = escaped.strip_suffix(&[0, 1])?;
     let mut key = Vec::with_capacity(body.len());
@@ -324,7 +330,7 @@ mod tests {
     use super::*;
 
     fn any_key() -> impl Strategy<Value = Key> {
-        // Few distinct bytes, so that keys share prefixes and meet the escaped ones.
+        // Use few distinct bytes, so that keys often share prefixes and contain bytes that need escaping.
         prop::collection::vec(prop::sample::select(vec![0u8, 1, 2, 0x7f, 0xfe, 0xff]), 0..8).prop_map(Key::new)
     }
 

@@ -1,4 +1,4 @@
-//! Locks of transactions, in a region of their own beside the versions.
+//! Reads of the replicated lock table, which is stored in its own key region, separate from the MVCC versions.
 
 use flotilla_types::{Key, KeySpan, LockRecord, Strength};
 
@@ -6,13 +6,13 @@ use crate::engine::{EngineError, Reader};
 use crate::keys;
 use crate::mvcc::STEP_BYTES;
 
-/// All locks on a key: one exclusive one, or any number of shared ones.
+/// Returns all locks on `key`: one exclusive lock, or any number of shared locks.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt lock.
 pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
     let (seek, upper) = (keys::lock_seek(key), keys::prefix_end(&keys::lock_prefix(key)));
-    // The common answers are none and an exclusive one: neither needs a cursor.
+    // Most keys have no lock or one exclusive lock. Neither case needs a cursor.
     let Some((_, first)) = reader.first_in_prefix(&seek, &upper)? else { return Ok(Vec::new()) };
     let first = decode(&first)?;
     if first.strength != Strength::Shared {
@@ -27,11 +27,13 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
     Ok(locks)
 }
 
-/// Shows the locks on keys of a span, in key order, until `look` says that it has seen enough. Returns the first key whose locks were
-/// not shown, if there is one: of each key all are, or none.
+/// Calls `visit` for each lock in `span`, in key order, until it returns `false`.
+///
+/// The locks of one key are visited either all or not at all, so `visit` may be called again after returning `false`.
+/// Returns the first key whose locks were not visited, or `None` if all were.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt lock.
 pub fn each(
     reader: &dyn Reader,
     span: &KeySpan,
@@ -40,11 +42,13 @@ pub fn each(
     walk(reader, span, false, usize::MAX, look)
 }
 
-/// The same in either direction, and as far as steps and bytes do not cost more than `passed_max`. Returns where to go on, as a scan
-/// does: the start of the rest, or in reverse its end (excluded).
+/// Visits locks like [`each`], but in either direction, and also stops once the scan has cost `budget_bytes`.
+///
+/// Each lock costs its size plus [`STEP_BYTES`]. Returns the resume key, or `None` if all locks were visited. The
+/// resume key is the start of the remaining span, or its exclusive end if `reverse` is set.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt lock.
 pub fn walk(
     reader: &dyn Reader,
     span: &KeySpan,
@@ -74,10 +78,10 @@ pub fn walk(
     Ok(None)
 }
 
-/// Whether any key of a span is locked.
+/// Returns whether any key in `span` is locked.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error.
 pub fn any(reader: &dyn Reader, span: &KeySpan) -> Result<bool, EngineError> {
     let (lower, upper) = keys::lock_span(span);
     reader.cursor(&lower, &upper).seek(&lower)

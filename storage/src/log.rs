@@ -1,8 +1,11 @@
-//! The contract of the Raft log store ("Log" in docs/design/durability.md): entries, terms, votes, promises, births and the
-//! store's own facts, for all replicas of one store.
+//! The interface of the Raft log store (docs/design/durability.md, "Log").
 //!
-//! Promises: a `LogBatch` is atomic; when `write` has returned, all of it survives a power loss; an error of `write`
-//! is fatal and never retried. `write` is called by the log-writer thread only, one batch at a time.
+//! One log store holds the entries, hard state, lead support and split origin of every replica on a store, plus some
+//! store-wide metadata. Both implementations, [`crate::raft_log`] and [`crate::memory_log`], guarantee the following:
+//! - A [`LogBatch`] is atomic.
+//! - When [`LogStore::write`] returns, the batch survives a power loss.
+//!
+//! Only the log writer thread calls `write`, one batch at a time. A write error is fatal and is never retried.
 
 use std::time::Duration;
 
@@ -10,223 +13,224 @@ use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId, Term, Timestamp};
 use thiserror::Error;
 
-/// Position of an entry.
+/// The position of an entry in a Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct LogPos {
-    /// Its index.
+    /// The entry's index.
     pub index: LogIndex,
-    /// The term it was proposed in.
+    /// The term in which the entry was proposed.
     pub term: Term,
 }
 
-/// Raft's term, vote and commit index, as they were last written.
+/// Raft's persistent term, vote and commit index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
-    /// Newest term seen.
+    /// The highest term that the replica has seen.
     pub term: Term,
-    /// Whom this replica voted for in that term; 0 for nobody.
+    /// The replica that received this replica's vote in `term`, or 0 if it has not voted.
     pub vote: ReplicaId,
-    /// A committed index; may lag.
+    /// A committed index. It may lag behind the true commit index.
     pub commit: LogIndex,
 }
 
-/// A replica's word that it helps nobody but the leader of `term` while its store supports the leader's store in
-/// `epoch` (leases 3.1).
+/// A follower's durable commitment to the leader of `term`: it neither campaigns nor votes for another replica while
+/// its store supports the leader's store in `epoch` (docs/design/leases.md, 3.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LeadSupport {
     /// The leader's term.
     pub term: Term,
-    /// The leader.
+    /// The leader's replica id.
     pub leader_replica: ReplicaId,
-    /// Where it lives.
+    /// The leader's store.
     pub leader_store: StoreId,
-    /// The support epoch it rests on.
+    /// The store liveness epoch that the lead support depends on.
     pub epoch: u64,
 }
 
-/// Where a replica that was born by a split comes from.
+/// Identifies the split that created a replica, so that recovery can wait for the parent to reapply an unflushed split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SplitOrigin {
-    /// The range that split.
+    /// The range that was split.
     pub parent: RangeId,
-    /// This store's replica of it.
+    /// This store's replica of the parent range.
     pub parent_replica: ReplicaId,
     /// The index of the split in the parent's log.
     pub at: LogIndex,
 }
 
-/// What the log knows of one replica without reading entries.
+/// The metadata of one replica's log, available without reading entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogHead {
-    /// Which incarnation the log belongs to.
+    /// The replica that owns the log. A range that returns to a store gets a new replica id.
     pub replica: ReplicaId,
-    /// Set until the split that made it is flushed in KV.
+    /// The split that created this replica. Cleared once that split is flushed in the KV engine.
     pub birth: Option<SplitOrigin>,
-    /// Term, vote, commit.
+    /// Raft's term, vote and commit index.
     pub hard: HardState,
-    /// What `hard` was written with: the last entry at that time. A log whose last entry lies below has lost a file.
+    /// The position of the last entry when `hard` was written. A log that ends before it has lost data.
     pub hard_last: LogPos,
-    /// The active or stale promise.
+    /// The last recorded lead support. It may have expired since.
     pub promise: Option<LeadSupport>,
-    /// Everything at or below was given up, or never existed.
+    /// The truncation point. Entries at or below it were truncated or never existed here.
     pub trunc: LogPos,
-    /// Last entry; `trunc` if there is none.
+    /// The position of the last entry, or `trunc` if the log is empty.
     pub last: LogPos,
 }
 
 impl LogHead {
-    /// Whether there is no entry.
+    /// Returns whether the log contains no entries.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.trunc.index == self.last.index
     }
 }
 
-/// One entry as the log keeps it: a serialized raft `Entry` beside the fields that are needed to place it.
+/// One Raft log entry, with the same fields as raft-rs's `Entry`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its position.
+    /// The entry's index and term.
     pub pos: LogPos,
-    /// 0 normal, 1 conf change, 2 conf change v2, as raft numbers them.
+    /// raft-rs's `EntryType`: 0 for a normal entry, 1 for `ConfChange`, 2 for `ConfChangeV2`.
     pub kind: u8,
-    /// The proposal.
+    /// The proposed command or configuration change.
     pub data: Bytes,
-    /// The proposal's context.
+    /// The context that was proposed with the entry.
     pub context: Bytes,
 }
 
-/// One store-wide fact that is not a range's.
+/// The key of a store-wide metadata record in the log store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum MetaKey {
-    /// {cluster, store uuid, store id}.
+    /// The store's identity: cluster id, store UUID and store id.
     Identity,
-    /// Counts starts of the store.
+    /// The boot counter, which each start of the store increments.
     Boot,
-    /// The durable bound of its clock, and its support duration (leases 2.3).
+    /// The store's HLC upper bound and support duration (docs/design/leases.md, 2.3).
     Bound,
-    /// What this store gave a peer (leases `SupportRow`).
+    /// The store liveness support that this store has granted to the given peer.
     Support(StoreId),
 }
 
-/// One change of the log store.
+/// One operation of a [`LogBatch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LogOp {
-    /// A replica begins to exist; its log is empty above `trunc`. A former log of the range is dropped first.
+    /// Creates an empty log for a new replica, replacing any existing log of the range.
     Create {
-        /// Range.
+        /// The replica's range.
         range: RangeId,
-        /// Incarnation.
+        /// The id of the new replica.
         replica: ReplicaId,
-        /// Set for a child of a split.
+        /// Set if the replica is created by a split.
         birth: Option<SplitOrigin>,
-        /// Where its log begins: INIT for a child, zero for an uninitialised replica.
+        /// The position after which the log starts: the fixed initial position for the child of a split, or zero for an
+        /// uninitialised replica.
         trunc: LogPos,
-        /// Term and vote to start with (kept from an uninitialised predecessor with the same id).
+        /// The initial hard state. It keeps the term and vote of an uninitialised replica with the same id.
         hard: HardState,
     },
-    /// Appends entries; one at or below the present end cuts the tail first.
+    /// Appends entries. Existing entries at or above the first new index are discarded first.
     Append {
-        /// Range.
+        /// The range whose log is appended to.
         range: RangeId,
-        /// In order, without gaps.
+        /// The entries, with consecutive indexes.
         entries: Vec<LogEntry>,
     },
-    /// Writes term, vote and commit.
+    /// Writes the hard state.
     Hard {
-        /// Range.
+        /// The range whose hard state is written.
         range: RangeId,
-        /// The state.
+        /// The new term, vote and commit index.
         hard: HardState,
     },
-    /// Gives up entries. Only as an after-flush act.
+    /// Discards a prefix of the log. Allowed only after the effects of those entries are flushed in the KV engine.
     Truncate {
-        /// Range.
+        /// The range whose log is truncated.
         range: RangeId,
-        /// Last position given up.
+        /// The position of the last entry to discard.
         through: LogPos,
     },
-    /// Sets or clears the promise.
+    /// Sets or clears the lead support.
     LeadSupport {
-        /// Range.
+        /// The range whose lead support is written.
         range: RangeId,
-        /// The promise.
+        /// The new lead support, or `None` to clear it.
         promise: Option<LeadSupport>,
     },
-    /// Empties the log after a snapshot: it begins at `at`; incarnation, birth and promise stay.
+    /// Empties the log after a Raft snapshot. The replica id, split origin and lead support are kept.
     Reset {
-        /// Range.
+        /// The range whose log is reset.
         range: RangeId,
-        /// The snapshot's position.
+        /// The snapshot's position, after which the log restarts.
         at: LogPos,
-        /// Term, vote, commit.
+        /// The new term, vote and commit index.
         hard: HardState,
     },
-    /// Forgets the birth. Only as an after-flush act.
+    /// Clears the split origin. Allowed only after the split is flushed in the KV engine.
     DropBirth {
-        /// Range.
+        /// The range that the split created.
         range: RangeId,
     },
-    /// Forgets the replica. Only as an after-flush act.
+    /// Removes a replica's log. Allowed only after the replica's destruction is flushed in the KV engine.
     Remove {
-        /// Range.
+        /// The range whose log is removed.
         range: RangeId,
     },
-    /// Sets a store-wide fact.
+    /// Sets a store-wide metadata record.
     Meta {
-        /// Which.
+        /// The record's key.
         key: MetaKey,
-        /// Its value, starting with a version byte.
+        /// The encoded record, starting with a version byte.
         value: Bytes,
     },
 }
 
-/// Changes that become durable together.
+/// Operations that become durable atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LogBatch {
-    /// In order.
+    /// The operations, in the order in which they take effect.
     pub ops: Vec<LogOp>,
 }
 
-/// Counts synced batches of a store, over restarts.
+/// The sequence number of a synced batch. It increases by one per batch and continues across restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Hash)]
 pub struct LogSeq(pub u64);
 
-/// Why a range's entries cannot be read.
+/// An error from reading a range's log entries.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReadLogError {
-    /// They were given up; the first entry still there is named.
+    /// The requested entries were truncated. Holds the first index after the truncation point.
     #[error("the log begins at {0}")]
     Gone(LogIndex),
-    /// They should be there and cannot be read: the replica is lost.
+    /// The entries should exist but cannot be read. The replica must be quarantined.
     #[error("the log is damaged: {0}")]
     Damaged(String),
 }
 
-/// The log cannot be written or opened any more; the process stops (exit code 4, or 5 for a full disk).
+/// The log cannot be opened or written. The process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogFatal {
-    /// Write or fsync failed.
+    /// An I/O operation, such as a write or an fsync, failed.
     #[error("the raft log cannot be written: {0}")]
     Io(String),
     /// The disk is full.
     #[error("the disk of the raft log is full")]
     DiskFull,
-    /// What is on the disk cannot be a log of this store.
+    /// The log's files are corrupt or incomplete.
     #[error("the raft log is damaged: {0}")]
     Damaged(String),
 }
 
-/// The log store. Shared by threads; see the module's promises.
+/// The Raft log store of one store, shared by all of its threads. Writes are atomic and durable on return.
 pub trait LogStore: Send + Sync + 'static {
-    /// Writes and syncs a batch. Log-writer thread only.
+    /// Writes and syncs a batch, and returns its sequence number. Only the log writer thread may call this.
     ///
     /// # Errors
-    /// Fatal: the store stops.
+    /// Any error is fatal, and the store must stop.
     fn write(&self, batch: &LogBatch) -> Result<LogSeq, LogFatal>;
-    /// Entries in [from, to), at most `bytes_max` bytes but at least one. May read a disk.
+    /// Returns the entries in [from, to), limited to `bytes_max` bytes but at least one entry. May read from disk.
     ///
     /// # Errors
-    /// See `ReadLogError`.
+    /// Fails if `from` has been truncated, or if the entries are missing or corrupt.
     fn entries(
         &self,
         range: RangeId,
@@ -234,28 +238,29 @@ pub trait LogStore: Send + Sync + 'static {
         to: LogIndex,
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, ReadLogError>;
-    /// The head of every range's log, ascending by range.
+    /// Returns the head of every log, sorted by range id.
     fn heads(&self) -> Vec<(RangeId, LogHead)>;
-    /// A store-wide fact, from memory.
+    /// Returns a store-wide metadata record, without reading from disk.
     fn meta(&self, key: MetaKey) -> Option<Bytes>;
-    /// All store-wide facts, ascending by key.
+    /// Returns all store-wide metadata records, sorted by key.
     fn metas(&self) -> Vec<(MetaKey, Bytes)>;
-    /// Sequence of the newest synced batch.
+    /// Returns the sequence number of the last synced batch.
     fn seq(&self) -> LogSeq;
-    /// Deletes files that hold nothing needed; names ranges whose old entries pin files. Its own thread, every 10 s.
+    /// Deletes obsolete log files, and returns the ranges whose old entries keep other files from being deleted. A
+    /// background thread calls this periodically.
     ///
     /// # Errors
-    /// Fatal: the store stops.
+    /// Any error is fatal, and the store must stop.
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal>;
-    /// Bytes on disk.
+    /// Returns the log's size on disk in bytes.
     fn used_bytes(&self) -> u64;
 }
 
-/// The value of `MetaKey::Bound`.
+/// The record stored under [`MetaKey::HlcUpperBound`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoreBound {
-    /// No reading above it ever left the store.
+    /// An upper bound on every HLC timestamp that the store has ever exposed.
     pub bound: Timestamp,
-    /// The store's support duration.
+    /// How long one grant of store liveness support lasts, as configured on this store.
     pub support: Duration,
 }

@@ -1,8 +1,12 @@
-//! The log's mark: which batch was synced last, kept beside the log (docs/design/durability.md, "Log").
+//! The sync mark: a small file next to the Raft log that records the last synced batch (docs/design/durability.md,
+//! "Log").
 //!
-//! Two slots of 512 bytes are written in turn after every sync, before anybody is told of it; the mark itself is synced
-//! once a second. A log that recovers to less than its mark has lost a synced tail. A crash of the process loses
-//! nothing of the mark; a crash of the machine may lose its last second, which only makes it less strict.
+//! If recovery finds fewer batches than the mark records, the log has lost a synced tail. The mark is written after
+//! every log sync and before the batch is acknowledged. Writes alternate between two 512-byte slots, so that a torn
+//! write leaves one slot intact.
+//!
+//! The mark itself is synced at most once a second. A process crash loses nothing of it. A machine crash may lose the
+//! unsynced updates, which only makes the check less strict.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +22,7 @@ const SLOT: u64 = 512;
 const USED: usize = 28;
 const SYNC_EVERY: Duration = Duration::from_secs(1);
 
-/// The open mark.
+/// An open sync mark file.
 pub(crate) struct SyncMark {
     file: File,
     store: StoreUuid,
@@ -26,14 +30,14 @@ pub(crate) struct SyncMark {
 }
 
 impl SyncMark {
-    /// Opens the mark, or makes one, and says which batch it remembers. Slots of another store are nobody's.
+    /// Opens or creates the mark and returns it with the last recorded batch. Slots of another store are ignored.
     pub(crate) fn open(path: &Path, store: StoreUuid) -> io::Result<(Self, LogSeq)> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let newest = (0..2).filter_map(|slot| read_slot(&file, slot, store)).max().unwrap_or_default();
         Ok((Self { file, store, synced_at: Instant::now() }, newest))
     }
 
-    /// Remembers a batch that was synced.
+    /// Records that batch `seq` has been synced.
     pub(crate) fn note(&mut self, seq: LogSeq) -> io::Result<()> {
         let mut bytes = [0; USED];
         bytes[..16].copy_from_slice(&self.store.0);
@@ -49,7 +53,7 @@ impl SyncMark {
     }
 }
 
-/// A slot that was torn, never written, or written by another store says nothing.
+/// Reads one slot. Returns `None` if the slot is torn, was never written, or belongs to another store.
 fn read_slot(file: &File, slot: u64, store: StoreUuid) -> Option<LogSeq> {
     let mut bytes = [0; USED];
     file.read_exact_at(&mut bytes, slot * SLOT).ok()?;

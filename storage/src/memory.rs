@@ -1,9 +1,9 @@
-//! The engine's twin in memory: for tests, and for the simulator, whose crashes lose what was not flushed.
+//! The in-memory KV engine, for tests and the simulator.
 //!
-//! It keeps two images, the live one and the flushed one, and a crash drops the difference. Images are shared and
-//! copied only when written to while a snapshot or a flushed image still needs the old one.
+//! The engine keeps two images of the data, live and flushed. A simulated crash resets the live image to the flushed
+//! one. Images are copy-on-write, so snapshots and flushes share them until the next write.
 //!
-//! The flushed image stands for RocksDB's files: that is what a compaction sees. It never compacts by itself.
+//! The flushed image corresponds to RocksDB's SSTs and is the input of compactions. Compactions run only on request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -23,14 +23,14 @@ type Image = BTreeMap<Vec<u8>, Bytes>;
 struct Inner {
     live: Arc<Image>,
     flushed: Arc<Image>,
-    /// Files that were built and not yet ingested. Durable, as files are.
+    /// SSTs that were built but not yet ingested. Like real files, they survive a crash.
     files: HashMap<String, SstFile>,
-    /// What a read of the live image is said to take, and all of them so far.
+    /// The simulated duration of one read of the live image.
     read_time: Duration,
     spent: Duration,
 }
 
-/// An engine in memory. Clones share the content.
+/// An in-memory KV engine. Clones share the same data.
 #[derive(Debug, Clone, Default)]
 pub struct MemoryEngine {
     inner: Arc<Mutex<Inner>>,
@@ -38,30 +38,31 @@ pub struct MemoryEngine {
 }
 
 impl MemoryEngine {
-    /// An empty engine.
+    /// Creates an empty engine.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// From now on each read adds so much to [`Reader::time_spent`], as if it came from a disk. Nobody waits.
+    /// Makes each later read add `time` to [`Reader::time_spent`], to simulate a slow disk. Reads do not actually
+    /// block.
     pub fn set_read_time(&self, time: Duration) {
         self.lock().read_time = time;
     }
 
-    /// Loses everything that was not flushed, as a crash does.
+    /// Simulates a crash: discards all unflushed writes and all published GC thresholds.
     pub fn crash(&self) {
         let mut inner = self.lock();
         inner.live = Arc::clone(&inner.flushed);
         self.gc.crash();
     }
 
-    /// A compaction of everything that was flushed.
+    /// Simulates a full compaction of all flushed data.
     pub fn compact_all(&self) {
         self.compact(true, &mut |_| true);
     }
 
-    /// A compaction of what is chosen by physical key, as RocksDB chooses by files.
+    /// Simulates a partial compaction whose input is the physical keys for which `includes` returns true.
     pub fn compact_part(&self, takes: &mut dyn FnMut(&[u8]) -> bool) {
         self.compact(false, takes);
     }
@@ -81,7 +82,7 @@ impl MemoryEngine {
         }
     }
 
-    /// A panic of a writer leaves whole images behind, so a poisoned lock is still good.
+    /// Locks the state. A panicking writer leaves valid images behind, so a poisoned lock is safe to use.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -90,7 +91,7 @@ impl MemoryEngine {
         MemoryView(Arc::clone(&self.lock().live))
     }
 
-    /// The live image, for one read.
+    /// Returns the live image for one read, and accounts for the simulated read time.
     fn read(&self) -> MemoryView {
         let inner = &mut *self.lock();
         inner.spent += inner.read_time;
@@ -98,7 +99,7 @@ impl MemoryEngine {
     }
 }
 
-/// A frozen view.
+/// A read-only reference to one image.
 #[derive(Debug, Clone)]
 struct MemoryView(Arc<Image>);
 
@@ -112,14 +113,14 @@ impl Reader for MemoryView {
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        // RocksDB's filters would not show it.
+        // Like RocksDB's prefix seek, do not return a key with a different prefix.
         let found =
             first(&self.0, seek, upper).filter(|(key, _)| keys::filter_prefix(key) == keys::filter_prefix(seek));
         Ok(found.map(|(key, value)| (Bytes::copy_from_slice(key), value.clone())))
     }
 }
 
-/// A view with what it holds back.
+/// An engine snapshot. It delays GC thresholds that are published after it was taken.
 struct MemorySnapshot {
     view: MemoryView,
     _held: ViewGuard,
@@ -213,7 +214,7 @@ impl Engine for MemoryEngine {
             files.push(inner.files.get(name).ok_or_else(missing)?.clone());
         }
         let Inner { live, flushed, .. } = &mut *inner;
-        // Durable at once, beside a memtable that is not: both images take the files in.
+        // Ingested files are durable immediately, while unflushed writes stay volatile, so update both images.
         for image in [live, flushed] {
             let image = Arc::make_mut(image);
             for file in &files {
@@ -290,7 +291,7 @@ fn apply(image: &mut Image, change: &Change) {
     }
 }
 
-/// The first pair in [from, to); `BTreeMap::range` would panic on a reversed pair of bounds.
+/// Returns the first pair in [from, to). Unlike `BTreeMap::range`, this does not panic on reversed bounds.
 fn first<'a>(image: &'a Image, from: &[u8], to: &[u8]) -> Option<(&'a Vec<u8>, &'a Bytes)> {
     if from >= to {
         return None;

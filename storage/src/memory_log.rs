@@ -1,5 +1,7 @@
-//! The log store's twin in memory, for tests and the simulator. What was written survives every crash, since `write`
-//! returns only after the sync; stalls and losses are the simulator's matter.
+//! The in-memory Raft log store, for tests and the simulator.
+//!
+//! Every completed write survives a simulated crash, because `write` models a write plus fsync. The simulator itself
+//! models disk stalls and the loss of unsynced writes.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +15,7 @@ use crate::log::{LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, L
 struct RangeLog {
     head: LogHead,
     entries: BTreeMap<LogIndex, LogEntry>,
-    /// Reading these finds damage.
+    /// The index of an entry that reads as corrupt, for fault injection.
     damaged: Option<LogIndex>,
 }
 
@@ -24,26 +26,26 @@ struct Inner {
     seq: LogSeq,
 }
 
-/// A log in memory.
+/// An in-memory Raft log store.
 #[derive(Debug, Default)]
 pub struct MemoryLog {
     inner: Mutex<Inner>,
 }
 
 impl MemoryLog {
-    /// An empty log.
+    /// Creates an empty log store.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A copy of the disk as it is now.
+    /// Returns an independent copy of the current contents, like a disk image.
     #[must_use]
     pub fn image(&self) -> Self {
         Self { inner: Mutex::new(self.lock().clone()) }
     }
 
-    /// A flipped bit: this entry cannot be read any more. Says whether it is there.
+    /// Injects corruption: reads that include this entry will fail. Returns `false` if the entry does not exist.
     pub fn damage(&self, range: RangeId, index: LogIndex) -> bool {
         let mut inner = self.lock();
         let Some(log) = inner.ranges.get_mut(&range).filter(|log| log.entries.contains_key(&index)) else {

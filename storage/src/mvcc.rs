@@ -1,11 +1,12 @@
-//! Multi-version values: every write makes a new version, a read sees the newest one at or below its timestamp.
+//! Multi-version concurrency control: every write adds a version, and a read sees the newest version at or below its
+//! timestamp.
 //!
-//! A version's key is `keys::version`; its value is one byte of flags (bit 0: the key was deleted; bit 1: a request id
-//! follows), the 16 bytes of the id if there is one, and the payload. The id makes a version the record that a request
-//! was done (docs/design/durability.md, "Requests take effect once").
+//! A version's key is built by [`keys::version`]. Its value is a flags byte (bit 0: MVCC tombstone; bit 1: a request id
+//! follows), the optional 16-byte request id, and the payload. The request id lets a retry detect that its write has
+//! already been applied (docs/design/durability.md, "Requests take effect once").
 //!
-//! Works on any `Reader`: the live engine, or a snapshot. Locks of transactions lie in a region of their own and are no
-//! matter of this module.
+//! The functions work on any [`Reader`], live or snapshot. They ignore locks and intents, which are stored separately
+//! (see [`crate::locks`]) and which the caller must check.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_types::{Key, KeySpan, RequestId, Row, ScanResult, Timestamp};
@@ -17,67 +18,69 @@ use crate::keys;
 const FLAG_DELETE: u8 = 1;
 const FLAG_REQUEST: u8 = 2;
 
-/// Keys that one scan, or one look for changes, takes in without telling of them: some microseconds each, in the thread that serves all
-/// ranges of a store.
+/// Maximum number of keys that one scan or change check examines without returning them. Each key takes a few
+/// microseconds on the raftstore thread, which serves all ranges of the store.
 const LOOKS_MAX: usize = 4096;
-/// Bytes of keys and values that a walk in that thread passes over before it rests: the engine reads a value to step over its key.
+/// Maximum bytes of keys and values that one scan on the raftstore thread skips before it returns a resume key. Values
+/// count because the engine reads a value even to step over its key.
 pub const PASSED_MAX: usize = 4 << 20;
-/// What a step costs a walk beside the bytes, as if it were so many more.
+/// The fixed cost of one cursor step, in bytes charged against a scan's budget.
 pub const STEP_BYTES: usize = 1 << 10;
 
-/// Why a read of versions failed.
+/// An error from an MVCC read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum MvccError {
-    /// A version in (read timestamp, limit] exists: it may be older than the read in real time.
+    /// A version exists in the uncertainty interval (read timestamp, uncertainty limit], so it may have been written
+    /// before the read began.
     #[error("a version of {key} at {existing} may be older than the read")]
     Uncertain {
-        /// Of which key.
+        /// The key that was read.
         key: Key,
-        /// Its timestamp.
+        /// The timestamp of the uncertain version.
         existing: Timestamp,
     },
-    /// The engine failed, or holds what nobody wrote.
+    /// The engine failed or returned corrupt data.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// One version.
+/// One MVCC version of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
-    /// When it was written.
+    /// The version's timestamp.
     pub timestamp: Timestamp,
-    /// The request that wrote it, if it was a single-key one.
+    /// The id of the request that wrote the version, if it was recorded for deduplication.
     pub request: Option<RequestId>,
-    /// The value; `None` if the key was deleted.
+    /// The value, or `None` for an MVCC tombstone.
     pub value: Option<Bytes>,
 }
 
 impl Version {
-    /// What a read that sees it returns; nothing if the key was deleted.
+    /// Converts the version into a row. Returns `None` for an MVCC tombstone.
     #[must_use]
     pub fn into_row(self, key: Key) -> Option<Row> {
         self.value.map(|value| Row { key, value, timestamp: self.timestamp })
     }
 }
 
-/// Which versions a read sees.
+/// A read timestamp with its uncertainty limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadWindow {
-    /// Versions at or below are seen.
+    /// The read timestamp. Versions at or below it are visible.
     pub at: Timestamp,
-    /// Versions above `at` up to here make the read uncertain. Invariant: not below `at`.
+    /// The uncertainty limit, which must not be below `at`. A version in (`at`, `limit`] makes the read uncertain.
     pub limit: Timestamp,
 }
 
 impl ReadWindow {
-    /// A read without uncertainty.
+    /// Creates a window for a read at `at` with no uncertainty interval.
     #[must_use]
     pub const fn exactly(at: Timestamp) -> Self {
         Self { at, limit: at }
     }
 }
 
-/// Adds a version to a batch; `value` is `None` for a deletion.
+/// Adds a version to `batch`. A `value` of `None` writes an MVCC tombstone.
 pub fn write(
     batch: &mut WriteBatch,
     key: &Key,
@@ -96,18 +99,18 @@ pub fn write(
     batch.put(keys::version(key, timestamp), bytes.freeze());
 }
 
-/// The newest version of a key, deletions included.
+/// Returns the newest version of `key`, which may be an MVCC tombstone.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt version.
 pub fn newest(reader: &dyn Reader, key: &Key) -> Result<Option<Version>, EngineError> {
     newest_at(reader, key, Timestamp::MAX)
 }
 
-/// The newest version of a key at or below a timestamp, deletions included.
+/// Returns the newest version of `key` at or below `at`, which may be an MVCC tombstone.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt version.
 pub fn newest_at(reader: &dyn Reader, key: &Key, at: Timestamp) -> Result<Option<Version>, EngineError> {
     let seek = keys::version(key, at);
     let upper = keys::prefix_end(keys::filter_prefix(&seek));
@@ -115,10 +118,10 @@ pub fn newest_at(reader: &dyn Reader, key: &Key, at: Timestamp) -> Result<Option
     decode(&physical, &value, |payload| value.slice_ref(payload)).map(Some)
 }
 
-/// The value of one key as a read sees it; `None` if it is absent.
+/// Reads `key` at the window's timestamp. Returns `None` if the key does not exist or is deleted at that timestamp.
 ///
 /// # Errors
-/// `Uncertain`, or a read error.
+/// Returns [`MvccError::Uncertain`] if the key has a version in the uncertainty interval, or an engine error.
 pub fn get(reader: &dyn Reader, key: &Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
     match newest_at(reader, key, window.limit)? {
         Some(version) if version.timestamp > window.at => {
@@ -128,22 +131,23 @@ pub fn get(reader: &dyn Reader, key: &Key, window: ReadWindow) -> Result<Option<
     }
 }
 
-/// What a search for a request came to.
+/// The result of [`find_request`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Search {
-    /// It wrote this version.
+    /// The request wrote this version.
     Found(Version),
-    /// It wrote none.
+    /// The request wrote none of the versions in question.
     Nothing,
-    /// There are too many versions to tell.
+    /// The search ran out of budget, so the result is unknown.
     GivenUp,
 }
 
-/// Whether a request wrote one of a key's versions that are newer than `born_after`; newest first, and as far as steps and bytes do not
-/// cost more than `passed_max`.
+/// Searches the versions of `key` above `issued_after`, newest first, for one that `request` wrote.
+///
+/// Each version costs its size plus [`STEP_BYTES`]. The search stops when the total reaches `budget_bytes`.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt version.
 pub fn find_request(
     reader: &dyn Reader,
     key: &Key,
@@ -157,7 +161,7 @@ pub fn find_request(
     let (mut there, mut passed) = (cursor.seek(&prefix)?, 0);
     while there {
         let (physical, value) = (cursor.key(), cursor.value());
-        // Values may be large: only the one that is looked for is copied.
+        // Values can be large, so copy only the one that matches.
         let version = decode(physical, value, |_| Bytes::new())?;
         if version.timestamp <= born_after {
             break;
@@ -174,29 +178,29 @@ pub fn find_request(
     Ok(Search::Nothing)
 }
 
-/// What a look for changes found.
+/// The result of [`changed_in`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Changed {
-    /// The first key that got a version, and the newest of those.
+    /// The first key with a version in the interval, and its newest such version.
     First(Key, Version),
-    /// None did.
+    /// None of the examined keys has a version in the interval.
     Nothing {
-        /// Where to go on if that is not all of the span.
+        /// The key to continue from, or `None` if the whole span was examined.
         resume: Option<Key>,
     },
 }
 
-/// Whether keys of a span got versions in (`after`, `upto`].
+/// Checks whether any key in `span` has a version in (`after`, `upto`]. One call examines a bounded number of keys.
 ///
 /// # Errors
-/// A read error.
+/// Fails on a read error or a corrupt version.
 pub fn changed_in(
     reader: &dyn Reader,
     span: &KeySpan,
     after: Timestamp,
     upto: Timestamp,
 ) -> Result<Changed, EngineError> {
-    // Most spans are keys that were read, and a cursor costs more than such a look.
+    // Most spans are single keys, and a point lookup is cheaper than a cursor.
     if span.is_point() {
         return Ok(match newest_at(reader, &span.start, upto)? {
             Some(version) if version.timestamp > after => Changed::First(span.start.clone(), version),
@@ -208,7 +212,7 @@ pub fn changed_in(
     let (mut there, mut looked, mut passed) = (cursor.seek(&lower)?, 0, 0);
     while there {
         let (key, timestamp) = decode_key(cursor.key())?;
-        // Whoever goes on at a key has to get past it, however large its newest version is.
+        // Never stop at the span's first key, or a resumed check would make no progress past a large version.
         if (looked >= LOOKS_MAX || passed >= PASSED_MAX) && key != span.start {
             return Ok(Changed::Nothing { resume: Some(key) });
         }
@@ -225,21 +229,24 @@ pub fn changed_in(
     Ok(Changed::Nothing { resume: None })
 }
 
-/// What a scan returns at most.
+/// The direction and size limits of a scan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ScanBounds {
-    /// From the end of the span to its start.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// At most so many rows; 0 for no bound.
+    /// Maximum number of rows, or 0 for no limit.
     pub rows_max: u64,
-    /// Stops after the row that reaches this many bytes of keys and values.
+    /// Target size in bytes of keys and values. The scan stops after the row that reaches it.
     pub bytes_max: u64,
 }
 
-/// Rows of a span as a read sees them. Only `resume` tells whether those were all: there may be none before it.
+/// Returns the rows in `span` that are visible in `window`.
+///
+/// The scan is complete only if `resume` is `None`. A scan that skips many invisible keys may return a resume key and
+/// no rows.
 ///
 /// # Errors
-/// `Uncertain` for the first uncertain key met before the bounds were reached, or a read error.
+/// Returns [`MvccError::Uncertain`] for the first uncertain key reached within the limits, or an engine error.
 pub fn scan(
     reader: &dyn Reader,
     span: &KeySpan,
@@ -255,12 +262,12 @@ pub fn scan(
         let (key, met) = decode_key(cursor.key())?;
         let full = bytes >= bounds.bytes_max || (bounds.rows_max > 0 && result.rows.len() as u64 >= bounds.rows_max);
         if skipped == LOOKS_MAX || passed >= PASSED_MAX || (full && !result.rows.is_empty()) {
-            // A reverse scan goes on below an excluded end: the smallest key above this one.
+            // A reverse scan resumes with an exclusive end, so return the successor of this key.
             result.resume = Some(if bounds.reverse { key.next() } else { key });
             break;
         }
         let prefix = keys::version_prefix(&key);
-        // Forward the newest version comes first, and mostly it is the one to see.
+        // A forward scan arrives at the newest version, which is usually the visible one and saves a seek.
         let seen = (!bounds.reverse && met <= window.limit) || {
             passed += size(cursor.as_ref());
             cursor.seek(&keys::version(&key, window.limit))? && cursor.key().starts_with(&prefix)
@@ -272,18 +279,19 @@ pub fn scan(
         } else {
             skipped += 1;
         }
-        // Not by a step: it may meet an older version, whose value may be large.
+        // Seek instead of stepping: a step could land on an older version with a large value.
         there = if bounds.reverse { cursor.seek_before(&prefix)? } else { cursor.seek(&keys::prefix_end(&prefix))? };
     }
     Ok(result)
 }
 
-/// Bytes of the pair that a cursor stands at.
+/// Returns the size in bytes of the key and value at the cursor.
 fn size(cursor: &dyn Cursor) -> usize {
     cursor.key().len() + cursor.value().len()
 }
 
-/// What a read sees of a key; the cursor stands at its newest version that may be seen.
+/// Returns the row that the read sees. The cursor must be on the key's newest version at or below the uncertainty
+/// limit.
 fn see(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
     let version = decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?;
     if version.timestamp > window.at {
@@ -292,10 +300,10 @@ fn see(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>,
     Ok(version.into_row(key))
 }
 
-/// Whether a version's value says that its key was deleted.
+/// Returns whether an encoded version value is an MVCC tombstone.
 ///
 /// # Errors
-/// It is no version's value.
+/// Fails if the value is empty and so lacks the flags byte.
 pub fn is_deletion(value: &[u8]) -> Result<bool, EngineError> {
     let corrupt = || EngineError::Corrupt { action: "read a version", cause: "it is empty".to_owned() };
     value.first().map(|flags| flags & FLAG_DELETE != 0).ok_or_else(corrupt)
@@ -309,7 +317,7 @@ fn corrupt(cause: &str) -> EngineError {
     EngineError::Corrupt { action: "read a version", cause: cause.to_owned() }
 }
 
-/// `own` makes the payload, a part of `value`, the version's own.
+/// Decodes a version. `own` converts the payload, a slice of `value`, into owned bytes.
 fn decode(physical: &[u8], value: &[u8], own: impl FnOnce(&[u8]) -> Bytes) -> Result<Version, EngineError> {
     let (_, timestamp) = keys::split_version(physical).ok_or_else(|| corrupt("its key is none"))?;
     let (flags, rest) = value.split_first().ok_or_else(|| corrupt("it is empty"))?;

@@ -1,13 +1,17 @@
-//! The Raft log on a disk: `LogStore` on raft-engine (docs/design/durability.md, "Log").
+//! The on-disk Raft log: a [`LogStore`] on raft-engine (docs/design/durability.md, "Log").
 //!
-//! One raft-engine group per range holds its entries, and is there only while there are any: an empty group would take more
-//! memory than all else that a sleeping replica needs. What is not an entry is one record per range, its head, in one of 256
-//! groups that many ranges share. Group 0 holds the store's own facts and the sequence of synced batches. Heads and facts are
-//! also kept in memory; entries are read from the engine, and a recent one hardly ever, since replicas keep their unapplied
-//! entries themselves.
+//! The data is spread over raft-engine's groups (its "regions") as follows:
+//! - Group 0 holds the store-wide metadata and the sequence number of the last batch.
+//! - Each range has a group for its entries. The group exists only while there are entries, because an empty group
+//!   would use more memory than everything else that a sleeping replica needs.
+//! - The rest of a range's log state is one record, the [`LogHead`]. All heads share 256 groups.
 //!
-//! raft-engine recovers a damaged tail by cutting it, whether it was synced or not. `mark` and the doctor's checks at
-//! opening find out; the caller then fences the store instead of letting it vote with a shorter memory.
+//! Heads and metadata are also cached in memory. Entries are read from raft-engine, but recent ones rarely, because
+//! replicas keep their unapplied entries in memory.
+//!
+//! raft-engine recovers from a corrupt tail by truncating it, even if it had been synced. The sync mark detects this
+//! when the log is opened. The caller must then fence the store, which may have forgotten votes and acknowledged
+//! entries.
 
 mod files;
 #[cfg(test)]
@@ -35,32 +39,33 @@ use crate::{doctor, mark};
 
 const STORE_GROUP: u64 = 0;
 const SEQ: &[u8] = b"seq";
-/// From here on groups hold heads. No range has such an id.
+/// The first group id that holds heads. Range ids are always lower.
 const HEADS: u64 = 1 << 63;
-/// A group's records are written together when one of them goes, and when old files are cleared: so many groups keep that small.
+/// Number of groups that hold heads. A whole group is rewritten when one of its heads is removed and when old files are
+/// purged, so each group should be small.
 const HEAD_GROUPS: u64 = 256;
 const HEAD_VERSION: u8 = 1;
 const HEAD_BYTES: usize = 66;
 const BIRTH_BYTES: usize = 24;
 const PROMISE_BYTES: usize = 32;
-/// raft-engine 0.4.2 sometimes misses a file that a purge is rewriting (its pull requests 370 and 382); a fresh look-up
-/// finds the entry.
+/// raft-engine 0.4.2 sometimes misses a file that a purge is rewriting (its pull requests 370 and 382). A retry finds
+/// the entry.
 const READ_ATTEMPTS: usize = 3;
-/// Groups that a batch cleans again: a small part of what it costs anyway.
+/// Maximum number of groups that one batch cleans again after a purge. This adds little to the cost of a batch.
 const AGAIN: usize = 256;
 const SIZES: Sizes = Sizes { file: 64 << 20, purge: 2 << 30, cleaned: 500_000 };
 
 #[derive(Debug, Clone, Copy)]
 struct Sizes {
-    /// Bytes of a file.
+    /// Target size of one log file in bytes.
     file: u64,
-    /// Old files are cleared once all take more than this.
+    /// Total log size in bytes above which old files are purged.
     purge: u64,
-    /// More groups are not cleaned between two clearings of old files: about 40 MiB for a moment.
+    /// Maximum number of empty groups to clean between two purges. The default briefly costs about 40 MiB in a purge.
     cleaned: usize,
 }
 
-/// Tells raft-engine where an entry keeps its index.
+/// The entry type for raft-engine, which needs to extract an entry's index.
 struct Entries;
 
 impl MessageExt for Entries {
@@ -71,26 +76,27 @@ impl MessageExt for Entries {
     }
 }
 
-/// Whether a log still has all that it ever synced.
+/// The result of checking, at open, that the log still contains every batch that it synced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
-    /// As far as this disk can tell.
+    /// No loss is detectable from this disk alone.
     Whole,
-    /// The log ends before a batch that was synced: this store may have forgotten votes and must be fenced.
+    /// The log ends before a batch that was synced. The store may have forgotten votes and must be fenced.
     Lost {
-        /// The newest batch found.
+        /// The last batch that recovery found.
         found: LogSeq,
-        /// The newest batch that was synced.
+        /// The last batch that was synced, according to the sync mark.
         synced: LogSeq,
     },
 }
 
-/// The heads that a batch changes, as they will be; `None`: the range's log is removed. Boxed, since most batches hold few.
+/// The new heads of the ranges that a batch changes. `None` means that the log is removed. Heads are boxed because a
+/// B-tree node allocates all of its slots and most batches change few heads.
 type StagedHeads = BTreeMap<RangeId, Option<Box<LogHead>>>;
 
 #[derive(Debug, Default)]
 struct Memory {
-    /// Boxed, since half of the table's places may be free.
+    /// Heads are boxed because up to half of the hash table's slots are empty.
     heads: HashMap<RangeId, Box<LogHead>>,
     metas: BTreeMap<MetaKey, Bytes>,
     seq: LogSeq,
@@ -102,23 +108,26 @@ impl Memory {
     }
 }
 
-/// Groups that were cleaned since old files were cleared last. raft-engine 0.4.2 remembers each time until then, and clearing the
-/// files makes a memory table for each of them again.
+/// Tracks the `Clean` commands, which drop a group, issued since the last purge.
+///
+/// raft-engine 0.4.2 remembers every such command until the next purge, and the purge then recreates an empty memtable
+/// for each cleaned group. So their number is limited, and the groups are cleaned again afterwards.
 #[derive(Debug, Default)]
 struct Cleaned {
     times: usize,
-    /// Groups that were there when old files had been cleared: the empty ones are to be cleaned once more.
+    /// Groups that existed after the last purge. The empty ones still have to be cleaned again.
     again: Vec<u64>,
 }
 
 type Engine = raft_engine::Engine<Files>;
 
-/// The log of one store.
+/// The on-disk Raft log of one store.
 pub struct EngineLog {
     engine: Engine,
     cleaned: Mutex<Cleaned>,
-    /// Held while old files are cleared, and by batches that make a log anew or replace entries: raft-engine 0.4.2 copies old entries
-    /// to another file, and panics if others came below them meanwhile (`MemTable::rewrite`).
+    /// Held during a purge, and while writing a batch that resets a log or overwrites entries. A purge copies old
+    /// entries to another file, and raft-engine 0.4.2 panics in `MemTable::rewrite` if lower indexes were written in
+    /// the meantime.
     clearing: Mutex<()>,
     memory: Mutex<Memory>,
     mark: Mutex<mark::SyncMark>,
@@ -126,10 +135,11 @@ pub struct EngineLog {
 }
 
 impl EngineLog {
-    /// Opens the log in a directory of its own, or makes a new one there.
+    /// Opens the log in `dir`, or creates it there. The directory must not be used for anything else.
     ///
     /// # Errors
-    /// The disk failed or is full, or files are missing or damaged. A cut tail is no error: see [`Tail`].
+    /// Fails on an I/O error, a full disk, or missing or corrupt files. A lost tail is not an error; it is reported in
+    /// the returned [`Tail`].
     pub fn open(dir: &Path, store: StoreUuid) -> Result<(Self, Tail), LogFatal> {
         Self::open_with(dir, store, SIZES)
     }
@@ -148,7 +158,7 @@ impl EngineLog {
         Ok((Self { engine, cleaned, clearing, memory, mark, cleaned_max: sizes.cleaned }, tail))
     }
 
-    /// Writers replace whole values, so the content is good even if one panicked.
+    /// Locks the in-memory state. Updates replace whole values, so a poisoned lock is safe to use.
     fn memory(&self) -> MutexGuard<'_, Memory> {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -157,21 +167,21 @@ impl EngineLog {
         self.cleaned.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Once old files were cleared: cleans some groups of logs without entries that this batch does not touch. Only the writer may,
-    /// since it alone knows that nothing is appended meanwhile.
+    /// Cleans some of the empty groups that the last purge recreated, skipping ranges that this batch changes. This
+    /// must run on the writer thread, because only there can no append happen concurrently.
     fn clean_again(&self, staged: &StagedHeads, out: &mut EngineBatch) -> Result<(), Error> {
         let mut cleaned = self.cleaned();
         let from = cleaned.again.len().saturating_sub(AGAIN);
         let groups = cleaned.again.split_off(from);
         for range in groups.into_iter().map(RangeId).filter(|range| !staged.contains_key(range)) {
             let head = self.memory().head(range);
-            // Entries that could not be read when the store started may be whole on the disk.
+            // Keep entries that were unreadable at startup (see `recover`): they may still be intact on disk.
             let is_empty = head.is_none_or(|head| head.is_empty() && head.last.index >= head.hard_last.index);
             if cleaned.times < self.cleaned_max && is_empty {
                 cleaned.times += 1;
                 out.add_command(range.0, Command::Clean);
                 if let Some(head) = head {
-                    // The first format held it in that group.
+                    // Format v1 stored the head in the group that is being cleaned, so write it in the current format.
                     out.put(heads_of(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
                 }
             }
@@ -179,8 +189,10 @@ impl EngineLog {
         Ok(())
     }
 
-    /// Takes the records of removed ranges out of their groups, by writing these anew: raft-engine 0.4.2 remembers that a group
-    /// was cleaned, but not for long that one record was deleted (a TODO in its `engine.rs`), and that would be back some day.
+    /// Removes the heads of removed ranges by cleaning their groups and rewriting the remaining heads.
+    ///
+    /// raft-engine 0.4.2 durably remembers that a group was cleaned, but it can forget that a single key was deleted
+    /// (see the TODO in its `engine.rs`), and the deleted head would then reappear.
     fn remove_heads(&self, staged: &StagedHeads, out: &mut EngineBatch) -> Result<(), Error> {
         let removed = staged.iter().filter(|(_, head)| head.is_none());
         let groups: BTreeSet<u64> = removed.map(|(range, _)| heads_of(*range)).collect();
@@ -229,7 +241,7 @@ fn config(dir: &Path, sizes: Sizes) -> Config {
     }
 }
 
-/// Runs a call into raft-engine, which panics on some failures of the disk.
+/// Calls into raft-engine and converts both errors and panics to [`LogFatal`]. raft-engine panics on some I/O errors.
 fn guarded<T>(action: &str, call: impl FnOnce() -> Result<T, Error>) -> Result<T, LogFatal> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => Ok(value),
@@ -242,7 +254,7 @@ fn sort(action: &str, error: &Error) -> LogFatal {
     match error {
         Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => LogFatal::DiskFull,
         Error::Io(_) => LogFatal::Io(format!("{action}: {error}")),
-        // raft-engine says so only of a disk that is full.
+        // raft-engine returns `TryAgain` only when the disk is full.
         Error::TryAgain(_) => LogFatal::DiskFull,
         _ => LogFatal::Damaged(format!("{action}: {error}")),
     }
@@ -273,16 +285,16 @@ fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
         }
     }
     for (range, head) in &mut memory.heads {
-        // raft-engine may forget that entries were truncated, and bring them back from a file that it wrote before. They end below
-        // that place, or, if they had been replaced by fewer, have an older term.
+        // raft-engine may forget a truncation and resurrect entries from an older file. Ignore them: they end at or
+        // below the truncation point or, if they had been overwritten by a shorter tail, have an older term.
         let Some(last) = engine.last_index(range.0).filter(|index| *index > head.trunc.index.0) else { continue };
         match engine.get_entry::<Entries>(range.0, last) {
             Ok(Some(entry)) if entry.term >= head.trunc.term.0 => {
                 head.last = LogPos { index: LogIndex(entry.index), term: Term(entry.term) };
             }
             Ok(_) => {}
-            // With an empty log the replica would vote for leaders that lack what it has acknowledged. So it has lost a part that was
-            // there, and is replaced (`flotilla_range::raftstore::boot`).
+            // With an empty log, the replica would vote for candidates that lack entries it has acknowledged. Raising
+            // `hard_last` marks the log as incomplete, so that the replica is quarantined at boot and replaced.
             Err(error) => {
                 tracing::error!(%range, %error, "the end of a log cannot be read");
                 head.hard_last.index = LogIndex(last);
@@ -391,12 +403,12 @@ impl LogStore for EngineLog {
     }
 }
 
-/// Turns operations into raft-engine's, and keeps the heads as they will be.
+/// Translates [`LogOp`]s into a raft-engine batch and tracks the resulting heads and metadata.
 struct Staged<'a> {
     log: &'a EngineLog,
     heads: &'a mut StagedHeads,
     metas: &'a mut BTreeMap<MetaKey, Bytes>,
-    /// The batch may put entries where older ones are, or were.
+    /// Set if the batch may write entries at indexes that were used before. Such a batch must not overlap with a purge.
     replaces: &'a mut bool,
     out: &'a mut EngineBatch,
 }
@@ -409,7 +421,8 @@ impl Staged<'_> {
                 let (replica, birth, hard, trunc) = (*replica, *birth, *hard, *trunc);
                 self.put(*range, LogHead { replica, birth, hard, hard_last: trunc, promise: None, trunc, last: trunc })
             }
-            // Also what begins a log anew: a child of a split never had one here, and all other replicas start with a snapshot.
+            // Every log that restarts passes through here, so `Create` need not set `overwrites`: the child of a split
+            // never had a log on this store, and all other replicas start with a snapshot.
             LogOp::Reset { range, at, hard } => {
                 *self.replaces = true;
                 self.out.add_command(range.0, Command::Clean);
@@ -462,7 +475,7 @@ impl Staged<'_> {
             );
             return Err(Error::InvalidArgument(what));
         }
-        // What came back of an empty log (see `recover`) would be in the way.
+        // Entries that raft-engine resurrected in an empty log (see `recover`) would conflict with the append.
         if head.is_empty() && self.log.engine.last_index(range.0).is_some() {
             *self.replaces = true;
             self.out.add_command(range.0, Command::Clean);
@@ -471,7 +484,7 @@ impl Staged<'_> {
         *self.replaces |= first.pos.index <= head.last.index;
         let entries: Vec<_> = entries.iter().map(entry_to_raft).collect();
         self.out.add_entries::<Entries>(range.0, &entries)?;
-        // The record does not hold where the log ends.
+        // The stored head does not include the last position, so only the in-memory head changes.
         self.heads.insert(range, Some(Box::new(LogHead { last: last.pos, ..head })));
         Ok(())
     }
@@ -489,17 +502,17 @@ impl Staged<'_> {
     }
 }
 
-/// Whether a group holds the entries of a range.
+/// Returns whether `group` holds a range's entries, as opposed to heads or metadata.
 const fn is_range(group: &u64) -> bool {
     *group != STORE_GROUP && *group < HEADS
 }
 
-/// The group that holds a range's head.
+/// Returns the group that holds the head of `range`.
 const fn heads_of(range: RangeId) -> u64 {
     HEADS + range.0 % HEAD_GROUPS
 }
 
-/// The range whose head lies under a key.
+/// Decodes the key of a head record into its range id.
 fn range_of(key: &[u8]) -> RangeId {
     RangeId(key.try_into().map_or(0, u64::from_be_bytes))
 }
@@ -528,7 +541,7 @@ fn entry_from_raft(raft: eraftpb::Entry) -> LogEntry {
 
 fn encode_head(head: &LogHead) -> Vec<u8> {
     let LogHead { replica, birth, hard, hard_last, promise, trunc, last: _ } = head;
-    // The engine keeps it as it is, in memory, too.
+    // Allocate the exact size, because raft-engine keeps this buffer in memory.
     let room =
         HEAD_BYTES + if birth.is_some() { BIRTH_BYTES } else { 0 } + if promise.is_some() { PROMISE_BYTES } else { 0 };
     let mut record = RecordWriter::with_room(HEAD_VERSION, room).u64(replica.0);
@@ -545,7 +558,7 @@ fn encode_head(head: &LogHead) -> Vec<u8> {
     record.finish()
 }
 
-/// The end of the log is not in the record: it is the newest entry's.
+/// Decodes a head record. The record does not store `last`, so the caller must set it from the last entry.
 fn decode_head(bytes: &[u8]) -> Result<LogHead, RecordError> {
     let mut record = RecordReader::new("log head", HEAD_VERSION, bytes)?;
     let replica = ReplicaId(record.u64()?);

@@ -1,5 +1,7 @@
-//! A file that only takes up room: deleted when the disk is nearly full, so that the log can still be written while
-//! writes are refused and a person makes room (docs/design/durability.md, "A full disk").
+//! The disk reserve (ballast file): a preallocated file that is deleted when the disk is nearly full.
+//!
+//! Deleting it keeps the Raft log writable while client writes are rejected and an operator frees space
+//! (docs/design/durability.md, "A full disk").
 
 use std::fs::{self, File};
 use std::io;
@@ -7,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
-/// The reserve of one disk.
+/// The reserve file of one disk.
 #[derive(Debug)]
 pub struct Reserve {
     path: PathBuf,
@@ -15,31 +17,32 @@ pub struct Reserve {
 }
 
 impl Reserve {
-    /// Names the reserve; `hold` makes it.
+    /// Describes a reserve of `bytes` bytes at `path`. The file is not created until [`Reserve::hold`] is called.
     #[must_use]
     pub const fn new(path: PathBuf, bytes: u64) -> Self {
         Self { path, bytes }
     }
 
-    /// Free bytes on the disk beside the reserve.
+    /// Returns the available bytes on the file system that contains the reserve, not counting the reserve itself.
     ///
     /// # Errors
-    /// The disk cannot be asked.
+    /// Fails if `statvfs` fails.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let disk = statvfs(self.path.parent().unwrap_or(Path::new(".")))?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
-    /// Whether it is held in full.
+    /// Returns whether the reserve file exists at its full size.
     #[must_use]
     pub fn is_held(&self) -> bool {
         fs::metadata(&self.path).is_ok_and(|file| file.len() >= self.bytes)
     }
 
-    /// Takes the room, if as much again stays free. Says whether it is held now.
+    /// Allocates the reserve file, provided that at least as much space remains free afterwards. Returns whether the
+    /// reserve is now held.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Fails on an I/O error. Running out of space is reported as `Ok(false)`.
     pub fn hold(&self) -> io::Result<bool> {
         if self.is_held() {
             return Ok(true);
@@ -55,10 +58,10 @@ impl Reserve {
         }
     }
 
-    /// Gives the room back.
+    /// Deletes the reserve file, if it exists.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Fails on an I/O error.
     pub fn release(&self) -> io::Result<()> {
         match fs::remove_file(&self.path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -1,8 +1,9 @@
-//! The engine on a disk: RocksDB with one column family and without its write-ahead log (docs/design/durability.md).
+//! The on-disk KV engine: RocksDB with a single column family and no write-ahead log.
 //!
-//! Why one family: law 1 holds because there is one memtable sequence; two families flush apart and break it at the
-//! first crash. Why no write-ahead log: the Raft log is the log. `unordered_write`, `pipelined_write` and
-//! `delete_file_in_range` are never used, for the same reason.
+//! After a crash, the engine must be in a state that it had at some earlier instant (docs/design/durability.md, law 1).
+//! That holds because there is a single sequence of memtables; two column families would flush independently and break
+//! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
+//! needed because unflushed writes are replayed from the Raft log.
 
 mod finder;
 
@@ -31,54 +32,55 @@ pub use finder::PointReader;
 use finder::Stopwatch;
 
 const MIB: usize = 1 << 20;
-/// Where RocksDB begins to slow writers down: files that wait for a first compaction, memtables that wait to be flushed (with
-/// one less it begins), and bytes to compact. Those it guesses from how large levels should be, and a snapshot that enters above
-/// them counts fifteen times.
+/// The thresholds at which RocksDB starts to stall writes: the number of L0 files, the number of memtables (the stall
+/// begins at one less), and the estimated pending compaction bytes. The last is very high because RocksDB derives the
+/// estimate from the target level sizes, so that a Raft snapshot ingested into an upper level counts about 15 times.
 const FILES_SLOW: u16 = 36;
 const MEMTABLES_MAX: u16 = 24;
 const COMPACTION_SLOW: u64 = 4 << 40;
-/// Each put looks for its place in one, which takes longer the less of it a processor's caches hold.
+/// Size of one memtable. Inserts get slower as the skip list outgrows the CPU caches, so memtables are kept small.
 const MEMTABLE_BYTES: usize = 16 * MIB;
-/// So many are flushed to one file.
+/// Number of memtables that are merged into one L0 file by a flush.
 const MEMTABLES_MERGED: u16 = 4;
-/// So many files are merged into the level below together, at the latest. All that lies below is merged with them each time, so that it
-/// pays to wait; but whoever reads has to look through all that wait.
+/// Number of L0 files that triggers a compaction. Each L0 compaction rewrites the overlapping part of the base level,
+/// so a higher value reduces write amplification, but every read has to check all L0 files.
 const FILES_MERGED: u16 = 12;
-/// So many are enough while few writes come.
+/// Number of L0 files that triggers a compaction under low write load.
 const FILES_MERGED_AT_LEISURE: u16 = 4;
-/// RocksDB's name for it.
+/// The name of the RocksDB option that sets the L0 compaction trigger.
 const MERGES_AT: &str = "level0_file_num_compaction_trigger";
-/// As many files as hold four tebibytes.
+/// File descriptor limit from which RocksDB keeps all SSTs open. This many 64 MiB files hold 4 TiB.
 const MANY_FILES: u64 = 65_536;
-/// What RocksDB adds to each change of a batch, and to the whole, at most.
+/// Upper bound on RocksDB's encoding overhead in bytes, per change and once per write batch.
 const CHANGE_BYTES: usize = 12;
 
-/// How to open an engine.
+/// Options for [`RocksEngine::open`].
 #[derive(Debug, Clone, Copy)]
 pub struct RocksOptions {
-    /// Size of the block cache.
+    /// Size of the block cache in bytes.
     pub cache_bytes: usize,
-    /// Threads for flush and compaction.
+    /// Maximum number of concurrent flushes and compactions. At least two are used.
     pub background_jobs: i32,
 }
 
-/// An engine on a disk.
+/// The on-disk KV engine, backed by RocksDB.
 pub struct RocksEngine {
     db: Arc<DB>,
     gc: Arc<GcThresholds>,
-    /// Where sorted files wait to be ingested: in the engine's own directory, so that they can be moved, not copied.
+    /// Directory for SSTs awaiting ingestion. It is inside the engine's directory, so that ingestion can move the files
+    /// instead of copying them.
     files: PathBuf,
-    /// Of these files.
+    /// Options for writing those SSTs.
     options: Arc<Options>,
-    /// What RocksDB was told last: to merge files as if at leisure.
+    /// Whether the L0 compaction trigger is currently set to its value for low write load.
     merges_soon: AtomicBool,
 }
 
 impl RocksEngine {
-    /// Opens the engine in a directory of its own, or makes a new one there.
+    /// Opens the engine in `dir`, or creates it there. The directory must not be used for anything else.
     ///
     /// # Errors
-    /// The disk failed, or what lies there is damaged.
+    /// Fails on an I/O error or corrupt data.
     pub fn open(dir: &Path, wanted: RocksOptions) -> Result<Self, EngineError> {
         let gc = Arc::new(GcThresholds::default());
         let mut table = table(wanted.cache_bytes);
@@ -89,15 +91,14 @@ impl RocksEngine {
             cause: error.to_string(),
         })?;
         let db = DB::open(&options, dir).map_err(|error| failed("open the engine", &error))?;
-        // Sorted files may be large, and so would be the index and the filter of one, which are read as a whole unless they
-        // have parts.
+        // Ingested SSTs can be large. Partition their indexes and filters, which RocksDB would otherwise load whole.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
         Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false) })
     }
 
-    /// A reader of the live state for a thread that looks for single keys again and again.
+    /// Creates a reader of the live state for a thread that performs many point lookups.
     #[must_use]
     pub fn finder(self: &Arc<Self>) -> PointReader {
         PointReader::new(Arc::clone(self))
@@ -107,7 +108,7 @@ impl RocksEngine {
         self.db.property_int_value(name).ok().flatten().unwrap_or(0)
     }
 
-    /// Files that wait for their first compaction. RocksDB tells this one as a text alone.
+    /// Returns the number of L0 files. RocksDB exposes this property only as a string.
     fn new_files(&self) -> u64 {
         let told = self.db.property_value("rocksdb.num-files-at-level0").ok().flatten();
         told.and_then(|files| files.parse().ok()).unwrap_or(0)
@@ -137,10 +138,13 @@ fn table(cache_bytes: usize) -> BlockBasedOptions {
     table
 }
 
-/// Flushes and compactions give the disk a mebibyte at a time, and wait for it before they give it the next. Else RocksDB hands over all as
-/// fast as it is made, and on a disk that is slower each sync of the log, and each read, waits behind whole files.
+/// Returns options that make flushes and compactions write back 1 MiB at a time and wait for it before continuing.
+///
+/// By default RocksDB writes as fast as it produces data. On a slow disk, every Raft log fsync and every read would
+/// then queue behind whole SSTs.
 fn in_step_with_the_disk() -> Result<Options, EngineError> {
-    // The crate has no call for it. This comes first, since what it returns does not keep a cache alive that was set before.
+    // The rocksdb crate has no setter for this option. It must be set first, because the options returned by
+    // `get_options_from_string` do not keep a previously configured block cache alive.
     let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
     let mut options = strict.map_err(|error| failed("set up the engine", &error))?;
     options.set_bytes_per_sync(MIB as u64);
@@ -152,10 +156,11 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
     options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
-    // Ten bits and more for each version, unless they are very short. Each put touches it, so that it should fit a processor's cache.
+    // This gives at least ten bits per version, unless versions are very small. Every put updates the filter, so it
+    // should fit in the CPU cache.
     options.set_memtable_prefix_bloom_ratio(0.02);
     options.set_write_buffer_size(MEMTABLE_BYTES);
-    // An idle node's memtables hold next to nothing: a block of theirs should not take a mebibyte.
+    // An idle node's memtables are nearly empty, so they should not allocate 1 MiB arena blocks.
     options.set_arena_block_size(128 << 10);
     options.set_max_write_buffer_number(i32::from(MEMTABLES_MAX));
     options.set_min_write_buffer_number_to_merge(i32::from(MEMTABLES_MERGED));
@@ -163,17 +168,18 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_level_zero_file_num_compaction_trigger(i32::from(FILES_MERGED));
     options.set_level_zero_slowdown_writes_trigger(i32::from(FILES_SLOW));
     options.set_soft_pending_compaction_bytes_limit(COMPACTION_SLOW as usize);
-    // They alone stop nobody.
+    // Pending compaction bytes alone never stop writes.
     options.set_hard_pending_compaction_bytes_limit(0);
     options.set_level_zero_stop_writes_trigger(48);
-    // No less than those files: they are merged as soon as they hold as much as the level below may.
+    // The base level must be at least as large as a full L0, because RocksDB also compacts L0 when it reaches this
+    // size.
     options.set_max_bytes_for_level_base(1 << 30);
     options.set_target_file_size_base(64 * MIB as u64);
     options.set_level_compaction_dynamic_level_bytes(true);
     let (none, lz4) = (DBCompressionType::None, DBCompressionType::Lz4);
     options.set_compression_per_level(&[none, none, lz4, lz4, lz4, lz4, lz4]);
-    // Most data lies at the bottom, and a small store has no other level below the first. Zstandard takes a little less room there and
-    // several times the processor: a fifth of what nodes did under many writes.
+    // Most data is in the bottommost level, and in a small store L0 compacts directly into it. Zstandard saves a little
+    // space there but needs several times the CPU: a fifth of a node's CPU time under heavy writes.
     options.set_bottommost_compression_type(lz4);
     options.set_max_open_files(open_files());
     options.set_paranoid_checks(true);
@@ -183,13 +189,13 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(32 * MIB);
     options.set_compaction_filter_factory(Filters(gc));
-    // A compaction that is done in parts has a filter for each, and the parts may meet between two versions of a key.
+    // Each subcompaction has its own compaction filter, and their boundary could fall between two versions of a key.
     options.set_max_subcompactions(1);
     Ok(options)
 }
 
-/// How many files the engine keeps open: all, where the system allows this process very many, and else half of what it allows. Connections
-/// and the log need the others.
+/// Returns RocksDB's `max_open_files`: unlimited (-1) if the process's file descriptor limit is high, otherwise half of
+/// that limit. Connections and the Raft log need the other half.
 fn open_files() -> i32 {
     match getrlimit(Resource::Nofile).current {
         Some(allowed) if allowed < MANY_FILES => i32::try_from(allowed / 2).unwrap_or(-1),
@@ -197,8 +203,10 @@ fn open_files() -> i32 {
     }
 }
 
-/// Makes the filter of each compaction. HAZARD: the crate hands out `&mut self` to several compactions at a time, so
-/// nothing here may be changed but behind a lock. Flushes have no filter.
+/// Creates the GC filter for each compaction. Flushes are not filtered.
+///
+/// HAZARD: the rocksdb crate passes `&mut self` to concurrent compactions, so any mutable state here must be behind a
+/// lock.
 struct Filters(Arc<GcThresholds>);
 
 impl CompactionFilterFactory for Filters {
@@ -213,7 +221,7 @@ impl CompactionFilterFactory for Filters {
     }
 }
 
-/// See `gc`. A panic here would end the process, so there is none.
+/// The compaction filter that drops old versions (see [`crate::gc`]). It must not panic, which would abort the process.
 struct Filter(Collector);
 
 impl CompactionFilter for Filter {
@@ -226,7 +234,7 @@ impl CompactionFilter for Filter {
     }
 }
 
-/// Sorts RocksDB's errors into ours.
+/// Converts a RocksDB error into an [`EngineError`].
 fn failed(action: &'static str, error: &rocksdb::Error) -> EngineError {
     let cause = error.to_string();
     if cause.contains("No space left") {
@@ -238,7 +246,7 @@ fn failed(action: &'static str, error: &rocksdb::Error) -> EngineError {
     }
 }
 
-/// Options of a walk over [lower, upper) that may cross prefixes.
+/// Returns read options for iterating over [lower, upper) across key prefixes.
 fn walk(lower: &[u8], upper: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(lower);
@@ -247,7 +255,7 @@ fn walk(lower: &[u8], upper: &[u8]) -> ReadOptions {
     options
 }
 
-/// Options of a look at the keys of one prefix.
+/// Returns read options for a seek within one key prefix, which can use the bloom filters.
 fn within_prefix(upper: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(upper);
@@ -313,7 +321,7 @@ impl Engine for RocksEngine {
 
     fn reclaim(&self, (start, end): &PhysicalSpan) {
         let mut options = CompactOptions::default();
-        // Beside the automatic ones, and down to where the deleted lies.
+        // Run alongside automatic compactions, and push the deletions down to the level that holds the deleted data.
         options.set_exclusive_manual_compaction(false);
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Skip);
         self.db.compact_range_opt(Some(start), Some(end), &options);
@@ -326,7 +334,7 @@ impl Engine for RocksEngine {
     fn collect(&self, (start, end): &PhysicalSpan) {
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        // The lowest level, too, since most of the garbage lies there; but not what this compaction just wrote.
+        // Include the bottommost level, which holds most of the garbage, but skip files that this compaction wrote.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         self.db.compact_range_opt(Some(start), Some(end), &options);
     }
@@ -347,8 +355,9 @@ impl Engine for RocksEngine {
     fn ingest(&self, names: &[String]) -> Result<(), EngineError> {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        // The caller has flushed; yet the end of a file's range delete counts as its last key, so that a neighbour which is destroyed
-        // meanwhile asks for another flush.
+        // The caller has flushed, but RocksDB treats the exclusive end of a file's range deletion as its last key. If
+        // the adjacent replica was destroyed since the flush, its range deletion overlaps that key and RocksDB must
+        // flush again.
         options.set_allow_blocking_flush(true);
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
         let ingested = self.db.ingest_external_file_opts(&options, paths);
@@ -413,7 +422,7 @@ impl SstBuilder for RocksSst {
     }
 
     fn finish(mut self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        // At equal sequence numbers the range delete hides only what is older than the file.
+        // The range deletion has the same sequence number as the file's keys, so it hides only older data.
         let finished =
             self.0.with_dependent_mut(|_, writer| writer.delete_range(start, end).and_then(|()| writer.finish()));
         finished.map_err(|error| failed("build a sorted file", &error))
@@ -428,7 +437,7 @@ self_cell!(
     }
 );
 
-/// A frozen view that keeps its engine open, with what it holds back.
+/// An engine snapshot. It keeps the database open and delays GC thresholds that are published after it was taken.
 struct RocksSnapshot(SnapshotCell, #[allow(dead_code, reason = "held, not read")] ViewGuard);
 
 impl Reader for RocksSnapshot {
@@ -451,12 +460,14 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
-    /// Of a `PointReader`, to which the cursor's whole life counts: a clock for each step would cost more than the step.
+    /// Set for cursors of a `PointReader`. The cursor's whole lifetime is timed, because reading the clock at each step
+    /// would cost more than the step.
     _stopwatch: Option<Stopwatch<'a>>,
 }
 
 impl RocksCursor<'_> {
-    /// An iterator that ends may have ended early on a damaged block: only its status tells.
+    /// Returns whether the iterator is on a key. An iterator also becomes invalid when it hits a corrupt block, and
+    /// only its status distinguishes that from the end of the data.
     fn stands(&self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             return Ok(true);
@@ -474,7 +485,7 @@ impl Cursor for RocksCursor<'_> {
 
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         self.iterator.seek_for_prev(key);
-        // `seek_for_prev` also stops at the key itself.
+        // `seek_for_prev` is inclusive, so step back if it landed on `key` itself.
         if self.iterator.valid() && self.iterator.key() == Some(key) {
             self.iterator.prev();
         }

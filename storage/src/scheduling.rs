@@ -1,27 +1,30 @@
-//! How threads of a node get a processor that others want, too (docs/performance.md, "Turns of threads").
+//! Switches threads between the Linux scheduling policies `SCHED_OTHER` (the default) and `SCHED_BATCH`; see sched(7).
 
 use std::io;
 
-/// This thread, and those that it starts from now on, interrupt nobody: woken on a busy processor, they wait until whoever works there
-/// pauses or has had its time, a few milliseconds. Work gathers meanwhile and is done together. On a free processor nothing changes.
-/// Linux calls it `SCHED_BATCH` (sched(7)), and leaves the nice value as it is. A policy that somebody chose for the process stays.
+/// Switches the calling thread, and the threads that it spawns later, to `SCHED_BATCH`.
+///
+/// A batch thread that wakes up on a busy CPU does not preempt the running thread. It waits up to a time slice of a few
+/// milliseconds, during which work accumulates and can be processed in one batch. This trades latency for throughput
+/// and makes no difference on an idle CPU. The nice value is unchanged. A thread whose policy is not the default keeps
+/// it.
 ///
 /// # Errors
-/// The system does not allow it. That costs nothing but speed.
+/// Fails if the system does not permit the change. A failure affects only performance.
 pub fn take_turns() -> io::Result<()> {
     change(libc::SCHED_OTHER, libc::SCHED_BATCH)
 }
 
-/// The opposite, for one thread that others wait for.
+/// Switches the calling thread from `SCHED_BATCH` back to the default policy. Meant for latency-critical threads.
 pub(crate) fn interrupt_others() -> io::Result<()> {
     change(libc::SCHED_BATCH, libc::SCHED_OTHER)
 }
 
-/// Gives the calling thread another policy if it has the one that is expected.
+/// Sets the calling thread's policy to `to` if it is currently `from`.
 #[expect(unsafe_code, reason = "rustix has no such calls yet")]
 fn change(from: libc::c_int, to: libc::c_int) -> io::Result<()> {
     let normal = libc::sched_param { sched_priority: 0 };
-    // SAFETY: 0 names the calling thread; the second call reads `normal` and keeps nothing of it.
+    // SAFETY: pid 0 means the calling thread. `sched_setscheduler` only reads `normal` and does not retain the pointer.
     let failed =
         unsafe { libc::sched_getscheduler(0) == from && libc::sched_setscheduler(0, to, &raw const normal) != 0 };
     if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -31,7 +34,7 @@ fn change(from: libc::c_int, to: libc::c_int) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// The 41st field of `stat` (proc(5)), of the calling thread.
+    /// Returns the calling thread's scheduling policy.
     fn policy() -> libc::c_int {
         let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
         let (_, behind) = stat.rsplit_once(')').unwrap();

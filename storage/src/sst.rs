@@ -1,14 +1,14 @@
-//! Sorted files: how a received snapshot enters the engine (docs/design/durability.md, "Snapshots").
+//! The contents of an SST. A received Raft snapshot enters the engine as SSTs (docs/design/durability.md, "Snapshots").
 
 use bytes::Bytes;
 
-/// The content of a sorted file, or of a piece of one. One file never reaches over several regions of the key map.
+/// The contents of an SST, or of part of one. A file never spans several regions of the key layout.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SstFile {
-    /// Start of the span that is emptied first, and in which all pairs lie.
+    /// Inclusive start of the span that ingestion clears first. All pairs lie in this span.
     pub start: Vec<u8>,
-    /// End of that span, excluded.
+    /// Exclusive end of the span.
     pub end: Vec<u8>,
-    /// Keys and values, ascending by key.
+    /// The key-value pairs, sorted by key.
     pub pairs: Vec<(Vec<u8>, Bytes)>,
 }

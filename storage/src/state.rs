@@ -1,4 +1,4 @@
-//! The records that a range keeps beside its data, and how they are written.
+//! The per-range state records in the KV engine, and their encodings. Each record starts with a version byte.
 
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RecordError, RecordReader, RecordWriter, ReplicaId, StoreId, Term, Timestamp};
@@ -8,32 +8,33 @@ use crate::log::LogPos;
 const VERSION: u8 = 1;
 const APPLIED_BYTES: usize = 37;
 
-/// How far a replica has applied its log. Rewritten by every batch that changes more of the range than versions, in that batch, and soon
-/// after the others.
+/// A replica's applied state. It is written in the same batch as the effects of the entries that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Applied {
     /// The last applied entry.
     pub pos: LogPos,
-    /// No write at or below will be applied any more, but for the values of locks that are there and lie below, too.
+    /// The closed timestamp. No further write is applied at or below it, except by resolving an existing intent at or
+    /// below it.
     pub closed: Timestamp,
     /// Running checksum of all applied commands.
     pub sum: u64,
-    /// This state came by a snapshot whose log reset may not be durable yet. Not hashed.
+    /// Whether this state was installed by a Raft snapshot, whose log reset may not be durable yet. Consistency checks
+    /// ignore this flag.
     pub via_snapshot: bool,
 }
 
 impl Applied {
-    /// The record's bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = RecordWriter::with_room(VERSION, APPLIED_BYTES).u64(self.pos.index.0).u64(self.pos.term.0);
         record.timestamp(self.closed).u64(self.sum).u8(u8::from(self.via_snapshot)).finish().into()
     }
 
-    /// Reads the record.
+    /// Decodes the record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is malformed or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("applied", VERSION, bytes)?;
         let pos = LogPos { index: LogIndex(record.u64()?), term: Term(record.u64()?) };
@@ -43,27 +44,27 @@ impl Applied {
     }
 }
 
-/// Who leads the range, as its log says (leases 3.5).
+/// The range's current lease, as recorded by the applied lease commands (docs/design/leases.md, 3.5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct LeaseState {
-    /// The term of the newest LeaseStart.
+    /// The Raft term of the latest `LeaseStart`.
     pub term: Term,
-    /// Its leader.
+    /// The leaseholder: the leader of that term.
     pub replica: ReplicaId,
-    /// Where it lives.
+    /// The leaseholder's store.
     pub store: StoreId,
-    /// All its writes lie at or above.
+    /// The start of the lease. All writes under this lease have timestamps at or above it.
     pub start: Timestamp,
-    /// The term was closed by an EndLease.
+    /// Whether an `EndLease` has ended the lease.
     pub ended: bool,
-    /// The highest timestamp that any closed term served a read at.
+    /// The highest timestamp at which any ended lease served a read.
     pub read_floor: Timestamp,
-    /// Counts LeaseStarts.
+    /// The lease sequence number, which each `LeaseStart` increments.
     pub seq: u64,
 }
 
 impl LeaseState {
-    /// The record's bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = RecordWriter::new(VERSION).u64(self.term.0).u64(self.replica.0).u64(self.store.0);
@@ -71,10 +72,10 @@ impl LeaseState {
         record.u64(self.seq).finish().into()
     }
 
-    /// Reads the record.
+    /// Decodes the record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is malformed or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lease", VERSION, bytes)?;
         let state = Self {
@@ -91,26 +92,27 @@ impl LeaseState {
     }
 }
 
-/// What the range has forgotten.
+/// The thresholds below which the range may have discarded old versions and dedup records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Thresholds {
-    /// Reads at or below are refused; zero if old versions never went. Only rises.
+    /// The GC threshold. Reads at or below it are rejected. It starts at zero and never decreases.
     pub gc: Timestamp,
-    /// Request ids born below (ms since 1970) are refused as too old to be known.
+    /// Request ids issued before this time (milliseconds since the Unix epoch) are rejected as too old, because their
+    /// dedup records may have been removed.
     pub dedup_floor_ms: u64,
 }
 
 impl Thresholds {
-    /// The record's bytes.
+    /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         RecordWriter::new(VERSION).timestamp(self.gc).u64(self.dedup_floor_ms).finish().into()
     }
 
-    /// Reads the record.
+    /// Decodes the record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is malformed or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("thresholds", VERSION, bytes)?;
         let state = Self { gc: record.timestamp()?, dedup_floor_ms: record.u64()? };
@@ -119,16 +121,17 @@ impl Thresholds {
     }
 }
 
-/// Writes a replica id: the content of a tombstone (ids below are gone) and of a replica's own record.
+/// Encodes a replica id as a record. This is the format of both the replica id record and the replica tombstone, where
+/// it means that all lower ids are destroyed.
 #[must_use]
 pub fn encode_replica_id(replica: ReplicaId) -> Bytes {
     RecordWriter::new(VERSION).u64(replica.0).finish().into()
 }
 
-/// Reads a replica id.
+/// Decodes a record written by [`encode_replica_id`].
 ///
 /// # Errors
-/// It is damaged or of another version.
+/// Fails if the record is malformed or has an unknown version.
 pub fn decode_replica_id(bytes: &[u8]) -> Result<ReplicaId, RecordError> {
     let mut record = RecordReader::new("replica id", VERSION, bytes)?;
     let replica = ReplicaId(record.u64()?);

@@ -1,9 +1,9 @@
-//! The log writer: the one thread of a store that writes and syncs its log.
+//! The log writer: the only thread of a store that writes and syncs the Raft log (group commit).
 //!
-//! It takes everything that was submitted while the last sync ran, makes one batch of it, writes and syncs once, and
-//! tells the submitters in order. There is no timer: under load batches grow by themselves. There are never two
-//! unsynced batches, since recovery checks the entries of the last one only. What is urgent goes with the next batch,
-//! however much waits.
+//! The writer merges the submissions that arrived during the previous sync into one batch, writes and syncs it, and
+//! runs their callbacks in order. There is no timer; batches grow naturally under load. At most one batch is unsynced
+//! at any time, because recovery verifies the entries of the last batch only. Urgent submissions bypass the regular
+//! queue and join the next batch.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,55 +17,55 @@ use crossbeam::select;
 use crate::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
 use crate::scheduling;
 
-/// Submissions that may wait. A fleet makes one per turn, so that this is far more than a healthy disk lets gather.
+/// Capacity of each submission queue. The raftstore submits once per iteration, so only a stalled disk fills it.
 const QUEUE: usize = 1024;
-/// A batch is closed once it holds this much: reading one entry later reads its whole block.
+/// Target size of a batch in bytes. Batches are limited because reading one entry later reads its whole block.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// What becomes durable together, and who wants to know.
+/// Log operations that become durable atomically, with a completion callback.
 pub struct Submission {
-    /// What to write.
+    /// The operations to write.
     pub ops: Vec<LogOp>,
-    /// Called on the writer's thread once it is durable. Must not block.
+    /// Called on the writer thread once the operations are durable. Must not block.
     pub done: Box<dyn FnOnce(LogSeq) + Send>,
 }
 
-/// Why a submission was not taken.
+/// The reason a submission was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SubmitError {
-    /// The queue is full: the disk is stalled.
+    /// The queue is full, which means that the disk is stalled.
     #[error("the log writer's queue is full")]
     Full,
-    /// The writer ended, after a fatal error or because it was stopped.
+    /// The writer has stopped, after a fatal error or a shutdown.
     #[error("the log writer has ended")]
     Ended,
 }
 
-/// How urgent the writer's thread is to the scheduler. On busy processors it interrupts others in any case, if these take turns
-/// (`scheduling`).
+/// The CPU priority (nice value) of the writer thread. With either value, the thread opts out of `SCHED_BATCH` (see
+/// [`crate::scheduling`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogPriority {
-    /// Above all other threads of the process; a warning if the system does not allow it.
+    /// A higher priority than the process's other threads. Logs a warning if the system does not permit it.
     Raised,
-    /// That of the process.
+    /// The same priority as the rest of the process.
     #[default]
     Normal,
 }
 
-/// The nice value of a raised writer.
+/// The nice value for [`LogPriority::Raised`].
 const RAISED_NICE: i32 = -15;
 
-/// Hears of every batch; called on the writer's thread.
+/// Receives notifications about each batch. All methods are called on the writer thread.
 pub trait LogObserver: Send + 'static {
-    /// A batch is about to be written.
+    /// Called before a batch is written.
     fn begins(&mut self, _started: Instant) {}
-    /// A batch was synced.
+    /// Called after a batch has been synced, before the callbacks of its submissions.
     fn synced(&mut self, submissions: usize, started: Instant);
-    /// The log cannot be written any more. Nothing is completed from now on: the process must stop.
+    /// Called when the log can no longer be written. No further submission completes, and the process must exit.
     fn failed(&mut self, error: LogFatal);
 }
 
-/// The handle of the writer's thread. Dropping it ends the thread after what was submitted is written.
+/// A handle to the writer thread. Dropping it waits until all submissions are written and the thread has exited.
 pub struct LogWriter {
     queue: Option<Sender<Submission>>,
     urgent: Option<Sender<Submission>>,
@@ -73,14 +73,14 @@ pub struct LogWriter {
 }
 
 impl LogWriter {
-    /// Starts the writer of a log.
+    /// Starts the writer thread for `log`.
     ///
     /// # Errors
-    /// The thread could not be started.
+    /// Fails if the thread cannot be spawned.
     pub fn spawn(log: Arc<dyn LogStore>, priority: LogPriority, observer: impl LogObserver) -> std::io::Result<Self> {
         let ((queue, submissions), (urgent, urgent_ones)) = (bounded(QUEUE), bounded(QUEUE));
         let run = move || {
-            // A system that does not allow it lets writes wait a little longer.
+            // A failure here only adds some write latency.
             let _ = scheduling::interrupt_others();
             if priority == LogPriority::Raised {
                 raise_priority();
@@ -91,19 +91,19 @@ impl LogWriter {
         Ok(Self { queue: Some(queue), urgent: Some(urgent), thread: Some(thread) })
     }
 
-    /// Submits without waiting.
+    /// Queues a submission without blocking.
     ///
     /// # Errors
-    /// The queue is full, or the writer ended; the submission was dropped.
+    /// Fails if the queue is full or the writer has stopped. The submission is then dropped.
     pub fn submit(&self, submission: Submission) -> Result<(), SubmitError> {
         send(self.queue.as_ref(), submission)
     }
 
-    /// The same for what must not wait behind others' data: something small that may become durable before what was
-    /// submitted earlier. Urgent submissions keep their order among themselves.
+    /// Queues a small submission that must not wait behind other writes. It may become durable before regular
+    /// submissions that were queued earlier. Urgent submissions stay in order among themselves.
     ///
     /// # Errors
-    /// As `submit`.
+    /// Fails if the urgent queue is full or the writer has stopped. The submission is then dropped.
     pub fn submit_urgent(&self, submission: Submission) -> Result<(), SubmitError> {
         send(self.urgent.as_ref(), submission)
     }
@@ -128,7 +128,7 @@ impl Drop for LogWriter {
     }
 }
 
-/// On Linux a nice value belongs to one thread, and "the caller" names this one.
+/// Raises the calling thread's priority. On Linux, nice values are per thread, so other threads are not affected.
 fn raise_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, RAISED_NICE) {
         tracing::warn!(
@@ -164,7 +164,7 @@ fn run(
     }
 }
 
-/// Waits for a submission; `None` once both queues are closed and empty.
+/// Blocks until a submission arrives. Returns `None` once both queues are closed and empty.
 fn wait(urgent: &Receiver<Submission>, submissions: &Receiver<Submission>) -> Option<Submission> {
     select! {
         recv(urgent) -> first => first.or_else(|_| submissions.recv()).ok(),
@@ -172,13 +172,13 @@ fn wait(urgent: &Receiver<Submission>, submissions: &Receiver<Submission>) -> Op
     }
 }
 
-/// A thread that panicked would end without a word, and the store go on without a log.
+/// Converts a panic into a fatal error. Otherwise the thread would die silently and the store would run without a log.
 fn guarded<T>(work: impl FnOnce() -> Result<T, LogFatal>) -> Result<T, LogFatal> {
     catch_unwind(AssertUnwindSafe(work))
         .unwrap_or_else(|panic| Err(LogFatal::Io(format!("a bug, please report it: {}", panic_message(&*panic)))))
 }
 
-/// What a thread said when it panicked.
+/// Extracts the message from a panic payload.
 #[must_use]
 pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
@@ -187,7 +187,8 @@ pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
 
 type Done = Vec<Box<dyn FnOnce(LogSeq) + Send>>;
 
-/// Makes one batch of all that is urgent and of what else waits; what would make it too large is left over.
+/// Merges `first`, all urgent submissions and queued regular submissions into one batch. Returns the batch, its
+/// callbacks, and the submission that would have exceeded `BATCH_BYTES`, if any.
 fn gather(
     first: Submission,
     urgent: &Receiver<Submission>,

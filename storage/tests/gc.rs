@@ -1,4 +1,5 @@
-//! Old versions go by compaction: nothing that a read above the threshold sees changes, on either engine.
+//! Tests that garbage collection by compaction never changes the result of a read above the threshold, on either
+//! engine.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -21,7 +22,7 @@ const fn at(wall: u64) -> Timestamp {
 }
 
 fn key(n: u8) -> Key {
-    // One is the start of another, and zeros are escaped.
+    // Each key is a prefix of the next one and contains zero bytes, which the encoding escapes.
     Key::new([&[0x10, b'a'][..], &vec![0; usize::from(n)][..]].concat())
 }
 
@@ -36,7 +37,7 @@ fn get(reader: &dyn Reader, n: u8, wall: u64) -> Option<String> {
     row.map(|row| String::from_utf8(row.value.to_vec()).unwrap())
 }
 
-/// All versions of a key, deletions marked with `x`, newest first.
+/// Lists the timestamps of all versions of a key, newest first. MVCC tombstones are marked with `x`.
 fn versions(reader: &dyn Reader, n: u8) -> String {
     let prefix = keys::version_prefix(&key(n));
     let mut cursor = reader.cursor(&prefix, &keys::prefix_end(&prefix));
@@ -61,22 +62,22 @@ enum Step {
         deletes: bool,
     },
     Flush,
-    /// So much below the newest write, over these keys.
+    /// Publishes a threshold `behind` ticks below the newest write, for the keys in `from..to`.
     Publish {
         behind: u64,
         from: u8,
         to: u8,
     },
-    /// The keys and versions that take part are drawn from this.
+    /// Runs a partial compaction whose input is derived from this seed.
     Part(u64),
     Full,
     View,
     Close,
-    /// What is there goes, and comes back by a file, as another store that collected otherwise sends it.
+    /// Replaces all data by ingesting an SST, like a Raft snapshot from a store that has collected different garbage.
     Reinstall {
         destroys: bool,
     },
-    /// Delete markers at or below a threshold go together with what they hide, by deletes.
+    /// Deletes MVCC tombstones at or below the threshold, together with the versions that they hide.
     Sweep,
 }
 
@@ -97,7 +98,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..120)
 }
 
-/// What was written, and what may be asked.
+/// The reference model: every version ever written, and the threshold of each key.
 #[derive(Default)]
 struct Model {
     clock: u64,
@@ -111,7 +112,7 @@ impl Model {
         versions.iter().rev().find(|(at, _)| *at <= wall).and_then(|(_, value)| value.clone())
     }
 
-    /// Every read above the threshold of its key sees what it would have seen ever before.
+    /// Asserts that every read above its key's threshold returns the same result as the model.
     fn compare(&self, reader: &dyn Reader, thresholds: &BTreeMap<u8, u64>, upto: u64, what: &str) {
         for n in 0..KEYS {
             let from = thresholds.get(&n).copied().unwrap_or_default();
@@ -129,7 +130,7 @@ impl Model {
     }
 }
 
-/// What `range/src/fleet/sweep.rs` does, all at once.
+/// Performs the raftstore's tombstone GC (`range/src/raftstore/tombstone_gc.rs`) in a single batch.
 fn sweep(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
     let mut batch = WriteBatch::default();
     for (n, threshold) in thresholds {
@@ -148,7 +149,7 @@ fn sweep(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
     engine.write(&batch).unwrap();
 }
 
-/// Both engines get what one of them holds.
+/// Replaces the versions in all `engines` with those in `from`.
 fn reinstall(engines: &[&dyn Engine], from: &dyn Reader, destroys: bool) {
     let (start, end) = all();
     let mut pairs = Vec::new();
@@ -173,7 +174,7 @@ fn reinstall(engines: &[&dyn Engine], from: &dyn Reader, destroys: bool) {
     }
 }
 
-/// Whether a version takes part in a compaction that was drawn as `dice`.
+/// Decides pseudo-randomly from `seed` whether a partial compaction includes `key`.
 fn takes(dice: u64, key: &[u8]) -> bool {
     let mixed = key.iter().fold(dice, |mixed, byte| mixed.wrapping_mul(0x100_0000_01b3) ^ u64::from(*byte));
     mixed.count_ones() % 2 == 0
@@ -200,7 +201,7 @@ proptest! {
                 }
                 Step::Flush => engines.iter().for_each(|engine| engine.flush().unwrap()),
                 Step::Publish { behind, from, to } => {
-                    // Only what is flushed is promised.
+                    // A threshold may be published only after a flush.
                     engines.iter().for_each(|engine| engine.flush().unwrap());
                     let threshold = model.clock.saturating_sub(behind);
                     let span = KeySpan { start: key(from), end: if to == KEYS { Key::MAX } else { key(to) } };
@@ -245,7 +246,7 @@ fn a_delete_marker_outlives_partial_compactions_and_goes_with_a_full_one() {
     let disk = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let memory = MemoryEngine::new();
     for engine in [&disk as &dyn Engine, &memory] {
-        // In files of their own, so that a compaction of one span leaves the other's out.
+        // Flush each write to its own file, so that a compaction of one span excludes the other span's file.
         write(engine, 5, 1, Some("elsewhere"));
         engine.flush().unwrap();
         write(engine, 0, 3, Some("old"));
@@ -254,7 +255,7 @@ fn a_delete_marker_outlives_partial_compactions_and_goes_with_a_full_one() {
         engine.flush().unwrap();
         engine.gc().publish(&KeySpan::ALL, at(9));
     }
-    // The marker alone: what it covers is not part of it.
+    // Compact only the tombstone, without the version that it hides.
     memory.compact_part(&mut |physical| keys::split_version(physical).is_some_and(|(_, at)| at.wall == 5));
     assert_eq!(versions(&memory, 0), "5x 3");
     for engine in [&disk as &dyn Engine, &memory] {
@@ -262,7 +263,7 @@ fn a_delete_marker_outlives_partial_compactions_and_goes_with_a_full_one() {
         assert_eq!((versions(engine, 0), versions(engine, 5)), ("5x".to_owned(), "1".to_owned()));
     }
     memory.compact_all();
-    // The first brings all files down to one level, and only the second takes in all of them.
+    // The first compaction moves all files to one level. Only the second one is a full compaction.
     disk.collect(&all());
     disk.collect(&all());
     for engine in [&disk as &dyn Engine, &memory] {

@@ -1,7 +1,8 @@
-//! Stores that former versions wrote are read by this one: each directory of `golden/` is copied, opened with the real
-//! code, and told in text, which must be the text that lies beside it.
+//! Tests that this version can open stores written by earlier versions.
 //!
-//! Files are only added: `write_golden` (ignored) makes the stores of a new version, in a directory that must not exist.
+//! Each store in `golden/` is copied, opened with the production code and dumped as text. The dump must equal the
+//! `.txt` file next to the store. Existing stores and dumps are never changed, so the dump keeps its original labels.
+//! The ignored test `write_golden` adds the stores of a new format version.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -30,7 +31,7 @@ const OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jo
 const CASES: [&str; 4] = ["clean", "mid-split", "mid-snapshot", "torn"];
 
 fn golden(version: &str) -> PathBuf {
-    // Tests run in the directory of their package, wherever it was when they were compiled.
+    // Cargo runs tests in the package's directory, so a relative path works even if the checkout has moved.
     Path::new("golden").join(version)
 }
 
@@ -53,7 +54,7 @@ fn descriptor(range: u64, generation: u64, span: KeySpan) -> RangeDescriptor {
     }
 }
 
-/// All that a store holds of a range, and something of every kind.
+/// Writes the state of one range, with a sample of each kind of record.
 fn engine_content(batch: &mut WriteBatch, applied: Applied) {
     let record = |record| keys::range_record(RangeId(5), record);
     let span = KeySpan { start: logical::USER, end: logical::user(b"z") };
@@ -119,7 +120,7 @@ fn log_content(log: &EngineLog, birth: bool) {
     }
 }
 
-/// What there is, in text.
+/// Opens the store in `dir` and dumps its contents as text.
 fn tell(dir: &Path) -> String {
     let mut told = String::new();
     let engine = RocksEngine::open(&dir.join("kv"), OPTIONS).unwrap();
@@ -209,7 +210,7 @@ fn write_golden() {
         fs::create_dir_all(&dir).unwrap();
         let engine = RocksEngine::open(&dir.join("kv"), OPTIONS).unwrap();
         let via_snapshot = case == "mid-snapshot";
-        // In the midst of a snapshot the state is ahead of the log, which will be reset to it.
+        // While a snapshot is being applied, the applied state is ahead of the log, which has not been reset yet.
         let at = if via_snapshot { pos(40, 6) } else { pos(12, 6) };
         let mut batch = WriteBatch::default();
         let applied = Applied { pos: at, closed: Timestamp::ZERO, sum: 77, via_snapshot };
@@ -222,7 +223,7 @@ fn write_golden() {
         log_content(&log, case == "mid-split");
         drop(log);
         if case == "torn" {
-            // A batch that was being written when the machine died.
+            // Append a partial batch, as if the machine had crashed during the write.
             let newest = fs::read_dir(dir.join("log")).unwrap().map(|entry| entry.unwrap().path());
             let newest = newest.filter(|path| path.extension().is_some_and(|e| e == "raftlog")).max().unwrap();
             let mut bytes = fs::read(&newest).unwrap();

@@ -1,5 +1,5 @@
-//! What a disk may do to the log is noticed, and the writer merges what waits into one sync. That the log tells what was written
-//! is tested in `src/raft_log/tests.rs`.
+//! Tests that the Raft log detects disk corruption, and that the log writer batches submissions. The comparison with
+//! the in-memory log is in `src/raft_log/tests.rs`.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -56,7 +56,7 @@ fn newest_file(dir: &Path) -> PathBuf {
     files.filter(|path| path.extension().is_some_and(|ext| ext == "raftlog")).max().unwrap()
 }
 
-/// A log of one range with some batches, and what its only file held after each of them.
+/// Writes `batches` appends to the log of one range. Returns the used length of the log file after each append.
 fn written(dir: &Path, batches: u64) -> Vec<usize> {
     let log = open(dir);
     log.write(&batch(vec![create(1)])).unwrap();
@@ -79,7 +79,7 @@ fn a_synced_tail_that_is_gone_is_noticed() {
     let ends = written(dir.path(), 5);
     let file = newest_file(dir.path());
     let mut bytes = fs::read(&file).unwrap();
-    // A flipped bit in the header of a batch in the middle: the engine cuts off all that follows.
+    // Corrupt the header of a batch in the middle. raft-engine truncates the log from there on.
     bytes[ends[2] + 1] ^= 0xff;
     fs::write(&file, bytes).unwrap();
     let (log, tail) = EngineLog::open(dir.path(), STORE).unwrap();
@@ -147,7 +147,7 @@ fn an_append_that_would_leave_a_gap_is_refused() {
     }
 }
 
-/// A log whose writes wait until they are let through.
+/// A log store whose writes block until the test releases them.
 #[derive(Default)]
 struct Gate {
     log: MemoryLog,

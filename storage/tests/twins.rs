@@ -1,5 +1,5 @@
-//! The engine on a disk and the one in memory give the same answers to the same random operations; and multi-version
-//! reads agree, on both, with a model that keeps every version in a list.
+//! Tests of the KV engines. RocksDB is compared with the in-memory engine on random operations, and MVCC reads on both
+//! are compared with a reference model that keeps every version.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -35,7 +35,8 @@ fn ordered(a: Vec<u8>, b: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
     if a <= b { (a, b) } else { (b, a) }
 }
 
-/// All pairs of [lower, upper), walked in both directions and by both ways of starting.
+/// Returns the pairs in [lower, upper) seen by a forward iteration and by a backward iteration, both starting at
+/// `from`.
 fn walk(reader: &dyn Reader, lower: &[u8], upper: &[u8], from: &[u8]) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut walks = Vec::new();
     for backward in [false, true] {
@@ -175,7 +176,7 @@ fn files_enter_beside_a_range_delete_that_begins_where_they_end() {
     let file = SstFile { start: b"a".to_vec(), end: b"m".to_vec(), pairs: Vec::new() };
     engine.build_sst("f", &file).unwrap();
     engine.flush().unwrap();
-    // The neighbour is destroyed between flush and ingest.
+    // The adjacent replica is destroyed between the flush and the ingestion.
     let mut batch = WriteBatch::default();
     batch.delete_range(b"m".to_vec(), b"z".to_vec());
     engine.write(&batch).unwrap();
@@ -213,13 +214,13 @@ fn rocksdb_has_understood_that_its_files_are_to_wait_for_the_disk() {
     let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
     let noted = files.filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS"));
     let noted: String = noted.map(|file| std::fs::read_to_string(file.path()).unwrap()).collect();
-    // Either does nothing for the log without the other.
+    // Both settings are needed to keep log syncs from queueing behind SST writes.
     for setting in ["strict_bytes_per_sync=true", "bytes_per_sync=1048576"] {
         assert!(noted.lines().any(|line| line.trim() == setting), "{setting} is not among {noted}");
     }
 }
 
-/// Every version of every key, newest last.
+/// The reference model: every version of every key, oldest first.
 type Model = BTreeMap<Key, BTreeMap<Timestamp, Option<Bytes>>>;
 
 fn model_get(model: &Model, key: &Key, window: ReadWindow) -> Result<Option<Bytes>, Timestamp> {
@@ -382,7 +383,7 @@ fn how_much_lies_in_a_span_is_told_about_right() {
     let mut random = 1u64;
     let mut batch = WriteBatch::default();
     for n in 0..2000u32 {
-        // Not compressible.
+        // Use incompressible values.
         let value = std::iter::repeat_with(|| {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             (random >> 56) as u8
@@ -438,7 +439,7 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
     LockRecord { txn, ts: at, laid: at, seq: Seq(1), strength, value, history: Vec::new() }
 }
 
-/// Keys of all lengths: what a filter covers depends on how long a key is.
+/// Covers many key lengths, because the bloom filter prefix depends on the length of the physical key.
 #[test]
 fn locks_are_found_on_both_engines_whatever_the_length_of_their_key() {
     let dir = tempfile::tempdir().unwrap();

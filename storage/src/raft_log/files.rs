@@ -1,11 +1,12 @@
-//! The log's files, whose blocks are written before the log comes to them.
+//! A file system wrapper for raft-engine that zero-fills log files ahead of the write position.
 //!
-//! A sync of blocks that were never written has to put down, too, that they hold something now: on ext4 a second write, after the data. So
-//! they are filled with zeros when they are set aside, two MiB at a time, and the syncs that follow write data alone.
+//! Syncing blocks that were allocated but never written also has to update file metadata, which on ext4 is a second
+//! write after the data. This wrapper writes zeros whenever raft-engine preallocates space, 2 MiB at a time, so that
+//! later syncs write only data.
 //!
-//! A write that is cut off may then leave any of its sectors as zeros, which recovery notices in a file's last record only. So this is for
-//! files that are synced after each record. Those that old entries are copied to are not: several records may be under way there, and
-//! nobody waits for their syncs.
+//! HAZARD: a torn write can then leave any of its sectors zeroed, which recovery detects only in a file's last record.
+//! Zero-filling is therefore limited to `.raftlog` files, which are synced after every record. `.rewrite` files are not
+//! filled: they can have several unsynced records, and no request waits for their syncs.
 
 use std::io::{Result, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -17,13 +18,13 @@ type Plain = <DefaultFileSystem as FileSystem>::Handle;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// See the module's page.
+/// raft-engine's default file system, plus zero-filling of the space preallocated in `.raftlog` files.
 pub(super) struct Files;
 
 /// An open file.
 pub(super) struct Handle {
     file: Arc<Plain>,
-    /// Whether its blocks are filled.
+    /// Whether preallocated space is zero-filled.
     filled: bool,
 }
 
@@ -78,7 +79,7 @@ impl FileSystem for Files {
     }
 }
 
-/// Writes one file.
+/// A writer for one log file.
 pub(super) struct Writer {
     file: <DefaultFileSystem as FileSystem>::Writer,
     filled: bool,
@@ -105,7 +106,7 @@ impl WriteExt for Writer {
         self.file.truncate(offset)
     }
 
-    /// Sets blocks aside, and fills them where that is of use.
+    /// Preallocates space, and zero-fills it in `.raftlog` files.
     fn allocate(&mut self, offset: usize, size: usize) -> Result<()> {
         self.file.allocate(offset, size)?;
         if !self.filled {
@@ -113,7 +114,7 @@ impl WriteExt for Writer {
         }
         let next = self.file.stream_position()?;
         let filled = self.fill(offset, size);
-        // In any case: the log goes on where it was, even if there is no room for zeros.
+        // Restore the write position even if filling failed, for example because the disk is full.
         self.file.seek(SeekFrom::Start(next))?;
         filled
     }

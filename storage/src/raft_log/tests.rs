@@ -1,4 +1,4 @@
-//! The log on a disk gives the same answers as its twin in memory, over restarts, and while old files are cleared.
+//! Compares the on-disk log with the in-memory log on random operations, across restarts and concurrent purges.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -9,10 +9,11 @@ use rand::{Rng, SeedableRng};
 use super::*;
 use crate::memory_log::MemoryLog;
 
-/// All of one group of heads, but for the last.
+/// The first three ranges share a head group.
 const RANGES: [RangeId; 4] = [RangeId(1), RangeId(1 + HEAD_GROUPS), RangeId(1 + 2 * HEAD_GROUPS), RangeId(2)];
 
-/// Small files, so that some are always old. `cleaned`: how many empty groups may be dropped between two clearings.
+/// Opens a log with small files, so that there is always something to purge. `cleaned` is the maximum number of empty
+/// groups to clean between two purges.
 fn open(dir: &Path, cleaned: usize) -> EngineLog {
     let sizes = Sizes { file: 4 << 10, purge: 16 << 10, cleaned };
     let (log, tail) = EngineLog::open_with(dir, StoreUuid([7; 16]), sizes).unwrap();
@@ -28,7 +29,8 @@ fn hard(term: u64, commit: u64) -> HardState {
     HardState { term: Term(term), vote: ReplicaId(term % 3), commit: LogIndex(commit) }
 }
 
-/// Operations that make sense on a log with this head. `known`: ranges that had one before.
+/// Generates operations that are valid for the current state of `range`. `known` holds the ranges that had a log
+/// before.
 fn random_ops(
     random: &mut StdRng,
     range: RangeId,
@@ -42,7 +44,7 @@ fn random_ops(
         let birth = random.random::<bool>().then_some(birth);
         let (trunc, hard) = (pos(10, 5), hard(term, 10));
         let mut ops = vec![LogOp::Create { range, replica: ReplicaId(term), birth, trunc, hard }];
-        // Who comes back is sent a snapshot first.
+        // A replica that returns to a store always starts with a snapshot.
         ops.extend((!known.insert(range)).then_some(LogOp::Reset { range, at: trunc, hard }));
         return ops;
     };
@@ -66,7 +68,7 @@ fn random_ops(
         6 => LogOp::Remove { range },
         7 => LogOp::Meta { key: MetaKey::Support(StoreId(term % 3)), value: Bytes::from(term.to_string()) },
         _ => {
-            // Sometimes over the tail that is there already.
+            // Sometimes overwrite the existing tail.
             let first = if random.random_bool(0.3) { within(random) + 1 } else { last + 1 };
             let data = Bytes::from(vec![term as u8; random.random_range(0..300)]);
             let entry = |index: u64| {
@@ -108,7 +110,7 @@ fn both_logs_answer_alike_over_restarts_while_old_files_are_cleared() {
                     for _ in 0..random.random_range(1..80) {
                         term += 1;
                         let range = RANGES[random.random_range(0..RANGES.len())];
-                        // Two groups in one batch, so that batches are more than their parts.
+                        // Add a metadata write, so that each batch spans several groups.
                         let boot = LogOp::Meta { key: MetaKey::Boot, value: Bytes::from(term.to_string()) };
                         let mut batch = LogBatch { ops: random_ops(&mut random, range, &memory, term, &mut known) };
                         batch.ops.push(boot);
@@ -136,7 +138,7 @@ fn a_log_whose_last_entry_cannot_be_read_does_not_pass_for_an_empty_one() {
     let create = LogOp::Create { range, replica: ReplicaId(1), birth: None, trunc: pos(10, 5), hard: hard(5, 10) };
     let disk = open(dir.path(), 0);
     disk.write(&LogBatch { ops: vec![create, LogOp::Append { range, entries: vec![entry] }] }).unwrap();
-    // What is found out at once is damage in the last batch.
+    // Write another batch, because recovery would detect corruption in the last one and truncate it.
     disk.write(&LogBatch { ops: vec![LogOp::Meta { key: MetaKey::Boot, value: Bytes::new() }] }).unwrap();
     drop(disk);
     let path = dir.path().join("0000000000000001.raftlog");

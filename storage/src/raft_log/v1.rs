@@ -1,5 +1,6 @@
-//! Heads as the first format held them: each part under a key of its own, in the group of the range's entries. They are read,
-//! and never written: a head that changes gets its record, which is believed from then on.
+//! Reads log heads in format v1, which stored each field under its own key in the group of the range's entries.
+//!
+//! This format is never written. When a head changes, it is written in the current format, which then takes precedence.
 
 use flotilla_types::{LogIndex, RangeId, RecordError, RecordReader, ReplicaId, Term};
 
@@ -13,7 +14,7 @@ const HARD: &[u8] = b"h";
 const PROMISE: &[u8] = b"p";
 const VERSION: u8 = 1;
 
-/// A range's head but for the end of its log.
+/// Reads the head of `range`. The caller must set `last` from the last entry.
 pub(super) fn head(engine: &Engine, range: RangeId) -> Result<LogHead, RecordError> {
     let raw = |key: &[u8]| engine.get(range.0, key);
     let replica = part("log owner", raw(OWNER), |owner| owner.u64().map(ReplicaId))?;

@@ -1,4 +1,4 @@
-//! Looks for single keys, one after the other.
+//! Point lookups that reuse one RocksDB iterator.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use self_cell::self_cell;
 use super::{RocksCursor, RocksEngine, failed, first_of, walk};
 use crate::engine::{Cursor, EngineError, Reader};
 
-/// A look that finds nothing in so long has probably walked over very many range deletions.
+/// A lookup that takes this long and finds nothing has probably skipped over many range tombstones.
 const SLOW: Duration = Duration::from_millis(1);
-/// For so long each look has a bounded iterator of its own then. Compactions take range deletions away.
+/// How long lookups use bounded iterators after a slow one. Compactions eventually remove the range tombstones.
 const WARY: Duration = Duration::from_secs(1);
 
 self_cell!(
@@ -24,23 +24,26 @@ self_cell!(
     }
 );
 
-/// Reads the live state for one thread. An iterator costs more to make than to use: this one is kept from look to look, and holds
-/// memtables and files that the engine is done with until it is used again, or [`PointReader::rest`].
+/// A single-threaded reader of the live state, optimised for point lookups.
 ///
-/// HAZARD: the bounds of an iterator cannot be moved, so this one has none. One that looks for what is not there goes on over all range
-/// deletions behind the place, of which a store has many after it gave replicas away: a slow look is followed by bounded ones.
+/// Creating an iterator costs more than a seek, so the reader caches one and refreshes it for each lookup. The cached
+/// iterator pins obsolete memtables and SSTs until the next lookup or until [`PointReader::release_if_idle`] drops it.
+///
+/// HAZARD: an iterator's bounds cannot be changed, so the cached one has none. A seek for a missing key then skips over
+/// all following range tombstones, and a store has many after replicas have moved away. After a slow lookup, the reader
+/// therefore falls back to bounded iterators for a while.
 pub struct PointReader {
     engine: Arc<RocksEngine>,
     kept: RefCell<Option<Kept>>,
-    /// Since it was last asked to rest.
+    /// Whether the cached iterator was used since the last call to `release_if_idle`.
     used: Cell<bool>,
-    /// Until then looks are bounded, after a slow one.
+    /// After a slow lookup, the time until which lookups use bounded iterators.
     wary_until: Cell<Option<Instant>>,
-    /// `Reader::time_spent`: only a `Stopwatch` adds to it.
+    /// The value of `Reader::time_spent`. Only a `Stopwatch` adds to it.
     spent: Cell<Duration>,
 }
 
-/// Adds the time until it is dropped to an account.
+/// A guard that adds its own lifetime to `spent` when it is dropped.
 pub(super) struct Stopwatch<'a> {
     began: Instant,
     spent: &'a Cell<Duration>,
@@ -62,7 +65,7 @@ impl PointReader {
         Stopwatch { began: Instant::now(), spent: &self.spent }
     }
 
-    /// Lets go of what it keeps, unless it was used since the last call. To be called now and then.
+    /// Drops the cached iterator unless it was used since the previous call. Call this periodically.
     pub fn rest(&self) {
         if !self.used.replace(false) {
             self.kept.take();
@@ -72,7 +75,7 @@ impl PointReader {
     fn look(&self, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
         self.used.set(true);
         let mut place = self.kept.borrow_mut();
-        // One that met an error is not used again.
+        // The iterator is put back only on success, so one that hit an error is not reused.
         let mut kept = match place.take() {
             Some(mut kept) => {
                 let renewed = kept.with_dependent_mut(|_, iterator| iterator.refresh());
@@ -82,7 +85,7 @@ impl PointReader {
             None => Kept::new(Arc::clone(&self.engine.db), |db| {
                 let mut options = ReadOptions::default();
                 options.set_prefix_same_as_start(true);
-                // Memtables and files that only this one still held are not for its thread to free.
+                // Free obsolete memtables and SSTs in the background instead of on the reader's thread.
                 options.set_background_purge_on_iterator_cleanup(true);
                 db.raw_iterator_opt(options)
             }),
@@ -119,7 +122,7 @@ impl Reader for PointReader {
             if found.is_ok() {
                 return Ok(None);
             }
-            // What it met may lie behind the bound, and is no fault of what is looked for then.
+            // The error may come from a block beyond `upper`, which is irrelevant here. Retry with a bounded iterator.
         }
         self.engine.first_in_prefix(seek, upper)
     }
