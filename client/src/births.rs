@@ -75,6 +75,6 @@ mod tests {
         births.learn(Some(&v1::Timestamp { wall: cluster_ms * 1_000_000, logical: 3 }));
         let (first, second) = (births.next().unwrap(), births.next().unwrap());
         assert_ne!(first, second);
-        assert!(first.born_ms().abs_diff(cluster_ms) < 5_000, "born at {}", first.born_ms());
+        assert!(first.issued_ms().abs_diff(cluster_ms) < 5_000, "born at {}", first.issued_ms());
     }
 }

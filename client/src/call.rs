@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::RangeLeader;
-use flotilla_proto::v1::stream_answer::Answer as Reply;
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::RequestId;
 use tonic::{Code, Request, Response, Status};
 
@@ -219,7 +219,7 @@ where
     request.set_timeout(timeout);
     match tokio::time::timeout(patience(timeout), method(node.channel(), request)).await {
         Ok(Ok(response)) => {
-            if let Some(leader) = RangeLeader::told(response.metadata()) {
+            if let Some(leader) = RangeLeader::from_metadata(response.metadata()) {
                 pool.led([leader]);
             }
             Ok(response.into_inner())
@@ -349,7 +349,7 @@ mod tests {
             let cut_off = Status::with_error_details(
                 Code::Unavailable,
                 "nobody leads",
-                ErrorDetails::with_error_info(Reason::RangeUnavailable.word(), DOMAIN, HashMap::new()),
+                ErrorDetails::with_error_info(Reason::RangeUnavailable.as_str(), DOMAIN, HashMap::new()),
             );
             std::future::ready(if node.address == "a:1" { Err(Failure::of(&cut_off, "a:1")) } else { Ok(()) })
         })

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proto::reason::{DOMAIN, Reason, WHOLE_NODE};
+use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
 use flotilla_proto::v1;
 use flotilla_types::RequestId;
 use thiserror::Error;
@@ -144,7 +144,7 @@ impl Failure {
         match reason {
             Some(reason) => {
                 let after = status.get_details_retry_info().and_then(|info| info.retry_delay);
-                let crowded = info.is_some_and(|info| info.metadata.contains_key(WHOLE_NODE));
+                let crowded = info.is_some_and(|info| info.metadata.contains_key(NODE_WIDE));
                 Self { crowded, ..Self::refused(reason, status.message().to_owned(), after, node) }
             }
             None => Self::without_reason(status, node),
@@ -153,11 +153,11 @@ impl Failure {
 
     /// An operation of a stream failed: judged as if it had come by a call of its own.
     pub(crate) fn told(failure: v1::StreamFailure, node: &str) -> Self {
-        let v1::StreamFailure { code, reason, message, retry_after_ms, whole_node } = failure;
+        let v1::StreamFailure { code, reason, message, retry_after_ms, node_wide } = failure;
         match reason.parse() {
             Ok(reason) => {
                 let refused = Self::refused(reason, message, retry_after_ms.map(Duration::from_millis), node);
-                Self { crowded: whole_node, ..refused }
+                Self { crowded: node_wide, ..refused }
             }
             Err(_) => Self::without_reason(&Status::new(code.into(), message), node),
         }
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     fn refusal(reason: Reason) -> Status {
-        let details = ErrorDetails::with_error_info(reason.word(), DOMAIN, HashMap::new());
+        let details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, HashMap::new());
         Status::with_error_details(reason.code(), "as it is", details)
     }
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_proto::v1;
-use flotilla_proto::v1::stream_answer::Answer as Reply;
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::Timestamp;
 
 use crate::call::{Answer, Repeat};
@@ -80,13 +80,13 @@ impl Client {
     }
 
     async fn read(&self, key: Bytes, at: Option<Timestamp>) -> Result<Option<Value>, Error> {
-        let request = v1::GetRequest { key, at: at.map(Into::into), after: None };
+        let request = v1::GetRequest { key, at: at.map(Into::into), causality_token: None };
         let answer = self.operate(Repeat::Read, &Operation::Get(request)).await?.answer;
         let Reply::Get(answer) = answer else { return Err(strange()) };
         if at.is_none() {
             self.learnt(answer.timestamp.as_ref());
         }
-        let written = timestamp(answer.written.as_ref());
+        let written = timestamp(answer.written_at.as_ref());
         Ok(answer.value.map(|value| Value { value, written }))
     }
 
@@ -127,7 +127,7 @@ impl Client {
                 end: end.clone(),
                 keys_max: DELETE_PAGE,
                 request_id: Some(Bytes::copy_from_slice(&id.0)),
-                after: None,
+                causality_token: None,
                 resumable: true,
             };
             let outcome =

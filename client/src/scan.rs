@@ -175,7 +175,7 @@ impl Scan {
     /// The node learns how much time is left, so that it says what is wrong before that is over.
     async fn open(&self, deadline: Instant) -> Result<Streaming<v1::ScanResponse>, Error> {
         let request = v1::ScanRequest {
-            after: None,
+            causality_token: None,
             start: self.rest.start.clone(),
             end: self.rest.end.clone(),
             reverse: self.options.reverse,

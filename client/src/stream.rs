@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use flotilla_proto::v1;
 use flotilla_proto::v1::kv_client::KvClient;
-use flotilla_proto::v1::stream_answer::Answer;
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::milliseconds;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -43,7 +43,7 @@ pub(crate) struct Unanswered {
     pub(crate) maybe_begun: bool,
 }
 
-type Outcome = Result<Answer, Unanswered>;
+type Outcome = Result<Reply, Unanswered>;
 
 /// The present stream to a node, if there is one.
 #[derive(Default)]
@@ -114,9 +114,9 @@ impl State {
         let mut weight = 0;
         let mut fits = 0;
         message.retain(|operation| {
-            let caller = self.callers[operation.number as usize].as_ref();
+            let caller = self.callers[operation.operation_id as usize].as_ref();
             if caller.is_none_or(oneshot::Sender::is_closed) {
-                self.caller(operation.number);
+                self.caller(operation.operation_id);
                 return false;
             }
             if weight < MESSAGE_BYTES {
@@ -149,7 +149,7 @@ impl Shared {
         }
         // Never 0, which would mean the node's default.
         let timeout_ms = milliseconds(timeout).max(1);
-        state.queue.push(v1::StreamOperation { number: place as u64, timeout_ms, operation: Some(operation) });
+        state.queue.push(v1::StreamOperation { operation_id: place as u64, timeout_ms, operation: Some(operation) });
         let sender = state.sender.take();
         drop(state);
         if let Some(sender) = sender {
@@ -157,13 +157,13 @@ impl Shared {
         }
     }
 
-    fn answered(&self, answers: Vec<v1::StreamAnswer>) {
+    fn answered(&self, answers: Vec<v1::StreamResult>) {
         let mut state = self.state();
-        let callers: Vec<_> = answers.iter().map(|answer| state.caller(answer.number)).collect();
+        let callers: Vec<_> = answers.iter().map(|answer| state.caller(answer.operation_id)).collect();
         // Whoever is woken will want the lock.
         drop(state);
         for (caller, answer) in callers.into_iter().zip(answers) {
-            if let (Some(caller), Some(answer)) = (caller, answer.answer) {
+            if let (Some(caller), Some(answer)) = (caller, answer.reply) {
                 // The caller may have gone.
                 let _ = caller.send(Ok(answer));
             }
@@ -175,7 +175,7 @@ impl Shared {
         let mut state = self.state();
         state.ended = true;
         for operation in std::mem::take(&mut state.queue) {
-            if let Some(caller) = state.caller(operation.number) {
+            if let Some(caller) = state.caller(operation.operation_id) {
                 let _ = caller.send(Err(Unanswered { maybe_begun: false, ..end.clone() }));
             }
         }
@@ -239,7 +239,7 @@ async fn read(mut reader: Reader, channel: Channel, size: usize, pool: Weak<Pool
     loop {
         match answers.message().await {
             Ok(Some(message)) => {
-                reader.shared.answered(message.answers);
+                reader.shared.answered(message.results);
                 if let Some(pool) = pool.upgrade().filter(|_| !message.leaders.is_empty()) {
                     pool.led(message.leaders);
                 }
@@ -259,7 +259,7 @@ async fn read(mut reader: Reader, channel: Channel, size: usize, pool: Weak<Pool
 pub(crate) async fn by_method(
     mut kv: KvClient<Channel>,
     request: Request<Operation>,
-) -> Result<Response<Answer>, Status> {
+) -> Result<Response<Reply>, Status> {
     let (metadata, extensions, operation) = request.into_parts();
     macro_rules! call {
         ($method:ident, $asked:expr, $answer:expr) => {
@@ -267,13 +267,13 @@ pub(crate) async fn by_method(
         };
     }
     match operation {
-        Operation::Get(asked) => call!(get, asked, Answer::Get),
-        Operation::Put(asked) => call!(put, asked, Answer::Put),
-        Operation::Delete(asked) => call!(delete, asked, Answer::Delete),
-        Operation::CompareAndSwap(asked) => call!(compare_and_swap, asked, Answer::CompareAndSwap),
-        Operation::Batch(asked) => call!(batch, asked, Answer::Batch),
-        Operation::Increment(asked) => call!(increment, asked, Answer::Increment),
-        Operation::Transact(asked) => call!(transact, asked, Answer::Transact),
+        Operation::Get(asked) => call!(get, asked, Reply::Get),
+        Operation::Put(asked) => call!(put, asked, Reply::Put),
+        Operation::Delete(asked) => call!(delete, asked, Reply::Delete),
+        Operation::CompareAndSwap(asked) => call!(compare_and_swap, asked, Reply::CompareAndSwap),
+        Operation::Batch(asked) => call!(batch, asked, Reply::Batch),
+        Operation::Increment(asked) => call!(increment, asked, Reply::Increment),
+        Operation::Transact(asked) => call!(transact, asked, Reply::Transact),
     }
 }
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use flotilla_proto::v1;
-use flotilla_proto::v1::stream_answer::Answer as Reply;
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::transact_op::Op;
 use flotilla_types::Timestamp;
 
@@ -119,14 +119,15 @@ impl Client {
         let (then_writes, otherwise_writes) = (transact.then.writes(), transact.otherwise.writes());
         let request = v1::TransactRequest {
             compare: transact.compare,
-            then: transact.then.ops,
-            otherwise: transact.otherwise.ops,
+            success: transact.then.ops,
+            failure: transact.otherwise.ops,
             ..Default::default()
         };
         let (id, Answer { answer, doubtful, .. }) = self.write(Operation::Transact(request)).await?;
         let Reply::Transact(answer) = answer else { return Err(strange()) };
         let timestamp = self.learnt(answer.timestamp.as_ref());
-        let (done, other) = if answer.held { (then_writes, otherwise_writes) } else { (otherwise_writes, then_writes) };
+        let (done, other) =
+            if answer.succeeded { (then_writes, otherwise_writes) } else { (otherwise_writes, then_writes) };
         if doubtful && other && !done {
             // A branch that only read leaves no record of the id: a former copy of the request that is still on its way
             // may meet other values, and write.
@@ -134,6 +135,6 @@ impl Client {
             return Err(Error::Ambiguous { request_id: Some(id), why });
         }
         let results = answer.results.into_iter().map(|result| result.value).collect();
-        Ok(Transacted { held: answer.held, results, timestamp })
+        Ok(Transacted { held: answer.succeeded, results, timestamp })
     }
 }

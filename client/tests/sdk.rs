@@ -86,7 +86,7 @@ async fn ids_are_born_in_the_clusters_time(streams: bool) {
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     let id = RequestId::try_from(&cluster.world().asked[0].2[..]).unwrap();
-    assert!(id.born_ms().abs_diff(CLUSTER_SECONDS * 1000) < 10_000, "{}", id.born_ms());
+    assert!(id.issued_ms().abs_diff(CLUSTER_SECONDS * 1000) < 10_000, "{}", id.issued_ms());
 }
 
 /// Ranges refuse to delete a span for an id that was born more than a minute ago.
@@ -110,7 +110,7 @@ async fn ids_are_not_born_in_a_past_that_answers_tell_of(streams: bool) {
         client.put("d", "1").await.unwrap();
         let id = RequestId::try_from(&cluster.world().asked.last().unwrap().2[..]).unwrap();
         let now_ms = (CLUSTER_SECONDS + HOUR.as_secs()) * 1000;
-        assert!(id.born_ms().abs_diff(now_ms) < 10_000, "after {after}: {}", id.born_ms());
+        assert!(id.issued_ms().abs_diff(now_ms) < 10_000, "after {after}: {}", id.issued_ms());
     };
     client.get("a").await.unwrap();
     scan.collect().await.unwrap();
@@ -139,7 +139,7 @@ async fn a_write_whose_id_was_born_ahead_of_the_clusters_clocks_gets_another_one
     let world = cluster.world();
     assert_eq!(["put", "delete_range", "delete"].map(|what| world.count(what)), [2; 3]);
     let births: Vec<u64> =
-        world.asked[..2].iter().map(|(.., id)| RequestId::try_from(&id[..]).unwrap().born_ms()).collect();
+        world.asked[..2].iter().map(|(.., id)| RequestId::try_from(&id[..]).unwrap().issued_ms()).collect();
     assert!(births[0] + 3_590_000 < births[1], "{births:?}");
 }
 

@@ -252,7 +252,7 @@ impl<'a> Pieces<'a> {
     /// all the same.
     pub(crate) fn take(&mut self, asked: &KeySpan, result: ScanResult) -> bool {
         let request = self.request;
-        self.bytes += result.rows.iter().map(Row::weight).sum::<u64>();
+        self.bytes += result.rows.iter().map(Row::size_bytes).sum::<u64>();
         self.cut_short += usize::from(result.resume.is_some());
         self.chunk.rows.extend(result.rows);
         self.chunk.resume = result.resume.or_else(|| after(asked, &self.rest, request.reverse));
@@ -273,7 +273,7 @@ impl<'a> Pieces<'a> {
     pub(crate) fn into_chunk(mut self, timestamp: Timestamp) -> ScanChunk {
         while self.bytes > self.request.bytes_max && self.chunk.rows.len() > 1 {
             let Some(row) = self.chunk.rows.pop() else { break };
-            self.bytes -= row.weight();
+            self.bytes -= row.size_bytes();
             self.chunk.resume = Some(if self.request.reverse { row.key.next() } else { row.key });
         }
         ScanChunk { timestamp, ..self.chunk }

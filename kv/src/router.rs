@@ -94,9 +94,9 @@ impl Router {
     /// # Errors
     /// The clock may not be read.
     pub fn request_id(&self) -> Result<RequestId, KvError> {
-        let born_ms = self.shared.clock.now()?.wall / 1_000_000;
+        let issued_ms = self.shared.clock.now()?.wall / 1_000_000;
         let counter = self.shared.made.fetch_add(1, Ordering::Relaxed);
-        Ok(RequestId::new(born_ms, self.shared.config.seed, counter))
+        Ok(RequestId::new(issued_ms, self.shared.config.seed, counter))
     }
 
     /// The range that a key is believed to lie in, and the store that is believed to lead it. Asks nobody.

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_types::{
-    CLOSING_LAG, Command, Key, OneShot, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply, StoreId,
-    Timestamp, TxnAnswer, TxnOp, TxnRefusal, Write, WriteResult,
+    CLOSED_TIMESTAMP_LAG, Command, ConditionalOp, Key, RangeDescriptor, RangeError, RangeReply, RangeRequest, Reply,
+    StoreId, Timestamp, TxnOp, TxnOpResult, TxnRejection, Write, WriteResult,
 };
 use futures::future::{Either, select};
 use smallvec::SmallVec;
@@ -54,7 +54,7 @@ pub(crate) enum Failed {
     /// The read met a version above its timestamp.
     Uncertain(Timestamp),
     /// A transaction cannot do it as it stands.
-    Refused(TxnRefusal),
+    Refused(TxnRejection),
     /// It is so old that nobody knows whether it was done: no retry will tell.
     TooOld(String),
 }
@@ -66,7 +66,7 @@ impl Failed {
     /// It met something else, and a later snapshot does not help.
     pub(crate) fn newer(self) -> Result<Timestamp, KvError> {
         match self {
-            Self::Uncertain(existing) | Self::Refused(TxnRefusal::WriteTooOld { existing, .. }) => Ok(existing),
+            Self::Uncertain(existing) | Self::Refused(TxnRejection::WriteTooOld { existing, .. }) => Ok(existing),
             failed => Err(failed.into()),
         }
     }
@@ -85,16 +85,18 @@ impl From<Failed> for KvError {
             Failed::TooOld(why) => Self::Ambiguous { why },
             // Only reads at a gateway's timestamp are answered so, and their layer restarts them.
             Failed::Uncertain(at) => Self::FutureTimestamp { timestamp: at },
-            Failed::Refused(TxnRefusal::LockHeld(by) | TxnRefusal::LockTimeout(by)) => Self::Locked(by),
-            Failed::Refused(TxnRefusal::AlreadyCommitted { at, held }) => Self::AlreadyCommitted { at, held },
-            Failed::Refused(TxnRefusal::Aborted) => {
-                Self::TxnAborted { why: TxnRefusal::Aborted.to_string(), other: None }
+            Failed::Refused(TxnRejection::LockHeld(by) | TxnRejection::LockTimeout(by)) => Self::Locked(by),
+            Failed::Refused(TxnRejection::AlreadyCommitted { at, succeeded: held }) => {
+                Self::AlreadyCommitted { at, held }
+            }
+            Failed::Refused(TxnRejection::Aborted) => {
+                Self::TxnAborted { why: TxnRejection::Aborted.to_string(), other: None }
             }
             Failed::Refused(refusal) => Self::RetryTxn {
                 reason: match &refusal {
-                    TxnRefusal::RefreshFailed { .. } => RetryReason::RefreshFailed,
-                    TxnRefusal::Pushed { .. } => RetryReason::Pushed,
-                    TxnRefusal::IntentMissing { .. } => RetryReason::WriteLost,
+                    TxnRejection::RefreshFailed { .. } => RetryReason::RefreshFailed,
+                    TxnRejection::Pushed { .. } => RetryReason::Pushed,
+                    TxnRejection::IntentMissing { .. } => RetryReason::WriteLost,
                     _ => RetryReason::WriteTooOld,
                 },
                 why: refusal.to_string(),
@@ -206,11 +208,11 @@ fn leaves_no_trace(command: &Command, reply: &Reply) -> bool {
     match (command, reply) {
         (_, Reply::Write(WriteResult::ConditionFailed { .. })) => true,
         (
-            Command::Write { write: Write::Whole(whole), .. },
-            Reply::Write(WriteResult::Whole { held: Some(held), rows: Some(_) }),
-        ) => !whole.branch(*held).iter().any(OneShot::writes),
-        (_, Reply::Txn { answer: TxnAnswer::Deleted { .. }, .. }) => true,
-        (_, Reply::Txn { answer: TxnAnswer::Compared { swapped: false, .. }, .. }) => true,
+            Command::Write { write: Write::ConditionalTxn(whole), .. },
+            Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(held), rows: Some(_) }),
+        ) => !whole.branch(*held).iter().any(ConditionalOp::writes),
+        (_, Reply::Txn { result: TxnOpResult::Deleted { .. }, .. }) => true,
+        (_, Reply::Txn { result: TxnOpResult::Compared { swapped: false, .. }, .. }) => true,
         _ => false,
     }
 }
@@ -289,7 +291,7 @@ impl Router {
             let next = match self.attempt(store, &descriptor, command.clone(), deadline, &mut attempts).await {
                 Ok(reply) => {
                     shared.replicas.answered(descriptor.range, store);
-                    if command.past().is_none() {
+                    if command.historical_timestamp().is_none() {
                         shared.replicas.leads(descriptor.range, store);
                     }
                     // The attempt without an answer may still be on its way and find the value that it expects.
@@ -313,8 +315,8 @@ impl Router {
     /// lock, refuses as it refuses everything that is the leaseholder's.
     fn nearest(&self, descriptor: &RangeDescriptor, command: &Command) -> Option<StoreId> {
         let Shared { clock, replicas, transport, .. } = &*self.shared;
-        let at = command.past()?;
-        if at > clock.now().ok()?.minus(CLOSING_LAG) {
+        let at = command.historical_timestamp()?;
+        if at > clock.now().ok()?.minus(CLOSED_TIMESTAMP_LAG) {
             return None;
         }
         replicas.nearest(descriptor, clock.mono(), |store| transport.distance(store))
@@ -427,7 +429,7 @@ impl Router {
                 attempts.last = Some(overloaded);
                 Next::Pause(retry_after)
             }
-            RangeError::Ambiguous { why } => {
+            RangeError::Ambiguous { reason: why } => {
                 attempts.last = Some(unavailable);
                 if !only_reads(command) {
                     attempts.maybe_done = Some(why);
@@ -446,7 +448,7 @@ impl Router {
                 // The admin layer looks at the present descriptor itself, and knows what a repeat leaves behind.
                 Next::Fail(KvError::GenerationMismatch { current }.into())
             }
-            RangeError::Txn(TxnRefusal::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),
+            RangeError::Txn(TxnRejection::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),
             RangeError::Txn(refusal) => attempts.step_refused(command, Failed::Refused(refusal)),
             RangeError::DiskFull { store } => attempts.refused(KvError::DiskFull { store }),
             RangeError::FutureTimestamp { timestamp } => attempts.refused(KvError::FutureTimestamp { timestamp }),
@@ -454,7 +456,7 @@ impl Router {
                 attempts.refused(KvError::BelowGcThreshold { timestamp, threshold })
             }
             RangeError::Diverged { range } => attempts.refused(KvError::Diverged { range }),
-            RangeError::Invalid { what } => attempts.refused(KvError::Invalid { what }),
+            RangeError::Invalid { message: what } => attempts.refused(KvError::Invalid { what }),
         }
     }
 
@@ -496,7 +498,7 @@ mod tests {
     #[test]
     fn a_range_delete_that_may_have_been_done_is_not_said_to_be_refused() {
         let by = LockedBy { key: Key::MIN, holder: TxnId::from(RequestId::new(1, 1, 2)) };
-        let refused = || Failed::Refused(TxnRefusal::LockHeld(by.clone()));
+        let refused = || Failed::Refused(TxnRejection::LockHeld(by.clone()));
         let of_span = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let of_key = step(TxnOp::Get { key: Key::MIN, lock: Some(Strength::Exclusive) });
         let mut attempts = Attempts::new(Backoff::new(Duration::ZERO, Duration::ZERO));
@@ -513,10 +515,10 @@ mod tests {
     #[test]
     fn a_late_copy_may_change_what_the_answered_one_left() {
         let compare = step(TxnOp::CompareAndSet { key: Key::MIN, expected: None, new: None });
-        let refused = Reply::Txn { answer: TxnAnswer::Compared { swapped: false, actual: None }, locked: None };
+        let refused = Reply::Txn { result: TxnOpResult::Compared { swapped: false, actual: None }, locked: None };
         assert!(leaves_no_trace(&compare, &refused));
         let delete = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
-        let deleted = Reply::Txn { answer: TxnAnswer::Deleted { keys: Vec::new(), resume: None }, locked: None };
+        let deleted = Reply::Txn { result: TxnOpResult::Deleted { keys: Vec::new(), resume: None }, locked: None };
         assert!(leaves_no_trace(&delete, &deleted), "the rest of the span may have been another range's by then");
     }
 }

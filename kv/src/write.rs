@@ -171,7 +171,7 @@ mod tests {
         let (a, b) = (piece_id(whole, &keys::user(b"a")), piece_id(whole, &keys::user(b"b")));
         assert_ne!(a, b);
         assert_ne!(a, piece_id(RequestId::new(1_790_000_000_123, 42, 8), &keys::user(b"a")));
-        assert_eq!(a.born_ms(), whole.born_ms());
+        assert_eq!(a.issued_ms(), whole.issued_ms());
         assert_eq!(a, piece_id(whole, &keys::user(b"a")));
         assert_eq!(a.to_string(), "01a0c4506c7b33811097e96122403901", "the same in all versions");
     }

@@ -95,14 +95,14 @@ fn what_makes_no_sense_is_refused_and_there_is_room_for_so_many() {
 
     let past = Some(world.state().hlc());
     for n in 0..Protections::MAX as u32 {
-        let id = RequestId::new(good.id.born_ms(), 9, n);
+        let id = RequestId::new(good.id.issued_ms(), 9, n);
         let asked = ProtectRequest { id, timestamp: past, ..good.clone() };
         world.run(router.protect(asked, world.deadline(10))).unwrap();
     }
     let asked = ProtectRequest { timestamp: past, ..good };
     let refused = world.run(router.protect(asked.clone(), world.deadline(10)));
     assert_eq!(refused, Err(KvError::TooManyProtections { there: Protections::MAX }));
-    world.run(router.unprotect(RequestId::new(asked.id.born_ms(), 9, 7), world.deadline(10))).unwrap();
+    world.run(router.unprotect(RequestId::new(asked.id.issued_ms(), 9, 7), world.deadline(10))).unwrap();
     assert!(world.run(router.protect(asked, world.deadline(10))).is_ok());
 }
 

@@ -424,7 +424,7 @@ fn ids_are_fresh_and_born_now() {
     let router = World::new(1).router();
     let ids: Vec<RequestId> = (0..3).map(|_| router.request_id().unwrap()).collect();
     assert!(ids[0] != ids[1] && ids[1] != ids[2]);
-    assert!(ids[0].born_ms() >= 1_790_000_000_000);
+    assert!(ids[0].issued_ms() >= 1_790_000_000_000);
 }
 
 #[test]

@@ -20,7 +20,7 @@ async fn what_is_written_is_read_swapped_batched_scanned_and_removed() {
     let mut at = cluster(|_| {}).await;
     let written = at.kv.put(put("a", "1")).await.unwrap().into_inner().timestamp.unwrap();
     let read = at.kv.get(get("a")).await.unwrap().into_inner();
-    assert_eq!((read.value, read.written), (Some(text("1")), Some(written)));
+    assert_eq!((read.value, read.written_at), (Some(text("1")), Some(written)));
     assert_eq!(at.kv.get(get("b")).await.unwrap().into_inner().value, None);
 
     let swap = |expected: Option<&str>, new: Option<&str>| v1::CompareAndSwapRequest {

@@ -27,7 +27,7 @@ async fn serves(node: &Node) -> Client {
     client
 }
 
-fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Hello {
+fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Handshake {
     let address = "127.0.0.1:9".to_owned();
     let contact = wire::Contact {
         peer_address: address.clone(),
@@ -36,7 +36,7 @@ fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Hel
         locality: String::new(),
         version: "test".to_owned(),
     };
-    wire::Hello {
+    wire::Handshake {
         cluster_id: cluster.clone(),
         store_uuid: uuid.to_vec().into(),
         store_id,
@@ -49,9 +49,9 @@ fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Hel
     }
 }
 
-async fn present(node: &Node, hello: wire::Hello) -> Result<(), Status> {
+async fn present(node: &Node, hello: wire::Handshake) -> Result<(), Status> {
     let mut client = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
-    let frame = wire::HeartbeatFrame { hello: Some(hello), ..wire::HeartbeatFrame::default() };
+    let frame = wire::HeartbeatFrame { handshake: Some(hello), ..wire::HeartbeatFrame::default() };
     client.heartbeats(tokio_stream::iter([frame])).await.map(drop)
 }
 
@@ -86,24 +86,24 @@ async fn strangers_are_told_why_they_are_turned_away() {
         refused(peer.join(image).await.map(drop), Code::FailedPrecondition, "empty directory");
     }
     refused(present(&node, hello(&cluster, [7; 16], 2, 4)).await, Code::FailedPrecondition, "copies");
-    let astray = wire::Hello { called_store_id: 3, ..hello(&cluster, [7; 16], 2, 5) };
+    let astray = wire::Handshake { called_store_id: 3, ..hello(&cluster, [7; 16], 2, 5) };
     refused(present(&node, astray).await, Code::NotFound, "an address that s3 had");
-    let twin = wire::Hello { nonce: 2, ..hello(&cluster, [7; 16], 2, 5) };
+    let twin = wire::Handshake { nonce: 2, ..hello(&cluster, [7; 16], 2, 5) };
     refused(present(&node, twin).await, Code::FailedPrecondition, "copies");
     // It says how far its log is synced; a later start that holds less is of an older disk.
     let mut client = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
-    let first = wire::HeartbeatFrame { hello: Some(hello(&cluster, [7; 16], 2, 5)), ..Default::default() };
+    let first = wire::HeartbeatFrame { handshake: Some(hello(&cluster, [7; 16], 2, 5)), ..Default::default() };
     let now = Some(flotilla_proto::v1::Timestamp { wall: 1, logical: 0 });
     let second = wire::HeartbeatFrame { now, synced: 500, ..Default::default() };
     let mut answers = client.heartbeats(tokio_stream::iter([first, second])).await.unwrap().into_inner();
     while answers.message().await.unwrap().is_some() {}
-    let rewound = wire::Hello { recovered: 499, nonce: 3, ..hello(&cluster, [7; 16], 2, 6) };
+    let rewound = wire::Handshake { recovered: 499, nonce: 3, ..hello(&cluster, [7; 16], 2, 6) };
     refused(present(&node, rewound.clone()).await, Code::FailedPrecondition, "set back to an older state");
-    present(&node, wire::Hello { recovered: 500, ..rewound }).await.unwrap();
+    present(&node, wire::Handshake { recovered: 500, ..rewound }).await.unwrap();
     present(&node, hello(&cluster, [7; 16], 2, 7)).await.unwrap_err();
-    let twin = wire::Hello { nonce: 2, recovered: 500, ..hello(&cluster, [7; 16], 2, 7) };
+    let twin = wire::Handshake { nonce: 2, recovered: 500, ..hello(&cluster, [7; 16], 2, 7) };
     present(&node, twin).await.unwrap();
-    let crooked = wire::Hello { cluster_id: Bytes::from_static(b"short"), ..hello(&cluster, [7; 16], 2, 7) };
+    let crooked = wire::Handshake { cluster_id: Bytes::from_static(b"short"), ..hello(&cluster, [7; 16], 2, 7) };
     refused(present(&node, crooked).await, Code::InvalidArgument, "16 bytes");
     node.stop().await.unwrap();
 }

@@ -8,8 +8,8 @@ use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_proto::codec::SmallBuffers;
 use flotilla_proto::reason::Reason;
-use flotilla_proto::v1::stream_answer::Answer;
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, txn_request::Step};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,31 +38,35 @@ impl Talk {
     async fn send_within(&self, first: u64, timeout_ms: u64, operations: impl IntoIterator<Item = Operation>) {
         let numbered = (first..).zip(operations);
         let operations = numbered
-            .map(|(number, operation)| v1::StreamOperation { number, timeout_ms, operation: Some(operation) })
+            .map(|(number, operation)| v1::StreamOperation {
+                operation_id: number,
+                timeout_ms,
+                operation: Some(operation),
+            })
             .collect();
         self.to.send(v1::StreamRequest { operations }).await.unwrap();
     }
 
     /// The next answers, so many, by number.
-    async fn answers(&mut self, count: usize) -> BTreeMap<u64, Answer> {
+    async fn answers(&mut self, count: usize) -> BTreeMap<u64, Reply> {
         let answers = self.answers_until(|answers| answers.len() >= count).await;
         assert_eq!(answers.len(), count);
         answers
     }
 
-    async fn answers_until(&mut self, enough: impl Fn(&BTreeMap<u64, Answer>) -> bool) -> BTreeMap<u64, Answer> {
+    async fn answers_until(&mut self, enough: impl Fn(&BTreeMap<u64, Reply>) -> bool) -> BTreeMap<u64, Reply> {
         let mut answers = BTreeMap::new();
         while !enough(&answers) {
-            for answer in self.answers.message().await.unwrap().expect("the stream ended").answers {
-                assert!(answers.insert(answer.number, answer.answer.unwrap()).is_none(), "answered twice");
+            for answer in self.answers.message().await.unwrap().expect("the stream ended").results {
+                assert!(answers.insert(answer.operation_id, answer.reply.unwrap()).is_none(), "answered twice");
             }
         }
         answers
     }
 }
 
-fn failure(answer: &Answer) -> (Reason, bool) {
-    let Answer::Failure(failure) = answer else { panic!("{answer:?} is no failure") };
+fn failure(answer: &Reply) -> (Reason, bool) {
+    let Reply::Failure(failure) = answer else { panic!("{answer:?} is no failure") };
     let reason: Reason = failure.reason.parse().unwrap();
     assert_eq!(tonic::Code::from(failure.code), reason.code());
     (reason, failure.retry_after_ms.is_some())
@@ -83,7 +87,7 @@ async fn each_operation_is_answered_and_a_bad_one_fails_alone() {
     let mut at = cluster(|config| config.door.limits.value_bytes = 1 << 20).await;
     let mut talk = Talk::begin(&mut at).await;
     talk.send(1, [Operation::Put(put("a", "1"))]).await;
-    assert!(matches!(talk.answers(1).await[&1], Answer::Put(v1::PutResponse { timestamp: Some(_) })));
+    assert!(matches!(talk.answers(1).await[&1], Reply::Put(v1::PutResponse { timestamp: Some(_) })));
     let delete = v1::BatchOp { op: Some(v1::batch_op::Op::Delete(v1::BatchDelete { key: text("gone") })) };
     let swap = v1::CompareAndSwapRequest { key: text("a"), expected: None, new: None, ..Default::default() };
     let read = v1::TransactOp { op: Some(v1::transact_op::Op::Get(text("a"))) };
@@ -93,28 +97,28 @@ async fn each_operation_is_answered_and_a_bad_one_fails_alone() {
         Operation::CompareAndSwap(swap),
         Operation::Batch(v1::BatchRequest { ops: vec![delete], ..Default::default() }),
         Operation::Increment(v1::IncrementRequest { key: text("n"), by: 7, ..Default::default() }),
-        Operation::Transact(v1::TransactRequest { then: vec![read], ..Default::default() }),
+        Operation::Transact(v1::TransactRequest { success: vec![read], ..Default::default() }),
         Operation::Put(put("a", &"v".repeat((1 << 20) + 1))),
         Operation::Put(v1::PutRequest { request_id: Some(text("short")), ..put("a", "2") }),
         Operation::Batch(v1::BatchRequest::default()),
     ];
     talk.send(10, operations).await;
     // An operation of a newer version looks like none.
-    let unknown = v1::StreamOperation { number: 30, ..Default::default() };
+    let unknown = v1::StreamOperation { operation_id: 30, ..Default::default() };
     talk.to.send(v1::StreamRequest { operations: vec![unknown] }).await.unwrap();
     // Whoever says no more is answered nevertheless.
     drop(talk.to);
     let mut answers = BTreeMap::new();
     while let Some(message) = talk.answers.message().await.unwrap() {
-        answers.extend(message.answers.into_iter().map(|answer| (answer.number, answer.answer.unwrap())));
+        answers.extend(message.results.into_iter().map(|answer| (answer.operation_id, answer.reply.unwrap())));
     }
     assert_eq!(answers.len(), 10);
-    assert!(matches!(&answers[&10], Answer::Get(got) if got.value == Some(text("1"))));
-    assert!(matches!(&answers[&11], Answer::Delete(_)));
-    assert!(matches!(&answers[&12], Answer::CompareAndSwap(met) if !met.swapped && met.actual == Some(text("1"))));
-    assert!(matches!(&answers[&13], Answer::Batch(_)));
-    assert!(matches!(&answers[&14], Answer::Increment(counter) if counter.value == 7));
-    assert!(matches!(&answers[&15], Answer::Transact(done) if done.results[0].value == Some(text("1"))));
+    assert!(matches!(&answers[&10], Reply::Get(got) if got.value == Some(text("1"))));
+    assert!(matches!(&answers[&11], Reply::Delete(_)));
+    assert!(matches!(&answers[&12], Reply::CompareAndSwap(met) if !met.swapped && met.actual == Some(text("1"))));
+    assert!(matches!(&answers[&13], Reply::Batch(_)));
+    assert!(matches!(&answers[&14], Reply::Increment(counter) if counter.value == 7));
+    assert!(matches!(&answers[&15], Reply::Transact(done) if done.results[0].value == Some(text("1"))));
     assert_eq!(failure(&answers[&16]), (Reason::TooLarge, false));
     for number in [17, 18, 30] {
         assert_eq!(failure(&answers[&number]), (Reason::Invalid, false), "{number}");
@@ -128,7 +132,7 @@ async fn one_that_waits_holds_up_no_other_and_ends_at_its_own_deadline() {
     let (to, _steps) = lock(&mut at, "a").await;
     let mut talk = Talk::begin(&mut at).await;
     talk.send_within(0, 60_000, [Operation::Put(put("a", "1")), Operation::Put(put("b", "1"))]).await;
-    assert!(matches!(talk.answers(1).await[&1], Answer::Put(_)));
+    assert!(matches!(talk.answers(1).await[&1], Reply::Put(_)));
     // An eighth of the time is kept for the answer's way back. A machine that stands still then leaves a doubt, but not each time.
     for number in 2.. {
         talk.send_within(number, 1_850, [Operation::Put(put("a", "2"))]).await;
@@ -139,7 +143,7 @@ async fn one_that_waits_holds_up_no_other_and_ends_at_its_own_deadline() {
         assert!(number < 4, "{reason}");
     }
     drop(to);
-    assert!(matches!(talk.answers(1).await[&0], Answer::Put(_)));
+    assert!(matches!(talk.answers(1).await[&0], Reply::Put(_)));
     at.node.stop().await.unwrap();
 }
 
@@ -152,9 +156,9 @@ async fn a_full_node_refuses_operations_and_not_the_stream() {
     let refused = talk.answers(3).await;
     assert!(refused.values().all(|answer| failure(answer) == (Reason::Overloaded, true)), "{refused:?}");
     drop(to);
-    assert!(talk.answers(2).await.values().all(|answer| matches!(answer, Answer::Put(_))));
+    assert!(talk.answers(2).await.values().all(|answer| matches!(answer, Reply::Put(_))));
     talk.send(9, [Operation::Get(get("a"))]).await;
-    assert!(matches!(&talk.answers(1).await[&9], Answer::Get(got) if got.value == Some(text("1"))));
+    assert!(matches!(&talk.answers(1).await[&9], Reply::Get(got) if got.value == Some(text("1"))));
     at.node.stop().await.unwrap();
 }
 
@@ -172,7 +176,7 @@ async fn nothing_is_refused(at: &mut Served, puts: usize, rest: &[Operation]) {
         at.admin.status(v1::StatusRequest {}).await.unwrap();
         drop(to);
         answers.extend(talk.answers(puts + 1 + rest.len() - answers.len()).await);
-        let refused = answers.values().find(|answer| !matches!(answer, Answer::Put(_) | Answer::Get(_)));
+        let refused = answers.values().find(|answer| !matches!(answer, Reply::Put(_) | Reply::Get(_)));
         if refused.is_none() {
             return;
         }
@@ -203,7 +207,8 @@ async fn operations_that_wait_for_a_lock_do_not_hold_up_others() {
 async fn what_makes_no_sense_ends_the_stream_after_what_came_before_was_answered() {
     let at = cluster(|_| {}).await;
     // Any bytes may stand in a key; as a message of the stream they are one operation and then garbage.
-    let operation = v1::StreamOperation { number: 1, timeout_ms: 0, operation: Some(Operation::Put(put("a", "1"))) };
+    let operation =
+        v1::StreamOperation { operation_id: 1, timeout_ms: 0, operation: Some(Operation::Put(put("a", "1"))) };
     let first = Bytes::from(prost::Message::encode_to_vec(&operation));
     let messages = [first, Bytes::from_static(b"\xff\xff")].map(|key| v1::BatchDelete { key });
     let channel = tonic::transport::Channel::from_shared(format!("http://{}", at.node.client_address())).unwrap();
@@ -213,8 +218,8 @@ async fn what_makes_no_sense_ends_the_stream_after_what_came_before_was_answered
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/flotilla.v1.Kv/Stream");
     let request = tonic::Request::new(tokio_stream::iter(messages));
     let mut answers = raw.streaming(request, path, codec).await.unwrap().into_inner();
-    let answered = answers.message().await.unwrap().unwrap().answers;
-    assert!(matches!(answered[0].answer, Some(Answer::Put(_))));
+    let answered = answers.message().await.unwrap().unwrap().results;
+    assert!(matches!(answered[0].reply, Some(Reply::Put(_))));
     assert_eq!(reason(&answers.message().await.unwrap_err()), Reason::Invalid);
     at.node.stop().await.unwrap();
 }
@@ -225,7 +230,7 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_the_stream() {
     let mut talk = Talk::begin(&mut at).await;
     talk.send(0, (0..100).map(|n| Operation::Put(put(&format!("{n}"), "1")))).await;
     let answers = talk.answers(100).await;
-    assert!(answers.values().all(|answer| matches!(answer, Answer::Put(_))));
+    assert!(answers.values().all(|answer| matches!(answer, Reply::Put(_))));
     at.node.stop().await.unwrap();
     assert!(
         talk.answers.message().await.unwrap().is_none(),

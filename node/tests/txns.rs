@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotilla_kv::TxnConfig;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::outcome_response::Outcome;
-use flotilla_proto::v1::{self, transact_op::Op, txn_request::Step, txn_response::Answer};
+use flotilla_proto::v1::{self, transact_op::Op, txn_request::Step, txn_response::Reply};
 use flotilla_types::keys;
 use futures::StreamExt;
 use tokio::sync::mpsc;
@@ -45,7 +45,7 @@ impl Served {
         let mut kv = self.kv.clone();
         let answers = kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
         let mut txn = Txn { id: Bytes::new(), steps, answers, handle: None, failures: 0 };
-        let Answer::Begun(begun) = txn.step(Step::Begin(begin)).await else { panic!("it did not begin") };
+        let Reply::Begun(begun) = txn.step(Step::Begin(begin)).await else { panic!("it did not begin") };
         txn.id = begun.txn_id;
         txn
     }
@@ -61,16 +61,16 @@ struct Txn {
 }
 
 impl Txn {
-    async fn ask(&mut self, request: v1::TxnRequest) -> Answer {
+    async fn ask(&mut self, request: v1::TxnRequest) -> Reply {
         self.steps.send(request).await.unwrap();
         let response = self.answers.message().await.unwrap().unwrap();
         self.handle = response.handle.or(self.handle.take());
-        let answer = response.answer.unwrap();
-        self.failures += u32::from(matches!(answer, Answer::Failure(_)));
+        let answer = response.reply.unwrap();
+        self.failures += u32::from(matches!(answer, Reply::Failure(_)));
         answer
     }
 
-    async fn step(&mut self, step: Step) -> Answer {
+    async fn step(&mut self, step: Step) -> Reply {
         self.ask(v1::TxnRequest { step: Some(step), ..Default::default() }).await
     }
 
@@ -80,17 +80,17 @@ impl Txn {
 
     async fn get_or_failure(&mut self, key: &str) -> Result<Option<String>, String> {
         match self.step(Step::Get(v1::TxnGet { key: name(key), lock: 0 })).await {
-            Answer::Value(value) => Ok(value.value.map(|value| String::from_utf8(value.to_vec()).unwrap())),
-            Answer::Failure(failure) => Err(failure.reason),
+            Reply::Value(value) => Ok(value.value.map(|value| String::from_utf8(value.to_vec()).unwrap())),
+            Reply::Failure(failure) => Err(failure.reason),
             other => panic!("{other:?}"),
         }
     }
 
-    async fn put(&mut self, key: &str, value: &str) -> Answer {
+    async fn put(&mut self, key: &str, value: &str) -> Reply {
         self.step(Step::Put(v1::BatchPut { key: name(key), value: text(value) })).await
     }
 
-    async fn commit(&mut self) -> Answer {
+    async fn commit(&mut self) -> Reply {
         self.step(Step::Commit(v1::TxnCommit { failures: self.failures })).await
     }
 }
@@ -104,8 +104,8 @@ fn begin() -> v1::TxnBegin {
     v1::TxnBegin::default()
 }
 
-fn failed(answer: &Answer) -> &str {
-    if let Answer::Failure(failure) = answer { &failure.reason } else { panic!("{answer:?}") }
+fn failed(answer: &Reply) -> &str {
+    if let Reply::Failure(failure) = answer { &failure.reason } else { panic!("{answer:?}") }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -114,15 +114,15 @@ async fn what_a_transaction_writes_is_there_after_its_commit_and_not_before() {
     let mut txn = at.txn(begin()).await;
     assert_eq!(txn.get("a").await, None);
     for key in ["a", "c", "e", "g"] {
-        assert!(matches!(txn.put(key, "1").await, Answer::Done(_)));
+        assert!(matches!(txn.put(key, "1").await, Reply::Done(_)));
     }
     assert_eq!(txn.get("c").await.as_deref(), Some("1"), "it sees its own writes");
     let scan = v1::TxnScan { start: text("a"), chunk_bytes: 0, ..Default::default() };
-    let Answer::Scan(chunk) = txn.step(Step::Scan(scan)).await else { panic!() };
+    let Reply::Scan(chunk) = txn.step(Step::Scan(scan)).await else { panic!() };
     let keys: Vec<_> = chunk.rows.iter().map(|row| row.key.clone()).collect();
     assert_eq!(keys, ["a", "c", "e", "g"].map(name));
     let handle = txn.handle.clone().unwrap();
-    let Answer::Committed(committed) = txn.commit().await else { panic!() };
+    let Reply::Committed(committed) = txn.commit().await else { panic!() };
     for key in ["a", "c", "e", "g"] {
         assert_eq!(at.value(key).await.as_deref(), Some("1"));
     }
@@ -162,7 +162,7 @@ async fn one_that_is_too_old_gives_way_although_its_client_is_there() {
     at.put("a", "2").await;
     at.put("e", "2").await;
     // On a busy machine its second put is told so.
-    let told = if matches!(second, Answer::Done(_)) { txn.commit().await } else { second };
+    let told = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
     assert_eq!(failed(&told), "TXN_TOO_OLD");
     assert_eq!(at.value("a").await.as_deref(), Some("2"));
     let mut reader = at.txn(begin()).await;
@@ -180,15 +180,15 @@ async fn savepoints_take_back_what_came_after_and_keep_what_came_before() {
     let mut at = cluster().await;
     let mut txn = at.txn(begin()).await;
     txn.put("a", "1").await;
-    assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Answer::Done(_)));
+    assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
     txn.put("a", "2").await;
     txn.put("e", "2").await;
-    assert!(matches!(txn.step(Step::RollbackTo("s".to_owned())).await, Answer::Done(_)));
+    assert!(matches!(txn.step(Step::RollbackTo("s".to_owned())).await, Reply::Done(_)));
     assert_eq!(txn.get("a").await.as_deref(), Some("1"));
     assert_eq!(txn.get("e").await, None);
     assert_eq!(failed(&txn.step(Step::RollbackTo("t".to_owned())).await), "INVALID");
     txn.put("g", "3").await;
-    assert!(matches!(txn.commit().await, Answer::Committed(_)));
+    assert!(matches!(txn.commit().await, Reply::Committed(_)));
     assert_eq!(at.value("a").await.as_deref(), Some("1"));
     assert_eq!(at.value("e").await, None);
     assert_eq!(at.value("g").await.as_deref(), Some("3"));
@@ -203,16 +203,16 @@ async fn who_does_not_want_to_wait_for_a_lock_is_told_whose_it_is() {
     let durable = v1::TxnBegin { durable_locks: true, ..begin() };
     let (mut holder, mut other) = (at.txn(durable).await, at.txn(begin()).await);
     let lock = v1::TxnGet { key: name("a"), lock: v1::LockStrength::Update.into() };
-    assert!(matches!(holder.step(Step::Get(lock.clone())).await, Answer::Value(_)));
+    assert!(matches!(holder.step(Step::Get(lock.clone())).await, Reply::Value(_)));
     let hurried = |wait: v1::WaitPolicy| v1::TxnRequest {
         step: Some(Step::Get(lock.clone())),
         wait: wait.into(),
         ..Default::default()
     };
-    let Answer::Failure(failure) = other.ask(hurried(v1::WaitPolicy::Error)).await else { panic!() };
+    let Reply::Failure(failure) = other.ask(hurried(v1::WaitPolicy::Error)).await else { panic!() };
     assert_eq!((&failure.reason[..], failure.key), ("LOCKED", Some(name("a"))));
-    assert_eq!(failure.other.as_ref(), Some(&holder.id));
-    let Answer::Value(skipped) = other.ask(hurried(v1::WaitPolicy::Skip)).await else { panic!() };
+    assert_eq!(failure.other_txn_id.as_ref(), Some(&holder.id));
+    let Reply::Value(skipped) = other.ask(hurried(v1::WaitPolicy::Skip)).await else { panic!() };
     assert_eq!(skipped.value, None);
     assert_eq!(other.get("a").await.as_deref(), Some("0"), "a lock without a value stops no reader");
     // An eighth of it is kept for the answer's way back. A machine that stands still then leaves a doubt, but not each time.
@@ -225,8 +225,8 @@ async fn who_does_not_want_to_wait_for_a_lock_is_told_whose_it_is() {
         assert!(tries < 3, "{answer:?}");
         other = at.txn(begin()).await;
     }
-    assert!(matches!(holder.commit().await, Answer::Committed(_)));
-    assert!(matches!(other.ask(hurried(v1::WaitPolicy::Block)).await, Answer::Value(_)));
+    assert!(matches!(holder.commit().await, Reply::Committed(_)));
+    assert!(matches!(other.ask(hurried(v1::WaitPolicy::Block)).await, Reply::Value(_)));
     at.node.stop().await.unwrap();
 }
 
@@ -237,10 +237,10 @@ async fn who_has_to_begin_again_is_told_because_of_which_key_and_whom() {
     let (mut reader, mut writer) = (at.txn(begin()).await, at.txn(begin()).await);
     assert_eq!(reader.get("a").await.as_deref(), Some("0"));
     writer.put("a", "1").await;
-    assert!(matches!(writer.commit().await, Answer::Committed(_)));
-    let Answer::Failure(failure) = reader.put("a", "2").await else { panic!("its snapshot is too old") };
+    assert!(matches!(writer.commit().await, Reply::Committed(_)));
+    let Reply::Failure(failure) = reader.put("a", "2").await else { panic!("its snapshot is too old") };
     assert_eq!((&failure.reason[..], failure.key), ("RETRY_TXN", Some(name("a"))));
-    assert_eq!(failure.other.as_ref(), Some(&writer.id), "{}", failure.message);
+    assert_eq!(failure.other_txn_id.as_ref(), Some(&writer.id), "{}", failure.message);
     at.node.stop().await.unwrap();
 }
 
@@ -253,9 +253,9 @@ async fn of_two_that_read_what_the_other_writes_one_fails() {
     one.put("e", "1").await;
     two.put("a", "2").await;
     let ends = tokio::join!(one.commit(), two.commit());
-    let committed = [&ends.0, &ends.1].into_iter().filter(|end| matches!(end, Answer::Committed(_))).count();
+    let committed = [&ends.0, &ends.1].into_iter().filter(|end| matches!(end, Reply::Committed(_))).count();
     assert_eq!(committed, 1, "{ends:?}");
-    let failure = if matches!(ends.0, Answer::Committed(_)) { &ends.1 } else { &ends.0 };
+    let failure = if matches!(ends.0, Reply::Committed(_)) { &ends.1 } else { &ends.0 };
     assert!(["RETRY_TXN", "TXN_ABORTED"].contains(&failed(failure)), "{failure:?}");
     at.node.stop().await.unwrap();
 }
@@ -267,13 +267,13 @@ async fn a_deadlock_of_five_over_ranges_costs_one_of_them() {
     let mut txns = Vec::new();
     for key in keys {
         let mut txn = at.txn(begin()).await;
-        assert!(matches!(txn.put(key, "own").await, Answer::Done(_)));
+        assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
         txns.push(txn);
     }
     let began = Instant::now();
     let waits = txns.into_iter().zip(keys.into_iter().cycle().skip(1)).map(|(mut txn, next)| async move {
         let answer = txn.put(next, "next").await;
-        let done = matches!(answer, Answer::Done(_)) && matches!(txn.commit().await, Answer::Committed(_));
+        let done = matches!(answer, Reply::Done(_)) && matches!(txn.commit().await, Reply::Committed(_));
         (done, began.elapsed())
     });
     let ends = futures::future::join_all(waits).await;
@@ -287,16 +287,16 @@ async fn a_savepoint_does_not_bring_back_what_others_have_aborted() {
     let mut txns = Vec::new();
     for key in ["a", "e"] {
         let mut txn = at.txn(begin()).await;
-        assert!(matches!(txn.put(key, "own").await, Answer::Done(_)));
-        assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Answer::Done(_)));
+        assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
+        assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
         txns.push(txn);
     }
     // The one that comes through stays open until the other is told: else its lock would be free for that one.
     let waits = txns.iter_mut().zip(["e", "a"]).map(|(txn, next)| txn.put(next, "next"));
     let answers = futures::future::join_all(waits).await;
-    let victim = answers.iter().position(|answer| !matches!(answer, Answer::Done(_))).expect("one is aborted");
+    let victim = answers.iter().position(|answer| !matches!(answer, Reply::Done(_))).expect("one is aborted");
     assert_eq!(failed(&answers[victim]), "TXN_ABORTED");
-    assert!(matches!(answers[1 - victim], Answer::Done(_)));
+    assert!(matches!(answers[1 - victim], Reply::Done(_)));
     assert_eq!(failed(&txns[victim].step(Step::RollbackTo("s".to_owned())).await), "TXN_ABORTED");
     at.node.stop().await.unwrap();
 }
@@ -313,37 +313,37 @@ async fn counters_and_conditional_transactions_take_effect_once() {
     let op = |op| v1::TransactOp { op: Some(op) };
     let request = v1::TransactRequest {
         compare: vec![v1::Compare { key: name("c"), expected: None }],
-        then: vec![
+        success: vec![
             op(Op::Put(v1::BatchPut { key: name("c"), value: text("1") })),
             op(Op::Increment(v1::TransactIncrement { key: name("a"), by: 1 })),
             op(Op::Put(v1::BatchPut { key: name("g"), value: text("1") })),
         ],
-        otherwise: vec![op(Op::Get(name("c")))],
+        failure: vec![op(Op::Get(name("c")))],
         request_id: None,
         ..Default::default()
     };
     let first = at.kv.transact(request.clone()).await.unwrap().into_inner();
-    assert!(first.held);
+    assert!(first.succeeded);
     assert_eq!(first.results[1].value, Some(Bytes::copy_from_slice(&6i64.to_be_bytes())));
     let second = at.kv.transact(request).await.unwrap().into_inner();
-    assert!(!second.held);
+    assert!(!second.succeeded);
     assert_eq!(second.results[0].value, Some(text("1")));
     // A branch that names a key twice is done step by step, and found again all the same.
     let put = |key, value| op(Op::Put(v1::BatchPut { key: name(key), value: text(value) }));
     let id = flotilla_types::RequestId::new(now_ms(), 7, 2);
     let request = v1::TransactRequest {
         compare: vec![v1::Compare { key: name("h"), expected: None }],
-        then: vec![put("b", "1"), put("h", "1"), put("h", "2")],
+        success: vec![put("b", "1"), put("h", "1"), put("h", "2")],
         request_id: Some(Bytes::copy_from_slice(&id.0)),
         ..Default::default()
     };
     for _ in 0..2 {
-        assert!(at.kv.transact(request.clone()).await.unwrap().into_inner().held);
+        assert!(at.kv.transact(request.clone()).await.unwrap().into_inner().succeeded);
     }
     let mut txn = at.txn(begin()).await;
     let delete = v1::TxnDeleteRange { start: text("a"), end: Some(text("z")) };
-    assert_eq!(txn.step(Step::DeleteRange(delete)).await, Answer::Deleted(5));
-    assert!(matches!(txn.commit().await, Answer::Committed(_)));
+    assert_eq!(txn.step(Step::DeleteRange(delete)).await, Reply::Deleted(5));
+    assert!(matches!(txn.commit().await, Reply::Committed(_)));
     assert_eq!(at.value("g").await, None);
     let wrong = at.kv.outcome(v1::OutcomeRequest { handle: text("nonsense") }).await.unwrap_err();
     assert_eq!(wrong.code(), tonic::Code::InvalidArgument);
@@ -369,8 +369,8 @@ async fn a_batch_over_ranges_shows_all_or_nothing() {
         let mut seen = Vec::new();
         for key in ["a", "c", "e", "g"] {
             match txn.step(Step::Get(v1::TxnGet { key: name(key), lock: 0 })).await {
-                Answer::Value(value) => seen.push(value.value),
-                Answer::Failure(failure) if failure.reason == "RETRY_TXN" => break,
+                Reply::Value(value) => seen.push(value.value),
+                Reply::Failure(failure) if failure.reason == "RETRY_TXN" => break,
                 other => panic!("{other:?}"),
             }
         }
@@ -401,7 +401,7 @@ async fn a_range_delete_takes_all_or_nothing_and_once() {
     short.set_timeout(Duration::from_millis(500));
     assert!(at.kv.delete_range(short).await.is_err(), "a key of it is locked");
     assert_eq!(at.value("a").await.as_deref(), Some("1"), "nothing was removed");
-    assert!(matches!(holder.commit().await, Answer::Committed(_)));
+    assert!(matches!(holder.commit().await, Reply::Committed(_)));
     let first = at.kv.delete_range(delete("z", id.clone())).await.unwrap().into_inner();
     assert_eq!((first.keys, first.resume), (Some(4), None));
     at.put("c", "3").await;
@@ -427,14 +427,14 @@ async fn a_transaction_at_a_past_timestamp_sees_what_was_there_then_and_writes_n
     assert_eq!(past.get("a").await.as_deref(), Some("1"));
     assert_eq!(past.get("e").await, None);
     assert_eq!(failed(&past.put("e", "1").await), "INVALID");
-    let Answer::Committed(committed) = past.commit().await else { panic!() };
+    let Reply::Committed(committed) = past.commit().await else { panic!() };
     assert_eq!(committed.timestamp, Some(before));
     let hour_ago = v1::Timestamp { wall: before.wall - 3_600_000_000_000, logical: 0 };
     let mut long_past = at.txn(v1::TxnBegin { at: Some(hour_ago), ..begin() }).await;
     assert_eq!(long_past.get("a").await, None, "an hour ago there was nothing");
     let mut stale = at.txn(v1::TxnBegin { staleness_ms: 60_000, ..begin() }).await;
     let seen = stale.get("a").await;
-    let Answer::Committed(v1::TxnCommitted { timestamp: Some(then) }) = stale.commit().await else { panic!() };
+    let Reply::Committed(v1::TxnCommitted { timestamp: Some(then) }) = stale.commit().await else { panic!() };
     let is_then = |wrote: &v1::Timestamp| (wrote.wall, wrote.logical) <= (then.wall, then.logical);
     let was_there = [(&after, "2"), (&before, "1")].into_iter().find(|(wrote, _)| is_then(wrote));
     assert_eq!(seen.as_deref(), was_there.map(|(_, value)| value));
@@ -447,7 +447,7 @@ async fn a_token_orders_what_comes_after_it_and_a_foreign_one_is_refused() {
     let mut at = cluster().await;
     let token = at.put("a", "1").await;
     let ahead = v1::Timestamp { wall: token.wall + 100_000_000, logical: 0 };
-    let put = |after| v1::PutRequest { key: name("c"), value: text("1"), after, ..Default::default() };
+    let put = |after| v1::PutRequest { key: name("c"), value: text("1"), causality_token: after, ..Default::default() };
     let later = at.kv.put(put(Some(ahead))).await.unwrap().into_inner().timestamp.unwrap();
     assert!((later.wall, later.logical) > (ahead.wall, ahead.logical));
     let foreign = v1::Timestamp { wall: token.wall + 60_000_000_000, logical: 0 };
@@ -473,7 +473,7 @@ async fn steps_behind_a_refused_begin_are_not_done() {
         steps.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
     }
     let mut answers = at.kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    assert_eq!(failed(&answers.message().await.unwrap().unwrap().answer.unwrap()), "INVALID");
+    assert_eq!(failed(&answers.message().await.unwrap().unwrap().reply.unwrap()), "INVALID");
     assert!(answers.message().await.unwrap().is_none(), "the stream ends there");
     assert_eq!(at.value("a").await, None);
     at.node.stop().await.unwrap();
@@ -483,7 +483,7 @@ async fn steps_behind_a_refused_begin_are_not_done() {
 async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_who_holds_it() {
     let at = cluster().await;
     let mut holder = at.txn(begin()).await;
-    assert!(matches!(holder.put("a", "1").await, Answer::Done(_)));
+    assert!(matches!(holder.put("a", "1").await, Reply::Done(_)));
     let put = Step::Put(v1::BatchPut { key: name("a"), value: text("2") });
     let put = v1::TxnRequest { step: Some(put), ..Default::default() };
     let mut others = Vec::new();
@@ -498,7 +498,7 @@ async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_
         others.push(at.kv.clone().txn(steps).await.unwrap());
         assert!(sent.recv().await.is_none());
     }
-    assert!(matches!(holder.commit().await, Answer::Committed(_)));
+    assert!(matches!(holder.commit().await, Reply::Committed(_)));
     at.node.stop().await.unwrap();
 }
 
@@ -531,12 +531,12 @@ async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
         }
     };
     assert_eq!(reason(&refused), Reason::Overloaded);
-    assert!(matches!(holder.put("g", &large).await, Answer::Done(_)), "who has the room waits for its locks");
+    assert!(matches!(holder.put("g", &large).await, Reply::Done(_)), "who has the room waits for its locks");
     second.steps.send(put("e")).await.unwrap();
-    assert!(matches!(holder.commit().await, Answer::Committed(_)));
+    assert!(matches!(holder.commit().await, Reply::Committed(_)));
     for txn in [&mut waiting[0], &mut second] {
-        let answer = txn.answers.message().await.unwrap().unwrap().answer;
-        assert!(matches!(answer, Some(Answer::Done(_))), "{answer:?}");
+        let answer = txn.answers.message().await.unwrap().unwrap().reply;
+        assert!(matches!(answer, Some(Reply::Done(_))), "{answer:?}");
     }
     at.node.stop().await.unwrap();
 }
@@ -552,16 +552,16 @@ async fn a_commit_that_was_sent_before_its_client_knew_of_a_failure_commits_noth
     }
     let mut answers = Vec::new();
     while let Some(response) = hasty.answers.message().await.unwrap() {
-        answers.push(response.answer.unwrap());
+        answers.push(response.reply.unwrap());
     }
-    assert!(matches!(answers[0], Answer::Done(_)));
+    assert!(matches!(answers[0], Reply::Done(_)));
     assert_eq!(answers[1..].iter().map(failed).collect::<Vec<_>>(), ["TOO_LARGE", "TXN_FAILED"]);
     assert_eq!(at.value("a").await, None);
     // Who was told goes on without that step.
     let mut txn = at.txn(begin()).await;
     txn.put("a", "2").await;
     assert_eq!(failed(&txn.put(&too_long, "2").await), "TOO_LARGE");
-    assert!(matches!(txn.commit().await, Answer::Committed(_)));
+    assert!(matches!(txn.commit().await, Reply::Committed(_)));
     assert_eq!(at.value("a").await.as_deref(), Some("2"));
     at.node.stop().await.unwrap();
 }
@@ -586,7 +586,7 @@ async fn a_transaction_that_reads_more_than_an_answer_holds_is_refused_before_it
     let read = |key: &str| v1::TransactOp { op: Some(Op::Get(name(key))) };
     // In one range, and over two.
     for keys in [["a"; 8], ["a", "h", "a", "h", "a", "h", "a", "h"]] {
-        let request = v1::TransactRequest { then: keys.map(read).into(), ..Default::default() };
+        let request = v1::TransactRequest { success: keys.map(read).into(), ..Default::default() };
         let refused = at.kv.transact(request).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{}", refused.message());
     }

@@ -44,12 +44,12 @@ pub struct RangeView {
     /// An operator for it is under way: nothing is decided until that is confirmed or has timed out.
     pub pending: Option<ConfTarget>,
     /// How often in a row its operators were given up.
-    pub given_up: u32,
+    pub failed_attempts: u32,
 }
 
 /// The cluster, at one time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct View {
+pub struct ClusterView {
     /// All stores that ever joined and have not left for good.
     pub stores: Vec<StoreView>,
     /// All ranges.
@@ -79,7 +79,7 @@ pub enum Urgency {
     /// A membership change is half done.
     FinishJoint,
     /// One more failure takes the range's quorum.
-    OneFromLoss,
+    QuorumAtRisk,
     /// A replica is on a dead store, or out of order.
     Replace,
     /// Voters are missing.
@@ -87,9 +87,9 @@ pub enum Urgency {
     /// There are more voters than wanted.
     Remove,
     /// A learner is left on a dead store: whoever wanted it gone ended before that was done.
-    Tidy,
+    RemoveDeadLearner,
     /// Its voters could stand further apart: where one was replaced while a whole domain was away, for example.
-    Spread,
+    Diversify,
 }
 
 /// What should become of a range. The range itself goes there step by step, moving its leader off a replica before
@@ -109,8 +109,8 @@ pub struct Operator {
 /// What every range needs most, as far as the budgets allow; most urgent first. Ranges whose operators were given up leave the budgets to
 /// others that keep their replicas safe.
 #[must_use]
-pub fn check(view: &View, config: &CheckerConfig) -> Vec<Operator> {
-    let mut room = Room::new(view, config);
+pub fn check(view: &ClusterView, config: &CheckerConfig) -> Vec<Operator> {
+    let mut room = StoreCapacity::new(view, config);
     let wanted = view.ranges.iter().filter(|range| range.pending.is_none());
     // Very many ranges lie on the same stores.
     let mut crowded = BTreeMap::new();
@@ -120,18 +120,18 @@ pub fn check(view: &View, config: &CheckerConfig) -> Vec<Operator> {
             let voters: BTreeSet<_> = descriptor.voters_incoming().map(|replica| replica.store).collect();
             *crowded.entry(voters).or_insert_with_key(|voters| room.is_crowded(voters))
         };
-        let need = need(descriptor, &room).or_else(|| is_crowded().then_some(Urgency::Spread));
+        let need = need(descriptor, &room).or_else(|| is_crowded().then_some(Urgency::Diversify));
         Some((need?, range))
     });
     let mut wanted: Vec<_> = wanted.collect();
     wanted.sort_by_key(|(urgency, range)| {
-        (*urgency >= Urgency::Remove, range.given_up, *urgency, range.descriptor.range)
+        (*urgency >= Urgency::Remove, range.failed_attempts, *urgency, range.descriptor.range)
     });
     wanted.into_iter().filter_map(|(urgency, range)| operator(range, urgency, &mut room)).collect()
 }
 
 /// The stores, and how much they can still take.
-struct Room<'a> {
+struct StoreCapacity<'a> {
     stores: BTreeMap<StoreId, &'a StoreView>,
     replicas: BTreeMap<StoreId, usize>,
     incoming: BTreeMap<StoreId, usize>,
@@ -139,8 +139,8 @@ struct Room<'a> {
     nowhere: Locality,
 }
 
-impl<'a> Room<'a> {
-    fn new(view: &'a View, config: &'a CheckerConfig) -> Self {
+impl<'a> StoreCapacity<'a> {
+    fn new(view: &'a ClusterView, config: &'a CheckerConfig) -> Self {
         let stores = view.stores.iter().map(|store| (store.store, store)).collect();
         let mut room =
             Self { stores, replicas: BTreeMap::new(), incoming: BTreeMap::new(), config, nowhere: Locality::default() };
@@ -232,7 +232,7 @@ impl<'a> Room<'a> {
 }
 
 /// What a range needs most, if anything can be done for it.
-fn need(descriptor: &RangeDescriptor, room: &Room<'_>) -> Option<Urgency> {
+fn need(descriptor: &RangeDescriptor, room: &StoreCapacity<'_>) -> Option<Urgency> {
     // Without a quorum no membership change commits: a person must decide, or the stores come back.
     if !descriptor.is_quorum(|replica| room.lives(replica.store)) {
         return None;
@@ -244,27 +244,27 @@ fn need(descriptor: &RangeDescriptor, room: &Room<'_>) -> Option<Urgency> {
     let lost = voters.iter().filter(|replica| !room.lives(replica.store)).count();
     if lost > 0 {
         let survives = (voters.len() - lost - 1) * 2 > voters.len();
-        return Some(if survives { Urgency::Replace } else { Urgency::OneFromLoss });
+        return Some(if survives { Urgency::Replace } else { Urgency::QuorumAtRisk });
     }
     if voters.len() == 2 && room.config.voters > 2 {
-        return Some(Urgency::OneFromLoss);
+        return Some(Urgency::QuorumAtRisk);
     }
     match voters.len() {
         few if few < room.config.voters => Some(Urgency::Add),
         many if many > room.config.voters => Some(Urgency::Remove),
-        _ => descriptor.replicas.iter().any(|replica| !room.lives(replica.store)).then_some(Urgency::Tidy),
+        _ => descriptor.replicas.iter().any(|replica| !room.lives(replica.store)).then_some(Urgency::RemoveDeadLearner),
     }
 }
 
 /// The operator for a need, if there is a store for it.
-fn operator(range: &RangeView, urgency: Urgency, room: &mut Room<'_>) -> Option<Operator> {
+fn operator(range: &RangeView, urgency: Urgency, room: &mut StoreCapacity<'_>) -> Option<Operator> {
     let descriptor = &range.descriptor;
     let voters: Vec<StoreId> = descriptor.voters_incoming().map(|replica| replica.store).collect();
     let target = match urgency {
-        Urgency::FinishJoint | Urgency::Tidy => voters.clone(),
+        Urgency::FinishJoint | Urgency::RemoveDeadLearner => voters.clone(),
         Urgency::Remove => without_the_least_diverse(&voters, room),
-        Urgency::OneFromLoss | Urgency::Replace | Urgency::Add => filled_up(range, &voters, urgency, room)?,
-        Urgency::Spread => spread(descriptor, &voters, room)?,
+        Urgency::QuorumAtRisk | Urgency::Replace | Urgency::Add => filled_up(range, &voters, urgency, room)?,
+        Urgency::Diversify => spread(descriptor, &voters, room)?,
     };
     let held: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
     target.iter().filter(|store| !held.contains(store)).for_each(|store| room.take(*store));
@@ -274,7 +274,12 @@ fn operator(range: &RangeView, urgency: Urgency, room: &mut Room<'_>) -> Option<
 
 /// The voters that stay, and new ones up to the number wanted. `None` if that would not be better than now: never fewer
 /// voters than before or than wanted, and never an even number of them.
-fn filled_up(range: &RangeView, voters: &[StoreId], urgency: Urgency, room: &Room<'_>) -> Option<Vec<StoreId>> {
+fn filled_up(
+    range: &RangeView,
+    voters: &[StoreId],
+    urgency: Urgency,
+    room: &StoreCapacity<'_>,
+) -> Option<Vec<StoreId>> {
     let descriptor = &range.descriptor;
     let mut target: Vec<_> = voters.iter().copied().filter(|store| room.lives(*store)).collect();
     let kept = target.len();
@@ -287,13 +292,13 @@ fn filled_up(range: &RangeView, voters: &[StoreId], urgency: Urgency, room: &Roo
     };
     // A learner that is there already is nearer to being a voter than a store that holds nothing. But if that comes to nothing, the others
     // have their turn: for as long as all before them, so that any range's snapshot gets the time that it takes.
-    let is_others_turn =
-        range.given_up.is_multiple_of(LEARNER_TRIES) && (range.given_up / LEARNER_TRIES).is_power_of_two();
+    let is_others_turn = range.failed_attempts.is_multiple_of(LEARNER_TRIES)
+        && (range.failed_attempts / LEARNER_TRIES).is_power_of_two();
     if !is_others_turn {
         add_learners(&mut target);
     }
     let holders: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
-    let waits = urgency > Urgency::OneFromLoss && range.given_up == 0;
+    let waits = urgency > Urgency::QuorumAtRisk && range.failed_attempts == 0;
     while target.len() < room.config.voters {
         let Some(best) = room.candidate(descriptor.range, &target, &holders, waits) else { break };
         target.push(best);
@@ -314,7 +319,7 @@ fn filled_up(range: &RangeView, voters: &[StoreId], urgency: Urgency, room: &Roo
 }
 
 /// The voters with one of them exchanged for a store that stands further from the others.
-fn spread(descriptor: &RangeDescriptor, voters: &[StoreId], room: &Room<'_>) -> Option<Vec<StoreId>> {
+fn spread(descriptor: &RangeDescriptor, voters: &[StoreId], room: &StoreCapacity<'_>) -> Option<Vec<StoreId>> {
     let holders: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
     // One that is on its way already comes first, or it would be begun again and again.
     let learners = || holders.iter().filter(|store| !voters.contains(store) && room.state(**store) == StoreState::Up);
@@ -335,7 +340,7 @@ fn spread(descriptor: &RangeDescriptor, voters: &[StoreId], room: &Room<'_>) -> 
     exchange(true).or_else(|| exchange(false))
 }
 
-fn without_the_least_diverse(voters: &[StoreId], room: &Room<'_>) -> Vec<StoreId> {
+fn without_the_least_diverse(voters: &[StoreId], room: &StoreCapacity<'_>) -> Vec<StoreId> {
     let worth =
         |store: &StoreId| (room.state(*store) == StoreState::Up, room.diversity(*store, voters), Reverse(*store));
     let least = voters.iter().copied().min_by_key(|store| worth(store));

@@ -6,9 +6,9 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod checker;
-mod lost;
 #[cfg(test)]
 mod tests;
+mod unhealthy;
 
-pub use checker::{CheckerConfig, Operator, RangeView, StoreState, StoreView, Urgency, View, check};
-pub use lost::without_lost;
+pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreState, StoreView, Urgency, check};
+pub use unhealthy::without_unhealthy;

@@ -26,10 +26,10 @@ fn range(n: u64, stores: &[u64]) -> RangeView {
         replicas: replicas.collect(),
         next_replica,
     };
-    RangeView { descriptor, pending: None, given_up: 0 }
+    RangeView { descriptor, pending: None, failed_attempts: 0 }
 }
 
-fn targets(view: &View) -> Vec<(u64, Urgency, Vec<u64>)> {
+fn targets(view: &ClusterView) -> Vec<(u64, Urgency, Vec<u64>)> {
     let operators = check(view, &CheckerConfig::default());
     let of = |op: &Operator| op.target.voters.iter().map(|store| store.0).collect();
     operators.iter().map(|op| (op.range.0, op.urgency, of(op))).collect()
@@ -41,7 +41,7 @@ use StoreState::{Dead, Full, Suspect, Up};
 fn a_replica_out_of_order_goes_while_the_others_are_a_quorum() {
     let RangeView { descriptor, .. } = range(7, &[1, 2, 3]);
     let lost = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
-    let without = |ids: &[u64], dead: u64| without_lost(&descriptor, &lost(ids), |store| store != StoreId(dead));
+    let without = |ids: &[u64], dead: u64| without_unhealthy(&descriptor, &lost(ids), |store| store != StoreId(dead));
     let target = without(&[2], 0).unwrap();
     assert_eq!(target.voters, [StoreId(1), StoreId(3)].into());
     assert!(target.learners.is_empty());
@@ -54,7 +54,7 @@ fn a_replica_out_of_order_goes_while_the_others_are_a_quorum() {
 #[test]
 fn a_new_cluster_goes_from_one_replica_to_three_in_different_datacenters() {
     let stores = vec![store(1, "dc=a", Up), store(2, "dc=a", Up), store(3, "dc=b", Up), store(4, "dc=c", Up)];
-    let view = View { stores, ranges: vec![range(1, &[1])] };
+    let view = ClusterView { stores, ranges: vec![range(1, &[1])] };
     let mut found = targets(&view);
     found[0].2.sort_unstable();
     assert_eq!(found, [(1, Urgency::Add, vec![1, 3, 4])]);
@@ -62,50 +62,50 @@ fn a_new_cluster_goes_from_one_replica_to_three_in_different_datacenters() {
 
 #[test]
 fn two_stores_hold_one_voter_because_two_tolerate_no_more() {
-    let view = View { stores: vec![store(1, "", Up), store(2, "", Up)], ranges: vec![range(1, &[1])] };
+    let view = ClusterView { stores: vec![store(1, "", Up), store(2, "", Up)], ranges: vec![range(1, &[1])] };
     assert_eq!(targets(&view), []);
 }
 
 #[test]
 fn a_learner_left_on_a_dead_store_is_removed() {
-    let mut view = View {
+    let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Up), store(3, "", Up), store(4, "", Up)],
         ranges: vec![range(1, &[1, 2, 3, 4])],
     };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
     assert_eq!(targets(&view), [], "on a store that lives it may be on its way to become a voter");
     view.stores[3].state = Dead;
-    assert_eq!(targets(&view), [(1, Urgency::Tidy, vec![1, 2, 3])]);
+    assert_eq!(targets(&view), [(1, Urgency::RemoveDeadLearner, vec![1, 2, 3])]);
 }
 
 #[test]
 fn a_dead_replica_is_replaced_when_there_is_a_spare_store_and_kept_when_there_is_none() {
-    let mut view = View {
+    let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Dead), store(3, "", Up)],
         ranges: vec![range(1, &[1, 2, 3])],
     };
     assert_eq!(targets(&view), []);
     view.stores.push(store(4, "", Up));
-    assert_eq!(targets(&view), [(1, Urgency::OneFromLoss, vec![1, 3, 4])]);
+    assert_eq!(targets(&view), [(1, Urgency::QuorumAtRisk, vec![1, 3, 4])]);
 }
 
 #[test]
 fn a_suspect_store_keeps_what_it_has_and_gets_nothing() {
     let stores = vec![store(1, "", Up), store(2, "", Suspect), store(3, "", Up), store(4, "", Suspect)];
-    let view = View { stores, ranges: vec![range(1, &[1, 2, 3]), range(2, &[1])] };
+    let view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3]), range(2, &[1])] };
     assert_eq!(targets(&view), []);
 }
 
 #[test]
 fn a_learner_on_a_full_store_is_not_waited_for() {
-    let mut view = View {
+    let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Dead), store(3, "", Up), store(4, "", Full)],
         ranges: vec![range(1, &[1, 2, 3, 4])],
     };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
     assert_eq!(targets(&view), [], "there is no other store, and room may be made");
     view.stores.push(store(5, "", Up));
-    assert_eq!(targets(&view), [(1, Urgency::OneFromLoss, vec![1, 3, 5])]);
+    assert_eq!(targets(&view), [(1, Urgency::QuorumAtRisk, vec![1, 3, 5])]);
     view.stores[1].state = Up;
     view.ranges = vec![range(2, &[1, 3, 4])];
     assert_eq!(targets(&view), [], "its voters stay");
@@ -114,7 +114,7 @@ fn a_learner_on_a_full_store_is_not_waited_for() {
 #[test]
 fn a_range_without_quorum_is_left_alone() {
     let stores = vec![store(1, "", Up), store(2, "", Dead), store(3, "", Dead), store(4, "", Up), store(5, "", Up)];
-    let view = View { stores, ranges: vec![range(1, &[1, 2, 3])] };
+    let view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3])] };
     assert_eq!(targets(&view), []);
 }
 
@@ -124,18 +124,18 @@ fn a_joint_configuration_is_finished_first() {
     let mut joint = range(2, &[1, 2, 3, 4]);
     joint.descriptor.replicas[2].kind = ReplicaKind::VoterOutgoing;
     joint.descriptor.replicas[3].kind = ReplicaKind::VoterIncoming;
-    let view = View { stores, ranges: vec![range(1, &[1]), joint] };
+    let view = ClusterView { stores, ranges: vec![range(1, &[1]), joint] };
     assert_eq!(targets(&view)[0], (2, Urgency::FinishJoint, vec![1, 2, 4]));
 }
 
 #[test]
 fn voters_that_a_lost_datacenter_left_together_move_apart_again() {
     let stores = |dc: &[&str]| dc.iter().zip(1..).map(|(dc, n)| store(n, &format!("dc={dc}"), Up)).collect::<Vec<_>>();
-    let view = View { stores: stores(&["a", "a", "b", "b", "c", "c"]), ranges: vec![range(1, &[1, 3, 2])] };
+    let view = ClusterView { stores: stores(&["a", "a", "b", "b", "c", "c"]), ranges: vec![range(1, &[1, 3, 2])] };
     let found = targets(&view);
-    let [(1, Urgency::Spread, target)] = &found[..] else { panic!("{found:?}") };
+    let [(1, Urgency::Diversify, target)] = &found[..] else { panic!("{found:?}") };
     assert!(target.contains(&3) && (target.contains(&5) || target.contains(&6)), "{target:?}");
-    let apart = View { ranges: vec![range(1, &[1, 3, 5])], ..view.clone() };
+    let apart = ClusterView { ranges: vec![range(1, &[1, 3, 5])], ..view.clone() };
     assert_eq!(targets(&apart), []);
     let mut away = view;
     away.stores[2].state = Suspect;
@@ -145,7 +145,7 @@ fn voters_that_a_lost_datacenter_left_together_move_apart_again() {
 #[test]
 fn learners_that_wait_for_their_snapshots_take_up_their_stores_budget() {
     let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
-    let mut view = View { stores, ranges: (1..=4).map(|n| range(n, &[1, 2, 3])).collect() };
+    let mut view = ClusterView { stores, ranges: (1..=4).map(|n| range(n, &[1, 2, 3])).collect() };
     for waiting in &mut view.ranges[..2] {
         let learner = ReplicaDescriptor { replica: ReplicaId(4), store: StoreId(4), kind: ReplicaKind::Learner };
         waiting.descriptor.replicas.push(learner);
@@ -158,12 +158,12 @@ fn learners_that_wait_for_their_snapshots_take_up_their_stores_budget() {
 #[test]
 fn a_learner_that_does_not_catch_up_is_not_the_only_one_that_is_tried() {
     let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
-    let mut view = View { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
+    let mut view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
     assert_eq!(targets(&view)[0].2, [1, 2, 4]);
-    view.ranges[0].given_up = 10;
+    view.ranges[0].failed_attempts = 10;
     assert_eq!(targets(&view)[0].2, [1, 2, 5]);
-    view.ranges[0].given_up = 11;
+    view.ranges[0].failed_attempts = 11;
     assert_eq!(targets(&view)[0].2, [1, 2, 4]);
 }
 
@@ -171,7 +171,7 @@ fn a_learner_that_does_not_catch_up_is_not_the_only_one_that_is_tried() {
 fn a_learner_becomes_a_voter_however_many_operators_its_snapshot_outlasts() {
     for needed in [3, 30, 300] {
         let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
-        let mut view = View { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
+        let mut view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
         view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
         let mut received = 0;
         while received < needed {
@@ -180,8 +180,8 @@ fn a_learner_becomes_a_voter_however_many_operators_its_snapshot_outlasts() {
             let learner = &mut range.descriptor.replicas[3];
             received = if learner.store == wanted { received + 1 } else { 1 };
             learner.store = wanted;
-            range.given_up += 1;
-            assert!(range.given_up < 4 * needed, "its snapshot begins again and again");
+            range.failed_attempts += 1;
+            assert!(range.failed_attempts < 4 * needed, "its snapshot begins again and again");
         }
     }
 }
@@ -189,10 +189,10 @@ fn a_learner_becomes_a_voter_however_many_operators_its_snapshot_outlasts() {
 #[test]
 fn ranges_that_nothing_helps_do_not_use_up_the_budgets() {
     let stores = (1..=4).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
-    let mut view = View { stores, ranges: (1..=3).map(|n| range(n, &[1, 2, 3])).collect() };
+    let mut view = ClusterView { stores, ranges: (1..=3).map(|n| range(n, &[1, 2, 3])).collect() };
     assert_eq!(targets(&view).iter().map(|(range, ..)| *range).collect::<Vec<_>>(), [1, 2]);
-    view.ranges[0].given_up = 4;
-    view.ranges[1].given_up = 3;
+    view.ranges[0].failed_attempts = 4;
+    view.ranges[1].failed_attempts = 3;
     assert_eq!(targets(&view).iter().map(|(range, ..)| *range).collect::<Vec<_>>(), [3, 2]);
 }
 
@@ -200,24 +200,24 @@ fn ranges_that_nothing_helps_do_not_use_up_the_budgets() {
 fn a_place_in_another_datacenter_is_waited_for() {
     let dc = ["a", "a", "a", "b", "c"];
     let stores = dc.iter().zip(1..).map(|(dc, n)| store(n, &format!("dc={dc}"), Up)).collect();
-    let mut view = View { stores, ranges: (1..=5).map(|n| range(n, &[1])).collect() };
+    let mut view = ClusterView { stores, ranges: (1..=5).map(|n| range(n, &[1])).collect() };
     let found = targets(&view);
     assert!(found.len() == 2 && found.iter().all(|(_, _, on)| on.contains(&4) && on.contains(&5)), "{found:?}");
     // A full store may stay as it is, and does not keep the others together.
     view.stores[1].state = Full;
     view.ranges = vec![range(1, &[1, 2, 3])];
-    assert_eq!(targets(&view)[0].1, Urgency::Spread);
+    assert_eq!(targets(&view)[0].1, Urgency::Diversify);
 }
 
 #[test]
 fn no_store_gets_more_at_a_time_than_its_budget() {
     let stores = vec![store(1, "", Up), store(2, "", Up), store(3, "", Up)];
-    let view = View { stores, ranges: (1..=10).map(|n| range(n, &[1])).collect() };
+    let view = ClusterView { stores, ranges: (1..=10).map(|n| range(n, &[1])).collect() };
     assert_eq!(targets(&view).len(), 2);
 }
 
 /// What a range does with an operator, all at once.
-fn carry_out(view: &mut View, operator: &Operator) {
+fn carry_out(view: &mut ClusterView, operator: &Operator) {
     let range = view.ranges.iter_mut().find(|range| range.descriptor.range == operator.range).unwrap();
     let descriptor = &mut range.descriptor;
     descriptor.replicas.retain(|replica| operator.target.voters.contains(&replica.store));
@@ -234,7 +234,7 @@ fn carry_out(view: &mut View, operator: &Operator) {
     descriptor.validate().unwrap();
 }
 
-fn any_view() -> impl Strategy<Value = View> {
+fn any_view() -> impl Strategy<Value = ClusterView> {
     let states = prop::sample::select(vec![Up, Up, Up, Up, Suspect, Full, Dead]);
     let stores = prop::collection::vec((0u8..3, states), 1..8);
     let placed = prop::collection::vec(prop::collection::btree_set(1u64..8, 1..5), 1..12);
@@ -242,7 +242,7 @@ fn any_view() -> impl Strategy<Value = View> {
         let stores: Vec<_> =
             stores.into_iter().zip(1..).map(|((dc, state), n)| store(n, &format!("dc={dc}"), state)).collect();
         let on: Vec<Vec<u64>> = placed.into_iter().map(|set| set.into_iter().collect()).collect();
-        View { ranges: on.iter().zip(1..).map(|(stores, n)| range(n, stores)).collect(), stores }
+        ClusterView { ranges: on.iter().zip(1..).map(|(stores, n)| range(n, stores)).collect(), stores }
     })
 }
 
@@ -250,7 +250,7 @@ proptest! {
     #[test]
     fn every_cluster_comes_to_rest_and_no_operator_lowers_what_a_range_tolerates(mut view in any_view()) {
         let config = CheckerConfig::default();
-        let lives = |view: &View, store: StoreId| view.stores.iter().any(|s| s.store == store && s.state != Dead);
+        let lives = |view: &ClusterView, store: StoreId| view.stores.iter().any(|s| s.store == store && s.state != Dead);
         for _ in 0..200 {
             let operators = check(&view, &config);
             prop_assert_eq!(&operators, &check(&view, &config), "the same view, the same operators");

@@ -12,7 +12,7 @@ const BYTES_MAX: usize = 1 << 10;
 
 impl RangeLeader {
     /// Puts it into the metadata of an answer, if it is short.
-    pub fn tell(&self, metadata: &mut MetadataMap) {
+    pub fn write_to(&self, metadata: &mut MetadataMap) {
         if self.encoded_len() <= BYTES_MAX {
             let mut value = MetadataValue::from_bytes(&self.encode_to_vec());
             // Each range has its own: a connection would remember them all, and compare each answer's with them.
@@ -23,7 +23,7 @@ impl RangeLeader {
 
     /// Takes it from there. It is a hint, so one that cannot be read is none.
     #[must_use]
-    pub fn told(metadata: &MetadataMap) -> Option<Self> {
+    pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
         Self::decode(metadata.get_bin(NAME)?.to_bytes().ok()?).ok()
     }
 }
@@ -36,9 +36,9 @@ mod tests {
     fn what_is_told_is_understood() {
         let leader = RangeLeader { start: "a".into(), end: Some("b".into()), address: "n2:26257".to_owned() };
         let mut metadata = MetadataMap::new();
-        assert_eq!(RangeLeader::told(&metadata), None);
-        leader.tell(&mut metadata);
-        assert_eq!(RangeLeader::told(&metadata), Some(leader));
+        assert_eq!(RangeLeader::from_metadata(&metadata), None);
+        leader.write_to(&mut metadata);
+        assert_eq!(RangeLeader::from_metadata(&metadata), Some(leader));
     }
 
     #[test]
@@ -46,7 +46,7 @@ mod tests {
         let key = vec![b'k'; 16 << 10];
         let leader = RangeLeader { start: key.clone().into(), end: Some(key.into()), address: "n2:26257".to_owned() };
         let mut metadata = MetadataMap::new();
-        leader.tell(&mut metadata);
+        leader.write_to(&mut metadata);
         assert!(metadata.is_empty());
     }
 }

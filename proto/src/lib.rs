@@ -4,7 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod codec;
-pub mod gate;
+pub mod convert;
 pub mod internal;
 mod leader;
 mod operation;

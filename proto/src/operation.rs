@@ -53,7 +53,7 @@ impl TransactRequest {
     pub fn first_key(&self) -> Option<&Bytes> {
         match self.compare.first() {
             Some(compare) => Some(&compare.key),
-            None => match self.then.first()?.op.as_ref()? {
+            None => match self.success.first()?.op.as_ref()? {
                 transact_op::Op::Get(key) | transact_op::Op::Delete(key) => Some(key),
                 transact_op::Op::Put(put) => Some(&put.key),
                 transact_op::Op::Increment(increment) => Some(&increment.key),

@@ -12,7 +12,7 @@ use tonic::Code;
 /// The domain of every `ErrorInfo` of ours.
 pub const DOMAIN: &str = "flotilla";
 /// Metadata of the `ErrorInfo` of an `OVERLOADED` that a node says to whatever it is asked, and not to this request alone.
-pub const WHOLE_NODE: &str = "whole_node";
+pub const NODE_WIDE: &str = "node_wide";
 
 /// A word that this build does not know.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -20,7 +20,7 @@ pub const WHOLE_NODE: &str = "whole_node";
 pub struct UnknownReason(String);
 
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $name:ident = $word:literal, $code:ident;)*) => {
+    ($($(#[$doc:meta])* $name:ident = $as_str:literal, $code:ident;)*) => {
         /// Why a request was not done, or is not known to be.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
@@ -33,8 +33,8 @@ macro_rules! reasons {
 
             /// The word on the wire.
             #[must_use]
-            pub const fn word(self) -> &'static str {
-                match self { $(Self::$name => $word,)* }
+            pub const fn as_str(self) -> &'static str {
+                match self { $(Self::$name => $as_str,)* }
             }
 
             /// The status code that it comes with.
@@ -47,8 +47,8 @@ macro_rules! reasons {
         impl FromStr for Reason {
             type Err = UnknownReason;
 
-            fn from_str(word: &str) -> Result<Self, UnknownReason> {
-                match word { $($word => Ok(Self::$name),)* _ => Err(UnknownReason(word.to_owned())) }
+            fn from_str(as_str: &str) -> Result<Self, UnknownReason> {
+                match as_str { $($as_str => Ok(Self::$name),)* _ => Err(UnknownReason(as_str.to_owned())) }
             }
         }
     };
@@ -109,7 +109,7 @@ reasons! {
 
 impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+        f.write_str(self.as_str())
     }
 }
 
@@ -120,7 +120,7 @@ mod tests {
     #[test]
     fn every_word_is_read_back() {
         for reason in Reason::ALL {
-            assert_eq!(reason.word().parse(), Ok(*reason));
+            assert_eq!(reason.as_str().parse(), Ok(*reason));
         }
         assert!("HUNGRY".parse::<Reason>().is_err());
     }
@@ -133,7 +133,7 @@ mod tests {
             .filter(|cells| cells.len() > 4)
             .collect();
         for reason in Reason::ALL {
-            let row = rows.iter().find(|cells| cells[1] == reason.word());
+            let row = rows.iter().find(|cells| cells[1] == reason.as_str());
             let code = format!("{:?}", reason.code()).to_uppercase();
             assert_eq!(row.map(|cells| cells[2].replace('_', "")), Some(code), "{reason}");
         }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Command, Compare, EndKind, Increment, Isolation, KeySpan, OneShot, Outcome, RangeError, RecordOp, Reply, Seq,
-    SeqRange, TxnAnswer, TxnHeader, TxnMeta, TxnOp, Wait, Whole, Write, WriteResult,
+    Command, Compare, ConditionalOp, ConditionalTxn, EndKind, Increment, Isolation, KeySpan, Outcome, RangeError,
+    RecordOp, Reply, Seq, SeqRange, TxnHeader, TxnMeta, TxnOp, TxnOpResult, Wait, Write, WriteResult,
 };
 
 use crate::world::txns::{born, end, header, laid, meta, now, once, record, recover, resolve, stage, told, txn, write};
@@ -16,11 +16,11 @@ fn counter(world: &mut World, key: &str) -> i64 {
 }
 
 /// If `guard` is x, the counter goes up.
-fn guarded() -> Whole {
-    Whole {
+fn guarded() -> ConditionalTxn {
+    ConditionalTxn {
         compares: vec![Compare { key: user("guard"), expected: Some(Bytes::from_static(b"x")) }],
-        then: vec![OneShot::Increment(user("n"), 1)],
-        otherwise: Vec::new(),
+        success: vec![ConditionalOp::Increment(user("n"), 1)],
+        failure: Vec::new(),
     }
 }
 
@@ -28,9 +28,9 @@ fn guarded() -> Whole {
 fn a_conditional_transaction_whose_record_was_forgotten_is_not_done_a_second_time() {
     let mut world = World::new();
     world.write(1, put("guard", "x")).unwrap();
-    let command = Command::Write { id: born(&world, 2), write: Write::Whole(Box::new(guarded())) };
+    let command = Command::Write { id: born(&world, 2), write: Write::ConditionalTxn(Box::new(guarded())) };
     let first = once(&mut world, command.clone()).unwrap().reply;
-    assert!(matches!(first, Reply::Write(WriteResult::Whole { held: Some(true), .. })), "{first:?}");
+    assert!(matches!(first, Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(true), .. })), "{first:?}");
     assert_eq!(counter(&mut world, "n"), 1);
     // While its record is there a repetition finds it.
     once(&mut world, command.clone()).unwrap();
@@ -50,7 +50,7 @@ fn a_request_id_used_for_a_range_delete_and_then_for_a_transaction_costs_no_repl
     once(&mut world, Command::Write { id, write: Write::DeleteRange { span, keys_max: 10 } }).unwrap();
     let leader = world.leader(USER).unwrap();
     world.may_lose = Some(leader);
-    let answer = once(&mut world, Command::Write { id, write: Write::Whole(Box::new(guarded())) });
+    let answer = once(&mut world, Command::Write { id, write: Write::ConditionalTxn(Box::new(guarded())) });
     (0..100).for_each(|_| world.tick());
     assert_eq!(world.lost, [], "a client's request costs the leader its replica: {answer:?}");
 }
@@ -60,7 +60,7 @@ fn a_request_id_used_for_a_transaction_and_then_for_a_range_delete_costs_no_repl
     let mut world = World::new();
     world.write(1, put("guard", "x")).unwrap();
     let id = born(&world, 2);
-    once(&mut world, Command::Write { id, write: Write::Whole(Box::new(guarded())) }).unwrap();
+    once(&mut world, Command::Write { id, write: Write::ConditionalTxn(Box::new(guarded())) }).unwrap();
     let leader = world.leader(USER).unwrap();
     world.may_lose = Some(leader);
     let span = KeySpan::new(user("guard"), user("h")).unwrap();
@@ -103,10 +103,13 @@ fn nobody_writes_below_what_was_read_and_answered_through_the_log() {
     world.write(1, put("a", "1")).unwrap();
     world.write(2, put("k", "1")).unwrap();
     world.end_support();
-    let gets = Whole { then: vec![OneShot::Get(user("a")), OneShot::Get(user("b"))], ..Whole::default() };
+    let gets = ConditionalTxn {
+        success: vec![ConditionalOp::Get(user("a")), ConditionalOp::Get(user("b"))],
+        ..ConditionalTxn::default()
+    };
     // It fails, and tells what is there.
     let swap = Write::CompareAndSwap { key: user("k"), expected: None, new: None };
-    for (n, key, read) in [(10, "a", Write::Whole(Box::new(gets))), (20, "k", swap)] {
+    for (n, key, read) in [(10, "a", Write::ConditionalTxn(Box::new(gets))), (20, "k", swap)] {
         // A writer whose gateway chose its timestamp a little before.
         let (meta, before) = (meta(&world, n, key), now(&world));
         let read = Command::Write { id: born(&world, n + 1), write: read };
@@ -152,7 +155,7 @@ fn a_copy_of_a_write_that_was_refused_as_locked_does_not_commit() {
     told(&mut world, resolve(&other, Outcome::Aborted, "k", &ignored));
     // Now the first attempt arrives.
     let late = told(&mut world, Command::Txn { header: Box::new(refused), op: write("k", "late") });
-    let Reply::Txn { locked: Some(stray), answer: TxnAnswer::Written } = late else { panic!("{late:?}") };
+    let Reply::Txn { locked: Some(stray), result: TxnOpResult::Written } = late else { panic!("{late:?}") };
     // Its transaction commits, without a thought of k, a little later.
     let commit = first.max(stray).max(now(&world));
     let done = told(&mut world, end(&mine, EndKind::Commit(commit), &["m"]));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Admin, Command, KeySpan, RangeError, RangeId, RangeReply, Read, ReadAt, Reply, RequestId, Row, StoreId, Timestamp,
-    TxnAnswer, TxnHeader, TxnOp, Wait,
+    TxnHeader, TxnOp, TxnOpResult, Wait,
 };
 
 use crate::world::txns::{header, meta, now, write};
@@ -21,7 +21,8 @@ fn get(key: &str, at: Timestamp) -> Command {
 
 /// A step of a transaction that began at a timestamp; `past`: it reads the latest that is at hand from there on.
 fn txn(world: &World, at: Timestamp, past: bool, op: TxnOp) -> Command {
-    let header = TxnHeader { can_forward: past, past, wait: Wait::Error, ..header(&meta(world, 1, "k"), at, 1) };
+    let header =
+        TxnHeader { can_forward: past, historical: past, wait: Wait::Error, ..header(&meta(world, 1, "k"), at, 1) };
     Command::Txn { header: Box::new(header), op }
 }
 
@@ -174,7 +175,7 @@ fn a_reader_that_takes_what_is_at_hand_gets_what_is_closed_below_the_locks() {
     let mut fresh = |key: &str| {
         let read = txn(&world, oldest, true, TxnOp::Get { key: user(key), lock: None });
         let reply = world.answer(follower, read).unwrap();
-        let Reply::Txn { answer: TxnAnswer::Row(row), locked: None } = reply.reply else { panic!() };
+        let Reply::Txn { result: TxnOpResult::Row(row), locked: None } = reply.reply else { panic!() };
         (value(&row), reply.timestamp)
     };
     let (row, at) = fresh("k");

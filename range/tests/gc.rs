@@ -9,7 +9,7 @@ use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys as physical;
 use flotilla_types::{
     Admin, BatchOp, CheckId, Command, Generation, KeySpan, Protection, Protections, RangeError, RangeId, Read, ReadAt,
-    Reply, RequestId, StoreId, Timestamp, TxnAnswer, TxnHeader, TxnOp, Write,
+    Reply, RequestId, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult, Write,
 };
 
 use crate::world::txns::{header, meta, now};
@@ -440,10 +440,10 @@ fn who_takes_what_past_there_is_is_not_refused_for_what_was_collected() {
     world.pass_busy(Duration::from_secs(20));
     for store in stores() {
         assert!(threshold(&world, store) > first);
-        let header = TxnHeader { can_forward: true, past: true, ..header(&meta(&world, 1, "k"), first, 1) };
+        let header = TxnHeader { can_forward: true, historical: true, ..header(&meta(&world, 1, "k"), first, 1) };
         let op = TxnOp::Get { key: user("k"), lock: None };
         let answer = world.answer(store, Command::Txn { header: Box::new(header), op }).map(|reply| reply.reply);
-        let Ok(Reply::Txn { answer: TxnAnswer::Row(Some(row)), .. }) = &answer else { panic!("{answer:?}") };
+        let Ok(Reply::Txn { result: TxnOpResult::Row(Some(row)), .. }) = &answer else { panic!("{answer:?}") };
         assert_eq!(row.value, "2");
     }
 }

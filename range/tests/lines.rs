@@ -2,8 +2,8 @@
 
 use flotilla_range::event::CallerId;
 use flotilla_types::{
-    Command, EndKind, Isolation, KeySpan, Outcome, RangeError, Reply, Row, Strength, TxnAnswer, TxnHeader, TxnMeta,
-    TxnOp, TxnRefusal, Wait,
+    Command, EndKind, Isolation, KeySpan, Outcome, RangeError, Reply, Row, Strength, TxnHeader, TxnMeta, TxnOp,
+    TxnOpResult, TxnRejection, Wait,
 };
 
 use crate::world::txns::{born, end, header, meta, now, resolve, told, txn, write};
@@ -156,7 +156,7 @@ fn the_first_in_line_who_is_refused_lets_the_next_one_go() {
     told(&mut line.world, resolve(&holder, Outcome::Committed { at }, "k", &[]));
     line.served(&[0, 1]);
     let answer = &line.world.answers[&refused];
-    assert!(matches!(answer, Err(RangeError::Txn(TxnRefusal::WriteTooOld { .. }))), "{answer:?}");
+    assert!(matches!(answer, Err(RangeError::Txn(TxnRejection::WriteTooOld { .. }))), "{answer:?}");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn reads_do_not_wait_until_all_locks_of_an_aborted_transaction_are_cleared() {
     let old = |row: &Row| row.value == "old";
     let seen = world.answers[&scan].clone().unwrap().reply;
     assert!(
-        matches!(&seen, Reply::Txn { answer: TxnAnswer::Rows(found), .. } if found.rows.iter().all(old)),
+        matches!(&seen, Reply::Txn { result: TxnOpResult::Rows(found), .. } if found.rows.iter().all(old)),
         "{seen:?}"
     );
     let seen = world.answers[&get].clone().unwrap().reply;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use flotilla_range::event::CallerId;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_types::{
-    Admin, BatchOp, Command, Compare, KeySpan, OneShot, RangeError, RangeReply, Read, ReadAt, Reply, RequestId,
-    StoreId, Timestamp, Whole, Write, WriteResult,
+    Admin, BatchOp, Command, Compare, ConditionalOp, ConditionalTxn, KeySpan, RangeError, RangeReply, Read, ReadAt,
+    Reply, RequestId, StoreId, Timestamp, Write, WriteResult,
 };
 
 use crate::world::{USER, World, put, text, user};
@@ -253,11 +253,21 @@ fn a_condition_that_failed_is_answered_without_a_lease_through_the_log() {
 fn without_support_transactions_of_one_step_are_done_all_the_same() {
     let (mut world, leader) = without_support();
     let compares = vec![Compare { key: user("k"), expected: None }];
-    let writes = Whole { compares, then: vec![OneShot::Write(user("m"), Some("1".into()))], ..Whole::default() };
-    let reads = Whole { then: vec![OneShot::Get(user("m")), OneShot::Get(user("n"))], ..Whole::default() };
+    let writes = ConditionalTxn {
+        compares,
+        success: vec![ConditionalOp::Write(user("m"), Some("1".into()))],
+        ..ConditionalTxn::default()
+    };
+    let reads = ConditionalTxn {
+        success: vec![ConditionalOp::Get(user("m")), ConditionalOp::Get(user("n"))],
+        ..ConditionalTxn::default()
+    };
     for (n, whole) in [(30, writes), (31, reads)] {
-        let command = write(&world, n, Write::Whole(Box::new(whole)));
+        let command = write(&world, n, Write::ConditionalTxn(Box::new(whole)));
         let answer = world.answer(leader, command);
-        assert!(matches!(answer, Ok(RangeReply { reply: Reply::Write(WriteResult::Whole { .. }), .. })), "{answer:?}");
+        assert!(
+            matches!(answer, Ok(RangeReply { reply: Reply::Write(WriteResult::ConditionalTxn { .. }), .. })),
+            "{answer:?}"
+        );
     }
 }

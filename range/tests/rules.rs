@@ -7,9 +7,9 @@ use bytes::Bytes;
 use flotilla_storage::engine::{Engine as _, WriteBatch};
 use flotilla_storage::mvcc;
 use flotilla_types::{
-    Admin, BatchOp, Claim, Command, EndKind, EndTxn, Increment, Isolation, KeySpan, Outcome, Priority, PushKind,
-    PushResult, QueryTxn, RangeError, RangeReply, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq, SeqRange,
-    Staged, Strength, Timestamp, TxnAnswer, TxnHeader, TxnMeta, TxnOp, TxnRefusal, TxnState, Write,
+    Admin, BatchOp, Command, EndKind, EndTxn, InFlightWrite, Increment, Isolation, KeySpan, Outcome, Priority,
+    PushKind, PushResult, QueryTxn, RangeError, RangeReply, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq,
+    SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Write,
 };
 
 use crate::world::txns::{
@@ -18,7 +18,7 @@ use crate::world::txns::{
 use crate::world::{USER, World, put, text, user};
 
 fn proven(there: bool) -> Reply {
-    Reply::Txn { answer: TxnAnswer::Proven(there), locked: None }
+    Reply::Txn { result: TxnOpResult::IntentFound(there), locked: None }
 }
 
 fn ended(at: Timestamp) -> Reply {
@@ -28,7 +28,7 @@ fn ended(at: Timestamp) -> Reply {
 const ABORTED: Reply = Reply::Ended(Outcome::Aborted);
 
 fn state(world: &mut World, meta: &TxnMeta) -> Option<TxnState> {
-    let query = QueryTxn { meta: meta.clone(), settle: false, waits_for: None };
+    let query = QueryTxn { meta: meta.clone(), abort_if_open: false, waits_for: None };
     let Reply::Queried { status, .. } = told(world, record(RecordOp::Query(query))) else { panic!("queried") };
     status
 }
@@ -112,7 +112,7 @@ fn what_is_staged_is_staged_once_and_neither_heartbeats_nor_pushes_change_it() {
     let meta = meta(&world, 10, "a");
     let at = now(&world);
     let locked = laid(&told(&mut world, txn(&meta, at, 1, write("k", "2"))));
-    let in_flight = vec![Claim { key: user("k"), seq: Seq(1) }];
+    let in_flight = vec![InFlightWrite { key: user("k"), seq: Seq(1) }];
     let staging = Some(TxnState::Staging(Staged { at: locked, in_flight: in_flight.clone() }));
     assert_eq!(told(&mut world, stage(&meta, locked, &[("k", 1)])), Reply::Staged);
     let beat = record(RecordOp::Heartbeat { meta: meta.clone(), lock_spans: Vec::new() });
@@ -123,15 +123,15 @@ fn what_is_staged_is_staged_once_and_neither_heartbeats_nor_pushes_change_it() {
     assert_eq!(state(&mut world, &meta), staging);
     // It may have been acknowledged at `locked`: a reader that began above has to wait, one that began below passes.
     let above = PushKind::Timestamp { above: locked, limit: locked };
-    assert_eq!(told(&mut world, push(&meta, above)), Reply::Pushed(PushResult::Waiting { on: vec![] }));
+    assert_eq!(told(&mut world, push(&meta, above)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
     assert_eq!(
-        told(&mut world, push(&meta, PushKind::Ask { limit: locked })),
-        Reply::Pushed(PushResult::Waiting { on: vec![] })
+        told(&mut world, push(&meta, PushKind::Uncertainty { limit: locked })),
+        Reply::Pushed(PushResult::Waiting { waits_for: vec![] })
     );
     let below = locked.minus(Duration::from_millis(1));
     let passes = PushKind::Timestamp { above: below, limit: below };
     assert_eq!(told(&mut world, push(&meta, passes)), Reply::Pushed(PushResult::Passed));
-    assert_eq!(told(&mut world, push(&meta, PushKind::End)), Reply::Pushed(PushResult::Waiting { on: vec![] }));
+    assert_eq!(told(&mut world, push(&meta, PushKind::End)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
     // Nobody hears of its coordinator: whoever pushes has to prove it.
     world.pass(Duration::from_secs(7));
     let indeterminate = Reply::Pushed(PushResult::Indeterminate(Staged { at: locked, in_flight }));
@@ -152,7 +152,7 @@ fn a_pushed_transaction_commits_above_the_push_also_under_the_next_lease_and_wha
     let p = now(&world);
     let kind = PushKind::Timestamp { above: p, limit: p };
     assert_eq!(told(&mut world, push(&weak, kind)), Reply::Pushed(PushResult::Passed));
-    let refused = |answer: &Result<RangeReply, RangeError>| matches!(answer, Err(RangeError::Txn(TxnRefusal::Pushed { above })) if *above >= p);
+    let refused = |answer: &Result<RangeReply, RangeError>| matches!(answer, Err(RangeError::Txn(TxnRejection::Pushed { above })) if *above >= p);
     let answer = once(&mut world, end(&weak, EndKind::Commit(pushed), &["k"]));
     assert!(refused(&answer), "{answer:?}");
     let heir = world.follower();
@@ -221,7 +221,7 @@ fn an_intention_is_done_once_whoever_comes_again_and_however_the_first_one_ended
         told(&mut world, resolve(&mine, Outcome::Committed { at: locked }, "k", &[]));
         told(&mut world, record(RecordOp::Collect { meta: mine.clone() }));
         world.write(50, put("k", "of another")).unwrap();
-        let already = |answer: &Result<RangeReply, RangeError>| matches!(answer, Err(RangeError::Txn(TxnRefusal::AlreadyCommitted { at, .. })) if *at == locked);
+        let already = |answer: &Result<RangeReply, RangeError>| matches!(answer, Err(RangeError::Txn(TxnRejection::AlreadyCommitted { at, .. })) if *at == locked);
         let later = now(&world);
         for copy in [
             txn(&twin, later, 1, write("k", "2")),
@@ -285,7 +285,7 @@ fn a_refresh_is_a_promise_and_fails_on_versions_and_on_intents() {
     let above = laid(&told(&mut world, txn(&other, from, 1, write("k", "2"))));
     assert!(above > to, "{above} is at or below what was promised up to {to}");
     let failed = |answer: Result<RangeReply, RangeError>| {
-        assert!(matches!(answer, Err(RangeError::Txn(TxnRefusal::RefreshFailed { .. }))), "{answer:?}");
+        assert!(matches!(answer, Err(RangeError::Txn(TxnRejection::RefreshFailed { .. }))), "{answer:?}");
     };
     failed(once(&mut world, txn(&mine, from, 0, refresh("other"))));
     let intent = laid(&told(&mut world, txn(&other, from, 2, write("l", "2"))));
@@ -306,9 +306,9 @@ fn a_write_lies_above_what_others_read_and_a_late_copy_overwrites_nothing() {
     told(&mut world, txn(&mine, before, 3, write("k", "second")));
     // Nothing is remembered of the first one any more.
     let copy = once(&mut world, txn(&mine, before, 1, write("k", "first")));
-    assert!(matches!(copy, Err(RangeError::Txn(TxnRefusal::StaleWrite { .. }))), "{copy:?}");
+    assert!(matches!(copy, Err(RangeError::Txn(TxnRejection::StaleWrite { .. }))), "{copy:?}");
     let seen = told(&mut world, txn(&mine, first, 4, TxnOp::Get { key: user("k"), lock: None }));
-    let Reply::Txn { answer: TxnAnswer::Row(Some(row)), .. } = seen else { panic!("{seen:?}") };
+    let Reply::Txn { result: TxnOpResult::Row(Some(row)), .. } = seen else { panic!("{seen:?}") };
     assert_eq!(&row.value[..], b"second");
 }
 
@@ -364,9 +364,11 @@ fn a_range_delete_locks_a_few_keys_at_a_time_if_a_savepoint_keeps_their_large_va
     let delete = TxnOp::DeleteRange { span: KeySpan::new(user("l"), user("m")).unwrap(), keys_max: 100 };
     // The savepoint lies between the large values and the small ones.
     let header = Box::new(TxnHeader { keep_from: Seq(6), ..header(&meta, at, 11) });
-    let Reply::Txn { answer, .. } = told(&mut world, Command::Txn { header, op: delete }) else { panic!("deleted") };
+    let Reply::Txn { result: answer, .. } = told(&mut world, Command::Txn { header, op: delete }) else {
+        panic!("deleted")
+    };
     let keys = names[..2].iter().map(|name| user(name)).collect();
-    assert_eq!(answer, TxnAnswer::Deleted { keys, resume: Some(user("l3")) });
+    assert_eq!(answer, TxnOpResult::Deleted { keys, resume: Some(user("l3")) });
 }
 
 #[test]
@@ -393,9 +395,9 @@ fn very_many_keys_are_scanned_and_refreshed_piece_by_piece() {
     while rest.start < rest.end {
         let refreshed = told(&mut world, txn(&meta, from, 0, TxnOp::Refresh { span: rest.clone(), from, to }));
         let scanned = told(&mut world, txn(&meta, from, 1, scan(rest.clone())));
-        let Reply::Txn { answer: TxnAnswer::Rows(found), .. } = scanned else { panic!("{scanned:?}") };
+        let Reply::Txn { result: TxnOpResult::Rows(found), .. } = scanned else { panic!("{scanned:?}") };
         let resume = found.resume.clone();
-        assert_eq!(refreshed, Reply::Txn { answer: TxnAnswer::Refreshed { resume }, locked: None });
+        assert_eq!(refreshed, Reply::Txn { result: TxnOpResult::Refreshed { resume }, locked: None });
         pieces.push(found.rows.len());
         rest.start = found.resume.unwrap_or(rest.end.clone());
     }

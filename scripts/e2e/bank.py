@@ -97,7 +97,7 @@ class Txn:
         response = self.stream.receive()
         if response.HasField("handle"):
             self.handle = response.handle
-        kind = response.WhichOneof("answer")
+        kind = response.WhichOneof("reply")
         if kind == "failure":
             raise Refused(response.failure)
         return getattr(response, kind)

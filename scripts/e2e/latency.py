@@ -90,8 +90,8 @@ class Client:
         then = gets + [{"put": row} for row in self.rows(spread)]
 
         def call():
-            done = self.kv.Transact(compare=compares, then=then, request_id=self.ids.next())
-            if not done.held or len(done.results) != len(then):
+            done = self.kv.Transact(compare=compares, success=then, request_id=self.ids.next())
+            if not done.succeeded or len(done.results) != len(then):
                 raise Failed(f"a transaction was not done in one try: {done}")
 
         return call

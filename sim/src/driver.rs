@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_kv::Router;
-use flotilla_placement::{CheckerConfig, RangeView, StoreState, StoreView, View, check};
+use flotilla_placement::{CheckerConfig, ClusterView, RangeView, StoreState, StoreView, check};
 use flotilla_types::{ConfTarget, KeySpan, Locality, RangeDescriptor, RangeId, StoreId};
 
 use crate::time::lock;
@@ -90,9 +90,12 @@ async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pe
     {
         let under_way = lock(&pending);
         let pending = |range: &RangeDescriptor| under_way.get(&range.range).cloned();
-        let views =
-            ranges.iter().map(|range| RangeView { descriptor: range.clone(), pending: pending(range), given_up: 0 });
-        let view = View { stores, ranges: views.collect() };
+        let views = ranges.iter().map(|range| RangeView {
+            descriptor: range.clone(),
+            pending: pending(range),
+            failed_attempts: 0,
+        });
+        let view = ClusterView { stores, ranges: views.collect() };
         let config = CheckerConfig { seed, ..CheckerConfig::default() };
         // Who has no replica any more, of whatever incarnation, has none that is out of order.
         let mut lost = lock(&lost);

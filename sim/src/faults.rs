@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use flotilla_range::event::Event;
-use flotilla_types::{Reply, StoreId, TxnAnswer};
+use flotilla_types::{Reply, StoreId, TxnOpResult};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -61,7 +61,7 @@ impl Ambush {
     pub(crate) const fn waits_for(self, reply: &Reply) -> bool {
         matches!(
             (self.step, reply),
-            (Step::Written, Reply::Txn { answer: TxnAnswer::Written, .. })
+            (Step::Written, Reply::Txn { result: TxnOpResult::Written, .. })
                 | (Step::Staged, Reply::Staged)
                 | (Step::Ended, Reply::Ended(_))
         )

@@ -9,7 +9,7 @@ use flotilla_check::Outcome;
 use flotilla_check::counter::{self, Operation, Seen};
 use flotilla_check::set::{self, Addition, Reading};
 use flotilla_kv::KvError;
-use flotilla_types::{Isolation, Key, KeySpan, OneShot, Wait, nanoseconds};
+use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
 use rand::Rng;
 
 use crate::run::TRANSACTORS;
@@ -195,8 +195,8 @@ fn counted(log: &[Record], key: &Key, timeless: bool) -> Vec<Operation> {
             read.for_each(|(_, value)| push(Seen::Read(number(value.as_ref()))));
         } else if let Some((_, whole)) = &record.whole {
             // It may have done either branch.
-            for step in whole.then.iter().chain(&whole.otherwise) {
-                if let OneShot::Increment(counter, by) = step
+            for step in whole.success.iter().chain(&whole.failure) {
+                if let ConditionalOp::Increment(counter, by) = step
                     && counter == key
                 {
                     push(Seen::Added { by: *by, to: None });

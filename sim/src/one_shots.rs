@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnResult};
-use flotilla_types::{Compare, Isolation, Key, OneShot, RequestId, Row, Whole};
+use flotilla_types::{Compare, ConditionalOp, ConditionalTxn, Isolation, Key, RequestId, Row};
 use futures::future::join;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -30,9 +30,9 @@ pub(crate) fn register(n: u8) -> Key {
 }
 
 /// Draws a transaction. `seen`: what some register was seen to hold.
-fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> Whole {
+fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> ConditionalTxn {
     let mut values = 0;
-    let mut branch = |random: &mut ChaCha8Rng, steps: u8| -> Vec<OneShot> {
+    let mut branch = |random: &mut ChaCha8Rng, steps: u8| -> Vec<ConditionalOp> {
         // Now and then a key comes twice.
         let from = random.random_range(0..REGISTERS);
         let close = random.random_bool(0.4);
@@ -40,13 +40,13 @@ fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> Wh
             let far = if close { n % 2 } else { n * 3 };
             let at = register((from + far) % REGISTERS);
             match random.random_range(0..12) {
-                0..3 => OneShot::Get(at),
+                0..3 => ConditionalOp::Get(at),
                 3..9 => {
                     values += 1;
-                    OneShot::Write(at, Some(format!("{index}.{values}").into()))
+                    ConditionalOp::Write(at, Some(format!("{index}.{values}").into()))
                 }
-                9 => OneShot::Write(at, None),
-                _ => OneShot::Increment(counter(random.random_range(0..COUNTERS)), random.random_range(1..4)),
+                9 => ConditionalOp::Write(at, None),
+                _ => ConditionalOp::Increment(counter(random.random_range(0..COUNTERS)), random.random_range(1..4)),
             }
         };
         (0..steps).map(step).collect()
@@ -54,12 +54,12 @@ fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> Wh
     let steps = random.random_range(1..5);
     let then = branch(random, steps);
     if !random.random_bool(0.3) {
-        return Whole { then, ..Whole::default() };
+        return ConditionalTxn { success: then, ..ConditionalTxn::default() };
     }
     let (key, expected) = seen;
     let steps = random.random_range(0..3);
     let otherwise = branch(random, steps);
-    Whole { compares: vec![Compare { key, expected }], then, otherwise }
+    ConditionalTxn { compares: vec![Compare { key, expected }], success: then, failure: otherwise }
 }
 
 /// Runs one; its place in the log is `index`, and `seed` decides all that it does. `other`: a second gateway.
@@ -93,7 +93,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
         };
         // What found nothing to do leaves no trace: an earlier try may still come and do something.
         let may_change =
-            |done: &TxnResult| !whole.compares.is_empty() && !whole.branch(done.held).iter().any(OneShot::writes);
+            |done: &TxnResult| !whole.compares.is_empty() && !whole.branch(done.held).iter().any(ConditionalOp::writes);
         if record.doubted && done.as_ref().is_ok_and(may_change) {
             continue;
         }
@@ -107,11 +107,11 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
 /// What is known after both copies of a request were answered.
 fn one_of(
     record: &mut Record,
-    whole: &Whole,
+    whole: &ConditionalTxn,
     first: Result<TxnResult, KvError>,
     second: Result<TxnResult, KvError>,
 ) -> Result<TxnResult, KvError> {
-    let wrote = |done: &TxnResult| whole.branch(done.held).iter().any(OneShot::writes);
+    let wrote = |done: &TxnResult| whole.branch(done.held).iter().any(ConditionalOp::writes);
     match (first, second) {
         (Ok(first), Ok(second)) => {
             if wrote(&first) && wrote(&second) && (first.at, first.held) != (second.at, second.held) {
@@ -134,7 +134,7 @@ fn one_of(
 }
 
 /// Takes the answer in; says whether it settles the matter.
-fn note(record: &mut Record, whole: &Whole, done: Result<TxnResult, KvError>) -> bool {
+fn note(record: &mut Record, whole: &ConditionalTxn, done: Result<TxnResult, KvError>) -> bool {
     match done {
         Ok(TxnResult { held, rows, at }) => {
             record.fate = Fate::Committed(at);
@@ -152,14 +152,14 @@ fn note(record: &mut Record, whole: &Whole, done: Result<TxnResult, KvError>) ->
 }
 
 /// What a transaction that was done has read and written.
-fn tell(record: &mut Record, whole: &Whole, held: bool, rows: &[Option<Row>]) {
+fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<Row>]) {
     if held {
         record.reads.extend(whole.compares.iter().map(|compare| (compare.key.clone(), compare.expected.clone())));
     }
     let branch = whole.branch(held);
     for (place, step) in branch.iter().enumerate() {
         match step {
-            OneShot::Get(key) => {
+            ConditionalOp::Get(key) => {
                 // Nothing is told of the reads of an earlier try.
                 let Some(row) = rows.get(place) else { continue };
                 let value = row.as_ref().map(|row| row.value.clone());
@@ -171,10 +171,10 @@ fn tell(record: &mut Record, whole: &Whole, held: bool, rows: &[Option<Row>]) {
                     None => record.reads.push((key.clone(), value)),
                 }
             }
-            OneShot::Write(key, value) => {
+            ConditionalOp::Write(key, value) => {
                 record.writes.insert(key.clone(), value.clone());
             }
-            OneShot::Increment(key, by) => {
+            ConditionalOp::Increment(key, by) => {
                 let to = rows.get(place).and_then(Option::as_ref).map(|row| number(Some(&row.value)));
                 growing::added(record, key, *by, to);
             }
@@ -187,7 +187,7 @@ fn tell(record: &mut Record, whole: &Whole, held: bool, rows: &[Option<Row>]) {
 }
 
 /// Sends one again whose outcome is in doubt.
-pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId, whole: Whole) {
+pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId, whole: ConditionalTxn) {
     let mut record = lock(&log)[index].clone();
     let done = router.transact(id, &whole, router.clock().mono() + PATIENCE).await;
     record.doubted = true;
@@ -200,8 +200,8 @@ pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId
 pub(crate) fn doubtful(log: &[Record]) -> BTreeSet<Key> {
     let unknown = log.iter().filter(|record| matches!(record.fate, Fate::Unknown | Fate::Open));
     let wholes = unknown.filter_map(|record| record.whole.as_ref());
-    let written = |whole: &Whole| -> Vec<Key> {
-        whole.named().into_iter().filter(|(_, writes)| *writes).map(|(key, _)| key.clone()).collect()
+    let written = |whole: &ConditionalTxn| -> Vec<Key> {
+        whole.accessed_keys().into_iter().filter(|(_, writes)| *writes).map(|(key, _)| key.clone()).collect()
     };
     wholes.flat_map(|(_, whole)| written(whole)).collect()
 }

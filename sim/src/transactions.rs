@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotilla_check::transactions::{Act, Ended, Level, Transaction, violation_of_levels};
 use flotilla_kv::{KvError, Past, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_types::{
-    Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, Whole, keys, nanoseconds,
+    ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -71,7 +71,7 @@ pub(crate) struct Record {
     pub(crate) acts: Vec<Act>,
     pub(crate) wrong: Option<String>,
     /// If it was known as a whole: its id, and what it was.
-    pub(crate) whole: Option<(RequestId, Whole)>,
+    pub(crate) whole: Option<(RequestId, ConditionalTxn)>,
     /// An answer to it was lost.
     pub(crate) doubted: bool,
 }

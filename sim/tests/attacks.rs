@@ -8,7 +8,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, RetryReason, Router, ScanRequest, TxnOptions, TxnResult};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{BatchOp, Compare, Key, KeySpan, OneShot, Outcome, RequestId, Strength, Wait, Whole, Write, keys};
+use flotilla_types::{
+    BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, KeySpan, Outcome, RequestId, Strength, Wait, Write, keys,
+};
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -43,7 +45,7 @@ fn id(cluster: &mut Cluster, born_later_ms: u64) -> RequestId {
     RequestId::new(now.wall / 1_000_000 + born_later_ms, 77, 7)
 }
 
-fn transact(cluster: &mut Cluster, gateway: u64, id: RequestId, whole: &Whole) -> Pending<TxnResult> {
+fn transact(cluster: &mut Cluster, gateway: u64, id: RequestId, whole: &ConditionalTxn) -> Pending<TxnResult> {
     let whole = whole.clone();
     let call = move |router: Router, deadline| async move { router.transact(id, &whole, deadline).await };
     // If it is down, through another one.
@@ -62,9 +64,9 @@ fn counter(cluster: &mut Cluster, name: &str) -> i64 {
     row.map_or(0, |row| i64::from_be_bytes(row.value[..].try_into().unwrap()))
 }
 
-fn both() -> Whole {
-    let then = vec![OneShot::Increment(key("a"), 1), OneShot::Increment(key("z"), 1)];
-    Whole { then, ..Whole::default() }
+fn both() -> ConditionalTxn {
+    let then = vec![ConditionalOp::Increment(key("a"), 1), ConditionalOp::Increment(key("z"), 1)];
+    ConditionalTxn { success: then, ..ConditionalTxn::default() }
 }
 
 #[test]
@@ -129,9 +131,9 @@ fn copies(seed: u64) {
     for round in 0..6 {
         // What has comparisons is known again by its record, what has none by its versions.
         let compares = vec![Compare { key: key("guard"), expected: Some(Bytes::from_static(b"x")) }];
-        let whole = if roll(2) == 0 { both() } else { Whole { compares, ..both() } };
+        let whole = if roll(2) == 0 { both() } else { ConditionalTxn { compares, ..both() } };
         let id = id(&mut cluster, 0);
-        let id = RequestId::new(id.born_ms(), 77, round);
+        let id = RequestId::new(id.issued_ms(), 77, round);
         let mut calls: Vec<_> =
             (0..=roll(3)).map(|_| (roll(4000), 1 + roll(3))).map(|(at, gateway)| (at, Some(gateway))).collect();
         // One gateway dies or loses its way to a leader, at some step.
@@ -217,10 +219,10 @@ fn two_answers_to_one_request_name_the_same_branch() {
     };
     let _holder = cluster.start(1, LONG, hold).unwrap();
     cluster.run_for(Duration::from_millis(40));
-    let whole = Whole {
+    let whole = ConditionalTxn {
         compares: vec![Compare { key: key("a"), expected: Some(Bytes::from_static(b"x")) }],
-        then: vec![OneShot::Increment(key("z"), 1)],
-        otherwise: Vec::new(),
+        success: vec![ConditionalOp::Increment(key("z"), 1)],
+        failure: Vec::new(),
     };
     let first = transact(&mut cluster, 2, id, &whole);
     cluster.run_for(Duration::from_millis(40));
@@ -249,8 +251,8 @@ fn a_request_that_is_too_old_to_be_known_is_not_tried_again_and_again() {
         cluster.run_for(Duration::from_secs(1));
     }
     // Twice the same key: step by step.
-    let steps = ["a", "z", "z"].map(|name| OneShot::Write(key(name), Some(Bytes::from_static(b"old")))).to_vec();
-    let (began, whole) = (cluster.now(), Whole { then: steps, ..Whole::default() });
+    let steps = ["a", "z", "z"].map(|name| ConditionalOp::Write(key(name), Some(Bytes::from_static(b"old")))).to_vec();
+    let (began, whole) = (cluster.now(), ConditionalTxn { success: steps, ..ConditionalTxn::default() });
     let asked = transact(&mut cluster, 1, old, &whole);
     let told = wait(&mut cluster, &asked).unwrap();
     assert!(matches!(told, Err(KvError::Ambiguous { .. })), "{told:?}");

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnOptions};
 use flotilla_sim::Cluster;
-use flotilla_types::{BatchOp, Compare, Key, OneShot, Wait, Whole, Write, WriteResult, keys};
+use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, Wait, Write, WriteResult, keys};
 
 /// From one datacenter to another; there and back is twice that.
 const ONE_WAY: Duration = Duration::from_millis(10);
@@ -75,8 +75,8 @@ fn value(round: usize) -> Bytes {
     Bytes::from(format!("{round:0100}"))
 }
 
-fn puts(keys: Vec<Key>, round: usize) -> Vec<OneShot> {
-    keys.into_iter().map(|key| OneShot::Write(key, Some(value(round)))).collect()
+fn puts(keys: Vec<Key>, round: usize) -> Vec<ConditionalOp> {
+    keys.into_iter().map(|key| ConditionalOp::Write(key, Some(value(round)))).collect()
 }
 
 impl Deed {
@@ -87,17 +87,27 @@ impl Deed {
             Self::BatchOverRanges | Self::BatchAgainAtOnce => batch(router, far(), round, deadline).await,
             Self::ComparedInOneRange => {
                 let compares = vec![Compare { key: key(RANGES[0], 99), expected: None }];
-                transact(router, Whole { compares, then: puts(close(), round), ..Whole::default() }, deadline).await
+                transact(
+                    router,
+                    ConditionalTxn { compares, success: puts(close(), round), ..ConditionalTxn::default() },
+                    deadline,
+                )
+                .await
             }
             Self::ReadsBeside => {
-                let gets = RANGES[1..].iter().map(|range| OneShot::Get(key(range, 99)));
+                let gets = RANGES[1..].iter().map(|range| ConditionalOp::Get(key(range, 99)));
                 let then = gets.chain(puts(far(), round)).collect();
-                transact(router, Whole { then, ..Whole::default() }, deadline).await
+                transact(router, ConditionalTxn { success: then, ..ConditionalTxn::default() }, deadline).await
             }
             Self::ComparedOverRanges => {
                 let compare = |range: &&str| Compare { key: key(range, 99), expected: None };
                 let compares = RANGES[1..].iter().map(compare).collect();
-                transact(router, Whole { compares, then: puts(far(), round), ..Whole::default() }, deadline).await
+                transact(
+                    router,
+                    ConditionalTxn { compares, success: puts(far(), round), ..ConditionalTxn::default() },
+                    deadline,
+                )
+                .await
             }
             Self::InteractiveOnePut => interactive(router, vec![key(RANGES[0], 0)], round, deadline).await,
             Self::InteractiveTenPuts => interactive(router, far(), round, deadline).await,
@@ -116,10 +126,10 @@ async fn batch(router: &Router, keys: Vec<Key>, round: usize, deadline: Duration
     write(router, Write::Batch { ops }, deadline).await
 }
 
-async fn transact(router: &Router, whole: Whole, deadline: Duration) -> Result<(), KvError> {
+async fn transact(router: &Router, whole: ConditionalTxn, deadline: Duration) -> Result<(), KvError> {
     let done = router.transact(router.request_id()?, &whole, deadline).await?;
     assert!(done.held, "its comparisons hold");
-    assert_eq!(done.rows.len(), whole.then.len(), "one try did it");
+    assert_eq!(done.rows.len(), whole.success.len(), "one try did it");
     Ok(())
 }
 

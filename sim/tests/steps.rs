@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig, TxnHandle, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{Key, OneShot, Outcome, RequestId, Wait, Whole, keys};
+use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Wait, keys};
 
 const LONG: Duration = Duration::from_secs(20);
 /// After the answer it is gone on for so many steps: what follows behind the client's back is disturbed, too.
@@ -184,10 +184,10 @@ impl Case {
         answered
     }
 
-    fn whole(&mut self, keys: &[Key; 2]) -> (RequestId, Whole) {
+    fn whole(&mut self, keys: &[Key; 2]) -> (RequestId, ConditionalTxn) {
         let id = self.ask_on(|router, _| async move { router.request_id() });
-        let then = keys.iter().map(|key| OneShot::Increment(key.clone(), 1)).collect();
-        (id, Whole { then, ..Whole::default() })
+        let then = keys.iter().map(|key| ConditionalOp::Increment(key.clone(), 1)).collect();
+        (id, ConditionalTxn { success: then, ..ConditionalTxn::default() })
     }
 
     /// Asks until somebody can answer: a node that has just started waits for its clock.
@@ -226,8 +226,8 @@ impl Case {
         let rows = self.ask_on(|router, deadline| {
             let keys = keys.clone();
             async move {
-                let then = keys.into_iter().map(OneShot::Get).collect();
-                let whole = Whole { then, ..Whole::default() };
+                let then = keys.into_iter().map(ConditionalOp::Get).collect();
+                let whole = ConditionalTxn { success: then, ..ConditionalTxn::default() };
                 Ok(router.transact(router.request_id()?, &whole, deadline).await?.rows)
             }
         });

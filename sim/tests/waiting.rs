@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, ScanRequest, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
-use flotilla_types::{BatchOp, Compare, Isolation, Key, KeySpan, OneShot, Strength, Wait, Whole, Write, keys};
+use flotilla_types::{
+    BatchOp, Compare, ConditionalOp, ConditionalTxn, Isolation, Key, KeySpan, Strength, Wait, Write, keys,
+};
 use futures::future::{BoxFuture, join};
 
 const LONG: Duration = Duration::from_secs(30);
@@ -93,8 +95,8 @@ fn waits_for_long<A, B>(
     for _ in 0..80 {
         let other = |router: Router, deadline: Duration| async move {
             let compares = vec![Compare { key: keys::user(b"a"), expected: None }];
-            let then = vec![OneShot::Write(keys::user(b"b"), Some(Bytes::from_static(b"1")))];
-            let whole = Whole { compares, then, ..Whole::default() };
+            let then = vec![ConditionalOp::Write(keys::user(b"b"), Some(Bytes::from_static(b"1")))];
+            let whole = ConditionalTxn { compares, success: then, ..ConditionalTxn::default() };
             router.transact(router.request_id()?, &whole, deadline).await.map(drop)
         };
         let done = cluster.start(3, LONG, other).unwrap();

@@ -274,7 +274,7 @@ pub fn scan(
         };
         let row = if seen { see(cursor.as_ref(), key, window)? } else { None };
         if let Some(row) = row {
-            bytes += row.weight();
+            bytes += row.size_bytes();
             result.rows.push(row);
         } else {
             skipped += 1;

@@ -544,7 +544,7 @@ fn encode_head(head: &LogHead) -> Vec<u8> {
     // Allocate the exact size, because raft-engine keeps this buffer in memory.
     let room =
         HEAD_BYTES + if birth.is_some() { BIRTH_BYTES } else { 0 } + if promise.is_some() { PROMISE_BYTES } else { 0 };
-    let mut record = RecordWriter::with_room(HEAD_VERSION, room).u64(replica.0);
+    let mut record = RecordWriter::with_capacity(HEAD_VERSION, room).u64(replica.0);
     record = record.u64(trunc.index.0).u64(trunc.term.0).u64(hard.term.0).u64(hard.vote.0).u64(hard.commit.0);
     record =
         record.u64(hard_last.index.0).u64(hard_last.term.0).u8(birth.is_some().into()).u8(promise.is_some().into());

@@ -27,7 +27,7 @@ impl Applied {
     /// Encodes the record.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let record = RecordWriter::with_room(VERSION, APPLIED_BYTES).u64(self.pos.index.0).u64(self.pos.term.0);
+        let record = RecordWriter::with_capacity(VERSION, APPLIED_BYTES).u64(self.pos.index.0).u64(self.pos.term.0);
         record.timestamp(self.closed).u64(self.sum).u8(u8::from(self.via_snapshot)).finish().into()
     }
 

@@ -436,7 +436,7 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
     let commit_id = RequestId([n; 16]);
     let txn = TxnMeta { id, anchor: key.clone(), anchored: at, min_ts: at, isolation, priority, commit_id };
     let value = (strength == Strength::Intent).then(|| Bytes::from_static(b"v"));
-    LockRecord { txn, ts: at, laid: at, seq: Seq(1), strength, value, history: Vec::new() }
+    LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength, value, history: Vec::new() }
 }
 
 /// Covers many key lengths, because the bloom filter prefix depends on the length of the physical key.

@@ -74,10 +74,10 @@ pub struct RangeDescriptor {
 
 /// A descriptor that breaks its invariants.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the descriptor of {range} is broken: {what}")]
+#[error("the descriptor of {range} is broken: {reason}")]
 pub struct DescriptorError {
     range: RangeId,
-    what: &'static str,
+    reason: &'static str,
 }
 
 impl RangeDescriptor {
@@ -91,20 +91,20 @@ impl RangeDescriptor {
     /// # Errors
     /// Says which invariant does not hold.
     pub fn validate(&self) -> Result<(), DescriptorError> {
-        let refuse = |what| Err(DescriptorError { range: self.range, what });
+        let reject = |reason| Err(DescriptorError { range: self.range, reason });
         if self.span.start >= self.span.end {
-            return refuse("its span is empty");
+            return reject("its span is empty");
         }
         let ids: BTreeSet<_> = self.replicas.iter().map(|r| r.replica).collect();
         let stores: BTreeSet<_> = self.replicas.iter().map(|r| r.store).collect();
         if ids.len() != self.replicas.len() || stores.len() != self.replicas.len() {
-            return refuse("two replicas share an id or a store");
+            return reject("two replicas share an id or a store");
         }
         if ids.last().is_some_and(|last| *last >= self.next_replica) {
-            return refuse("a replica id is not below next_replica");
+            return reject("a replica id is not below next_replica");
         }
         if !self.replicas.iter().any(|r| r.kind.votes_incoming()) {
-            return refuse("it has no voter");
+            return reject("it has no voter");
         }
         Ok(())
     }

@@ -41,13 +41,13 @@ impl RangeDescriptor {
         for _ in 0..count {
             let (replica, store) = (ReplicaId(record.u64()?), StoreId(record.u64()?));
             let Some(kind) = kind_from(record.u8()?) else {
-                return record.refuse("a replica is of an unknown kind");
+                return record.reject("a replica is of an unknown kind");
             };
             replicas.push(ReplicaDescriptor { replica, store, kind });
         }
         let descriptor = Self { range, span: KeySpan { start, end }, generation, replicas, next_replica };
         if descriptor.validate().is_err() {
-            return record.refuse("it breaks an invariant of descriptors");
+            return record.reject("it breaks an invariant of descriptors");
         }
         record.end()?;
         Ok(descriptor)

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::{Key, KeySpan, RangeDescriptor, RangeId, StoreId, Term, Timestamp, TxnRefusal};
+use crate::{Key, KeySpan, RangeDescriptor, RangeId, StoreId, Term, Timestamp, TxnRejection};
 
 /// What a range answers when it did not do what was asked. Unless it says `Ambiguous`, nothing was done and nothing
 /// will be.
@@ -40,20 +40,20 @@ pub enum RangeError {
         known: Vec<RangeDescriptor>,
     },
     /// The range has no quorum, or its proposals do not commit: asking again at once is no use.
-    #[error("{range} is unavailable: {why}")]
+    #[error("{range} is unavailable: {reason}")]
     RangeUnavailable {
         /// Which range.
         range: RangeId,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// The store does not serve for now: it just started, its clock is off, or its log disk is stalled.
-    #[error("{store} is not serving: {why}")]
+    #[error("{store} is not serving: {reason}")]
     StoreNotServing {
         /// Which store.
         store: StoreId,
         /// What is wrong.
-        why: String,
+        reason: String,
     },
     /// A queue is full.
     #[error("too many requests in {queue}; try again in {retry_after:?}")]
@@ -106,10 +106,10 @@ pub enum RangeError {
         range: RangeId,
     },
     /// The command was given to consensus and its outcome is not known here.
-    #[error("the outcome is unknown: {why}")]
+    #[error("the outcome is unknown: {reason}")]
     Ambiguous {
         /// What happened.
-        why: String,
+        reason: String,
     },
     /// The request was born so long ago that the range may have forgotten whether it was done.
     #[error("the request is too old: what was born before {floor} is not known to {range} any more")]
@@ -127,11 +127,11 @@ pub enum RangeError {
     },
     /// A transaction cannot do it as it stands.
     #[error(transparent)]
-    Txn(#[from] TxnRefusal),
+    Txn(#[from] TxnRejection),
     /// The request makes no sense; sending it again is no use.
-    #[error("{what}")]
+    #[error("{message}")]
     Invalid {
         /// What is wrong, and what would be right.
-        what: String,
+        message: String,
     },
 }

@@ -170,11 +170,11 @@ impl From<TxnId> for RequestId {
 }
 
 impl RequestId {
-    /// Builds an id from its three parts. Only the low 48 bits of `born_ms` and `instance` are kept.
+    /// Builds an id from its three parts. Only the low 48 bits of `issued_ms` and `instance` are kept.
     #[must_use]
-    pub fn new(born_ms: u64, instance: u64, counter: u32) -> Self {
+    pub fn new(issued_ms: u64, instance: u64, counter: u32) -> Self {
         let mut bytes = [0; 16];
-        bytes[..6].copy_from_slice(&born_ms.to_be_bytes()[2..]);
+        bytes[..6].copy_from_slice(&issued_ms.to_be_bytes()[2..]);
         bytes[6..12].copy_from_slice(&instance.to_be_bytes()[2..]);
         bytes[12..].copy_from_slice(&counter.to_be_bytes());
         Self(bytes)
@@ -182,7 +182,7 @@ impl RequestId {
 
     /// When the intention was born: cluster time in milliseconds since 1970.
     #[must_use]
-    pub fn born_ms(&self) -> u64 {
+    pub fn issued_ms(&self) -> u64 {
         let mut wide = [0; 8];
         wide[2..].copy_from_slice(&self.0[..6]);
         u64::from_be_bytes(wide)
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn a_request_id_keeps_its_birth() {
         let id = RequestId::new(1_790_000_000_123, 0xffff_1234_5678_9abc, 7);
-        assert_eq!(id.born_ms(), 1_790_000_000_123);
+        assert_eq!(id.issued_ms(), 1_790_000_000_123);
         assert_eq!(id.to_string().parse::<RequestId>(), Ok(id));
     }
 

@@ -31,12 +31,12 @@ pub use locality::{Locality, LocalityError, Tier};
 pub use protection::{Protection, Protections};
 pub use record::{RecordError, RecordReader, RecordWriter};
 pub use request::{
-    Admin, BatchOp, CLOSING_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt, ReplicaHash,
-    Reply, Row, ScanResult, TxnState, Write, WriteResult,
+    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
+    ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,
 };
 pub use txn::{
-    AbortCause, AbortedBy, Claim, Compare, EndKind, EndTxn, FinishedTxn, HISTORY_MAX, Increment, Isolation, LockRecord,
-    LockedBy, OneShot, Outcome, OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, Resolve,
-    ResolveTarget, Seq, SeqRange, Staged, Strength, TxnAnswer, TxnHeader, TxnMeta, TxnOp, TxnRecord, TxnRefusal,
-    TxnStatus, Wait, WaitsFor, Whole, is_ignored,
+    AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,
+    Increment, Isolation, LockRecord, LockedBy, Outcome, OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn,
+    RecordOp, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp,
+    TxnOpResult, TxnRecord, TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
 };

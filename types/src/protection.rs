@@ -45,7 +45,7 @@ impl Protections {
 
     /// The least timestamp that is protected in a span.
     #[must_use]
-    pub fn least(&self, span: &KeySpan) -> Option<Timestamp> {
+    pub fn min_timestamp(&self, span: &KeySpan) -> Option<Timestamp> {
         let here = self.list.iter().filter(|protection| protection.spans.iter().any(|other| other.overlaps(span)));
         here.map(|protection| protection.timestamp).min()
     }
@@ -76,7 +76,7 @@ impl Protections {
         let mut list = Vec::new();
         for _ in 0..record.u32()? {
             let Ok(id) = RequestId::try_from(record.bytes()?) else {
-                return record.refuse("an id has not 16 bytes");
+                return record.reject("an id has not 16 bytes");
             };
             let (timestamp, expires) = (record.timestamp()?, record.timestamp()?);
             let owner = String::from_utf8_lossy(record.bytes()?).into_owned();
@@ -85,7 +85,7 @@ impl Protections {
                 let (start, end) = (Key::new(record.bytes()?.to_vec()), Key::new(record.bytes()?.to_vec()));
                 match KeySpan::new(start, end) {
                     Ok(span) => spans.push(span),
-                    Err(_) => return record.refuse("a span is empty"),
+                    Err(_) => return record.reject("a span is empty"),
                 }
             }
             list.push(Protection { id, spans, timestamp, expires, owner });
@@ -117,15 +117,15 @@ mod tests {
         let record = some().encode();
         let span =
             |from: &str, to: &str| KeySpan { start: keys::user(from.as_bytes()), end: keys::user(to.as_bytes()) };
-        let least = |as_of, span| {
+        let min_timestamp = |as_of, span| {
             let protections = Protections::decode(&record, Timestamp::from_wall(as_of)).unwrap();
-            protections.least(&span).map(|at| at.wall)
+            protections.min_timestamp(&span).map(|at| at.wall)
         };
-        assert_eq!(least(10, span("a", "b")), Some(5));
-        assert_eq!(least(10, span("a", "z")), Some(3));
-        assert_eq!(least(10, span("d", "z")), None);
-        assert_eq!(least(49, span("a", "z")), Some(3));
-        assert_eq!(least(50, span("a", "z")), Some(5));
+        assert_eq!(min_timestamp(10, span("a", "b")), Some(5));
+        assert_eq!(min_timestamp(10, span("a", "z")), Some(3));
+        assert_eq!(min_timestamp(10, span("d", "z")), None);
+        assert_eq!(min_timestamp(49, span("a", "z")), Some(3));
+        assert_eq!(min_timestamp(50, span("a", "z")), Some(5));
     }
 
     #[test]

@@ -6,10 +6,10 @@ use crate::Timestamp;
 
 /// A record that cannot be read. Below raft this stops the replica; it is never skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a {record} record cannot be read: {what}")]
+#[error("a {record} record cannot be read: {reason}")]
 pub struct RecordError {
     record: &'static str,
-    what: &'static str,
+    reason: &'static str,
 }
 
 /// Most records are shorter.
@@ -23,13 +23,13 @@ impl RecordWriter {
     /// Starts with the version byte.
     #[must_use]
     pub fn new(version: u8) -> Self {
-        Self::with_room(version, SMALL)
+        Self::with_capacity(version, SMALL)
     }
 
     /// The same, with room for so many bytes that follow: a long record is not moved while it grows, and one that fills its room becomes
     /// `Bytes` as it is.
     #[must_use]
-    pub fn with_room(version: u8, bytes: usize) -> Self {
+    pub fn with_capacity(version: u8, bytes: usize) -> Self {
         let mut record = Vec::with_capacity(1 + bytes);
         record.push(version);
         Self(record)
@@ -92,8 +92,8 @@ impl<'a> RecordReader<'a> {
     pub fn new(record: &'static str, version: u8, bytes: &'a [u8]) -> Result<Self, RecordError> {
         match bytes.split_first() {
             Some((found, rest)) if *found == version => Ok(Self { record, rest }),
-            Some(_) => Err(RecordError { record, what: "it was written by another version" }),
-            None => Err(RecordError { record, what: "it is empty" }),
+            Some(_) => Err(RecordError { record, reason: "it was written by another version" }),
+            None => Err(RecordError { record, reason: "it is empty" }),
         }
     }
 
@@ -101,13 +101,13 @@ impl<'a> RecordReader<'a> {
     ///
     /// # Errors
     /// Always, or the record is damaged.
-    pub fn refuse<T>(&self, what: &'static str) -> Result<T, RecordError> {
-        Err(RecordError { record: self.record, what })
+    pub fn reject<T>(&self, reason: &'static str) -> Result<T, RecordError> {
+        Err(RecordError { record: self.record, reason })
     }
 
     fn chunk<const N: usize>(&mut self) -> Result<[u8; N], RecordError> {
         let Some((chunk, rest)) = self.rest.split_first_chunk::<N>() else {
-            return self.refuse("it is cut short");
+            return self.reject("it is cut short");
         };
         self.rest = rest;
         Ok(*chunk)
@@ -145,7 +145,7 @@ impl<'a> RecordReader<'a> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            _ => self.refuse("a flag is neither 0 nor 1"),
+            _ => self.reject("a flag is neither 0 nor 1"),
         }
     }
 
@@ -164,7 +164,7 @@ impl<'a> RecordReader<'a> {
     pub fn bytes(&mut self) -> Result<&'a [u8], RecordError> {
         let length = self.u32()? as usize;
         let Some((bytes, rest)) = self.rest.split_at_checked(length) else {
-            return self.refuse("it is cut short");
+            return self.reject("it is cut short");
         };
         self.rest = rest;
         Ok(bytes)
@@ -175,6 +175,6 @@ impl<'a> RecordReader<'a> {
     /// # Errors
     /// Bytes follow.
     pub fn end(self) -> Result<(), RecordError> {
-        if self.rest.is_empty() { Ok(()) } else { self.refuse("bytes follow its end") }
+        if self.rest.is_empty() { Ok(()) } else { self.reject("bytes follow its end") }
     }
 }

@@ -10,13 +10,14 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    AbortedBy, Generation, Increment, Key, KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor, RangeId, RecordOp,
-    ReplicaId, RequestId, Resolve, Staged, StoreId, Timestamp, TxnAnswer, TxnHeader, TxnOp, TxnStatus, WaitsFor, Whole,
+    AbortedBy, ConditionalTxn, Generation, Increment, Key, KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor,
+    RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult,
+    TxnStatus, WaitsFor,
 };
 
 /// How far behind its clock a leader closes timestamps: what is older may be read at any replica, and a transaction that lives
 /// longer writes at a later timestamp than it read.
-pub const CLOSING_LAG: Duration = Duration::from_secs(3);
+pub const CLOSED_TIMESTAMP_LAG: Duration = Duration::from_secs(3);
 
 /// A request to one range.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -145,7 +146,7 @@ pub enum Write {
     /// Adds to a counter.
     Increment(Increment),
     /// A transaction that is known as a whole.
-    Whole(Box<Whole>),
+    ConditionalTxn(Box<ConditionalTxn>),
     /// Records a descriptor under its meta key unless a newer one is there already. Used by ranges to keep the
     /// addressing records true; idempotent.
     PutMeta {
@@ -244,7 +245,7 @@ pub struct Row {
 impl Row {
     /// Bytes of its key and value.
     #[must_use]
-    pub fn weight(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         (self.key.as_bytes().len() + self.value.len()) as u64
     }
 }
@@ -272,9 +273,9 @@ pub enum WriteResult {
     /// A counter's value after the addition.
     Number(i64),
     /// A transaction that is known as a whole.
-    Whole {
+    ConditionalTxn {
         /// Whether all comparisons held, and so which branch was done; `None` if it had none, or if nobody knows any more.
-        held: Option<bool>,
+        succeeded: Option<bool>,
         /// What its steps returned; `None` if an earlier try of the same request had done it.
         rows: Option<Vec<Option<Row>>>,
     },
@@ -323,7 +324,7 @@ pub enum Reply {
     /// To `Command::Txn`.
     Txn {
         /// What was read or done.
-        answer: TxnAnswer,
+        result: TxnOpResult,
         /// The transaction commits at or above, if it laid locks.
         locked: Option<Timestamp>,
     },
@@ -340,7 +341,7 @@ pub enum Reply {
         /// `None`: no record, and none can come any more, so that what became of it is not known here.
         status: Option<TxnState>,
         /// What it waits for, as far as is known here.
-        on: Vec<WaitsFor>,
+        waits_for: Vec<WaitsFor>,
     },
     /// To `RecordOp::Collect`.
     Collected,
@@ -368,7 +369,7 @@ pub enum TxnState {
         /// How.
         outcome: Outcome,
         /// Of a conditional transaction, where that is known: whether its comparisons held.
-        held: Option<bool>,
+        succeeded: Option<bool>,
         /// If others aborted it, and that is known: who, and why.
         aborted_by: Option<AbortedBy>,
     },
@@ -388,7 +389,7 @@ impl From<TxnStatus> for TxnState {
             TxnStatus::Pending => Self::Open { recorded: true },
             TxnStatus::Staging(staged) => Self::Staging(staged),
             TxnStatus::Committed(at) => {
-                Self::Ended { outcome: Outcome::Committed { at }, held: None, aborted_by: None }
+                Self::Ended { outcome: Outcome::Committed { at }, succeeded: None, aborted_by: None }
             }
         }
     }
@@ -412,12 +413,12 @@ impl Command {
     /// The timestamp of a read of the past, or the least one that will do. Nothing there is uncertain, and whoever reads has
     /// written nothing: any replica may answer that has everything up to there.
     #[must_use]
-    pub fn past(&self) -> Option<Timestamp> {
+    pub fn historical_timestamp(&self) -> Option<Timestamp> {
         match self {
             // A pledge binds the leaseholder, whatever its timestamp.
             Self::Read { read: Read::Protect { .. }, .. } => None,
             Self::Read { at: ReadAt::Timestamp { timestamp, limit }, .. } if timestamp == limit => Some(*timestamp),
-            Self::Txn { header, op: TxnOp::Get { lock: None, .. } | TxnOp::Scan { .. } } if header.past => {
+            Self::Txn { header, op: TxnOp::Get { lock: None, .. } | TxnOp::Scan { .. } } if header.historical => {
                 Some(header.read)
             }
             _ => None,
@@ -437,7 +438,7 @@ impl Write {
             | Self::PutMeta { key, .. } => Some(KeySpan::point(key.clone())),
             Self::DeleteRange { span, .. } => Some(span.clone()),
             Self::Batch { ops } => hull(ops.iter().map(BatchOp::key)),
-            Self::Whole(whole) => hull(whole.keys()),
+            Self::ConditionalTxn(whole) => hull(whole.keys()),
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
-use flotilla_proto::v1::{self, outcome_response, txn_request::Step, txn_response::Answer};
+use flotilla_proto::v1::{self, outcome_response, txn_request::Step, txn_response::Reply};
 use flotilla_types::Timestamp;
 
 use super::{Conversation, OpenTxn, Wait};
@@ -105,7 +105,7 @@ impl Conversation {
         let time = left.min(usual.max(self.began.elapsed().min(left / 2)));
         let commit = v1::TxnCommit { failures: self.failures };
         let (error, lost) = match self.ask(Step::Commit(commit), Wait::Block, time).await {
-            Ok(Answer::Committed(committed)) => {
+            Ok(Reply::Committed(committed)) => {
                 let message = "the transaction has been committed".to_owned();
                 self.over = Some(self.refusal(Reason::TxnFailed, message));
                 // It may be as old as the transaction, or the past that was read: what time it is now it does not tell.

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_proto::reason::{DOMAIN, Reason};
 use flotilla_proto::v1::kv_client::KvClient;
-use flotilla_proto::v1::{self, txn_request::Step, txn_response::Answer as StepAnswer};
+use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply as StepAnswer};
 use flotilla_types::{Isolation, Priority, Timestamp, milliseconds};
 use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
@@ -173,7 +173,7 @@ impl Client {
             isolation: v1::Isolation::from(options.isolation).into(),
             priority: v1::Priority::from(options.priority).into(),
             strict: options.strict,
-            token: options.token.map(Into::into),
+            causality_token: options.token.map(Into::into),
             at: if let Some(Past::At(at)) = options.past { Some(at.into()) } else { None },
             durable_locks: options.durable_locks,
             staleness_ms: match options.past {
@@ -218,7 +218,7 @@ async fn open(mut kv: KvClient<Channel>, first: v1::TxnRequest) -> Result<Respon
     let (steps, requests) = mpsc::channel(1);
     steps.try_send(first).map_err(|error| Status::internal(error.to_string()))?;
     let mut answers = kv.txn(ReceiverStream::new(requests)).await?.into_inner();
-    match answers.message().await?.and_then(|response| response.answer) {
+    match answers.message().await?.and_then(|response| response.reply) {
         Some(StepAnswer::Begun(_)) => Ok(Response::new(Opened { steps, answers })),
         Some(StepAnswer::Failure(failure)) => Err(status(&failure)),
         Some(_) => Err(Status::unimplemented("a begin was answered by something else")),
@@ -296,7 +296,7 @@ impl Conversation {
         if let Some(handle) = response.handle {
             self.handle = Some(TxnHandle::new(handle));
         }
-        let Some(answer) = response.answer else { return Err(self.strange()) };
+        let Some(answer) = response.reply else { return Err(self.strange()) };
         self.unanswered = false;
         match answer {
             StepAnswer::Failure(failure) => Err(self.failed(failure)),
@@ -317,12 +317,12 @@ impl Conversation {
         }
         match judged {
             Error::Refused { reason, message, node, retry_after, .. }
-                if failure.key.is_some() || failure.other.is_some() =>
+                if failure.key.is_some() || failure.other_txn_id.is_some() =>
             {
                 if self.contended.len() < CONTENDED_MAX && self.redoable {
                     self.contended.extend(failure.key.clone());
                 }
-                let conflict = Some(Box::new(Conflict { key: failure.key, other: failure.other }));
+                let conflict = Some(Box::new(Conflict { key: failure.key, other: failure.other_txn_id }));
                 Error::Refused { reason, message, node, retry_after, conflict }
             }
             other => other,

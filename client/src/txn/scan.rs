@@ -1,6 +1,6 @@
 //! Reading many rows within a transaction, chunk by chunk.
 
-use flotilla_proto::v1::{self, txn_request::Step, txn_response::Answer};
+use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 
 use super::Txn;
 use crate::kv::timestamp;
@@ -74,7 +74,7 @@ impl TxnScan {
         };
         let rows_max = if self.rows_max == 0 { u64::MAX } else { self.rows_max };
         let take = |answer| match answer {
-            Answer::Scan(chunk) if chunk.rows.len() as u64 <= rows_max => Some(chunk),
+            Reply::Scan(chunk) if chunk.rows.len() as u64 <= rows_max => Some(chunk),
             _ => None,
         };
         let chunk = self.txn.ask(Step::Scan(step), take).await?;

@@ -1,7 +1,7 @@
 //! What can be done within a transaction. All steps see what earlier ones wrote.
 
 use bytes::Bytes;
-use flotilla_proto::v1::{self, txn_request::Step, txn_response::Answer};
+use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 
 use super::{Txn, TxnScan, Wait};
 use crate::kv::timestamp;
@@ -72,8 +72,8 @@ impl Txn {
 
     async fn read(&self, key: Bytes, lock: v1::LockStrength) -> Result<Option<Value>, Error> {
         let take = |answer| match answer {
-            Answer::Value(found) => {
-                let written = timestamp(found.written.as_ref());
+            Reply::Value(found) => {
+                let written = timestamp(found.written_at.as_ref());
                 Some(found.value.map(|value| Value { value, written }))
             }
             _ => None,
@@ -110,7 +110,7 @@ impl Txn {
     pub async fn delete_range(&self, span: Span) -> Result<u64, Error> {
         let delete = v1::TxnDeleteRange { start: span.start, end: span.end };
         let take = |answer| match answer {
-            Answer::Deleted(keys) => Some(keys),
+            Reply::Deleted(keys) => Some(keys),
             _ => None,
         };
         self.ask(Step::DeleteRange(delete), take).await
@@ -128,8 +128,8 @@ impl Txn {
     ) -> Result<Compared, Error> {
         let set = v1::TxnCompareAndSet { key: key.into(), expected, new };
         let take = |answer| match answer {
-            Answer::Compared(v1::TxnCompared { swapped: true, .. }) => Some(Compared::Set),
-            Answer::Compared(v1::TxnCompared { swapped: false, actual }) => Some(Compared::Met(actual)),
+            Reply::Compared(v1::TxnCompared { swapped: true, .. }) => Some(Compared::Set),
+            Reply::Compared(v1::TxnCompared { swapped: false, actual }) => Some(Compared::Met(actual)),
             _ => None,
         };
         self.ask(Step::CompareAndSet(set), take).await
@@ -141,7 +141,7 @@ impl Txn {
     /// `INVALID` if the value is no counter, or would not fit; else see [`Txn`] and [`Error`].
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64, Error> {
         let take = |answer| match answer {
-            Answer::Number(value) => Some(value),
+            Reply::Number(value) => Some(value),
             _ => None,
         };
         self.ask(Step::Increment(v1::TransactIncrement { key: key.into(), by }), take).await
@@ -178,7 +178,7 @@ impl Txn {
     /// A step that is answered by its being done.
     pub(super) async fn just(&self, step: Step) -> Result<(), Error> {
         let take = |answer| match answer {
-            Answer::Done(v1::TxnDone {}) => Some(()),
+            Reply::Done(v1::TxnDone {}) => Some(()),
             _ => None,
         };
         self.ask(step, take).await

@@ -19,7 +19,7 @@ impl Kv for Node {
         self.serve("get", None, |world| {
             let found = world.rows.get(&key).cloned();
             let written = found.as_ref().map(|(_, written)| *written);
-            v1::GetResponse { value: found.map(|(value, _)| value), written, timestamp: Some(world.now()) }
+            v1::GetResponse { value: found.map(|(value, _)| value), written_at: written, timestamp: Some(world.now()) }
         })
         .await
     }
@@ -166,11 +166,15 @@ impl Kv for Node {
     }
 
     async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
-        let v1::TransactRequest { compare, then, otherwise, request_id, .. } = request.into_inner();
+        let v1::TransactRequest { compare, success: then, failure: otherwise, request_id, .. } = request.into_inner();
         let id = request_id.clone();
         let answer = self.serve("transact", id.as_ref(), |world| {
             if let Some((id, held)) = request_id.as_ref().and_then(|id| Some((id, *world.branches.get(id)?))) {
-                return Ok(v1::TransactResponse { held, results: Vec::new(), timestamp: world.done.get(id).copied() });
+                return Ok(v1::TransactResponse {
+                    succeeded: held,
+                    results: Vec::new(),
+                    timestamp: world.done.get(id).copied(),
+                });
             }
             let held = compare.iter().all(|compare| world.value(&compare.key) == compare.expected);
             let (now, mut results, mut wrote) = (world.now(), Vec::new(), false);
@@ -202,7 +206,7 @@ impl Kv for Node {
                 world.done.insert(id.clone(), now);
                 world.branches.insert(id, held);
             }
-            Ok(v1::TransactResponse { held, results, timestamp: Some(now) })
+            Ok(v1::TransactResponse { succeeded: held, results, timestamp: Some(now) })
         });
         answer.await?.into_inner().map(Response::new)
     }

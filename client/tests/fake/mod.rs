@@ -219,12 +219,12 @@ struct Node {
 }
 
 fn refusal(reason: Reason) -> Status {
-    let details = ErrorDetails::with_error_info(reason.word(), "flotilla", HashMap::new());
+    let details = ErrorDetails::with_error_info(reason.as_str(), "flotilla", HashMap::new());
     Status::with_error_details(reason.code(), format!("refused: {reason}"), details)
 }
 
 fn crowded() -> Status {
-    let metadata = HashMap::from([("whole_node".to_owned(), "true".to_owned())]);
+    let metadata = HashMap::from([("node_wide".to_owned(), "true".to_owned())]);
     let mut details = ErrorDetails::with_error_info("OVERLOADED", "flotilla", metadata);
     details.set_retry_info(Some(CROWDED));
     Status::with_error_details(Reason::Overloaded.code(), "too many requests", details)
@@ -267,7 +267,7 @@ impl Node {
             std::future::pending::<()>().await;
         }
         let mut response = Response::new(answer);
-        self.leaders().iter().for_each(|leader| leader.tell(response.metadata_mut()));
+        self.leaders().iter().for_each(|leader| leader.write_to(response.metadata_mut()));
         Ok(response)
     }
 }

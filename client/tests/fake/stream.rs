@@ -1,8 +1,8 @@
 //! Many operations over one stream: each is done as by the method of its name. One that loses its answer takes the stream with it.
 
 use flotilla_client::messages::kv_server::Kv;
-use flotilla_client::messages::stream_answer::Answer;
 use flotilla_client::messages::stream_operation::Operation;
+use flotilla_client::messages::stream_result::Reply;
 use flotilla_client::messages::{self as v1, StreamOperation};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -33,7 +33,7 @@ pub(super) fn converse(
                 Some(done) = running.join_next() => match done.unwrap() {
                     Ok(answer) => {
                         let leaders = node.leaders();
-                        drop(to.send(Ok(v1::StreamResponse { answers: vec![answer], leaders })).await);
+                        drop(to.send(Ok(v1::StreamResponse { results: vec![answer], leaders })).await);
                     }
                     // Ended in good order, without an answer.
                     Err(status) if status.code() == Code::Ok => return,
@@ -48,21 +48,21 @@ pub(super) fn converse(
 
 async fn one(
     node: Node,
-    StreamOperation { number, operation, .. }: StreamOperation,
-) -> Result<v1::StreamAnswer, Status> {
+    StreamOperation { operation_id: number, operation, .. }: StreamOperation,
+) -> Result<v1::StreamResult, Status> {
     let answered = match operation.unwrap() {
-        Operation::Get(asked) => inner(node.get(Request::new(asked)).await, Answer::Get),
-        Operation::Put(asked) => inner(node.put(Request::new(asked)).await, Answer::Put),
-        Operation::Delete(asked) => inner(node.delete(Request::new(asked)).await, Answer::Delete),
+        Operation::Get(asked) => inner(node.get(Request::new(asked)).await, Reply::Get),
+        Operation::Put(asked) => inner(node.put(Request::new(asked)).await, Reply::Put),
+        Operation::Delete(asked) => inner(node.delete(Request::new(asked)).await, Reply::Delete),
         Operation::CompareAndSwap(asked) => {
-            inner(node.compare_and_swap(Request::new(asked)).await, Answer::CompareAndSwap)
+            inner(node.compare_and_swap(Request::new(asked)).await, Reply::CompareAndSwap)
         }
-        Operation::Batch(asked) => inner(node.batch(Request::new(asked)).await, Answer::Batch),
-        Operation::Increment(asked) => inner(node.increment(Request::new(asked)).await, Answer::Increment),
-        Operation::Transact(asked) => inner(node.transact(Request::new(asked)).await, Answer::Transact),
+        Operation::Batch(asked) => inner(node.batch(Request::new(asked)).await, Reply::Batch),
+        Operation::Increment(asked) => inner(node.increment(Request::new(asked)).await, Reply::Increment),
+        Operation::Transact(asked) => inner(node.transact(Request::new(asked)).await, Reply::Transact),
     };
     let answer = answered.or_else(|status| match status.get_details_error_info() {
-        Some(info) => Ok(Answer::Failure(v1::StreamFailure {
+        Some(info) => Ok(Reply::Failure(v1::StreamFailure {
             code: status.code().into(),
             reason: info.reason,
             message: status.message().to_owned(),
@@ -70,13 +70,13 @@ async fn one(
                 .get_details_retry_info()
                 .and_then(|info| info.retry_delay)
                 .map(|after| after.as_millis() as u64),
-            whole_node: info.metadata.contains_key("whole_node"),
+            node_wide: info.metadata.contains_key("node_wide"),
         })),
         None => Err(status),
     })?;
-    Ok(v1::StreamAnswer { number, answer: Some(answer) })
+    Ok(v1::StreamResult { operation_id: number, reply: Some(answer) })
 }
 
-fn inner<T>(answered: Result<Response<T>, Status>, answer: fn(T) -> Answer) -> Result<Answer, Status> {
+fn inner<T>(answered: Result<Response<T>, Status>, answer: fn(T) -> Reply) -> Result<Reply, Status> {
     answered.map(|response| answer(response.into_inner()))
 }

@@ -6,7 +6,7 @@ use std::sync::MutexGuard;
 
 use bytes::Bytes;
 use flotilla_client::Reason;
-use flotilla_client::messages::{self as v1, txn_request::Step, txn_response::Answer};
+use flotilla_client::messages::{self as v1, txn_request::Step, txn_response::Reply};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -100,26 +100,26 @@ impl Session {
         let answer = answer.unwrap_or_else(|reason| {
             self.failed |= !matches!(reason, Reason::Locked | Reason::Invalid);
             self.failures += 1;
-            let (reason, message) = (reason.word().to_owned(), "refused".to_owned());
-            Answer::Failure(v1::TxnFailure { reason, message, key: Some("met".into()), other: None })
+            let (reason, message) = (reason.as_str().to_owned(), "refused".to_owned());
+            Reply::Failure(v1::TxnFailure { reason, message, key: Some("met".into()), other_txn_id: None })
         });
         let handle = self.locked.then(|| self.id.clone());
-        Some(Ok(v1::TxnResponse { answer: Some(answer), handle }))
+        Some(Ok(v1::TxnResponse { reply: Some(answer), handle }))
     }
 
-    fn work(&mut self, world: &mut MutexGuard<'_, World>, step: Step) -> Result<Answer, Reason> {
-        let done = Ok(Answer::Done(v1::TxnDone {}));
+    fn work(&mut self, world: &mut MutexGuard<'_, World>, step: Step) -> Result<Reply, Reason> {
+        let done = Ok(Reply::Done(v1::TxnDone {}));
         let point = |key: &Bytes| (Bound::Included(key.clone()), Bound::Included(key.clone()));
         if self.failed && !matches!(step, Step::RollbackTo(_) | Step::Rollback(_)) {
             return Err(Reason::TxnFailed);
         }
         match step {
-            Step::Begin(_) => Ok(Answer::Begun(v1::TxnBegun { txn_id: self.id.clone() })),
+            Step::Begin(_) => Ok(Reply::Begun(v1::TxnBegun { txn_id: self.id.clone() })),
             Step::Get(get) => {
                 self.locked |= get.lock != 0;
                 let row = self.read(world, point(&get.key)).pop();
                 let written = row.as_ref().and_then(|row| row.timestamp);
-                Ok(Answer::Value(v1::TxnValue { value: row.map(|row| row.value), written }))
+                Ok(Reply::Value(v1::TxnValue { value: row.map(|row| row.value), written_at: written }))
             }
             Step::Put(put) => {
                 self.write(put.key, Some(put.value));
@@ -144,14 +144,14 @@ impl Session {
                     false => [&last.key[..], b"\0"].concat().into(),
                 };
                 let resume = rows.last().filter(|_| more).map(next);
-                Ok(Answer::Scan(v1::ScanResponse { rows, resume, timestamp: Some(world.now()) }))
+                Ok(Reply::Scan(v1::ScanResponse { rows, resume, timestamp: Some(world.now()) }))
             }
             Step::DeleteRange(delete) => {
                 let end = delete.end.map_or(Bound::Unbounded, Bound::Excluded);
                 let rows = self.read(world, (Bound::Included(delete.start), end));
                 let count = rows.len() as u64;
                 rows.into_iter().for_each(|row| self.write(row.key, None));
-                Ok(Answer::Deleted(count))
+                Ok(Reply::Deleted(count))
             }
             Step::CompareAndSet(set) => {
                 let actual = self.read(world, point(&set.key)).pop().map(|row| row.value);
@@ -159,13 +159,13 @@ impl Session {
                 if swapped {
                     self.write(set.key, set.new);
                 }
-                Ok(Answer::Compared(v1::TxnCompared { swapped, actual: actual.filter(|_| !swapped) }))
+                Ok(Reply::Compared(v1::TxnCompared { swapped, actual: actual.filter(|_| !swapped) }))
             }
             Step::Increment(v1::TransactIncrement { key, by }) => {
                 let value = self.read(world, point(&key)).pop().map(|row| row.value);
                 let sum = number(value.as_ref()).map_err(|_| Reason::Invalid)? + by;
                 self.write(key, Some(Bytes::copy_from_slice(&sum.to_be_bytes())));
-                Ok(Answer::Number(sum))
+                Ok(Reply::Number(sum))
             }
             Step::Savepoint(name) => {
                 self.savepoints.push((name, self.writes.clone()));
@@ -214,7 +214,7 @@ impl Session {
         self.writes.insert(key, value);
     }
 
-    fn commit(&mut self, world: &mut World) -> Result<Answer, Reason> {
+    fn commit(&mut self, world: &mut World) -> Result<Reply, Reason> {
         if world.ended.contains_key(&self.id) {
             return Err(Reason::TxnAborted);
         }
@@ -227,7 +227,7 @@ impl Session {
             world.set(key, value, now);
         }
         world.ended.insert(self.id.clone(), Some(now));
-        Ok(Answer::Committed(v1::TxnCommitted { timestamp: Some(now) }))
+        Ok(Reply::Committed(v1::TxnCommitted { timestamp: Some(now) }))
     }
 
     /// What was not committed is rolled back.

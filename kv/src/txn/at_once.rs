@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    Claim, Command, EndKind, EndTxn, Increment, Key, KeySpan, Outcome, RangeDescriptor, RangeReply, RecordOp, Reply,
-    Row, Seq, SeqRange, Staged, Timestamp, TxnAnswer, TxnHeader, TxnMeta, TxnOp, TxnRefusal, Wait, Whole,
+    Command, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment, Key, KeySpan, Outcome, RangeDescriptor,
+    RangeReply, RecordOp, Reply, Row, Seq, SeqRange, Staged, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult,
+    TxnRejection, Wait,
 };
 use futures::future::{OptionFuture, join, join_all};
 use futures::stream::{self, StreamExt};
@@ -87,10 +88,13 @@ impl Txn {
                 let Some(answer) = answers.next().await else { return Err(self.strange()) };
                 match answer {
                     Ok(reply) => {
-                        let (TxnAnswer::Row(row), _) = self.took(reply)? else { return Err(self.strange()) };
+                        let (TxnOpResult::Row(row), _) = self.took(reply)? else { return Err(self.strange()) };
                         bytes += row.as_ref().map_or(0, |row| row.value.len());
-                        if bytes > Whole::READ_BYTES_MAX {
-                            let what = format!("it reads more than {} bytes: read less at once", Whole::READ_BYTES_MAX);
+                        if bytes > ConditionalTxn::READ_BYTES_MAX {
+                            let what = format!(
+                                "it reads more than {} bytes: read less at once",
+                                ConditionalTxn::READ_BYTES_MAX
+                            );
                             return Err(KvError::Invalid { what });
                         }
                         self.reads.insert(KeySpan::point(key.clone()));
@@ -132,7 +136,7 @@ impl Txn {
         self.hold(writes.keys().cloned().collect(), weight, None)?;
         let (router, at) = (self.router.clone(), header.write);
         let record = stage.then(|| {
-            let in_flight = writes.keys().map(|key| Claim { key: key.clone(), seq: header.seq }).collect();
+            let in_flight = writes.keys().map(|key| InFlightWrite { key: key.clone(), seq: header.seq }).collect();
             let lock_spans = spans(&self.beating.locks());
             self::stage(&router, &header.meta, at, in_flight, Vec::new(), lock_spans, deadline)
         });
@@ -177,7 +181,7 @@ impl Txn {
             Some(Ok(Reply::Staged)) => Ok(true),
             Some(Ok(Reply::Ended(Outcome::Aborted))) => Err(self.aborted()),
             Some(Ok(_)) => Err(self.strange()),
-            Some(Err(Failed::Refused(TxnRefusal::Pushed { above }))) => {
+            Some(Err(Failed::Refused(TxnRejection::Pushed { above }))) => {
                 if let Some(clock) = &mut self.clock {
                     clock.write = clock.write.max(above.next());
                 }
@@ -188,7 +192,7 @@ impl Txn {
     }
 
     fn added(&mut self, key: Key, reply: RangeReply, laid: &mut Laid) -> Result<(), KvError> {
-        let (TxnAnswer::Number(value), locked) = self.took(reply)? else { return Err(self.strange()) };
+        let (TxnOpResult::Number(value), locked) = self.took(reply)? else { return Err(self.strange()) };
         if let (Some(clock), Some(locked)) = (&mut self.clock, locked) {
             clock.write = clock.write.max(locked);
         }
@@ -277,7 +281,7 @@ pub(super) async fn stage(
     router: &Router,
     meta: &TxnMeta,
     at: Timestamp,
-    in_flight: Vec<Claim>,
+    in_flight: Vec<InFlightWrite>,
     ignored: Vec<SeqRange>,
     lock_spans: Vec<KeySpan>,
     deadline: Duration,

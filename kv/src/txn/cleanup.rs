@@ -115,7 +115,7 @@ impl Router {
     /// # Errors
     /// See `KvError`; asking again does no harm.
     pub async fn outcome(&self, handle: &TxnHandle, deadline: Duration) -> Result<Option<Outcome>, KvError> {
-        let query = RecordOp::Query(QueryTxn { meta: described(handle), settle: true, waits_for: None });
+        let query = RecordOp::Query(QueryTxn { meta: described(handle), abort_if_open: true, waits_for: None });
         loop {
             let Reply::Queried { status, .. } = self.ask_record(query.clone(), deadline).await? else {
                 return Err(KvError::Unavailable { range: None, why: "its record was not settled".to_owned() });
@@ -146,7 +146,7 @@ impl Router {
         handle: &TxnHandle,
         deadline: Duration,
     ) -> Result<Option<TxnState>, KvError> {
-        let query = QueryTxn { meta: described(handle), settle: false, waits_for: None };
+        let query = QueryTxn { meta: described(handle), abort_if_open: false, waits_for: None };
         match self.ask_record(RecordOp::Query(query), deadline).await? {
             Reply::Queried { status, .. } => Ok(status),
             _ => Ok(None),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     AbortCause, Command, EndKind, EndTxn, KeySpan, Outcome, RangeDescriptor, RecordOp, Reply, Timestamp, TxnMeta,
-    TxnRefusal, TxnState,
+    TxnRejection, TxnState,
 };
 
 use super::heartbeat::spans;
@@ -141,7 +141,7 @@ impl Txn {
                     return Ok(at);
                 }
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
-                Err(Failed::Refused(TxnRefusal::Pushed { above })) => {
+                Err(Failed::Refused(TxnRejection::Pushed { above })) => {
                     if let Some(clock) = &mut self.clock {
                         clock.write = clock.write.max(above.next());
                     }
@@ -171,8 +171,8 @@ impl Txn {
                 return Cut::Refuse(KvError::CrossesRanges { boundary: owner.span.end.clone() });
             }
             let end = EndTxn {
-                proofs: proofs.clone(),
-                held: self.held,
+                unverified_writes: proofs.clone(),
+                succeeded: self.held,
                 ignored: self.ignored.clone(),
                 local: if local { locks.clone() } else { Vec::new() },
                 ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())
@@ -239,7 +239,9 @@ impl Txn {
             Ok(Some(TxnState::Ended { aborted_by: Some(by), .. })) => {
                 let by_whom = by.other.map(|other| format!(" by {other}")).unwrap_or_default();
                 let why = match by.cause {
-                    AbortCause::Silence => format!("its heartbeats did not arrive, and it was given up{by_whom}"),
+                    AbortCause::HeartbeatExpired => {
+                        format!("its heartbeats did not arrive, and it was given up{by_whom}")
+                    }
                     AbortCause::Deadlock => {
                         format!("it was one of several that waited for each other, and was chosen to give way{by_whom}")
                     }

@@ -63,7 +63,7 @@ impl Search {
 impl Router {
     /// Says at a transaction's record what it waits for. Returns whether it has ended.
     pub(super) async fn tell_wait(&self, waiter: &TxnMeta, wait: WaitsFor, deadline: Duration) -> bool {
-        let query = QueryTxn { meta: waiter.clone(), settle: false, waits_for: Some(wait) };
+        let query = QueryTxn { meta: waiter.clone(), abort_if_open: false, waits_for: Some(wait) };
         // Without an answer a circle is found later.
         let Ok(Reply::Queried { status, .. }) = self.ask_record(RecordOp::Query(query), deadline).await else {
             return false;
@@ -89,8 +89,9 @@ impl Router {
             && let Some(next) = search.ahead.pop_front()
         {
             let id = next.id;
-            let query = QueryTxn { meta: next, settle: false, waits_for: None };
-            let Ok(Reply::Queried { on, .. }) = self.ask_record(RecordOp::Query(query), deadline).await else {
+            let query = QueryTxn { meta: next, abort_if_open: false, waits_for: None };
+            let Ok(Reply::Queried { waits_for: on, .. }) = self.ask_record(RecordOp::Query(query), deadline).await
+            else {
                 continue;
             };
             found = search.waits(id, on);

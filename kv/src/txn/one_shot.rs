@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{
-    BatchOp, Command, Increment, Key, KeySpan, OneShot, Outcome, RangeDescriptor, Reply, RequestId, Row, Timestamp,
-    TxnState, Wait, Whole, Write, WriteResult,
+    BatchOp, Command, ConditionalOp, ConditionalTxn, Increment, Key, KeySpan, Outcome, RangeDescriptor, Reply,
+    RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
 };
 
 use super::at_once::Writes;
@@ -44,16 +44,16 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(branch: &[OneShot]) -> Option<Self> {
+    fn of(branch: &[ConditionalOp]) -> Option<Self> {
         let (mut seen, mut plan) = (BTreeSet::new(), Self { reads: Vec::new(), writes: Writes::default() });
         for step in branch {
             if !seen.insert(step.key()) {
                 return None;
             }
             match step.clone() {
-                OneShot::Get(key) => plan.reads.push(key),
-                OneShot::Write(key, value) => plan.writes.blind.push((key, value)),
-                OneShot::Increment(key, by) => plan.writes.increments.push(Increment { key, by }),
+                ConditionalOp::Get(key) => plan.reads.push(key),
+                ConditionalOp::Write(key, value) => plan.writes.blind.push((key, value)),
+                ConditionalOp::Increment(key, by) => plan.writes.increments.push(Increment { key, by }),
             }
         }
         Some(plan)
@@ -72,10 +72,10 @@ impl Router {
         deadline: Duration,
     ) -> Result<Timestamp, KvError> {
         let steps = ops.iter().map(|op| match op {
-            BatchOp::Put { key, value } => OneShot::Write(key.clone(), Some(value.clone())),
-            BatchOp::Delete { key } => OneShot::Write(key.clone(), None),
+            BatchOp::Put { key, value } => ConditionalOp::Write(key.clone(), Some(value.clone())),
+            BatchOp::Delete { key } => ConditionalOp::Write(key.clone(), None),
         });
-        let whole = Whole { then: steps.collect(), ..Whole::default() };
+        let whole = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
         Ok(self.over_ranges(id, &whole, deadline).await?.at)
     }
 
@@ -84,8 +84,13 @@ impl Router {
     ///
     /// # Errors
     /// See `KvError`.
-    pub async fn transact(&self, id: RequestId, whole: &Whole, deadline: Duration) -> Result<TxnResult, KvError> {
-        let write = Write::Whole(Box::new(whole.clone()));
+    pub async fn transact(
+        &self,
+        id: RequestId,
+        whole: &ConditionalTxn,
+        deadline: Duration,
+    ) -> Result<TxnResult, KvError> {
+        let write = Write::ConditionalTxn(Box::new(whole.clone()));
         let Some(span) = write.span() else {
             return Err(KvError::Invalid { what: "a transaction is empty: name at least one key".to_owned() });
         };
@@ -118,14 +123,19 @@ impl Router {
             }
         };
         let (reply, _) = self.send(&Place::Of(span.start.clone()), deadline, cut).await?;
-        let Reply::Write(WriteResult::Whole { held, rows }) = reply.reply else {
+        let Reply::Write(WriteResult::ConditionalTxn { succeeded: held, rows }) = reply.reply else {
             return Err(KvError::Ambiguous { why: "a transaction was answered by something else".to_owned() });
         };
         super::count_commit("one_phase");
         Ok(TxnResult { held: held.unwrap_or(true), rows: rows.unwrap_or_default(), at: reply.timestamp })
     }
 
-    async fn over_ranges(&self, id: RequestId, whole: &Whole, deadline: Duration) -> Result<TxnResult, KvError> {
+    async fn over_ranges(
+        &self,
+        id: RequestId,
+        whole: &ConditionalTxn,
+        deadline: Duration,
+    ) -> Result<TxnResult, KvError> {
         let Some(anchor) = whole.keys().min() else {
             return Err(KvError::Invalid { what: "a transaction is empty: name at least one key".to_owned() });
         };
@@ -216,7 +226,7 @@ impl Router {
         &self,
         id: RequestId,
         anchor: &Key,
-        whole: &Whole,
+        whole: &ConditionalTxn,
         at: Timestamp,
         held: Option<bool>,
         deadline: Duration,
@@ -252,10 +262,10 @@ impl Router {
         anchor: &Key,
         deadline: Duration,
     ) -> Result<Option<(Timestamp, Option<bool>)>, KvError> {
-        let born = Timestamp::from_wall(id.born_ms().saturating_mul(1_000_000));
+        let born = Timestamp::from_wall(id.issued_ms().saturating_mul(1_000_000));
         let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored: born, commit_id: id };
         Ok(match self.peek_outcome(&handle, deadline).await? {
-            Some(TxnState::Ended { outcome: Outcome::Committed { at }, held, .. }) => Some((at, held)),
+            Some(TxnState::Ended { outcome: Outcome::Committed { at }, succeeded: held, .. }) => Some((at, held)),
             // So old that it may have been done and forgotten.
             None => {
                 let why = "the request is so old that its record may have been forgotten".to_owned();
@@ -268,14 +278,19 @@ impl Router {
 
 impl Txn {
     /// One try.
-    async fn do_whole(&mut self, whole: &Whole, at_once: bool, deadline: Duration) -> Result<TxnResult, KvError> {
+    async fn do_whole(
+        &mut self,
+        whole: &ConditionalTxn,
+        at_once: bool,
+        deadline: Duration,
+    ) -> Result<TxnResult, KvError> {
         let compared: BTreeSet<Key> = whole.compares.iter().map(|compare| compare.key.clone()).collect();
         let found = self.read_at_once(compared.into_iter().collect(), deadline).await?;
         let value = |key: &Key| found.get(key).and_then(Option::as_ref).map(|row| &row.value);
         let held = whole.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
         self.held = (!whole.compares.is_empty()).then_some(held);
         let branch = whole.branch(held);
-        if self.held.is_some() && !branch.iter().any(OneShot::writes) {
+        if self.held.is_some() && !branch.iter().any(ConditionalOp::writes) {
             // An earlier try may have taken, or may yet take, the other branch: the record says which one counts.
             self.leaves_record(&whole.keys().min().cloned().unwrap_or_default())?;
         }
@@ -295,7 +310,7 @@ impl Txn {
     async fn do_at_once(
         &mut self,
         plan: Plan,
-        branch: &[OneShot],
+        branch: &[ConditionalOp],
         held: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
@@ -318,23 +333,28 @@ impl Txn {
             None => self.commit_now(deadline).await?.at,
         };
         let rows = branch.iter().map(|step| match step {
-            OneShot::Get(key) => found.get(key).cloned().flatten(),
-            OneShot::Write(..) => None,
-            OneShot::Increment(key, _) => laid.numbers.get(key).map(|value| counter(key, *value, at)),
+            ConditionalOp::Get(key) => found.get(key).cloned().flatten(),
+            ConditionalOp::Write(..) => None,
+            ConditionalOp::Increment(key, _) => laid.numbers.get(key).map(|value| counter(key, *value, at)),
         });
         Ok(TxnResult { held, rows: rows.collect(), at })
     }
 
-    async fn do_in_order(&mut self, branch: &[OneShot], held: bool, deadline: Duration) -> Result<TxnResult, KvError> {
+    async fn do_in_order(
+        &mut self,
+        branch: &[ConditionalOp],
+        held: bool,
+        deadline: Duration,
+    ) -> Result<TxnResult, KvError> {
         let mut rows = Vec::new();
         for step in branch {
             rows.push(match step.clone() {
-                OneShot::Get(key) => self.get(key, Wait::Block, deadline).await?,
-                OneShot::Write(key, value) => {
+                ConditionalOp::Get(key) => self.get(key, Wait::Block, deadline).await?,
+                ConditionalOp::Write(key, value) => {
                     self.write(key, value, Wait::Block, deadline).await?;
                     None
                 }
-                OneShot::Increment(key, by) => {
+                ConditionalOp::Increment(key, by) => {
                     let value = self.increment(key.clone(), by, Wait::Block, deadline).await?;
                     Some(counter(&key, value, self.read_timestamp().unwrap_or_default()))
                 }

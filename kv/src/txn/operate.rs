@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{
     Command, Increment, Isolation, Key, KeySpan, RangeDescriptor, RangeReply, Reply, Row, Seq, SeqRange, Strength,
-    Timestamp, TxnAnswer, TxnHeader, TxnMeta, TxnOp, TxnRefusal, Wait,
+    Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 use futures::future::{Either, select};
 
@@ -49,7 +49,7 @@ impl Txn {
 
     async fn get_with(&mut self, key: Key, lock: Option<Strength>, call: Call) -> Result<Option<Row>, KvError> {
         match self.point(TxnOp::Get { key, lock }, call).await? {
-            TxnAnswer::Row(row) => Ok(row),
+            TxnOpResult::Row(row) => Ok(row),
             _ => Err(self.strange()),
         }
     }
@@ -72,7 +72,7 @@ impl Txn {
         let is_plain = !is_own || self.savepoints.is_empty();
         let pipelined = !was_read && is_plain && self.may_pipeline();
         let call = Call { pipelined, ..Call::of(wait, deadline) };
-        let TxnAnswer::Written = self.point(TxnOp::Write { key: key.clone(), value, was_read }, call).await? else {
+        let TxnOpResult::Written = self.point(TxnOp::Write { key: key.clone(), value, was_read }, call).await? else {
             return Err(self.strange());
         };
         if pipelined {
@@ -94,7 +94,7 @@ impl Txn {
         deadline: Duration,
     ) -> Result<(bool, Option<Bytes>), KvError> {
         match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::of(wait, deadline)).await? {
-            TxnAnswer::Compared { swapped, actual } => Ok((swapped, actual)),
+            TxnOpResult::Compared { swapped, actual } => Ok((swapped, actual)),
             _ => Err(self.strange()),
         }
     }
@@ -105,7 +105,7 @@ impl Txn {
     /// See `KvError`; `Invalid` if the value is no counter.
     pub async fn increment(&mut self, key: Key, by: i64, wait: Wait, deadline: Duration) -> Result<i64, KvError> {
         match self.point(TxnOp::Increment(Increment { key, by }), Call::of(wait, deadline)).await? {
-            TxnAnswer::Number(value) => Ok(value),
+            TxnOpResult::Number(value) => Ok(value),
             _ => Err(self.strange()),
         }
     }
@@ -141,7 +141,7 @@ impl Txn {
                 self.ignore(SeqRange { from: before.next(), to: self.seq });
             }
             let (reply, locked) = piece?;
-            let TxnAnswer::Deleted { keys, resume } = reply else { return Err(self.strange()) };
+            let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.strange()) };
             let done = KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| asked.end.clone()) };
             removed += keys.len() as u64;
             self.hold(keys, 0, locked)?;
@@ -225,7 +225,7 @@ impl Txn {
                     Some(TxnOp::Scan { span, reverse, rows_max, bytes_max })
                 })
                 .await?;
-            let TxnAnswer::Rows(result) = answer else { return Err(self.strange()) };
+            let TxnOpResult::Rows(result) = answer else { return Err(self.strange()) };
             // Each piece at once: the next one is read at the same timestamp, or all before are looked at again.
             self.reads.insert(match &result.resume {
                 Some(next) => passed(&asked, next, request.reverse),
@@ -238,7 +238,7 @@ impl Txn {
     }
 
     /// An operation on one key.
-    async fn point(&mut self, op: TxnOp, call: Call) -> Result<TxnAnswer, KvError> {
+    async fn point(&mut self, op: TxnOp, call: Call) -> Result<TxnOpResult, KvError> {
         let span = op.span();
         let weight = match &op {
             TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
@@ -290,7 +290,7 @@ impl Txn {
         first: &Key,
         call: Call,
         cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
-    ) -> Result<(TxnAnswer, Option<Timestamp>), KvError> {
+    ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.step_at(&Place::Of(first.clone()), first, call, cut).await
     }
 
@@ -318,7 +318,7 @@ impl Txn {
         first: &Key,
         call: Call,
         cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
-    ) -> Result<(TxnAnswer, Option<Timestamp>), KvError> {
+    ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.check_active()?;
         let done = match self.try_step(place, first, call, cut).await {
             Err(error) => Err(self.explain(error).await),
@@ -341,7 +341,7 @@ impl Txn {
         first: &Key,
         call: Call,
         mut cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
-    ) -> Result<(TxnAnswer, Option<Timestamp>), KvError> {
+    ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         let read = self.stamps()?.read;
         self.check_age(read)?;
         if call.locks && self.options.past.is_some() {
@@ -396,7 +396,7 @@ impl Txn {
                     met = (RetryReason::Uncertain, first.clone(), None);
                     existing
                 }
-                Err(Failed::Refused(TxnRefusal::WriteTooOld { key, existing, other })) => {
+                Err(Failed::Refused(TxnRejection::WriteTooOld { key, existing, other })) => {
                     met = (RetryReason::WriteTooOld, key, other);
                     existing
                 }
@@ -463,15 +463,15 @@ impl Txn {
             ignored: self.ignored.clone(),
             keep_from,
             can_forward,
-            past: self.options.past.is_some(),
+            historical: self.options.past.is_some(),
             wait,
             pipelined: false,
             durable: self.options.durable_locks,
         })
     }
 
-    pub(super) fn took(&mut self, reply: RangeReply) -> Result<(TxnAnswer, Option<Timestamp>), KvError> {
-        let Reply::Txn { answer, locked } = reply.reply else { return Err(self.strange()) };
+    pub(super) fn took(&mut self, reply: RangeReply) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
+        let Reply::Txn { result: answer, locked } = reply.reply else { return Err(self.strange()) };
         if let Some(clock) = &mut self.clock {
             clock.read = clock.read.max(reply.timestamp);
             clock.write = clock.write.max(clock.read);

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Claim, Command, Key, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnAnswer, TxnHeader, TxnMeta, TxnOp, Wait,
+    Command, InFlightWrite, Key, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnHeader, TxnMeta, TxnOp,
+    TxnOpResult, Wait,
 };
 use futures::future::{join, try_join_all};
 
@@ -24,19 +25,20 @@ impl Router {
     pub(super) async fn prove(
         &self,
         header: &TxnHeader,
-        claims: &[Claim],
+        claims: &[InFlightWrite],
         deadline: Duration,
     ) -> Result<Option<Key>, KvError> {
         for claims in claims.chunks(PROOFS_AT_ONCE) {
             let proofs = claims.iter().map(|claim| {
-                let op = TxnOp::Prove { key: claim.key.clone(), seq: claim.seq, at: header.read };
+                let op = TxnOp::QueryIntent { key: claim.key.clone(), seq: claim.seq, at: header.read };
                 let header = Box::new(header.clone());
                 let cut = move |_: &RangeDescriptor| Cut::Ask(Command::Txn { header: header.clone(), op: op.clone() });
                 let place = Place::Of(claim.key.clone());
                 async move { self.send(&place, deadline, cut).await }
             });
             let proofs = try_join_all(proofs).await?;
-            let is_missing = |reply: &Reply| !matches!(reply, Reply::Txn { answer: TxnAnswer::Proven(true), .. });
+            let is_missing =
+                |reply: &Reply| !matches!(reply, Reply::Txn { result: TxnOpResult::IntentFound(true), .. });
             let missing = claims.iter().zip(proofs).find(|(_, (reply, _))| is_missing(&reply.reply));
             if let Some((claim, _)) = missing {
                 return Ok(Some(claim.key.clone()));
@@ -53,17 +55,17 @@ impl Txn {
     }
 
     /// The writes under way in a span.
-    fn under_way(&self, span: &KeySpan) -> Vec<Claim> {
+    fn under_way(&self, span: &KeySpan) -> Vec<InFlightWrite> {
         if self.in_flight.is_empty() || span.start >= span.end {
             return Vec::new();
         }
         let inside = self.in_flight.range(span.start.clone()..span.end.clone());
-        inside.map(|(key, seq)| Claim { key: key.clone(), seq: *seq }).collect()
+        inside.map(|(key, seq)| InFlightWrite { key: key.clone(), seq: *seq }).collect()
     }
 
     /// All writes under way.
-    pub(super) fn claims(&self) -> Vec<Claim> {
-        self.in_flight.iter().map(|(key, seq)| Claim { key: key.clone(), seq: *seq }).collect()
+    pub(super) fn claims(&self) -> Vec<InFlightWrite> {
+        self.in_flight.iter().map(|(key, seq)| InFlightWrite { key: key.clone(), seq: *seq }).collect()
     }
 
     /// Makes sure of the writes under way in a span.
@@ -72,7 +74,7 @@ impl Txn {
         self.prove_these(&claims, deadline).await
     }
 
-    pub(super) async fn prove_these(&mut self, claims: &[Claim], deadline: Duration) -> Result<(), KvError> {
+    pub(super) async fn prove_these(&mut self, claims: &[InFlightWrite], deadline: Duration) -> Result<(), KvError> {
         let Some(first) = claims.first() else { return Ok(()) };
         let at = self.stamps()?.write;
         let header = self.proving(&first.key, at)?;

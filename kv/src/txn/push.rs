@@ -40,7 +40,7 @@ impl Router {
         let wait = |key: &Key| WaitsFor { holder: pushee.clone(), key: key.clone(), kind: push.kind };
         let waits = push.pusher.clone().zip(keys.first().map(wait));
         let mut result = match &waits {
-            Some(_) if push.kind == PushKind::End => PushResult::Waiting { on: Vec::new() },
+            Some(_) if push.kind == PushKind::End => PushResult::Waiting { waits_for: Vec::new() },
             // Who only reads may mostly pass, and then waits for nobody.
             _ => self.push_record(push.clone(), deadline).await?,
         };
@@ -51,7 +51,7 @@ impl Router {
                 return Ok(PushResult::PusherAborted);
             }
             result = self.push_record(push.clone(), deadline).await?;
-            if let PushResult::Waiting { on } = &mut result
+            if let PushResult::Waiting { waits_for: on } = &mut result
                 && let Some(victim) = self.find_victim(&pusher, wait, std::mem::take(on), deadline).await
             {
                 if victim.holder.id != pushee.id {
@@ -74,7 +74,7 @@ impl Router {
         let result = self.ask_record_to_pass(push.clone(), deadline).await?;
         let PushResult::Indeterminate(staged) = result else { return Ok(result) };
         if self.recover(&pushee, &staged, deadline).await?.is_none() {
-            return Ok(PushResult::Waiting { on: Vec::new() });
+            return Ok(PushResult::Waiting { waits_for: Vec::new() });
         }
         // Only the record knows which writes were taken back.
         Ok(match self.ask_record_to_pass(push, deadline).await? {
@@ -104,7 +104,7 @@ impl Router {
                 return Ok(PushResult::PusherAborted);
             }
         }
-        Ok(PushResult::Waiting { on: Vec::new() })
+        Ok(PushResult::Waiting { waits_for: Vec::new() })
     }
 
     /// Where locks of an ended transaction are looked for: where its record says, or, if that died before it could, in the range
@@ -154,7 +154,7 @@ impl Router {
     ) -> Result<Option<Outcome>, KvError> {
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta.clone(), staged.at, Seq::default()) };
         let proven = self.prove(&header, &staged.in_flight, deadline).await?.is_none();
-        let verdict = RecordOp::Recover { meta: meta.clone(), at: staged.at, proven };
+        let verdict = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: proven };
         let what = if proven { "committed" } else { "aborted" };
         metrics::counter!("flotilla_txn_recoveries_total", "found" => what).increment(1);
         match self.ask_record(verdict, deadline).await? {

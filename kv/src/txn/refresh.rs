@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    Command, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnAnswer, TxnHeader, TxnOp, TxnRefusal, Wait,
+    Command, KeySpan, RangeDescriptor, Reply, Seq, Timestamp, TxnHeader, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 use futures::future::try_join_all;
 
@@ -68,13 +68,13 @@ async fn refresh(
         };
         match router.send(&Place::Of(rest.start.clone()), deadline, cut).await {
             Ok((reply, _)) => {
-                let Reply::Txn { answer: TxnAnswer::Refreshed { resume }, .. } = reply.reply else {
+                let Reply::Txn { result: TxnOpResult::Refreshed { resume }, .. } = reply.reply else {
                     let why = "a refresh was answered by something else".to_owned();
                     return Err(KvError::Unavailable { range: None, why });
                 };
                 rest.start = resume.unwrap_or(done);
             }
-            Err(Failed::Refused(TxnRefusal::RefreshFailed { key, other })) => {
+            Err(Failed::Refused(TxnRejection::RefreshFailed { key, other })) => {
                 let why = format!("{key} was written since this transaction read it");
                 return Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, why, key: Some(key), other });
             }

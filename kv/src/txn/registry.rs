@@ -221,7 +221,7 @@ mod tests {
             kind: PushKind::End,
             pusher: pusher.map(meta),
             priority: Priority::Normal,
-            seen: Timestamp::ZERO,
+            lock_acquired_at: Timestamp::ZERO,
             victim: false,
         }
     }
@@ -235,7 +235,7 @@ mod tests {
         let (waits, key) = (Waits::default(), [keys::user(b"k")]);
         assert_eq!(waits.begins(&push(None, 2), &key, at(0)), None, "nobody's");
         let edge = waits.begins(&push(Some(1), 2), &key, at(0)).unwrap();
-        waits.ends(&edge, &Ok(PushResult::Waiting { on: vec![] }));
+        waits.ends(&edge, &Ok(PushResult::Waiting { waits_for: vec![] }));
         waits.begins(&push(Some(1), 2), &key, at(900));
         let listed = waits.list(at(1500));
         let wait = LockWait { waiter: TxnId([1; 16]), holder: TxnId([2; 16]), key: key[0].clone(), time: at(1500) };

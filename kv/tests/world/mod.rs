@@ -345,7 +345,7 @@ impl State {
         if descriptor.on_store(to).is_none() {
             return Err(RangeError::RangeNotFound { range: request.range, store: to });
         }
-        let closed = request.command.past().is_some_and(|at| at <= self.closed);
+        let closed = request.command.historical_timestamp().is_some_and(|at| at <= self.closed);
         if range.leader != Some(to) && !closed {
             let (range, leader, term) = (descriptor.range, range.leader, range.term);
             return Err(RangeError::NotLeaseholder { range, leader, term });
@@ -458,7 +458,7 @@ impl State {
                     }
                 }
             }
-            Write::Increment(_) | Write::Whole(_) => panic!("these tests know no transactions"),
+            Write::Increment(_) | Write::ConditionalTxn(_) => panic!("these tests know no transactions"),
             Write::DeleteRange { span, keys_max } => return self.delete_range(id, span, *keys_max, now),
             Write::PutMeta { key, descriptor } => {
                 let known = self.newest(key).and_then(|version| version.value.clone());

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
 use flotilla_placement::{
-    CheckerConfig, Operator, RangeView, StoreState, StoreView, Urgency, View, check, without_lost,
+    CheckerConfig, ClusterView, Operator, RangeView, StoreState, StoreView, Urgency, check, without_unhealthy,
 };
 use flotilla_proto::internal as wire;
 use flotilla_range::raft::Support as _;
@@ -221,7 +221,10 @@ impl Driver {
         reached.insert(self.store.store());
         let asked = memory.mute.iter().copied().map(|store| {
             self.peers.ask(store, ASK_TIME, move |mut client: wire::peer_client::PeerClient<_>| async move {
-                client.out_of_order(wire::OutOfOrderRequest {}).await.map(|answer| (store, answer.into_inner()))
+                client
+                    .unhealthy_replicas(wire::UnhealthyReplicasRequest {})
+                    .await
+                    .map(|answer| (store, answer.into_inner()))
             })
         });
         let answers: Vec<_> = join_all(asked).await.into_iter().filter_map(Result::ok).collect();
@@ -234,7 +237,7 @@ impl Driver {
                 memory.mute.remove(&store);
                 others.push(answer.reached);
             }
-            said.insert(store, Said { changes: answer.changes, full: answer.full });
+            said.insert(store, Said { changes: answer.changes, full: answer.disk_full });
             // No record names the first range: its newest descriptor is known where it has a replica.
             if let Some(Ok(root)) = answer.root.map(RangeDescriptor::try_from) {
                 self.peers.directory.learn_root(root);
@@ -249,7 +252,7 @@ impl Driver {
         (lost, said)
     }
 
-    fn view(&self, memory: &Memory, ranges: Vec<RangeDescriptor>) -> View {
+    fn view(&self, memory: &Memory, ranges: Vec<RangeDescriptor>) -> ClusterView {
         let members = self.peers.directory.members();
         let stores = members.into_iter().map(|member| StoreView {
             store: member.store,
@@ -258,10 +261,10 @@ impl Driver {
         });
         let ranges = ranges.into_iter().map(|descriptor| RangeView {
             pending: memory.pending.get(&descriptor.range).cloned(),
-            given_up: memory.given_up.get(&descriptor.range).copied().unwrap_or_default(),
+            failed_attempts: memory.given_up.get(&descriptor.range).copied().unwrap_or_default(),
             descriptor,
         });
-        View { stores: stores.collect(), ranges: ranges.collect() }
+        ClusterView { stores: stores.collect(), ranges: ranges.collect() }
     }
 }
 
@@ -284,7 +287,7 @@ fn replacement(
         return None;
     }
     let lives = |store: StoreId| memory.states.get(&store).is_some_and(|state| *state != StoreState::Dead);
-    let target = without_lost(descriptor, lost.get(&range)?, lives)?;
+    let target = without_unhealthy(descriptor, lost.get(&range)?, lives)?;
     tracing::info!(%range, ?target, "a replica that is out of order is taken out of its range");
     Some(Operator { range, generation: descriptor.generation, urgency: Urgency::Replace, target })
 }
@@ -315,11 +318,14 @@ mod tests {
     use crate::fixture::range_on;
 
     /// Stores 1 to 5, of which 2 is dead; a range on 1 to 3, and a learner on 4.
-    fn with_a_learner_on_4(memory: &Memory) -> View {
+    fn with_a_learner_on_4(memory: &Memory) -> ClusterView {
         let view = |n| StoreView { store: StoreId(n), locality: Locality::default(), state: memory.state(StoreId(n)) };
         let mut descriptor = range_on(4);
         descriptor.replicas[3].kind = ReplicaKind::Learner;
-        View { stores: (1..=5).map(view).collect(), ranges: vec![RangeView { descriptor, pending: None, given_up: 0 }] }
+        ClusterView {
+            stores: (1..=5).map(view).collect(),
+            ranges: vec![RangeView { descriptor, pending: None, failed_attempts: 0 }],
+        }
     }
 
     #[test]

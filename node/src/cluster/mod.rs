@@ -192,8 +192,9 @@ impl Cluster {
             return Ok(());
         }
         let (replica, why) = wrong.unwrap_or_default();
-        let request = wire::JudgeRequest { range_id: range.0, replica_id: replica.0, why, diverged };
-        let ask = |mut client: wire::peer_client::PeerClient<_>| async move { client.judge(request).await.map(drop) };
+        let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message: why, diverged };
+        let ask =
+            |mut client: wire::peer_client::PeerClient<_>| async move { client.report_check(request).await.map(drop) };
         self.peers.ask(store, LOOK_TIME, ask).await.map_err(|status| status.message().to_owned())
     }
 

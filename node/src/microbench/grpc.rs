@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use flotilla_proto::codec::SmallBuffers;
 use flotilla_proto::v1;
-use flotilla_proto::v1::stream_answer::Answer;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::nanoseconds;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use hyper::body::Incoming;
@@ -72,10 +72,11 @@ impl StreamingService<v1::StreamRequest> for Nothing {
 
     fn call(&mut self, request: Request<Streaming<v1::StreamRequest>>) -> Self::Future {
         let answered = |request: v1::StreamRequest| {
-            let put = || Some(Answer::Put(v1::PutResponse { timestamp: now() }));
+            let put = || Some(Reply::Put(v1::PutResponse { timestamp: now() }));
             let operations = request.operations.into_iter();
-            let answers = operations.map(|operation| v1::StreamAnswer { number: operation.number, answer: put() });
-            v1::StreamResponse { answers: answers.collect(), leaders: Vec::new() }
+            let answers =
+                operations.map(|operation| v1::StreamResult { operation_id: operation.operation_id, reply: put() });
+            v1::StreamResponse { results: answers.collect(), leaders: Vec::new() }
         };
         ready(Ok(Response::new(request.into_inner().map_ok(answered).boxed())))
     }

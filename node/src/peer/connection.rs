@@ -200,7 +200,7 @@ impl HeartbeatSender {
     async fn next(mut self) -> Option<(wire::HeartbeatFrame, Self)> {
         let mut frame = wire::HeartbeatFrame::default();
         if std::mem::take(&mut self.first) {
-            frame.hello = Some(self.peers.me()?.hello(self.link.peer));
+            frame.handshake = Some(self.peers.me()?.hello(self.link.peer));
         } else {
             let items = tokio::select! {
                 biased;
@@ -224,9 +224,9 @@ fn put_heartbeat(frame: &mut wire::HeartbeatFrame, item: HeartbeatItem) {
             frame.heartbeats.push(convert::heartbeat_out(&heartbeat));
         }
         HeartbeatItem::Liveness(LivenessMessage::Reply(reply)) => frame.replies.push(convert::reply_out(reply)),
-        HeartbeatItem::Beats(beats) => frame.beats.extend(beats.into_iter().map(convert::beat_out)),
+        HeartbeatItem::Beats(beats) => frame.raft_heartbeats.extend(beats.into_iter().map(convert::beat_out)),
         HeartbeatItem::BeatReplies(replies) => {
-            frame.beat_replies.extend(replies.into_iter().map(convert::beat_reply_out));
+            frame.raft_heartbeat_responses.extend(replies.into_iter().map(convert::beat_reply_out));
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_proto::gate::{WireError, needed};
+use flotilla_proto::convert::{WireError, required};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::{Chunk, ChunkedHash};
 use flotilla_range::liveness::{GivenHint, Heartbeat, HeartbeatReply};
@@ -14,7 +14,7 @@ pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
         range_id: envelope.range.0,
         from: envelope.from.0,
         to: envelope.to.0,
-        promised: envelope.promised,
+        lead_epoch: envelope.promised,
         message: envelope.message,
     }
 }
@@ -25,7 +25,7 @@ pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
         range: RangeId(envelope.range_id),
         from: ReplicaId(envelope.from),
         to: ReplicaId(envelope.to),
-        promised: envelope.promised,
+        promised: envelope.lead_epoch,
         message: envelope.message,
     }
 }
@@ -62,8 +62,8 @@ pub(super) fn beat_reply_out(reply: RaftHeartbeatResponse) -> wire::RaftHeartbea
         term: reply.term.0,
         commit: reply.commit.0,
         applied: reply.applied.0,
-        sum: reply.sum,
-        promised: reply.promised,
+        checksum: reply.sum,
+        lead_epoch: reply.promised,
         asleep: reply.asleep,
     }
 }
@@ -76,8 +76,8 @@ pub(super) fn beat_reply_in(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeat
         term: Term(reply.term),
         commit: LogIndex(reply.commit),
         applied: LogIndex(reply.applied),
-        sum: reply.sum,
-        promised: reply.promised,
+        sum: reply.checksum,
+        promised: reply.lead_epoch,
         asleep: reply.asleep,
     }
 }
@@ -88,29 +88,31 @@ pub(super) fn heartbeat_out(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
         epoch: heartbeat.epoch,
         until: Some(heartbeat.until.into()),
         support_ns: nanoseconds(heartbeat.support),
-        heard: Some(heartbeat.heard.into()),
-        given: given.map(|g| wire::Given { store_id: g.store.0, boot: g.boot, active: g.active }).collect(),
-        asked_ns: nanoseconds(heartbeat.asked),
-        full: heartbeat.full,
+        observed_clock: Some(heartbeat.heard.into()),
+        support_hints: given
+            .map(|g| wire::SupportHint { store_id: g.store.0, boot: g.boot, active: g.active })
+            .collect(),
+        request_sent_ns: nanoseconds(heartbeat.asked),
+        disk_full: heartbeat.full,
     }
 }
 
 pub(super) fn heartbeat_in(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbeat, WireError> {
-    let given = heartbeat.given.into_iter();
+    let given = heartbeat.support_hints.into_iter();
     Ok(Heartbeat {
         epoch: heartbeat.epoch,
-        until: needed(heartbeat.until, "a heartbeat's end")?.into(),
+        until: required(heartbeat.until, "a heartbeat's end")?.into(),
         support: Duration::from_nanos(heartbeat.support_ns),
-        heard: heartbeat.heard.map_or(Timestamp::ZERO, Into::into),
+        heard: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
         given: given.map(|g| GivenHint { store: StoreId(g.store_id), boot: g.boot, active: g.active }).collect(),
-        asked: Duration::from_nanos(heartbeat.asked_ns),
-        full: heartbeat.full,
+        asked: Duration::from_nanos(heartbeat.request_sent_ns),
+        full: heartbeat.disk_full,
     })
 }
 
 pub(super) fn reply_out(reply: HeartbeatReply) -> wire::LivenessReply {
-    let (wall_ns, asked_ns) = (nanoseconds(reply.wall), nanoseconds(reply.asked));
-    wire::LivenessReply { epoch: reply.epoch, until: Some(reply.until.into()), wall_ns, asked_ns }
+    let (wall_ns, request_sent_ns) = (nanoseconds(reply.wall), nanoseconds(reply.asked));
+    wire::LivenessReply { epoch: reply.epoch, until: Some(reply.until.into()), wall_ns, request_sent_ns }
 }
 
 pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatReply {
@@ -118,7 +120,7 @@ pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatReply {
         epoch: reply.epoch,
         until: reply.until.map_or(Timestamp::ZERO, Into::into),
         wall: Duration::from_nanos(reply.wall_ns),
-        asked: Duration::from_nanos(reply.asked_ns),
+        asked: Duration::from_nanos(reply.request_sent_ns),
     }
 }
 

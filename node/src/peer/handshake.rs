@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use flotilla_proto::gate::WireError;
+use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{ClusterId, StoreId, StoreUuid, nanoseconds};
@@ -40,8 +40,8 @@ pub(super) struct Caller {
 
 impl LocalNode {
     /// For the node that is meant to be reached.
-    pub(super) fn hello(&self, called: StoreId) -> wire::Hello {
-        wire::Hello {
+    pub(super) fn hello(&self, called: StoreId) -> wire::Handshake {
+        wire::Handshake {
             cluster_id: self.identity.cluster.0.to_vec().into(),
             store_uuid: self.identity.uuid.0.to_vec().into(),
             store_id: self.identity.store.0,
@@ -59,7 +59,7 @@ impl LocalNode {
     }
 
     /// Believes a caller or says why not.
-    pub(super) fn admit(&self, hello: Option<wire::Hello>, directory: &Directory) -> Result<Caller, Status> {
+    pub(super) fn admit(&self, hello: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
         let hello = hello.ok_or_else(|| malformed(&WireError::new("the first frame presents nobody")))?;
         let cluster = ClusterId::try_from(&hello.cluster_id[..]).map_err(|error| malformed(&error))?;
         let uuid = StoreUuid::try_from(&hello.store_uuid[..]).map_err(|error| malformed(&error))?;
@@ -155,13 +155,13 @@ fn mark_fenced(status: &mut Status) {
 }
 
 /// A refusal, for a lane that is not gRPC's.
-pub(super) fn told(status: &Status) -> wire::Refusal {
-    wire::Refusal { code: status.code().into(), why: status.message().to_owned(), fenced: fences(status) }
+pub(super) fn told(status: &Status) -> wire::Rejection {
+    wire::Rejection { code: status.code().into(), message: status.message().to_owned(), fenced: fences(status) }
 }
 
 /// What [`told`] was given.
-pub(super) fn refused(refusal: wire::Refusal) -> Status {
-    let mut status = Status::new(refusal.code.into(), refusal.why);
+pub(super) fn refused(refusal: wire::Rejection) -> Status {
+    let mut status = Status::new(refusal.code.into(), refusal.message);
     if refusal.fenced {
         mark_fenced(&mut status);
     }

@@ -1,6 +1,6 @@
 //! A node of the cluster, as the others know it.
 
-use flotilla_proto::gate::WireError;
+use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_types::{Locality, StoreId, StoreUuid};
 

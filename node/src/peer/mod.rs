@@ -188,7 +188,7 @@ impl Peers {
     /// from them, and trusts no stranger.
     pub async fn present_to(&self, caller: StoreId, address: &str) {
         let Some(me) = self.me().filter(|_| self.reached().is_empty()) else { return };
-        let frame = wire::HeartbeatFrame { hello: Some(me.hello(caller)), ..wire::HeartbeatFrame::default() };
+        let frame = wire::HeartbeatFrame { handshake: Some(me.hello(caller)), ..wire::HeartbeatFrame::default() };
         let presented = async {
             let mut client = wire::peer_client::PeerClient::new(connect(address).await?);
             client.heartbeats(stream::iter([frame])).await
@@ -399,7 +399,7 @@ impl Peers {
 
 /// What comes of a request if the clocks of the two nodes differ by more than they may.
 fn clocks_apart(store: StoreId) -> RangeError {
-    RangeError::StoreNotServing { store, why: "the clocks of the two nodes are too far apart".to_owned() }
+    RangeError::StoreNotServing { store, reason: "the clocks of the two nodes are too far apart".to_owned() }
 }
 
 impl Network for PeerNetwork {

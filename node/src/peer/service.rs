@@ -50,7 +50,7 @@ async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type HeartbeatsStream = Answers<wire::HeartbeatAnswer>;
+    type HeartbeatsStream = Answers<wire::HeartbeatFrameResponse>;
     type ReplicasStream = Answers<wire::ReplicasResponse>;
 
     async fn heartbeats(
@@ -59,13 +59,13 @@ impl Peer for PeerService {
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
         let mut frames = request.into_inner();
         let hello = first(&mut frames).await?;
-        let caller = self.peers.admit(hello.hello)?;
+        let caller = self.peers.admit(hello.handshake)?;
         let store = self.peers.serving_store()?;
         let peers = Arc::clone(&self.peers);
         let stalled = || Status::unavailable("this node may not read its clock: its log's disk does not answer");
         peers.now().ok_or_else(stalled)?;
         // One answer at once, and then one for each frame that is dropped.
-        let begin = stream::iter([Ok(wire::HeartbeatAnswer { now: peers.now(), clock_ahead: false })]);
+        let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false })]);
         let listened = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
             loop {
                 // Without this a node that stopped within a living process would go on listening, deaf, in its successor's place.
@@ -91,7 +91,7 @@ impl Peer for PeerService {
                     let replies = frame.replies.into_iter().map(convert::reply_in).filter(HeartbeatReply::measures);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
                     let clock_ahead = frame.now.is_some_and(|now| peers.is_ahead(now.into()));
-                    let answer = wire::HeartbeatAnswer { now: peers.now(), clock_ahead };
+                    let answer = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead };
                     return Some((Ok(answer), (peers, store, frames)));
                 }
                 peers.directory.heard_synced(caller.store, caller.boot, LogSeq(frame.synced));
@@ -104,12 +104,12 @@ impl Peer for PeerService {
     async fn snapshot(
         &self,
         request: Request<Streaming<wire::SnapshotPart>>,
-    ) -> Result<Response<wire::SnapshotAnswer>, Status> {
+    ) -> Result<Response<wire::SnapshotResponse>, Status> {
         let mut parts = request.into_inner();
         let Some(Part::Header(header)) = first(&mut parts).await?.part else {
             return Err(Status::invalid_argument("a snapshot begins with its header"));
         };
-        let caller = self.peers.admit(header.hello.clone())?;
+        let caller = self.peers.admit(header.handshake.clone())?;
         if !self.peers.take_clock(caller.store, header.now) {
             return Err(Status::failed_precondition("the two nodes' clocks are too far apart"));
         }
@@ -127,7 +127,7 @@ impl Peer for PeerService {
             }
         }
         intake.finish().map_err(|error| Status::data_loss(error.to_string()))?;
-        Ok(Response::new(wire::SnapshotAnswer {}))
+        Ok(Response::new(wire::SnapshotResponse {}))
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
@@ -152,13 +152,16 @@ impl Peer for PeerService {
         Ok(Response::new(hash.map(|survey| convert::survey_out(&survey)).unwrap_or_default()))
     }
 
-    async fn judge(&self, request: Request<wire::JudgeRequest>) -> Result<Response<wire::JudgeResponse>, Status> {
-        let wire::JudgeRequest { range_id, replica_id, why, diverged } = request.into_inner();
+    async fn report_check(
+        &self,
+        request: Request<wire::ReportCheckRequest>,
+    ) -> Result<Response<wire::ReportCheckResponse>, Status> {
+        let wire::ReportCheckRequest { range_id, replica_id, message: why, diverged } = request.into_inner();
         match replica_id {
             0 => self.peers.serving_store()?.diverged(RangeId(range_id), diverged),
             replica => self.peers.serving_store()?.give_up(RangeId(range_id), ReplicaId(replica), why),
         }
-        Ok(Response::new(wire::JudgeResponse {}))
+        Ok(Response::new(wire::ReportCheckResponse {}))
     }
 
     async fn replicas(&self, _: Request<wire::ReplicasRequest>) -> Result<Response<Self::ReplicasStream>, Status> {
@@ -173,22 +176,22 @@ impl Peer for PeerService {
         Ok(Response::new(wire::CountsResponse { replicas, leaders }))
     }
 
-    async fn out_of_order(
+    async fn unhealthy_replicas(
         &self,
-        _: Request<wire::OutOfOrderRequest>,
-    ) -> Result<Response<wire::OutOfOrderResponse>, Status> {
+        _: Request<wire::UnhealthyReplicasRequest>,
+    ) -> Result<Response<wire::UnhealthyReplicasResponse>, Status> {
         let store = self.peers.serving_store()?;
         let (mut found, changes) = store.out_of_order().await;
         // More are replaced when these are.
         found.truncate(PAGE);
         let replicas = found.into_iter();
         let replicas =
-            replicas.map(|(range, replica)| wire::BrokenReplica { range_id: range.0, replica_id: replica.0 });
+            replicas.map(|(range, replica)| wire::UnhealthyReplica { range_id: range.0, replica_id: replica.0 });
         let root = self.peers.own_root().await.as_ref().map(Into::into);
-        Ok(Response::new(wire::OutOfOrderResponse {
+        Ok(Response::new(wire::UnhealthyReplicasResponse {
             replicas: replicas.collect(),
             changes,
-            full: store.is_full(),
+            disk_full: store.is_full(),
             root,
             reached: self.peers.reached().into_iter().chain([store.store()]).map(|store| store.0).collect(),
         }))
@@ -227,11 +230,13 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
         store.deliver_liveness(caller.store, sent, LivenessMessage::Reply(convert::reply_in(reply)));
     }
     let mut messages = Vec::new();
-    if !frame.beats.is_empty() {
-        messages.push(PeerMessage::Beats(frame.beats.into_iter().map(convert::beat_in).collect()));
+    if !frame.raft_heartbeats.is_empty() {
+        messages.push(PeerMessage::Beats(frame.raft_heartbeats.into_iter().map(convert::beat_in).collect()));
     }
-    if !frame.beat_replies.is_empty() {
-        messages.push(PeerMessage::BeatReplies(frame.beat_replies.into_iter().map(convert::beat_reply_in).collect()));
+    if !frame.raft_heartbeat_responses.is_empty() {
+        messages.push(PeerMessage::BeatReplies(
+            frame.raft_heartbeat_responses.into_iter().map(convert::beat_reply_in).collect(),
+        ));
     }
     if !messages.is_empty() {
         store.deliver(caller.store, messages);
@@ -240,7 +245,7 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
 
 impl Peers {
     /// Believes a caller, who is expected to call again, or says why not.
-    pub(super) fn admit(&self, hello: Option<wire::Hello>) -> Result<Caller, Status> {
+    pub(super) fn admit(&self, hello: Option<wire::Handshake>) -> Result<Caller, Status> {
         let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; ask again"))?;
         let from = StoreId(hello.as_ref().map_or(0, |hello| hello.store_id));
         let contact = hello.as_ref().and_then(|hello| hello.contact.clone()).unwrap_or_default();

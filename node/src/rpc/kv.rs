@@ -40,7 +40,7 @@ impl KvService {
         let leader = self.door.other_leader(&entered.router, key(&asked));
         let mut response = Response::new(operate(&self.door, &entered, asked).await?);
         if let Some(leader) = leader {
-            leader.tell(response.metadata_mut());
+            leader.write_to(response.metadata_mut());
         }
         Ok(response)
     }
@@ -63,7 +63,7 @@ impl Kv for KvService {
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
         let entered = self.door.enter(Method::DeleteRange, request.metadata())?;
         let delete = request.into_inner();
-        entered.after(delete.after).await?;
+        entered.after(delete.causality_token).await?;
         let span = self.door.span(&delete.start, delete.end.as_ref())?;
         let id = entered.request_id(delete.request_id.as_ref())?;
         let deleted = if delete.resumable {
@@ -82,7 +82,7 @@ impl Kv for KvService {
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
         let entered = self.door.enter(Method::Scan, request.metadata())?;
         let scan = request.into_inner();
-        entered.after(scan.after).await?;
+        entered.after(scan.causality_token).await?;
         let span = self.door.span(&scan.start, scan.end.as_ref())?;
         let (bytes_max, at) = (self.door.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };

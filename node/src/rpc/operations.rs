@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
-use flotilla_types::{BatchOp, Compare, Increment, Key, OneShot, Whole, Write, WriteResult};
+use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Increment, Key, Write, WriteResult};
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
@@ -14,18 +14,18 @@ type Answer<T> = Result<T, Status>;
 
 pub(super) async fn get(door: &Admission, entered: &Entered, get: v1::GetRequest) -> Answer<v1::GetResponse> {
     let key = door.key(&get.key)?;
-    entered.after(get.after).await?;
+    entered.after(get.causality_token).await?;
     let answer = match get.at {
         None => entered.router.get(key, entered.deadline).await,
         Some(at) => entered.router.get_at(key, at.into(), entered.deadline).await,
     };
     let answer = answer.map_err(|error| of_kv(&error))?;
     let (value, written) = answer.row.map(|row| (row.value, row.timestamp.into())).unzip();
-    Ok(v1::GetResponse { value, written, timestamp: Some(answer.timestamp.into()) })
+    Ok(v1::GetResponse { value, written_at: written, timestamp: Some(answer.timestamp.into()) })
 }
 
 pub(super) async fn put(door: &Admission, entered: &Entered, put: v1::PutRequest) -> Answer<v1::PutResponse> {
-    entered.after(put.after).await?;
+    entered.after(put.causality_token).await?;
     let key = door.key(&put.key)?;
     door.value(&put.value)?;
     let _bytes = door.request(put.key.len() + put.value.len())?;
@@ -38,7 +38,7 @@ pub(super) async fn delete(
     entered: &Entered,
     delete: v1::DeleteRequest,
 ) -> Answer<v1::DeleteResponse> {
-    entered.after(delete.after).await?;
+    entered.after(delete.causality_token).await?;
     let key = door.key(&delete.key)?;
     let (_, timestamp) = write(entered, delete.request_id.as_ref(), Write::Delete { key }).await?;
     Ok(v1::DeleteResponse { timestamp })
@@ -49,7 +49,7 @@ pub(super) async fn compare_and_swap(
     entered: &Entered,
     swap: v1::CompareAndSwapRequest,
 ) -> Answer<v1::CompareAndSwapResponse> {
-    entered.after(swap.after).await?;
+    entered.after(swap.causality_token).await?;
     let key = door.key(&swap.key)?;
     let values = [swap.expected.as_ref(), swap.new.as_ref()];
     values.iter().flatten().try_for_each(|value| door.value(value))?;
@@ -59,7 +59,7 @@ pub(super) async fn compare_and_swap(
     let (swapped, actual) = match result {
         WriteResult::Done => (true, None),
         WriteResult::ConditionFailed { actual } => (false, actual),
-        WriteResult::Deleted { .. } | WriteResult::Number(_) | WriteResult::Whole { .. } => {
+        WriteResult::Deleted { .. } | WriteResult::Number(_) | WriteResult::ConditionalTxn { .. } => {
             return Err(internal("a compare-and-swap was answered by something else"));
         }
     };
@@ -67,7 +67,7 @@ pub(super) async fn compare_and_swap(
 }
 
 pub(super) async fn batch(door: &Admission, entered: &Entered, batch: v1::BatchRequest) -> Answer<v1::BatchResponse> {
-    entered.after(batch.after).await?;
+    entered.after(batch.causality_token).await?;
     let (ops, _bytes) = checked(door, batch.ops)?;
     let (_, timestamp) = write(entered, batch.request_id.as_ref(), Write::Batch { ops }).await?;
     Ok(v1::BatchResponse { timestamp })
@@ -76,7 +76,7 @@ pub(super) async fn batch(door: &Admission, entered: &Entered, batch: v1::BatchR
 pub(super) async fn increment(
     door: &Admission,
     entered: &Entered,
-    v1::IncrementRequest { key, by, request_id, after }: v1::IncrementRequest,
+    v1::IncrementRequest { key, by, request_id, causality_token: after }: v1::IncrementRequest,
 ) -> Answer<v1::IncrementResponse> {
     entered.after(after).await?;
     let write_it = Write::Increment(Increment { key: door.key(&key)?, by });
@@ -93,7 +93,8 @@ pub(super) async fn transact(
     entered: &Entered,
     request: v1::TransactRequest,
 ) -> Answer<v1::TransactResponse> {
-    let v1::TransactRequest { compare, then, otherwise, request_id, after } = request;
+    let v1::TransactRequest { compare, success: then, failure: otherwise, request_id, causality_token: after } =
+        request;
     entered.after(after).await?;
     door.keys(compare.len() + then.len() + otherwise.len())?;
     let mut bytes = 0;
@@ -114,36 +115,36 @@ pub(super) async fn transact(
     let (then, otherwise) = (branch(then)?, branch(otherwise)?);
     let _room = door.request(bytes)?;
     let id = entered.request_id(request_id.as_ref())?;
-    let whole = Whole { compares, then, otherwise };
+    let whole = ConditionalTxn { compares, success: then, failure: otherwise };
     let done = entered.router.transact(id, &whole, entered.deadline).await.map_err(|error| of_kv(&error))?;
     let mut results: Vec<_> =
         done.rows.into_iter().map(|row| v1::TransactResult { value: row.map(|row| row.value) }).collect();
     let read: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
     let max = door.config.limits.request_bytes;
     if read > max {
-        if !whole.branch(done.held).iter().any(OneShot::writes) {
+        if !whole.branch(done.held).iter().any(ConditionalOp::writes) {
             let what = format!("the branch read {read} bytes and an answer holds {max}: read less at once");
             return Err(refusal(Reason::TooLarge, &what));
         }
         // It is done, and saying so matters more than what it read. A retry would be told the same.
         results.clear();
     }
-    Ok(v1::TransactResponse { held: done.held, results, timestamp: Some(done.at.into()) })
+    Ok(v1::TransactResponse { succeeded: done.held, results, timestamp: Some(done.at.into()) })
 }
 
 /// One step of a branch, and what it weighs.
-fn one_shot(door: &Admission, op: v1::TransactOp) -> Result<(OneShot, usize), Status> {
+fn one_shot(door: &Admission, op: v1::TransactOp) -> Result<(ConditionalOp, usize), Status> {
     use v1::transact_op::Op;
     Ok(match op.op {
-        Some(Op::Get(key)) => (OneShot::Get(door.key(&key)?), key.len()),
+        Some(Op::Get(key)) => (ConditionalOp::Get(door.key(&key)?), key.len()),
         Some(Op::Put(put)) => {
             door.value(&put.value)?;
             let weight = put.key.len() + put.value.len();
-            (OneShot::Write(door.key(&put.key)?, Some(put.value)), weight)
+            (ConditionalOp::Write(door.key(&put.key)?, Some(put.value)), weight)
         }
-        Some(Op::Delete(key)) => (OneShot::Write(door.key(&key)?, None), key.len()),
+        Some(Op::Delete(key)) => (ConditionalOp::Write(door.key(&key)?, None), key.len()),
         Some(Op::Increment(increment)) => {
-            (OneShot::Increment(door.key(&increment.key)?, increment.by), increment.key.len())
+            (ConditionalOp::Increment(door.key(&increment.key)?, increment.by), increment.key.len())
         }
         None => return Err(refusal(Reason::Invalid, "a step of a branch says nothing")),
     })

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use flotilla_kv::KvError;
-use flotilla_proto::reason::{DOMAIN, Reason, WHOLE_NODE};
+use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -24,8 +24,8 @@ pub(crate) fn refusal(reason: Reason, what: &str) -> Status {
 /// A queue is full through which all requests go.
 pub(crate) fn overloaded(queue: &str, retry_after: Duration) -> Status {
     let what = format!("too many requests in {queue}; try again in {retry_after:?}");
-    let whole_node = HashMap::from([(WHOLE_NODE.to_owned(), "true".to_owned())]);
-    with(Reason::Overloaded, &what, Some(retry_after), whole_node)
+    let node_wide = HashMap::from([(NODE_WIDE.to_owned(), "true".to_owned())]);
+    with(Reason::Overloaded, &what, Some(retry_after), node_wide)
 }
 
 /// The router's error.
@@ -41,9 +41,9 @@ pub(crate) fn internal(what: &str) -> Status {
 
 fn with(reason: Reason, what: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
     let what = shortened(what);
-    metrics::counter!("flotilla_request_errors_total", "reason" => reason.word()).increment(1);
+    metrics::counter!("flotilla_request_errors_total", "reason" => reason.as_str()).increment(1);
     let mut details = ErrorDetails::new();
-    details.set_error_info(reason.word(), DOMAIN, metadata);
+    details.set_error_info(reason.as_str(), DOMAIN, metadata);
     if let Some(retry_after) = retry_after {
         details.set_retry_info(Some(retry_after));
     }

@@ -16,9 +16,9 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use flotilla_kv::Router;
-use flotilla_proto::reason::{Reason, WHOLE_NODE};
-use flotilla_proto::v1::stream_answer::Answer;
+use flotilla_proto::reason::{NODE_WIDE, Reason};
 use flotilla_proto::v1::stream_operation::Operation;
+use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, StreamOperation, StreamResponse};
 use flotilla_types::milliseconds;
 use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt, TakeUntil};
@@ -150,7 +150,7 @@ pub(super) fn answers(
     let turn = move |context: &mut Context<'_>| {
         let mut response = StreamResponse::default();
         while running.len() < most.count
-            && response.answers.len() < UNDER_WAY_MAX
+            && response.results.len() < UNDER_WAY_MAX
             && intake.has_waiting(context, &mut response)
         {
             for begun in intake.begin(most.count - running.len(), &mut response) {
@@ -170,13 +170,13 @@ pub(super) fn answers(
             && let Poll::Ready(Some((begun_as, number, method, since, answer))) = running.poll_next_unpin(context)
         {
             let answer = answer.and_then(|answer| intake.weigh(answer, &mut weight));
-            response.answers.push(answered(number, answer));
+            response.results.push(answered(number, answer));
             intake.door.answered(method, now.saturating_duration_since(since));
             most.ends(begun_as);
             finished += 1;
         }
         intake.places.give_back(finished);
-        if !response.answers.is_empty() {
+        if !response.results.is_empty() {
             response.leaders = std::mem::take(&mut intake.leaders);
             return Poll::Ready(Some(Ok(response)));
         }
@@ -221,7 +221,7 @@ impl Intake {
                 let operations = message.operations.into_iter();
                 self.waiting = Some(Waiting { operations, router, since: Instant::now(), came });
             }
-            Err(status) => response.answers.extend(refused(message.operations.into_iter(), &status)),
+            Err(status) => response.results.extend(refused(message.operations.into_iter(), &status)),
         }
     }
 
@@ -234,7 +234,7 @@ impl Intake {
         for StreamOperation { number, timeout_ms, operation } in waiting.operations.by_ref().take(places) {
             let Some(operation) = operation else {
                 let what = "the operation is none that this node knows";
-                response.answers.push(answered(number, Err(refusal(Reason::Invalid, what))));
+                response.results.push(answered(number, Err(refusal(Reason::Invalid, what))));
                 self.places.give_back(1);
                 continue;
             };
@@ -243,7 +243,7 @@ impl Intake {
             begun.push(Begun { number, method: method(&operation), since: waiting.since, entered, operation });
         }
         if places < wanted {
-            response.answers.extend(refused(waiting.operations.by_ref().take(wanted - places), &full()));
+            response.results.extend(refused(waiting.operations.by_ref().take(wanted - places), &full()));
         }
         self.waiting = Some(waiting).filter(|waiting| waiting.operations.len() > 0);
         begun
@@ -264,11 +264,11 @@ impl Intake {
     }
 
     /// Adds what an answer weighs. One that no message can hold must not end the stream: a value may be older than the limits.
-    fn weigh(&self, answer: Answer, weight: &mut usize) -> Result<Answer, Status> {
+    fn weigh(&self, answer: Reply, weight: &mut usize) -> Result<Reply, Status> {
         let bytes = match &answer {
-            Answer::Get(got) => got.value.as_ref().map_or(0, |value| value.len()),
-            Answer::CompareAndSwap(swap) => swap.actual.as_ref().map_or(0, |value| value.len()),
-            Answer::Transact(done) => {
+            Reply::Get(got) => got.value.as_ref().map_or(0, |value| value.len()),
+            Reply::CompareAndSwap(swap) => swap.actual.as_ref().map_or(0, |value| value.len()),
+            Reply::Transact(done) => {
                 done.results.iter().flat_map(|result| &result.value).map(|value| value.len()).sum()
             }
             _ => 0,
@@ -284,24 +284,24 @@ impl Intake {
 }
 
 /// Does an operation that must go on while its client takes no answers: others may wait for what it has locked.
-async fn apart(door: Arc<Admission>, entered: Entered, operation: Operation) -> Result<Answer, Status> {
+async fn apart(door: Arc<Admission>, entered: Entered, operation: Operation) -> Result<Reply, Status> {
     let work = async move { operate(&door, &entered, operation).await };
     let done = AbortOnDropHandle::new(tokio::spawn(work)).await;
     done.unwrap_or_else(|error| Err(refusal(Reason::Internal, &format!("an operation ended early: {error}"))))
 }
 
 /// Does one operation. The large ones are kept apart, so that the others take less memory.
-async fn operate(door: &Admission, entered: &Entered, operation: Operation) -> Result<Answer, Status> {
+async fn operate(door: &Admission, entered: &Entered, operation: Operation) -> Result<Reply, Status> {
     Ok(match operation {
-        Operation::Get(asked) => Answer::Get(operations::get(door, entered, asked).await?),
-        Operation::Put(asked) => Answer::Put(operations::put(door, entered, asked).await?),
-        Operation::Delete(asked) => Answer::Delete(operations::delete(door, entered, asked).await?),
-        Operation::Increment(asked) => Answer::Increment(operations::increment(door, entered, asked).await?),
+        Operation::Get(asked) => Reply::Get(operations::get(door, entered, asked).await?),
+        Operation::Put(asked) => Reply::Put(operations::put(door, entered, asked).await?),
+        Operation::Delete(asked) => Reply::Delete(operations::delete(door, entered, asked).await?),
+        Operation::Increment(asked) => Reply::Increment(operations::increment(door, entered, asked).await?),
         Operation::CompareAndSwap(asked) => {
-            Answer::CompareAndSwap(operations::compare_and_swap(door, entered, asked).await?)
+            Reply::CompareAndSwap(operations::compare_and_swap(door, entered, asked).await?)
         }
-        Operation::Batch(asked) => Answer::Batch(Box::pin(operations::batch(door, entered, asked)).await?),
-        Operation::Transact(asked) => Answer::Transact(Box::pin(operations::transact(door, entered, asked)).await?),
+        Operation::Batch(asked) => Reply::Batch(Box::pin(operations::batch(door, entered, asked)).await?),
+        Operation::Transact(asked) => Reply::Transact(Box::pin(operations::transact(door, entered, asked)).await?),
     })
 }
 
@@ -317,20 +317,20 @@ const fn method(operation: &Operation) -> Method {
     }
 }
 
-fn answered(number: u64, answer: Result<Answer, Status>) -> v1::StreamAnswer {
-    let answer = answer.unwrap_or_else(|status| Answer::Failure(failure(&status)));
-    v1::StreamAnswer { number, answer: Some(answer) }
+fn answered(number: u64, answer: Result<Reply, Status>) -> v1::StreamResult {
+    let answer = answer.unwrap_or_else(|status| Reply::Failure(failure(&status)));
+    v1::StreamResult { operation_id: number, reply: Some(answer) }
 }
 
 /// The same refusal for each.
 fn refused(
     operations: impl Iterator<Item = StreamOperation>,
     status: &Status,
-) -> impl Iterator<Item = v1::StreamAnswer> {
+) -> impl Iterator<Item = v1::StreamResult> {
     let failure = failure(status);
-    operations.map(move |StreamOperation { number, .. }| v1::StreamAnswer {
-        number,
-        answer: Some(Answer::Failure(failure.clone())),
+    operations.map(move |StreamOperation { operation_id: number, .. }| v1::StreamResult {
+        operation_id: number,
+        reply: Some(Reply::Failure(failure.clone())),
     })
 }
 
@@ -343,7 +343,7 @@ fn failure(status: &Status) -> v1::StreamFailure {
         reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
         message: status.message().to_owned(),
         retry_after_ms: retry_after.map(milliseconds),
-        whole_node: info.is_some_and(|info| info.metadata.contains_key(WHOLE_NODE)),
+        node_wide: info.is_some_and(|info| info.metadata.contains_key(NODE_WIDE)),
     }
 }
 

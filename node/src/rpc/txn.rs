@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Committed, KvError, Past, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_proto::reason::Reason;
-use flotilla_proto::v1::{self, txn_request::Step, txn_response::Answer};
+use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 use flotilla_types::{Key, Outcome, RecordReader, RecordWriter, RequestId, Strength, TxnId, Wait, keys};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -42,10 +42,10 @@ impl From<KvError> for Failed {
             _ => (None, None),
         };
         Self(v1::TxnFailure {
-            reason: reason(&error).word().to_owned(),
+            reason: reason(&error).as_str().to_owned(),
             message: error.to_string(),
             key: key.and_then(|key| keys::user_body(&key)),
-            other: other.map(|other| Bytes::copy_from_slice(&other.0)),
+            other_txn_id: other.map(|other| Bytes::copy_from_slice(&other.0)),
         })
     }
 }
@@ -54,8 +54,8 @@ impl From<Status> for Failed {
     /// What the door refuses makes no sense, whatever the transaction is.
     fn from(status: Status) -> Self {
         let details = status.get_error_details();
-        let reason = details.error_info().map_or(Reason::Invalid.word().to_owned(), |info| info.reason.clone());
-        Self(v1::TxnFailure { reason, message: status.message().to_owned(), key: None, other: None })
+        let reason = details.error_info().map_or(Reason::Invalid.as_str().to_owned(), |info| info.reason.clone());
+        Self(v1::TxnFailure { reason, message: status.message().to_owned(), key: None, other_txn_id: None })
     }
 }
 
@@ -132,10 +132,10 @@ pub(super) async fn converse(
         };
         let answer = answer.unwrap_or_else(|Failed(failure)| {
             conversation.failures += 1;
-            Answer::Failure(failure)
+            Reply::Failure(failure)
         });
         let handle = conversation.new_handle();
-        let response = v1::TxnResponse { answer: Some(answer), handle };
+        let response = v1::TxnResponse { reply: Some(answer), handle };
         let sent = tokio::select! {
             sent = to.send(Ok(response)) => sent,
             sent = steps.gather() => sent,
@@ -151,7 +151,7 @@ pub(super) async fn converse(
 }
 
 impl Conversation {
-    async fn step(&mut self, request: v1::TxnRequest) -> Result<Answer, Failed> {
+    async fn step(&mut self, request: v1::TxnRequest) -> Result<Reply, Failed> {
         let wait = Wait::from(known::<v1::WaitPolicy>(request.wait, "wait")?);
         let patience = match request.timeout_ms {
             0 => self.door.config.timeout,
@@ -181,11 +181,11 @@ impl Conversation {
                     return Err(refusal(Reason::TxnFailed, &what).into());
                 }
                 let Committed { at } = txn.commit(deadline).await?;
-                Ok(Answer::Committed(v1::TxnCommitted { timestamp: Some(at.into()) }))
+                Ok(Reply::Committed(v1::TxnCommitted { timestamp: Some(at.into()) }))
             }
             Step::Rollback(v1::TxnRollback {}) => {
                 txn.rollback().await;
-                Ok(Answer::Done(v1::TxnDone {}))
+                Ok(Reply::Done(v1::TxnDone {}))
             }
             step => {
                 let answer = self.work(&mut txn, step, wait, deadline).await;
@@ -195,7 +195,7 @@ impl Conversation {
         }
     }
 
-    fn begin(&mut self, begin: &v1::TxnBegin) -> Result<Answer, Failed> {
+    fn begin(&mut self, begin: &v1::TxnBegin) -> Result<Reply, Failed> {
         if self.txn.is_some() {
             return Err(refusal(Reason::Invalid, "begin comes first, and once").into());
         }
@@ -203,7 +203,7 @@ impl Conversation {
             isolation: known::<v1::Isolation>(begin.isolation, "isolation")?.into(),
             priority: known::<v1::Priority>(begin.priority, "priority")?.into(),
             strict: begin.strict,
-            token: begin.token.map(Into::into),
+            token: begin.causality_token.map(Into::into),
             past: past(begin)?,
             durable_locks: begin.durable_locks,
         };
@@ -211,10 +211,10 @@ impl Conversation {
         let txn = self.entered.router.begin(options)?;
         let txn_id = Bytes::copy_from_slice(&txn.id().0);
         self.txn = Some(txn);
-        Ok(Answer::Begun(v1::TxnBegun { txn_id }))
+        Ok(Reply::Begun(v1::TxnBegun { txn_id }))
     }
 
-    async fn work(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Answer, Failed> {
+    async fn work(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Reply, Failed> {
         let door = &self.door;
         let time = deadline.saturating_sub(self.entered.router.clock().mono());
         Ok(match step {
@@ -226,18 +226,18 @@ impl Conversation {
                     v1::LockStrength::Update => txn.get_and_lock(key, Strength::Exclusive, wait, deadline).await?,
                 };
                 let (value, written) = row.map(|row| (row.value, row.timestamp.into())).unzip();
-                Answer::Value(v1::TxnValue { value, written })
+                Reply::Value(v1::TxnValue { value, written_at: written })
             }
             Step::Put(put) => {
                 let key = door.key(&put.key)?;
                 door.value(&put.value)?;
                 let _room = door.step(put.key.len() + put.value.len(), time).await?;
                 txn.write(key, Some(put.value), wait, deadline).await?;
-                Answer::Done(v1::TxnDone {})
+                Reply::Done(v1::TxnDone {})
             }
             Step::Delete(delete) => {
                 txn.write(door.key(&delete.key)?, None, wait, deadline).await?;
-                Answer::Done(v1::TxnDone {})
+                Reply::Done(v1::TxnDone {})
             }
             Step::Scan(scan) => {
                 let span = door.span(&scan.start, scan.end.as_ref())?;
@@ -245,11 +245,11 @@ impl Conversation {
                 let bytes_max = door.chunk_bytes(scan.chunk_bytes);
                 let request = ScanRequest { span, reverse, rows_max, bytes_max, at: None };
                 let chunk = txn.scan(request, wait, deadline).await?;
-                Answer::Scan(message(chunk)?)
+                Reply::Scan(message(chunk)?)
             }
             Step::DeleteRange(delete) => {
                 let span = door.span(&delete.start, delete.end.as_ref())?;
-                Answer::Deleted(txn.delete_range(span, 0, wait, deadline).await?.0)
+                Reply::Deleted(txn.delete_range(span, 0, wait, deadline).await?.0)
             }
             Step::CompareAndSet(v1::TxnCompareAndSet { key: body, expected, new }) => {
                 let key = door.key(&body)?;
@@ -257,10 +257,10 @@ impl Conversation {
                 let values: usize = expected.iter().chain(&new).map(Bytes::len).sum();
                 let _room = door.step(body.len() + values, time).await?;
                 let (swapped, actual) = txn.compare_and_set(key, expected, new, wait, deadline).await?;
-                Answer::Compared(v1::TxnCompared { swapped, actual })
+                Reply::Compared(v1::TxnCompared { swapped, actual })
             }
             Step::Increment(v1::TransactIncrement { key, by }) => {
-                Answer::Number(txn.increment(door.key(&key)?, by, wait, deadline).await?)
+                Reply::Number(txn.increment(door.key(&key)?, by, wait, deadline).await?)
             }
             Step::Savepoint(name) => {
                 if self.savepoints.len() == SAVEPOINTS_MAX {
@@ -272,19 +272,19 @@ impl Conversation {
                     return Err(refusal(Reason::Invalid, &what).into());
                 }
                 self.savepoints.push((name, txn.savepoint()?));
-                Answer::Done(v1::TxnDone {})
+                Reply::Done(v1::TxnDone {})
             }
             Step::RollbackTo(name) => {
                 let at = self.savepoint(&name)?;
                 txn.rollback_to(self.savepoints[at].1)?;
                 self.savepoints.truncate(at + 1);
-                Answer::Done(v1::TxnDone {})
+                Reply::Done(v1::TxnDone {})
             }
             Step::Release(name) => {
                 let at = self.savepoint(&name)?;
                 txn.release(self.savepoints[at].1);
                 self.savepoints.truncate(at);
-                Answer::Done(v1::TxnDone {})
+                Reply::Done(v1::TxnDone {})
             }
             Step::Begin(_) | Step::Commit(_) | Step::Rollback(_) => {
                 return Err(refusal(Reason::Internal, "a step was taken for another").into());

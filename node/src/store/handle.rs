@@ -127,7 +127,7 @@ impl StoreHandle {
             if reads {
                 return Err(self.shared.inbox.stopped());
             }
-            Err(RangeError::Ambiguous { why: "the store stopped before it knew".to_owned() })
+            Err(RangeError::Ambiguous { reason: "the store stopped before it knew".to_owned() })
         })
     }
 

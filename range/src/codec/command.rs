@@ -108,9 +108,9 @@ impl Command {
                 let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
                 let room: usize = changes.iter().map(|(key, new)| 9 + key.as_bytes().len() + value(new)).sum();
                 let answer = finished.as_ref().map_or(0, |(anchor, answer)| 8 + anchor.as_bytes().len() + answer.len());
-                RecordWriter::with_room(VERSION, WRITE_HEAD + room + answer)
+                RecordWriter::with_capacity(VERSION, WRITE_HEAD + room + answer)
             }
-            Self::Close { .. } => RecordWriter::with_room(VERSION, CLOSE_BYTES),
+            Self::Close { .. } => RecordWriter::with_capacity(VERSION, CLOSE_BYTES),
             _ => RecordWriter::new(VERSION),
         };
         match self {
@@ -183,7 +183,7 @@ impl Command {
             GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, sweep: record.flag()? },
             CLOSE => Self::Close { at: record.timestamp()? },
             END => Self::EndLease { floor: record.timestamp()? },
-            _ => return record.refuse("it is of an unknown kind"),
+            _ => return record.reject("it is of an unknown kind"),
         };
         record.end()?;
         Ok(command)
@@ -195,7 +195,7 @@ fn decode_forget(record: &mut RecordReader<'_>) -> Result<Command, RecordError> 
     let mut finished = Vec::new();
     for _ in 0..record.u32()? {
         let anchor = Key::new(record.bytes()?.to_vec());
-        let Ok(id) = record.bytes()?.try_into() else { return record.refuse("a request id has another length") };
+        let Ok(id) = record.bytes()?.try_into() else { return record.reject("a request id has another length") };
         finished.push((anchor, RequestId(id)));
     }
     Ok(Command::Forget { floor_ms, finished })

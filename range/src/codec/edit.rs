@@ -68,7 +68,7 @@ pub enum Edit {
         anchor: Key,
         /// Its id, or that of the intention that it did.
         id: RequestId,
-        /// The encoded `FinishedTxn`.
+        /// The encoded `TxnDedupRecord`.
         record: Bytes,
     },
 }
@@ -160,7 +160,7 @@ impl Edit {
                 let id = RequestId(id(record)?);
                 Self::Finish { anchor: key, id, record: Bytes::copy_from_slice(record.bytes()?) }
             }
-            _ => return record.refuse("an edit is of an unknown kind"),
+            _ => return record.reject("an edit is of an unknown kind"),
         })
     }
 }
@@ -168,6 +168,6 @@ impl Edit {
 fn id(record: &mut RecordReader<'_>) -> Result<[u8; 16], RecordError> {
     match record.bytes()?.try_into() {
         Ok(id) => Ok(id),
-        Err(_) => record.refuse("an id has another length"),
+        Err(_) => record.reject("an id has another length"),
     }
 }

@@ -6,14 +6,14 @@
 //! its correctness. The mark starts at the lease's start, which lies above all reads of earlier leaseholders.
 //!
 //! Reads of one key are kept by the key's hash, in two generations. Spans are kept cut at each other's bounds, as a map from
-//! the start of a piece to its timestamp; a piece reaches to the next start. What is older than `CLOSING_LAG` need not be kept: leaders
+//! the start of a piece to its timestamp; a piece reaches to the next start. What is older than `CLOSED_TIMESTAMP_LAG` need not be kept: leaders
 //! write nothing there any more (docs/design/transactions.md, "Reads of the past"). So the room that all ranges need follows from how many reads
 //! there are, not from how many ranges.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasherDefault;
 
-use flotilla_types::{CLOSING_LAG, Key, KeySpan, Timestamp, TxnId};
+use flotilla_types::{CLOSED_TIMESTAMP_LAG, Key, KeySpan, Timestamp, TxnId};
 
 use crate::util::hash::{Hashed, hash};
 use crate::util::lazy_box::ConstDefault;
@@ -100,7 +100,7 @@ impl TimestampCache {
         if at <= self.low_water {
             return;
         }
-        if self.young.reads.len() >= self.pieces_max || at.since(self.aged) >= CLOSING_LAG {
+        if self.young.reads.len() >= self.pieces_max || at.since(self.aged) >= CLOSED_TIMESTAMP_LAG {
             self.age(at);
         }
         if span.is_point() {
@@ -148,7 +148,7 @@ impl TimestampCache {
         self.aged = now;
         self.low_water = self.low_water.max(self.old.newest);
         self.old = std::mem::take(&mut self.young);
-        self.forget(now.minus(CLOSING_LAG));
+        self.forget(now.minus(CLOSED_TIMESTAMP_LAG));
     }
 
     /// Makes a piece begin at this key.
@@ -221,11 +221,11 @@ mod tests {
         for step in 0..1_000_u16 {
             let [high, low] = step.to_be_bytes();
             let key = keys::user(&[high, low]);
-            let now = begin.plus(CLOSING_LAG / 10 * u32::from(step));
+            let now = begin.plus(CLOSED_TIMESTAMP_LAG / 10 * u32::from(step));
             cache.read(&KeySpan::point(key.clone()), now, None);
             cache.read(&KeySpan::new(key.clone(), key.next()).unwrap(), now, None);
             assert_eq!(cache.floor(&KeySpan::point(key), None), now.next());
-            assert!(cache.low_water <= now.minus(CLOSING_LAG));
+            assert!(cache.low_water <= now.minus(CLOSED_TIMESTAMP_LAG));
             assert!(cache.young.reads.len() + cache.old.reads.len() <= 20 && cache.pieces.len() <= 42);
         }
     }

@@ -15,8 +15,8 @@ use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::keys as physical;
 use flotilla_storage::mvcc::{self, MvccError, ReadWindow, ScanBounds, Search, Version};
 use flotilla_types::{
-    BatchOp, FinishedTxn, Increment, Key, KeySpan, LockRecord, RangeDescriptor, RangeError, RangeReply, Read,
-    RecordError, RecordReader, RecordWriter, Reply, RequestId, Timestamp, Write, WriteResult,
+    BatchOp, Increment, Key, KeySpan, LockRecord, RangeDescriptor, RangeError, RangeReply, Read, RecordError,
+    RecordReader, RecordWriter, Reply, RequestId, Timestamp, TxnDedupRecord, Write, WriteResult,
 };
 
 use crate::codec::command::{Command, Versions};
@@ -123,7 +123,7 @@ pub(crate) fn write(
         }
         Write::Increment(Increment { key, by }) => increment(reader, id, floor, key, *by, before),
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),
-        Write::Whole(whole) => {
+        Write::ConditionalTxn(whole) => {
             let Done { timestamp, changes, finished, result } =
                 conditional::evaluate(reader, id, whole, floor, now, before)?;
             let reply = done(timestamp, result);
@@ -183,7 +183,7 @@ fn checked(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, Failed> {
     } else {
         return Ok(changes);
     };
-    Err(Failed::Answer(RangeError::Invalid { what: what.to_owned() }))
+    Err(Failed::Answer(RangeError::Invalid { message: what.to_owned() }))
 }
 
 /// Writes that look at nothing but their own repetition.
@@ -235,7 +235,7 @@ fn delete_range(
     keys_max: u64,
 ) -> Result<Evaluated, Failed> {
     if let Some(answer) = reader.get(&physical::finished(&span.start, id))? {
-        if FinishedTxn::is_one(&answer) {
+        if TxnDedupRecord::has_version_tag(&answer) {
             return Err(conditional::used_otherwise(id));
         }
         return Ok(Evaluated::Answer(decode_finished(&answer, &span.end)?));
@@ -271,7 +271,7 @@ fn decode_finished(bytes: &[u8], end: &Key) -> Result<RangeReply, RecordError> {
 
 /// When the intention was born, by its client's clock.
 fn birth(id: RequestId) -> Timestamp {
-    Timestamp::from_wall(id.born_ms().saturating_mul(1_000_000))
+    Timestamp::from_wall(id.issued_ms().saturating_mul(1_000_000))
 }
 
 /// An earlier try of a request lies above this.
@@ -323,7 +323,7 @@ pub(crate) fn number(key: &Key, value: Option<&Bytes>) -> Result<i64, Failed> {
     bytes.map(i64::from_be_bytes).map_err(|_| {
         let what =
             format!("{key} holds {} bytes, and a counter is 8 bytes, big-endian: set it to one first", value.len());
-        Failed::Answer(RangeError::Invalid { what })
+        Failed::Answer(RangeError::Invalid { message: what })
     })
 }
 
@@ -331,7 +331,7 @@ pub(crate) fn number(key: &Key, value: Option<&Bytes>) -> Result<i64, Failed> {
 pub(crate) fn sum(key: &Key, value: i64, by: i64) -> Result<i64, Failed> {
     value.checked_add(by).ok_or_else(|| {
         let what = format!("{key} holds {value}, and adding {by} leaves the 64 bits of a counter");
-        Failed::Answer(RangeError::Invalid { what })
+        Failed::Answer(RangeError::Invalid { message: what })
     })
 }
 

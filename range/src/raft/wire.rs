@@ -36,7 +36,7 @@ pub(crate) fn write(mut message: Message) -> Bytes {
     let there = numbers.iter().enumerate().filter(|(_, number)| **number != 0);
     let there: u32 = there.fold(0, |there, (at, _)| there | (1 << at));
     let room = HEAD + 8 * there.count_ones() as usize + message.context.len() + entries;
-    let record = RecordWriter::with_room(VERSION, room);
+    let record = RecordWriter::with_capacity(VERSION, room);
     let mut record = record.u8(message.get_msg_type() as u8).u8(u8::from(message.reject)).u32(there);
     for number in numbers.into_iter().filter(|number| *number != 0) {
         record = record.u64(number);
@@ -71,7 +71,7 @@ fn read(bytes: &Bytes) -> Result<Message, RecordError> {
     let mut record = RecordReader::new("raft message", VERSION, bytes)?;
     let mut message = Message::default();
     let Some(kind) = MessageType::from_i32(i32::from(record.u8()?)) else {
-        return record.refuse("it is of an unknown kind");
+        return record.reject("it is of an unknown kind");
     };
     message.set_msg_type(kind);
     message.reject = record.flag()?;
@@ -85,7 +85,7 @@ fn read(bytes: &Bytes) -> Result<Message, RecordError> {
     let mut entries = Vec::new();
     for _ in 0..record.u32()? {
         let Some(kind) = EntryType::from_i32(i32::from(record.u8()?)) else {
-            return record.refuse("an entry is of an unknown kind");
+            return record.reject("an entry is of an unknown kind");
         };
         let mut entry = Entry { term: record.u64()?, index: record.u64()?, ..Entry::default() };
         entry.set_entry_type(kind);

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use flotilla_types::{
-    BatchOp, Command, Increment, Key, OneShot, Priority, RangeError, RangeId, RangeRequest, ReplicaDescriptor, StoreId,
-    TxnOp, Write, keys,
+    BatchOp, Command, ConditionalOp, Increment, Key, Priority, RangeError, RangeId, RangeRequest, ReplicaDescriptor,
+    StoreId, TxnOp, Write, keys,
 };
 
 use super::RaftStore;
@@ -19,7 +19,7 @@ impl RaftStore {
         let store = self.config.store;
         if self.suspended {
             let why = "its clock or its disk is not trusted at this moment".to_owned();
-            return Some(RangeError::StoreNotServing { store, why });
+            return Some(RangeError::StoreNotServing { store, reason: why });
         }
         // The cluster's own records stay writable: they are few, and how ranges move away.
         if !adds_data(&request.command) {
@@ -74,9 +74,11 @@ fn adds_data(command: &Command) -> bool {
         Write::Put { key, .. } | Write::CompareAndSwap { key, new: Some(_), .. } => Some(key),
         Write::Increment(Increment { key, .. }) => Some(key),
         Write::Batch { ops } => ops.iter().find(|op| matches!(op, BatchOp::Put { .. })).map(BatchOp::key),
-        Write::Whole(whole) => {
-            let mut steps = whole.then.iter().chain(&whole.otherwise);
-            steps.find(|step| matches!(step, OneShot::Write(_, Some(_)) | OneShot::Increment(..))).map(OneShot::key)
+        Write::ConditionalTxn(whole) => {
+            let mut steps = whole.success.iter().chain(&whole.failure);
+            steps
+                .find(|step| matches!(step, ConditionalOp::Write(_, Some(_)) | ConditionalOp::Increment(..)))
+                .map(ConditionalOp::key)
         }
         Write::Delete { .. } | Write::CompareAndSwap { .. } | Write::DeleteRange { .. } | Write::PutMeta { .. } => None,
     };
@@ -96,6 +98,6 @@ fn locks_for_data(op: &TxnOp) -> Option<&Key> {
         | TxnOp::CompareAndSet { .. }
         | TxnOp::DeleteRange { .. }
         | TxnOp::Refresh { .. }
-        | TxnOp::Prove { .. } => None,
+        | TxnOp::QueryIntent { .. } => None,
     }
 }

@@ -107,8 +107,8 @@ impl Replica {
         let mut walk = if begins { LocksSeen::default() } else { self.leftovers.walk };
         let next = locks::each(engine, &KeySpan { start, end: whole.end }, |key, lock| {
             looked += 1;
-            walk.meets(lock.laid);
-            if ctx.now.since(lock.laid) > ABANDONED {
+            walk.meets(lock.acquired_at);
+            if ctx.now.since(lock.acquired_at) > ABANDONED {
                 abandoned.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);
             }
             looked < PAGE
@@ -131,7 +131,7 @@ impl Replica {
             kind: PushKind::End,
             pusher: None,
             priority: Priority::Low,
-            seen: Timestamp::ZERO,
+            lock_acquired_at: Timestamp::ZERO,
             victim: false,
         };
         effects.push(Effect::Count("flotilla_txn_abandoned_total", 1));

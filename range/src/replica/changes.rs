@@ -56,7 +56,7 @@ impl Replica {
                 self.hand_over(ctx, &heirs);
                 wait("the hand-over of its leadership")
             }
-            Step::Refuse(what) => Some(Err(RangeError::Invalid { what: what.to_owned() })),
+            Step::Refuse(what) => Some(Err(RangeError::Invalid { message: what.to_owned() })),
             Step::Change(_, after) if !after.is_quorum(|replica| self.is_here_or_live(ctx, replica)) => {
                 wait("a living majority of the replicas that it would have")
             }
@@ -67,7 +67,7 @@ impl Replica {
                     Refused::Full | Refused::Unsupported => wait("its proposals"),
                     Refused::BadConf => {
                         let what = format!("the change does not fit: {refused}");
-                        Some(Err(RangeError::Invalid { what }))
+                        Some(Err(RangeError::Invalid { message: what }))
                     }
                     _ => Some(Err(self.not_leaseholder())),
                 }

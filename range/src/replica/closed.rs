@@ -9,7 +9,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::{PASSED_MAX, ReadWindow};
-use flotilla_types::{CLOSING_LAG, Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Strength, Timestamp};
+use flotilla_types::{
+    CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Strength, Timestamp,
+};
 
 use super::{NOBODY, Replica};
 use crate::codec::command::Command;
@@ -54,7 +56,7 @@ pub(super) fn close(at: Timestamp) -> EntryCommand {
 impl Replica {
     /// Before a leader's turn evaluates anything.
     pub(super) fn raise_closed(&mut self, ctx: &Ctx<'_>) {
-        let target = ctx.now.minus(CLOSING_LAG);
+        let target = ctx.now.minus(CLOSED_TIMESTAMP_LAG);
         if self.group.usable() && target.since(self.closing.at) >= TELLS_EVERY {
             (self.closing.at, self.closing.told) = (target, false);
         }
@@ -93,7 +95,7 @@ impl Replica {
         request: &RangeRequest,
         effects: &mut Vec<Effect>,
     ) -> bool {
-        let Some(oldest) = request.command.past() else { return false };
+        let Some(oldest) = request.command.historical_timestamp() else { return false };
         let Some(span) = request.command.span() else { return false };
         let in_order = self.group.lost().is_none() && self.wrong.is_none() && !self.diverged;
         if !in_order || span.start >= span.end || !self.state.descriptor.span.covers(&span) {
@@ -106,7 +108,7 @@ impl Replica {
         };
         let leads = self.group.usable();
         if oldest > self.state.applied.closed {
-            self.closing.wanted |= leads && oldest <= ctx.now.minus(CLOSING_LAG);
+            self.closing.wanted |= leads && oldest <= ctx.now.minus(CLOSED_TIMESTAMP_LAG);
             return false;
         }
         let result = match self.evaluate_closed(ctx, engine, request, &span, oldest) {

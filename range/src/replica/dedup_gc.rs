@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::keys;
-use flotilla_types::{FinishedTxn, Key, KeySpan, RangeError, RequestId, Timestamp, TxnMeta, TxnRecord};
+use flotilla_types::{Key, KeySpan, RangeError, RequestId, Timestamp, TxnDedupRecord, TxnMeta, TxnRecord};
 
 use super::abandoned_locks::ABANDONED;
 use super::{RETRY_AFTER, Replica};
@@ -140,7 +140,7 @@ impl DedupGc {
                 return Ok(page);
             }
             if let Ok((anchor, id)) = keys::decode_finished(cursor.key()) {
-                if id.born_ms() < born_below_ms && ended_below(cursor.value(), born_below_ms) {
+                if id.issued_ms() < born_below_ms && ended_below(cursor.value(), born_below_ms) {
                     page.old.push((anchor, id));
                 } else {
                     self.passed.add(cursor.key().len() + cursor.value().len());
@@ -161,17 +161,17 @@ impl DedupGc {
 /// Whether a finished record is that of a transaction that ended below, or of a request, which ends when it is born. What
 /// cannot be read stays.
 fn ended_below(record: &[u8], floor_ms: u64) -> bool {
-    if !FinishedTxn::is_one(record) {
+    if !TxnDedupRecord::has_version_tag(record) {
         return true;
     }
-    FinishedTxn::decode(record).is_ok_and(|finished| finished.end.wall / 1_000_000 < floor_ms)
+    TxnDedupRecord::decode(record).is_ok_and(|finished| finished.end.wall / 1_000_000 < floor_ms)
 }
 
 impl Replica {
     /// Refuses a range deletion that would not be recognised if it was done before.
     pub(super) fn check_age(&self, id: RequestId) -> Result<(), RangeError> {
         let floor_ms = self.state.thresholds.dedup_floor_ms;
-        if id.born_ms() < floor_ms {
+        if id.issued_ms() < floor_ms {
             let floor = Timestamp::from_wall(floor_ms.saturating_mul(1_000_000));
             return Err(RangeError::TooOld { range: self.state.descriptor.range, floor });
         }

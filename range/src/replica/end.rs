@@ -29,7 +29,7 @@ impl Replica {
         let heir = self.state.descriptor.on_store(to).filter(|replica| replica.kind == ReplicaKind::Voter);
         let Some(heir) = heir.map(|heir| heir.replica) else {
             let what = format!("{to} holds no voter of {}: it cannot lead", self.state.descriptor.range);
-            return Some(Err(RangeError::Invalid { what }));
+            return Some(Err(RangeError::Invalid { message: what }));
         };
         let fit = if self.is_ready(heir) {
             self.end_lease(ctx, AfterEnd::Transfer(heir), Some(token))

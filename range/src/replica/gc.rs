@@ -264,7 +264,7 @@ impl Replica {
     pub(super) fn check_known(&self, id: RequestId) -> Result<(), RangeError> {
         let threshold = self.state.thresholds.gc;
         let floor = threshold.plus(BIRTH_SLACK);
-        if threshold > Timestamp::ZERO && id.born_ms().saturating_mul(1_000_000) < floor.wall {
+        if threshold > Timestamp::ZERO && id.issued_ms().saturating_mul(1_000_000) < floor.wall {
             return Err(RangeError::TooOld { range: self.state.descriptor.range, floor });
         }
         Ok(())
@@ -349,7 +349,7 @@ impl Replica {
                 return;
             }
         };
-        let protected = protections.least(&self.state.descriptor.span);
+        let protected = protections.min_timestamp(&self.state.descriptor.span);
         let threshold = max_threshold(ctx.now.min(protections.as_of), config.ttl, protected, oldest);
         let garbage = self.garbage.ages.up_to(threshold);
         let sweep = self.garbage.markers.up_to(threshold) >= config.min_tombstones.max(1);

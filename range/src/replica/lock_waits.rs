@@ -490,7 +490,7 @@ impl LockWaits {
                     kind: first.kind,
                     pusher: waiter.cloned(),
                     priority: me.map_or(Priority::Normal, |meta| meta.priority),
-                    seen: blockers.iter().map(|blocker| blocker.seen).max().unwrap_or_default(),
+                    lock_acquired_at: blockers.iter().map(|blocker| blocker.seen).max().unwrap_or_default(),
                     victim: false,
                 };
                 self.next = self.next.max(number);

@@ -35,8 +35,8 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    Admin, BatchOp, CLOSING_LAG, Command as RangeCommand, KeySpan, LogIndex, RangeDescriptor, RangeError, RangeReply,
-    RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
+    Admin, BatchOp, CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, LogIndex, RangeDescriptor, RangeError,
+    RangeReply, RangeRequest, ReplicaId, RequestId, StoreId, Term, Timestamp, Write,
 };
 
 use crate::codec::command::{Command, Versions};
@@ -332,10 +332,10 @@ impl Replica {
             return self.admit_split(admin);
         }
         let Some(span) = request.command.span() else {
-            return Err(RangeError::Invalid { what: "it names no keys".to_owned() });
+            return Err(RangeError::Invalid { message: "it names no keys".to_owned() });
         };
         if span.start >= span.end {
-            return Err(RangeError::Invalid { what: format!("{span} is empty: its end must lie above its start") });
+            return Err(RangeError::Invalid { message: format!("{span} is empty: its end must lie above its start") });
         }
         if !self.state.descriptor.span.covers(&span) {
             return Err(self.mismatch(span));
@@ -353,9 +353,13 @@ impl Replica {
             RangeCommand::Write { write: Write::Batch { ops }, .. } => {
                 ops.iter().map(|op| (KeySpan::point(op.key().clone()), Access::Write)).collect()
             }
-            RangeCommand::Write { write: Write::Whole(whole), .. } => {
+            RangeCommand::Write { write: Write::ConditionalTxn(whole), .. } => {
                 let access = |writes| if writes { Access::Write } else { Access::Read };
-                whole.named().into_iter().map(|(key, writes)| (KeySpan::point(key.clone()), access(writes))).collect()
+                whole
+                    .accessed_keys()
+                    .into_iter()
+                    .map(|(key, writes)| (KeySpan::point(key.clone()), access(writes)))
+                    .collect()
             }
             RangeCommand::Write { .. } => vec![(span, Access::Write)],
             RangeCommand::Read { .. } | RangeCommand::Admin(_) => vec![(span, Access::Read)],
@@ -376,7 +380,7 @@ impl Replica {
         } else {
             return Ok(());
         };
-        Err(RangeError::RangeUnavailable { range, why: why.to_owned() })
+        Err(RangeError::RangeUnavailable { range, reason: why.to_owned() })
     }
 
     /// Looked at once a turn: how long a leader cannot serve.
@@ -413,7 +417,7 @@ impl Replica {
         let late = self.work.changed().map(|work| work.proposed.late(ctx.mono));
         for token in late.into_iter().flatten() {
             let why = "the command is in the log and was not committed in time".to_owned();
-            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
+            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { reason: why }) });
         }
         while let Some(latch) = self.overdue(ctx.mono) {
             let error = RangeError::DeadlineExceeded { range: self.state.descriptor.range };
@@ -552,7 +556,7 @@ impl Replica {
             return Ok(());
         }
         let what = format!("it would write {command_bytes} bytes at once, more than {most}: write less at a time");
-        Err(RangeError::Invalid { what })
+        Err(RangeError::Invalid { message: what })
     }
 
     /// It waited: leadership may have moved and the range may have been cut meanwhile.
@@ -570,7 +574,7 @@ impl Replica {
         write: &Write,
     ) -> Result<Evaluated, Failed> {
         let Some(span) = write.span() else {
-            return Err(Failed::Answer(RangeError::Invalid { what: "nothing to do".to_owned() }));
+            return Err(Failed::Answer(RangeError::Invalid { message: "nothing to do".to_owned() }));
         };
         self.check_still_here(&span).map_err(Failed::Answer)?;
         self.check_known(id).map_err(Failed::Answer)?;
@@ -583,7 +587,7 @@ impl Replica {
         // Versions do not tell that these were done: only a record does, and that may have been forgotten.
         let by_record = match write {
             Write::DeleteRange { .. } => true,
-            Write::Whole(whole) => !whole.compares.is_empty(),
+            Write::ConditionalTxn(whole) => !whole.compares.is_empty(),
             _ => false,
         };
         if by_record {
@@ -594,12 +598,12 @@ impl Replica {
         let before = match write {
             Write::Put { key, .. } | Write::Delete { key } => self.recent.before(id, std::iter::once(key), since),
             Write::Batch { ops } => self.recent.before(id, ops.iter().map(BatchOp::key), since),
-            Write::Whole(whole) if whole.is_blind() => self.recent.before(id, whole.keys(), since),
+            Write::ConditionalTxn(whole) if whole.is_blind() => self.recent.before(id, whole.keys(), since),
             _ if !by_record && self.recent.is_first(id, since) => Before::First,
             _ => Before::Unknown,
         };
         let evaluated = eval::write(&hiding, id, write, floor, ctx.now, before)?;
-        if let (Write::Whole(whole), Evaluated::Propose(Command::Write(versions), _)) = (write, &evaluated)
+        if let (Write::ConditionalTxn(whole), Evaluated::Propose(Command::Write(versions), _)) = (write, &evaluated)
             && let Some(window) = self.keep_off_read(ctx, open, whole, versions)
         {
             return Ok(Evaluated::Unproven(window));
@@ -665,7 +669,7 @@ impl Replica {
             Command::LeaseStart { replica: self.id(), store: self.store(), start: ctx.now.max(self.max_served.next()) };
         // Nobody asked for it, and nobody will ask again.
         let commands =
-            vec![EntryCommand { request: NOBODY, body: command.encode() }, close(ctx.now.minus(CLOSING_LAG))];
+            vec![EntryCommand { request: NOBODY, body: command.encode() }, close(ctx.now.minus(CLOSED_TIMESTAMP_LAG))];
         let payload = Payload { term: self.group.term(), commands };
         if let Err(refused) = self.group.propose_lease_start(ctx, payload.encode(self.state.descriptor.range)) {
             tracing::debug!(range = %self.state.descriptor.range, %refused, "LeaseStart was not taken; the next turn tries again");
@@ -810,12 +814,12 @@ impl Replica {
         let work = self.work.take();
         for caller in work.proposed.into_callers() {
             let why = "leadership moved while the command was in the log".to_owned();
-            let result = Err(RangeError::Ambiguous { why });
+            let result = Err(RangeError::Ambiguous { reason: why });
             effects.extend(caller.token.map(|token| Effect::Reply { caller: token, result }));
         }
         for (_, token) in work.changing.into_values() {
             let why = "leadership moved while the change was in the log".to_owned();
-            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
+            effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { reason: why }) });
         }
         for open in work.open.into_values() {
             effects.push(Effect::Reply { caller: open.token, result: Err(self.not_leaseholder()) });
@@ -835,11 +839,11 @@ impl Replica {
     pub(crate) fn refuse_waiting(&mut self, effects: &mut Vec<Effect>) {
         let why = "its clock or its disk is not trusted at this moment".to_owned();
         for latch in self.work.open.keys().copied().collect::<Vec<_>>() {
-            let error = RangeError::StoreNotServing { store: self.store(), why: why.clone() };
+            let error = RangeError::StoreNotServing { store: self.store(), reason: why.clone() };
             self.answer(latch, Err(error), effects);
         }
         for open in self.take_waiting_reads().into_iter().chain(self.take_waiting_for_leader()) {
-            let error = RangeError::StoreNotServing { store: self.store(), why: why.clone() };
+            let error = RangeError::StoreNotServing { store: self.store(), reason: why.clone() };
             effects.push(Effect::Reply { caller: open.token, result: Err(error) });
         }
         self.begin_nothing();

@@ -73,7 +73,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) -> Result<Option<RangeReply>, RangeError> {
         let (RangeCommand::Read { at, read }, Some(span)) = (&open.request.command, open.request.command.span()) else {
-            return Err(RangeError::Invalid { what: "a change of the range was taken for a read".to_owned() });
+            return Err(RangeError::Invalid { message: "a change of the range was taken for a read".to_owned() });
         };
         self.check_still_here(&span)?;
         let mut window = match (*at, open.stamp) {
@@ -286,6 +286,6 @@ fn blockers(
 fn doubt(late: Vec<Held>, effects: &mut Vec<Effect>) {
     for Held { token, reply, .. } in late {
         let why = format!("done at {}, and this store's clock has not come so far in time", reply.timestamp);
-        effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { why }) });
+        effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { reason: why }) });
     }
 }

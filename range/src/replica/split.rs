@@ -25,7 +25,7 @@ impl Replica {
     /// What the cut latches: all of the right half.
     pub(super) fn admit_split(&self, admin: &Admin) -> Result<Vec<(KeySpan, Access)>, RangeError> {
         let Admin::Split { generation, key, right } = admin else {
-            return Err(RangeError::Invalid { what: "it waits for no keys".to_owned() });
+            return Err(RangeError::Invalid { message: "it waits for no keys".to_owned() });
         };
         self.check_usable()?;
         let (_, right) = self.halves(*generation, key, *right)?;
@@ -53,16 +53,16 @@ impl Replica {
         }
         if *key < logical::META2 {
             let what = "the first range says where the addresses lie, and stays whole: cut above it".to_owned();
-            return Err(RangeError::Invalid { what });
+            return Err(RangeError::Invalid { message: what });
         }
         if right == now.range || right == RangeId(0) {
-            return Err(RangeError::Invalid { what: format!("{right} is not a new range's id") });
+            return Err(RangeError::Invalid { message: format!("{right} is not a new range's id") });
         }
         if now.is_joint() || self.group.has_pending_conf() {
             return Err(RangeError::Overloaded { queue: "its membership changes".into(), retry_after: RETRY_AFTER });
         }
         now.split(key, right).ok_or_else(|| match now.span.contains(key) {
-            true => RangeError::Invalid { what: format!("{} begins there already", now.range) },
+            true => RangeError::Invalid { message: format!("{} begins there already", now.range) },
             false => self.mismatch(KeySpan::point(key.clone())),
         })
     }

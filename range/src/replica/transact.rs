@@ -7,9 +7,9 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    Command as RangeCommand, EndTxn, Isolation, Key, KeySpan, LockRecord, LockedBy, Outcome, PushResult, PushTxn,
-    QueryTxn, RangeError, RangeReply, RecordOp, Reply, Resolve, ResolveTarget, Timestamp, TxnAnswer, TxnHeader, TxnId,
-    TxnOp, TxnRefusal, Wait, Whole,
+    Command as RangeCommand, ConditionalTxn, EndTxn, Isolation, Key, KeySpan, LockRecord, LockedBy, Outcome,
+    PushResult, PushTxn, QueryTxn, RangeError, RangeReply, RecordOp, Reply, Resolve, ResolveTarget, Timestamp,
+    TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, Wait,
 };
 
 use super::gc::Hiding;
@@ -96,7 +96,7 @@ pub(super) fn latches(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan, Ac
             if meta.is_one_shot() {
                 spans.push((record_latch(meta.commit_id.0), Access::Write));
             }
-            if let RecordOp::End(EndTxn { local, proofs, .. }) = &**op {
+            if let RecordOp::End(EndTxn { local, unverified_writes: proofs, .. }) = &**op {
                 let proofs = proofs.iter().map(|claim| &claim.key).filter(|key| !local.contains(key));
                 spans.extend(local.iter().chain(proofs).map(|key| (KeySpan::point(key.clone()), Access::Write)));
             }
@@ -144,19 +144,19 @@ impl Replica {
     ) -> Result<Evaluated, Failed> {
         let span = op.span();
         self.check_still_here(&span).map_err(Failed::Answer)?;
-        if self.transactions.aborted.contains(header.meta.id) && !matches!(op, TxnOp::Prove { .. }) {
-            return Err(Failed::Answer(RangeError::Txn(TxnRefusal::Aborted)));
+        if self.transactions.aborted.contains(header.meta.id) && !matches!(op, TxnOp::QueryIntent { .. }) {
+            return Err(Failed::Answer(RangeError::Txn(TxnRejection::Aborted)));
         }
         let ahead = ctx.now.plus(self.group.max_offset()).max(self.state.lease.start);
         let (me, mut read) = (header.meta.id, header.read);
-        if header.past && header.can_forward && self.check_threshold(read).is_err() {
+        if header.historical && header.can_forward && self.check_threshold(read).is_err() {
             // It takes what past there is: some that is not about to be collected in other ranges either.
             read = self.closing.floor();
         }
         let (oldest, latest) = match op {
             TxnOp::Refresh { from, to, .. } => (*from, *to),
             // Looks at no version.
-            TxnOp::Prove { at, .. } => (Timestamp::MAX, *at),
+            TxnOp::QueryIntent { at, .. } => (Timestamp::MAX, *at),
             _ => (read, read),
         };
         self.check_threshold(oldest).map_err(Failed::Answer)?;
@@ -173,7 +173,7 @@ impl Replica {
         let replicated = self.may_be_locked(ctx, engine)?;
         for redone in 0.. {
             let window = match op {
-                TxnOp::Refresh { to: at, .. } | TxnOp::Prove { at, .. } => ReadWindow::exactly(*at),
+                TxnOp::Refresh { to: at, .. } | TxnOp::QueryIntent { at, .. } => ReadWindow::exactly(*at),
                 _ => ReadWindow { at: read, limit: header.limit.max(read) },
             };
             let tells = op.reads() || !header.is_serializable();
@@ -186,7 +186,8 @@ impl Replica {
             let result = evaluation.run(op);
             let newer = match &result {
                 Err(Failed::Answer(
-                    RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRefusal::WriteTooOld { existing, .. }),
+                    RangeError::Uncertain { existing, .. }
+                    | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
                 )) => Some(*existing),
                 _ => None,
             };
@@ -197,7 +198,7 @@ impl Replica {
             if tells && !matches!(result, Ok(Evaluated::Blocked(_))) {
                 // Entered before it is answered, and also if it fails: an error tells something too. A write that is missing
                 // must not come any more, not even from its own transaction.
-                let owner = if matches!(op, TxnOp::Prove { .. }) { None } else { Some(me) };
+                let owner = if matches!(op, TxnOp::QueryIntent { .. }) { None } else { Some(me) };
                 self.entered(&span, window.at, owner);
             }
             if let Ok(Evaluated::Propose(Command::Edit(edits), _)) = &result {
@@ -243,7 +244,9 @@ impl Replica {
                 self.max_served = self.max_served.max(marker);
                 told(ctx, PushResult::Passed)
             }
-            Decision::Wait => told(ctx, PushResult::Waiting { on: self.transactions.waiting.on(meta.id, ctx.mono) }),
+            Decision::Wait => {
+                told(ctx, PushResult::Waiting { waits_for: self.transactions.waiting.on(meta.id, ctx.mono) })
+            }
         };
         Ok(match evaluated {
             Evaluated::Answer(RangeReply { timestamp, reply: Reply::Queried { status, .. } }) => {
@@ -254,7 +257,7 @@ impl Replica {
                     self.transactions.waiting.insert(meta.id, wait, ctx.mono);
                 }
                 let on = if lives { self.transactions.waiting.on(meta.id, ctx.mono) } else { Vec::new() };
-                Evaluated::Answer(RangeReply { timestamp, reply: Reply::Queried { status, on } })
+                Evaluated::Answer(RangeReply { timestamp, reply: Reply::Queried { status, waits_for: on } })
             }
             Evaluated::Propose(Command::Edit(edits), reply) => {
                 if let Reply::Ended(Outcome::Committed { at }) = reply.reply
@@ -357,12 +360,12 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         open: &PendingRequest,
-        whole: &Whole,
+        whole: &ConditionalTxn,
         written: &Versions,
     ) -> Option<ReadWindow> {
         let at = written.timestamp;
         let writes: BTreeSet<&Key> = written.changes.iter().map(|(key, _)| key).collect();
-        let read: Vec<&Key> = whole.named().into_keys().filter(|key| !writes.contains(key)).collect();
+        let read: Vec<&Key> = whole.accessed_keys().into_keys().filter(|key| !writes.contains(key)).collect();
         if read.is_empty() {
             return None;
         }
@@ -462,7 +465,7 @@ impl Replica {
             }
             Some(Released::Aborted(open)) => {
                 effects.push(waited(ctx, &open));
-                let result = Err(RangeError::Txn(TxnRefusal::Aborted));
+                let result = Err(RangeError::Txn(TxnRejection::Aborted));
                 effects.push(Effect::Reply { caller: open.token, result });
             }
             Some(Released::Unwilling(open, by)) => {
@@ -488,7 +491,7 @@ impl Replica {
         for (open, by) in self.lock_waits.late(ctx.mono) {
             effects.push(waited(ctx, &open));
             let late = RangeError::DeadlineExceeded { range };
-            let error = by.map_or(late, |by| RangeError::Txn(TxnRefusal::LockTimeout(by)));
+            let error = by.map_or(late, |by| RangeError::Txn(TxnRejection::LockTimeout(by)));
             effects.push(Effect::Reply { caller: open.token, result: Err(error) });
         }
         for due in self.lock_waits.due(ctx.mono) {
@@ -527,9 +530,9 @@ fn told(ctx: &Ctx<'_>, result: PushResult) -> Evaluated {
 fn unwilling(ctx: &Ctx<'_>, open: &PendingRequest, by: LockedBy) -> Result<RangeReply, RangeError> {
     match &open.request.command {
         RangeCommand::Txn { header, op: TxnOp::Get { lock: Some(_), .. } } if header.wait == Wait::Skip => {
-            let reply = Reply::Txn { answer: TxnAnswer::Row(None), locked: None };
+            let reply = Reply::Txn { result: TxnOpResult::Row(None), locked: None };
             Ok(RangeReply { timestamp: header.read.min(ctx.now), reply })
         }
-        _ => Err(RangeError::Txn(TxnRefusal::LockHeld(by))),
+        _ => Err(RangeError::Txn(TxnRejection::LockHeld(by))),
     }
 }

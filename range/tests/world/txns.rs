@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use flotilla_types::{
-    Claim, Command, EndKind, EndTxn, Isolation, KeySpan, Outcome, Priority, PushKind, PushTxn, RangeError, RangeReply,
-    RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Timestamp, TxnHeader, TxnId, TxnMeta,
-    TxnOp,
+    Command, EndKind, EndTxn, InFlightWrite, Isolation, KeySpan, Outcome, Priority, PushKind, PushTxn, RangeError,
+    RangeReply, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq, SeqRange, Staged, Timestamp, TxnHeader, TxnId,
+    TxnMeta, TxnOp,
 };
 
 use super::{USER, World, user};
@@ -46,7 +46,7 @@ pub fn write(key: &str, value: &str) -> TxnOp {
 }
 
 pub fn prove(key: &str, seq: u32, at: Timestamp) -> TxnOp {
-    TxnOp::Prove { key: user(key), seq: Seq(seq), at }
+    TxnOp::QueryIntent { key: user(key), seq: Seq(seq), at }
 }
 
 pub fn record(op: RecordOp) -> Command {
@@ -60,19 +60,19 @@ pub fn end(meta: &TxnMeta, kind: EndKind, keys: &[&str]) -> Command {
 
 /// The record is staged: the transaction is committed if these writes are there.
 pub fn stage(meta: &TxnMeta, at: Timestamp, claims: &[(&str, u32)]) -> Command {
-    let in_flight = claims.iter().map(|(key, seq)| Claim { key: user(key), seq: Seq(*seq) }).collect();
+    let in_flight = claims.iter().map(|(key, seq)| InFlightWrite { key: user(key), seq: Seq(*seq) }).collect();
     let keys: Vec<_> = claims.iter().map(|(key, _)| *key).collect();
     end(meta, EndKind::Stage(Staged { at, in_flight }), &keys)
 }
 
 pub fn recover(meta: &TxnMeta, at: Timestamp, proven: bool) -> Command {
-    record(RecordOp::Recover { meta: meta.clone(), at, proven })
+    record(RecordOp::Recover { meta: meta.clone(), at, all_intents_found: proven })
 }
 
 pub fn push(pushee: &TxnMeta, kind: PushKind) -> Command {
     let seen = pushee.anchored;
     let (pushee, priority) = (pushee.clone(), Priority::Normal);
-    record(RecordOp::Push(PushTxn { pushee, kind, pusher: None, priority, seen, victim: false }))
+    record(RecordOp::Push(PushTxn { pushee, kind, pusher: None, priority, lock_acquired_at: seen, victim: false }))
 }
 
 pub fn resolve(meta: &TxnMeta, outcome: Outcome, key: &str, ignored: &[SeqRange]) -> Command {

@@ -31,7 +31,7 @@ pub struct LockRecord {
     /// Its transaction commits at or above.
     pub ts: Timestamp,
     /// The leaseholder's clock when it was laid: its owner lived then. May lie above `ts`, since who waits for a lock keeps its snapshot.
-    pub laid: Timestamp,
+    pub acquired_at: Timestamp,
     /// What laid it last.
     pub seq: Seq,
     /// How strong.
@@ -46,7 +46,7 @@ pub struct LockRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnValue {
     /// The lock carries nothing for it: the versions tell.
-    Below,
+    NotWritten,
     /// This value, or a deletion.
     Value(Option<Bytes>),
 }
@@ -60,7 +60,7 @@ impl LockRecord {
         let mut seen = std::iter::once(newest).chain(older);
         let found =
             seen.find(|(at, strength, _)| *strength == Strength::Intent && *at <= seq && !is_ignored(ignored, *at));
-        found.map_or(OwnValue::Below, |(_, _, value)| OwnValue::Value(value.clone()))
+        found.map_or(OwnValue::NotWritten, |(_, _, value)| OwnValue::Value(value.clone()))
     }
 
     /// What remains at the end of the transaction: the value to be written, if any write was not taken back.
@@ -72,7 +72,7 @@ impl LockRecord {
     /// The record's bytes.
     #[must_use]
     pub fn encode(&self) -> Bytes {
-        let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.laid);
+        let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.acquired_at);
         let record = entry(record, self.seq, self.strength, self.value.as_ref()).u32(self.history.len() as u32);
         let record = self
             .history
@@ -88,12 +88,12 @@ impl LockRecord {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lock", VERSION, bytes)?;
         let txn = TxnMeta::read(&mut record)?;
-        let (ts, laid) = (record.timestamp()?, record.timestamp()?);
+        let (ts, acquired_at) = (record.timestamp()?, record.timestamp()?);
         let (seq, strength, value) = read_entry(&mut record)?;
         let count = record.u32()?;
         let history = (0..count).map(|_| read_entry(&mut record)).collect::<Result<_, _>>()?;
         record.end()?;
-        Ok(Self { txn, ts, laid, seq, strength, value, history })
+        Ok(Self { txn, ts, acquired_at, seq, strength, value, history })
     }
 }
 
@@ -112,7 +112,7 @@ fn read_entry(record: &mut RecordReader<'_>) -> Result<(Seq, Strength, Option<By
         1 => Strength::Shared,
         2 => Strength::Exclusive,
         3 => Strength::Intent,
-        _ => return record.refuse("its strength is unknown"),
+        _ => return record.reject("its strength is unknown"),
     };
     let there = record.flag()?;
     let value = Bytes::copy_from_slice(record.bytes()?);

@@ -1,17 +1,17 @@
 //! What a transaction is made of (docs/design/transactions.md): who it is, what it locks, what its record says.
 
+mod conditional;
 mod lock;
 mod record;
 mod request;
-mod whole;
 
+pub use conditional::{Compare, ConditionalOp, ConditionalTxn};
 pub use lock::{HISTORY_MAX, LockRecord, OwnValue, Strength};
-pub use record::{AbortCause, AbortedBy, Claim, FinishedTxn, Staged, TxnRecord, TxnStatus};
+pub use record::{AbortCause, AbortedBy, InFlightWrite, Staged, TxnDedupRecord, TxnRecord, TxnStatus};
 pub use request::{
     EndKind, EndTxn, Increment, LockedBy, PushKind, PushResult, PushTxn, QueryTxn, RecordOp, Resolve, ResolveTarget,
-    TxnAnswer, TxnHeader, TxnOp, TxnRefusal, WaitsFor,
+    TxnHeader, TxnOp, TxnOpResult, TxnRejection, WaitsFor,
 };
-pub use whole::{Compare, OneShot, Whole};
 
 use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, Timestamp, TxnId};
 
@@ -128,13 +128,13 @@ impl TxnMeta {
             1 => Isolation::ReadCommitted,
             2 => Isolation::Snapshot,
             3 => Isolation::Serializable,
-            _ => return record.refuse("its isolation level is unknown"),
+            _ => return record.reject("its isolation level is unknown"),
         };
         let priority = match record.u8()? {
             1 => Priority::Low,
             2 => Priority::Normal,
             3 => Priority::High,
-            _ => return record.refuse("its priority is unknown"),
+            _ => return record.reject("its priority is unknown"),
         };
         let commit_id = RequestId(read_id(record)?.0);
         Ok(Self { id, anchor, anchored, min_ts, isolation, priority, commit_id })
@@ -144,7 +144,7 @@ impl TxnMeta {
 fn read_id(record: &mut RecordReader<'_>) -> Result<TxnId, RecordError> {
     match record.bytes()?.try_into() {
         Ok(id) => Ok(TxnId(id)),
-        Err(_) => record.refuse("an id has another length"),
+        Err(_) => record.reject("an id has another length"),
     }
 }
 

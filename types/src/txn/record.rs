@@ -11,7 +11,7 @@ const FINISHED_VERSION: u8 = 2;
 
 /// A write that may not have arrived yet.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Claim {
+pub struct InFlightWrite {
     /// Of which key.
     pub key: Key,
     /// Which write: its intent carries this number.
@@ -24,7 +24,7 @@ pub struct Staged {
     /// When it would commit.
     pub at: Timestamp,
     /// What was on its way when the record was written.
-    pub in_flight: Vec<Claim>,
+    pub in_flight: Vec<InFlightWrite>,
 }
 
 /// How far a transaction is.
@@ -88,19 +88,19 @@ impl TxnRecord {
         let count = record.u32()?;
         let span = |record: &mut RecordReader<'_>| {
             let (start, end) = (Key::new(record.bytes()?.to_vec()), Key::new(record.bytes()?.to_vec()));
-            KeySpan::new(start, end).or_else(|_| record.refuse("a span is empty"))
+            KeySpan::new(start, end).or_else(|_| record.reject("a span is empty"))
         };
         let lock_spans = (0..count).map(|_| span(&mut record)).collect::<Result<_, _>>()?;
         let count = record.u32()?;
         let claim = |record: &mut RecordReader<'_>| {
-            Ok(Claim { key: Key::new(record.bytes()?.to_vec()), seq: Seq(record.u32()?) })
+            Ok(InFlightWrite { key: Key::new(record.bytes()?.to_vec()), seq: Seq(record.u32()?) })
         };
         let in_flight = (0..count).map(|_| claim(&mut record)).collect::<Result<_, RecordError>>()?;
         let status = match status {
             1 => TxnStatus::Pending,
             2 => TxnStatus::Committed(at),
             3 => TxnStatus::Staging(Staged { at, in_flight }),
-            _ => return record.refuse("its status is unknown"),
+            _ => return record.reject("its status is unknown"),
         };
         record.end()?;
         Ok(Self { status, meta, heartbeat, ignored, lock_spans })
@@ -111,7 +111,7 @@ impl TxnRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AbortCause {
     /// Its coordinator was not heard of for too long.
-    Silence,
+    HeartbeatExpired,
     /// It was one of several that waited for each other in a circle.
     Deadlock,
     /// Whoever met it is more urgent.
@@ -131,7 +131,7 @@ impl AbortedBy {
     fn write(aborted: Option<&Self>, record: RecordWriter) -> RecordWriter {
         let Some(Self { cause, other }) = aborted else { return record.u8(0) };
         let cause = match cause {
-            AbortCause::Silence => 1,
+            AbortCause::HeartbeatExpired => 1,
             AbortCause::Deadlock => 2,
             AbortCause::Priority => 3,
         };
@@ -141,16 +141,16 @@ impl AbortedBy {
     fn read(record: &mut RecordReader<'_>) -> Result<Option<Self>, RecordError> {
         let cause = match record.u8()? {
             0 => return Ok(None),
-            1 => AbortCause::Silence,
+            1 => AbortCause::HeartbeatExpired,
             2 => AbortCause::Deadlock,
             3 => AbortCause::Priority,
-            _ => return record.refuse("why it was aborted is unknown"),
+            _ => return record.reject("why it was aborted is unknown"),
         };
         let other = match record.bytes()? {
             [] => None,
             id => match id.try_into() {
                 Ok(id) => Some(TxnId(id)),
-                Err(_) => return record.refuse("an id has another length"),
+                Err(_) => return record.reject("an id has another length"),
             },
         };
         Ok(Some(Self { cause, other }))
@@ -160,7 +160,7 @@ impl AbortedBy {
 /// What is kept of a transaction when nothing is left to do: region 03, kind `f`, under its id, or under the request id that
 /// it did.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FinishedTxn {
+pub struct TxnDedupRecord {
     /// What became of it.
     pub outcome: Outcome,
     /// Whose. Differs from the id in the key where that is a client's request.
@@ -170,15 +170,15 @@ pub struct FinishedTxn {
     /// Writes that were taken back.
     pub ignored: Vec<SeqRange>,
     /// Of a conditional transaction: whether its comparisons held.
-    pub held: Option<bool>,
+    pub succeeded: Option<bool>,
     /// If others aborted it: who, and why.
     pub aborted_by: Option<AbortedBy>,
 }
 
-impl FinishedTxn {
+impl TxnDedupRecord {
     /// Whether the bytes of a finished record are a transaction's.
     #[must_use]
-    pub fn is_one(bytes: &[u8]) -> bool {
+    pub fn has_version_tag(bytes: &[u8]) -> bool {
         bytes.first() == Some(&FINISHED_VERSION)
     }
 
@@ -190,8 +190,8 @@ impl FinishedTxn {
             Outcome::Aborted => (3, Timestamp::ZERO),
         };
         let record = RecordWriter::new(FINISHED_VERSION).u8(kind).timestamp(at).bytes(&self.txn.0);
-        let held = self.held.map_or(2, u8::from);
-        let record = write_ignored(record.timestamp(self.end), &self.ignored).u8(held);
+        let succeeded = self.succeeded.map_or(2, u8::from);
+        let record = write_ignored(record.timestamp(self.end), &self.ignored).u8(succeeded);
         let aborted = self.outcome == Outcome::Aborted;
         if aborted { AbortedBy::write(self.aborted_by.as_ref(), record) } else { record }.finish().into()
     }
@@ -207,19 +207,19 @@ impl FinishedTxn {
             1 => Outcome::Committed { at },
             // Before it was written who had aborted it.
             2 | 3 => Outcome::Aborted,
-            _ => return record.refuse("its outcome is unknown"),
+            _ => return record.reject("its outcome is unknown"),
         };
         let txn = read_id(&mut record)?;
         let (end, ignored) = (record.timestamp()?, read_ignored(&mut record)?);
-        let held = match record.u8()? {
+        let succeeded = match record.u8()? {
             0 => Some(false),
             1 => Some(true),
             2 => None,
-            _ => return record.refuse("its branch is unknown"),
+            _ => return record.reject("its branch is unknown"),
         };
         let aborted_by = if kind == 3 { AbortedBy::read(&mut record)? } else { None };
         record.end()?;
-        Ok(Self { outcome, txn, end, ignored, held, aborted_by })
+        Ok(Self { outcome, txn, end, ignored, succeeded, aborted_by })
     }
 }
 
@@ -245,7 +245,7 @@ mod tests {
     #[test]
     fn records_read_back_as_written_and_cut_ones_are_refused() {
         let (ts, ignored) = (Timestamp { wall: 9, logical: 2 }, vec![SeqRange { from: Seq(2), to: Seq(4) }]);
-        let in_flight = vec![Claim { key: keys::user(b"b"), seq: Seq(9) }];
+        let in_flight = vec![InFlightWrite { key: keys::user(b"b"), seq: Seq(9) }];
         let staging = TxnStatus::Staging(Staged { at: ts, in_flight });
         for status in [TxnStatus::Pending, TxnStatus::Committed(ts), staging] {
             let lock_spans = vec![KeySpan::point(keys::user(b"a")), KeySpan::ALL];
@@ -255,24 +255,24 @@ mod tests {
             assert!((0..bytes.len()).all(|cut| TxnRecord::decode(&bytes[..cut]).is_err()));
         }
         let by = |cause, other| Some(AbortedBy { cause, other });
-        for (outcome, held, aborted_by) in [
+        for (outcome, succeeded, aborted_by) in [
             (Outcome::Committed { at: ts }, Some(true), None),
             (Outcome::Aborted, None, None),
-            (Outcome::Aborted, None, by(AbortCause::Silence, None)),
+            (Outcome::Aborted, None, by(AbortCause::HeartbeatExpired, None)),
             (Outcome::Aborted, None, by(AbortCause::Deadlock, Some(TxnId([9; 16])))),
             (Outcome::Aborted, None, by(AbortCause::Priority, Some(TxnId([9; 16])))),
         ] {
             let (txn, ignored) = (TxnId([7; 16]), ignored.clone());
-            let record = FinishedTxn { outcome, txn, end: ts, ignored, held, aborted_by };
+            let record = TxnDedupRecord { outcome, txn, end: ts, ignored, succeeded, aborted_by };
             let bytes = record.encode();
-            assert!(FinishedTxn::is_one(&bytes));
-            assert_eq!(FinishedTxn::decode(&bytes), Ok(record));
-            assert!((0..bytes.len()).all(|cut| FinishedTxn::decode(&bytes[..cut]).is_err()));
+            assert!(TxnDedupRecord::has_version_tag(&bytes));
+            assert_eq!(TxnDedupRecord::decode(&bytes), Ok(record));
+            assert!((0..bytes.len()).all(|cut| TxnDedupRecord::decode(&bytes[..cut]).is_err()));
         }
         let lock = LockRecord {
             txn: meta(),
             ts,
-            laid: ts,
+            acquired_at: ts,
             seq: Seq(7),
             strength: Strength::Intent,
             value: None,
@@ -286,7 +286,7 @@ mod tests {
     proptest! {
         #[test]
         fn damaged_records_are_refused_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-            let _ = (TxnRecord::decode(&bytes), FinishedTxn::decode(&bytes), LockRecord::decode(&bytes));
+            let _ = (TxnRecord::decode(&bytes), TxnDedupRecord::decode(&bytes), LockRecord::decode(&bytes));
         }
     }
 }

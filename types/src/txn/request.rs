@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use thiserror::Error;
 
-use super::{Claim, Isolation, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
+use super::{InFlightWrite, Isolation, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
 use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
 
 /// What goes with every operation of a transaction.
@@ -27,7 +27,7 @@ pub struct TxnHeader {
     /// refusing, and a reader of the past takes the latest that is at hand.
     pub can_forward: bool,
     /// The transaction reads the past and writes nothing.
-    pub past: bool,
+    pub historical: bool,
     /// What to do at a foreign lock.
     pub wait: Wait,
     /// A write is answered before it is applied: its coordinator proves it later.
@@ -100,7 +100,7 @@ pub enum TxnOp {
         to: Timestamp,
     },
     /// Whether a write of the transaction is there. If it is not, it never will be at or below the timestamp.
-    Prove {
+    QueryIntent {
         /// Of which key.
         key: Key,
         /// Which write.
@@ -121,7 +121,7 @@ pub struct Increment {
 
 /// The answer to a `TxnOp`. `RangeReply::timestamp` is the read timestamp that it holds for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TxnAnswer {
+pub enum TxnOpResult {
     /// To `Get`.
     Row(Option<Row>),
     /// To `Scan`.
@@ -149,8 +149,8 @@ pub enum TxnAnswer {
         /// Where to go on, unless all of the span was looked at.
         resume: Option<Key>,
     },
-    /// To `Prove`: whether it is there.
-    Proven(bool),
+    /// To `QueryIntent`: whether it is there.
+    IntentFound(bool),
 }
 
 /// A request to the record of a transaction, at the range of its anchor.
@@ -176,7 +176,7 @@ pub enum RecordOp {
         /// When it would commit, as the record said.
         at: Timestamp,
         /// Whether all its writes are there.
-        proven: bool,
+        all_intents_found: bool,
     },
     /// All its locks are resolved: the record shrinks to what retries may ask for.
     Collect {
@@ -199,16 +199,24 @@ pub struct EndTxn {
     /// All its locks, if all lie in the anchor's range: they are resolved in the same step. Else empty.
     pub local: Vec<Key>,
     /// Writes that nobody has proven yet, all in the anchor's range: it commits only if they are there.
-    pub proofs: Vec<Claim>,
+    pub unverified_writes: Vec<InFlightWrite>,
     /// Of a conditional transaction: whether its comparisons held.
-    pub held: Option<bool>,
+    pub succeeded: Option<bool>,
 }
 
 impl EndTxn {
     /// Ends a transaction of which nothing was taken back, and whose locks are resolved later.
     #[must_use]
     pub const fn new(meta: TxnMeta, kind: EndKind, lock_spans: Vec<KeySpan>) -> Self {
-        Self { meta, kind, lock_spans, ignored: Vec::new(), local: Vec::new(), proofs: Vec::new(), held: None }
+        Self {
+            meta,
+            kind,
+            lock_spans,
+            ignored: Vec::new(),
+            local: Vec::new(),
+            unverified_writes: Vec::new(),
+            succeeded: None,
+        }
     }
 }
 
@@ -234,7 +242,7 @@ pub enum PushKind {
         limit: Timestamp,
     },
     /// A reader met a write of it in its uncertainty window: was it acknowledged before the reader began?
-    Ask {
+    Uncertainty {
         /// The reader's uncertainty limit.
         limit: Timestamp,
     },
@@ -254,7 +262,7 @@ pub struct PushTxn {
     /// How urgent the pusher is.
     pub priority: Priority,
     /// When the lock was laid that was met: its owner lived then.
-    pub seen: Timestamp,
+    pub lock_acquired_at: Timestamp,
     /// The pushed one was chosen to give way in a deadlock.
     pub victim: bool,
 }
@@ -288,7 +296,7 @@ pub enum PushResult {
     /// It lives, and the pusher has to wait on.
     Waiting {
         /// What the pushed one waits for itself, as far as is known.
-        on: Vec<WaitsFor>,
+        waits_for: Vec<WaitsFor>,
     },
     /// Whoever pushes was itself aborted meanwhile, and waits for nothing any more.
     PusherAborted,
@@ -303,7 +311,7 @@ pub struct QueryTxn {
     /// Who. Only id, anchor, anchored and commit id matter.
     pub meta: TxnMeta,
     /// Whether a transaction that has not ended is given up, so that the answer is final.
-    pub settle: bool,
+    pub abort_if_open: bool,
     /// What it waits for, if that is to be known to others.
     pub waits_for: Option<WaitsFor>,
 }
@@ -341,7 +349,7 @@ pub struct LockedBy {
 
 /// Why an operation of a transaction was refused. Nothing was done.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum TxnRefusal {
+pub enum TxnRejection {
     /// The key has a version above the transaction's snapshot.
     #[error("{key} was written at {existing}, after this transaction's snapshot")]
     WriteTooOld {
@@ -395,11 +403,11 @@ pub enum TxnRefusal {
         /// When.
         at: Timestamp,
         /// Of a conditional transaction, where that is known: whether its comparisons held.
-        held: Option<bool>,
+        succeeded: Option<bool>,
     },
 }
 
-impl TxnRefusal {
+impl TxnRejection {
     /// The key that it is about.
     #[must_use]
     pub const fn key(&self) -> Option<&Key> {
@@ -438,7 +446,7 @@ impl TxnHeader {
             ignored: Vec::new(),
             keep_from: seq,
             can_forward: false,
-            past: false,
+            historical: false,
             wait: Wait::default(),
             pipelined: false,
             durable: false,
@@ -461,7 +469,7 @@ impl TxnOp {
             | Self::Write { key, .. }
             | Self::CompareAndSet { key, .. }
             | Self::Increment(Increment { key, .. })
-            | Self::Prove { key, .. } => KeySpan::point(key.clone()),
+            | Self::QueryIntent { key, .. } => KeySpan::point(key.clone()),
             Self::Batch { writes } => {
                 let (first, last) = (writes.iter().map(|(key, _)| key).min(), writes.iter().map(|(key, _)| key).max());
                 let (first, last) = (first.cloned().unwrap_or_default(), last.map(Key::next).unwrap_or_default());
@@ -476,7 +484,7 @@ impl TxnOp {
     pub const fn locks(&self) -> bool {
         match self {
             Self::Get { lock, .. } => lock.is_some(),
-            Self::Scan { .. } | Self::Refresh { .. } | Self::Prove { .. } => false,
+            Self::Scan { .. } | Self::Refresh { .. } | Self::QueryIntent { .. } => false,
             Self::Write { .. }
             | Self::Batch { .. }
             | Self::CompareAndSet { .. }
@@ -510,9 +518,9 @@ impl RecordOp {
     #[must_use]
     pub fn span(&self) -> KeySpan {
         let anchor = &self.meta().anchor;
-        let (local, proofs) =
-            if let Self::End(end) = self { (&end.local[..], &end.proofs[..]) } else { (&[][..], &[][..]) };
-        let keys = || local.iter().chain(proofs.iter().map(|claim| &claim.key)).chain([anchor]);
+        let (local, unverified_writes) =
+            if let Self::End(end) = self { (&end.local[..], &end.unverified_writes[..]) } else { (&[][..], &[][..]) };
+        let keys = || local.iter().chain(unverified_writes.iter().map(|claim| &claim.key)).chain([anchor]);
         let (first, last) = (keys().min().unwrap_or(anchor), keys().max().unwrap_or(anchor));
         KeySpan { start: first.clone(), end: last.next() }
     }

@@ -48,7 +48,7 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
     let mut frames = FramedWrite::new(to, Framing::new(usize::MAX));
     frames.write_buffer_mut().extend_from_slice(PREFACE);
     // Goes alone and at once: the peer answers it, and so the lane is known to stand.
-    let mut frame = wire::RaftFrame { hello: Some(me.hello(link.peer)), ..wire::RaftFrame::default() };
+    let mut frame = wire::RaftFrame { handshake: Some(me.hello(link.peer)), ..wire::RaftFrame::default() };
     loop {
         // Taken last, so that the receiver's clock is moved above everything that the frame tells (leases 1.2). A store whose disk stalls
         // has none for a while, and the frame waits: without this lane all requests on it would be lost.
@@ -71,10 +71,10 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
 }
 
 async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
-    let mut answers = FramedRead::new(from, Framing::<wire::RaftAnswer>::new(peers.message_bytes_max));
+    let mut answers = FramedRead::new(from, Framing::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
     loop {
         match timeout(PING_EVERY + PING_TIMEOUT, answers.next()).await {
-            Ok(Some(Ok(answer))) => match answer.refused {
+            Ok(Some(Ok(answer))) => match answer.rejection {
                 Some(refusal) => return handshake::refused(refusal),
                 None => take_answer(peers, link, answer),
             },
@@ -103,7 +103,7 @@ fn put(frame: &mut wire::RaftFrame, item: RaftItem) {
     }
 }
 
-fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftAnswer) {
+fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftFrameResponse) {
     let mut in_step = true;
     if !peers.take_clock(link.peer, answer.now) {
         // What was done is done all the same. But a read at a time that this node chose may miss what was acknowledged long before.
@@ -123,7 +123,7 @@ fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftAnswer) {
 
 fn result_in(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {
     use wire::forwarded_reply::Result as R;
-    let malformed = |error: flotilla_proto::gate::WireError| SendError::Lost(error.to_string());
+    let malformed = |error: flotilla_proto::convert::WireError| SendError::Lost(error.to_string());
     match result {
         Some(R::Reply(reply)) => RangeReply::try_from(reply).map_err(malformed),
         Some(R::Error(error)) => Err(RangeError::try_from(error).map_or_else(malformed, SendError::Range)),

@@ -12,7 +12,7 @@ use std::io;
 use std::marker::PhantomData;
 
 use bytes::{Buf, BufMut, BytesMut};
-use flotilla_types::{RangeReply, Reply, TxnAnswer};
+use flotilla_types::{RangeReply, Reply, TxnOpResult};
 use prost::Message;
 use tokio_util::codec::{Decoder, Encoder};
 
@@ -68,11 +68,11 @@ impl<M: Message + Default> Decoder for Framing<M> {
 
 /// Whether an answer tells what was read, and nothing was done for it.
 fn only_reads(answer: &RangeReply) -> bool {
-    use TxnAnswer::{Deleted, Row, Rows};
+    use TxnOpResult::{Deleted, Row, Rows};
     // A range delete that locked nothing saw nothing to remove.
     matches!(
         &answer.reply,
-        Reply::Get(_) | Reply::Scan(_) | Reply::Txn { answer: Row(_) | Rows(_) | Deleted { .. }, locked: None }
+        Reply::Get(_) | Reply::Scan(_) | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
     )
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_proto::gate::needed;
+use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
 use flotilla_range::message::PeerMessage;
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, Term};
@@ -42,7 +42,7 @@ const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(20);
 const GONE_AFTER: Duration = Duration::from_secs(60);
 
 type Frames<'a> = FramedRead<ReadHalf<'a>, Framing<wire::RaftFrame>>;
-type Answers<'a> = FramedWrite<WriteHalf<'a>, Framing<wire::RaftAnswer>>;
+type Answers<'a> = FramedWrite<WriteHalf<'a>, Framing<wire::RaftFrameResponse>>;
 
 /// One life of a lane that a peer dialled.
 pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) {
@@ -60,7 +60,10 @@ pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) 
         Err(refused) => Err(refused),
     };
     if let Err(refused) = refused {
-        let last = wire::RaftAnswer { refused: Some(handshake::told(&refused)), ..wire::RaftAnswer::default() };
+        let last = wire::RaftFrameResponse {
+            rejection: Some(handshake::told(&refused)),
+            ..wire::RaftFrameResponse::default()
+        };
         // Who is refused ends the connection. Ended from here, with bytes on their way, it might lose the reason.
         let told = async {
             answers.send(&last).await?;
@@ -83,7 +86,7 @@ async fn admitted(peers: &Arc<Peers>, frames: &mut Frames<'_>) -> Result<Listene
     };
     let late = |_| Status::deadline_exceeded("the caller did not present itself in time");
     let first = timeout(HELLO_TIMEOUT, first).await.map_err(late)??;
-    let caller = peers.admit(first.and_then(|frame| frame.hello))?;
+    let caller = peers.admit(first.and_then(|frame| frame.handshake))?;
     let store = peers.serving_store()?;
     let answers = Outbox::new(ANSWERS_MAX, usize::MAX);
     let life = answers.open();
@@ -165,7 +168,8 @@ impl Listener {
     async fn answer(&self, to: &mut Answers<'_>) {
         while let Some(parts) = self.answers.take(self.life, FRAME_BYTES).await {
             let acknowledged = self.taken.load(Ordering::Relaxed);
-            let mut answer = wire::RaftAnswer { now: self.peers.now(), acknowledged, ..wire::RaftAnswer::default() };
+            let mut answer =
+                wire::RaftFrameResponse { now: self.peers.now(), acknowledged, ..wire::RaftFrameResponse::default() };
             for part in parts {
                 match part {
                     Part::Acknowledged { clock_ahead } => answer.clock_ahead |= clock_ahead,
@@ -223,9 +227,9 @@ impl Listener {
                 self.refuse(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
                 continue;
             }
-            match needed(request, "a forwarded request").and_then(RangeRequest::try_from) {
+            match required(request, "a forwarded request").and_then(RangeRequest::try_from) {
                 Ok(request) => admitted.push((id, request)),
-                Err(error) => self.refuse(id, RangeError::Invalid { what: error.to_string() })?,
+                Err(error) => self.refuse(id, RangeError::Invalid { message: error.to_string() })?,
             }
         }
         Ok(admitted)
@@ -256,16 +260,16 @@ fn reply(id: u64, result: Result<RangeReply, RangeError>) -> Part {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Reply, Timestamp, TxnAnswer, WriteResult};
+    use flotilla_types::{Reply, Timestamp, TxnOpResult, WriteResult};
 
     use super::*;
 
     #[test]
     fn of_what_finds_no_room_only_reads_are_asked_for_again() {
         let answer = |reply| Ok(RangeReply { timestamp: Timestamp::ZERO, reply });
-        let (read, locked) = (TxnAnswer::Row(None), Some(Timestamp::ZERO));
-        let again = [Reply::Get(None), Reply::Txn { answer: read.clone(), locked: None }].map(answer);
-        let told = [Reply::Write(WriteResult::Done), Reply::Txn { answer: read, locked }].map(answer);
+        let (read, locked) = (TxnOpResult::Row(None), Some(Timestamp::ZERO));
+        let again = [Reply::Get(None), Reply::Txn { result: read.clone(), locked: None }].map(answer);
+        let told = [Reply::Write(WriteResult::Done), Reply::Txn { result: read, locked }].map(answer);
         assert!(
             again.iter().all(|answer| kept(answer.clone(), true) == *answer && kept(answer.clone(), false).is_err())
         );

@@ -25,7 +25,7 @@ use flotilla_storage::engine::{Engine, WriteBatch};
 use flotilla_storage::log::LogOp;
 use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::{LogWriter, Submission};
-use flotilla_types::{CLOSING_LAG, Command, RangeError, StoreId};
+use flotilla_types::{CLOSED_TIMESTAMP_LAG, Command, RangeError, StoreId};
 use metrics::Counter;
 use tokio::sync::oneshot;
 
@@ -229,7 +229,7 @@ impl RaftStoreLoop {
         batch.messages.clear();
         for asked in batch.requests.drain(..) {
             let why = "it just started, or its log disk is stalled".to_owned();
-            let _ = asked.answer.send(Err(RangeError::StoreNotServing { store: self.store, why }));
+            let _ = asked.answer.send(Err(RangeError::StoreNotServing { store: self.store, reason: why }));
         }
         for ask in batch.asks.drain(..) {
             // Nothing is led by a mute store for longer than its lease.
@@ -393,7 +393,7 @@ impl RaftStoreLoop {
             let age = locks.oldest.map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.meters.locks.set(locks.count as f64);
             self.meters.lock_age.set(age.as_secs_f64());
-            let age = CLOSING_LAG + self.fleet.max_closed_timestamp_stall(self.clock.mono());
+            let age = CLOSED_TIMESTAMP_LAG + self.fleet.max_closed_timestamp_stall(self.clock.mono());
             self.meters.closed_age.set(age.as_secs_f64());
         }
         if !running.draining.is_empty() && running.drain_looked_at.elapsed() >= DRAIN_LOOK_EVERY {

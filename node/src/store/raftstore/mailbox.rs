@@ -16,8 +16,8 @@ use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    BatchOp, Command, OneShot, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    ReplicaId, StoreId, TxnOp, Write,
+    BatchOp, Command, ConditionalOp, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply,
+    RangeRequest, ReplicaId, StoreId, TxnOp, Write,
 };
 use tokio::sync::oneshot;
 
@@ -281,7 +281,7 @@ impl Inbox {
 
     /// What a request to a stopped store is told.
     pub(crate) fn stopped(&self) -> RangeError {
-        RangeError::StoreNotServing { store: self.store, why: "it is stopping".to_owned() }
+        RangeError::StoreNotServing { store: self.store, reason: "it is stopping".to_owned() }
     }
 
     /// Takes no more; the fleet's thread ends after what is there.
@@ -380,14 +380,15 @@ fn weight_of_write(write: &Write) -> usize {
         BatchOp::Put { value, .. } => 64 + value.len(),
         BatchOp::Delete { .. } => 64,
     };
-    let of_step = |step: &OneShot| if let OneShot::Write(_, value) = step { 64 + length(value) } else { 64 };
+    let of_step =
+        |step: &ConditionalOp| if let ConditionalOp::Write(_, value) = step { 64 + length(value) } else { 64 };
     match write {
         Write::Put { value, .. } => value.len(),
         Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
         Write::Batch { ops } => ops.iter().map(of_op).sum(),
-        Write::Whole(whole) => {
+        Write::ConditionalTxn(whole) => {
             let compares = whole.compares.iter().map(|compare| 64 + length(&compare.expected));
-            compares.chain(whole.then.iter().chain(&whole.otherwise).map(of_step)).sum()
+            compares.chain(whole.success.iter().chain(&whole.failure).map(of_step)).sum()
         }
         _ => 0,
     }

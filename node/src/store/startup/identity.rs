@@ -36,11 +36,11 @@ impl Identity {
         let (body, crc) = bytes.split_last_chunk::<4>().unwrap_or((&[], &[0; 4]));
         let mut record = RecordReader::new("identity", VERSION, body)?;
         if crc32c::crc32c(body).to_be_bytes() != *crc {
-            return record.refuse("its checksum does not match");
+            return record.reject("its checksum does not match");
         }
         let (cluster, uuid) = (record.bytes()?, record.bytes()?);
         let (Ok(cluster), Ok(uuid)) = (ClusterId::try_from(cluster), StoreUuid::try_from(uuid)) else {
-            return record.refuse("an id in it has the wrong length");
+            return record.reject("an id in it has the wrong length");
         };
         let store = StoreId(record.u64()?);
         record.end()?;

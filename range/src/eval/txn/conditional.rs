@@ -7,7 +7,8 @@ use bytes::Bytes;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{
-    FinishedTxn, Key, OneShot, Outcome, RangeError, RequestId, Row, Timestamp, TxnId, Whole, WriteResult,
+    ConditionalOp, ConditionalTxn, Key, Outcome, RangeError, RequestId, Row, Timestamp, TxnDedupRecord, TxnId,
+    WriteResult,
 };
 
 use crate::eval::recent_writes::Before;
@@ -43,14 +44,14 @@ impl View {
 pub(crate) fn evaluate(
     reader: &dyn Reader,
     id: RequestId,
-    whole: &Whole,
+    whole: &ConditionalTxn,
     floor: Timestamp,
     now: Timestamp,
     before: Before,
 ) -> Result<Done, Failed> {
     let mut view = View { before: BTreeMap::new(), after: BTreeMap::new() };
     let (mut timestamp, mut bytes) = (floor, 0);
-    let looks_at = whole.looked_at();
+    let looks_at = whole.read_keys();
     let keys = if let Before::New(newest) = before {
         timestamp = timestamp.max(newest.next());
         None
@@ -79,12 +80,12 @@ pub(crate) fn evaluate(
     let mut rows = Vec::new();
     for step in whole.branch(held) {
         rows.push(match step {
-            OneShot::Get(key) => view.row(key, timestamp),
-            OneShot::Write(key, value) => {
+            ConditionalOp::Get(key) => view.row(key, timestamp),
+            ConditionalOp::Write(key, value) => {
                 view.after.insert(key.clone(), value.clone());
                 None
             }
-            OneShot::Increment(key, by) => {
+            ConditionalOp::Increment(key, by) => {
                 let before = view.row(key, timestamp).map(|row| row.value);
                 let bytes = Bytes::copy_from_slice(&sum(key, number(key, before.as_ref())?, *by)?.to_be_bytes());
                 view.after.insert(key.clone(), Some(bytes.clone()));
@@ -100,46 +101,46 @@ pub(crate) fn evaluate(
     let finished = if remembers { anchor(whole) } else { None }.map(|anchor| {
         let outcome = Outcome::Committed { at: timestamp };
         let (txn, ignored) = (TxnId::from(id), Vec::new());
-        let record = FinishedTxn { outcome, txn, end: now, ignored, held, aborted_by: None };
+        let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded: held, aborted_by: None };
         (anchor.clone(), record.encode())
     });
-    Ok(Done { timestamp, changes, finished, result: WriteResult::Whole { held, rows: Some(rows) } })
+    Ok(Done { timestamp, changes, finished, result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) } })
 }
 
 fn check_size(bytes: usize) -> Result<(), Failed> {
-    if bytes <= Whole::READ_BYTES_MAX {
+    if bytes <= ConditionalTxn::READ_BYTES_MAX {
         return Ok(());
     }
-    let what = format!("a transaction reads more than {} bytes: read less at once", Whole::READ_BYTES_MAX);
-    Err(Failed::Answer(RangeError::Invalid { what }))
+    let what = format!("a transaction reads more than {} bytes: read less at once", ConditionalTxn::READ_BYTES_MAX);
+    Err(Failed::Answer(RangeError::Invalid { message: what }))
 }
 
 /// A client has given one id to two intentions.
 pub(crate) fn used_otherwise(id: RequestId) -> Failed {
     let what = format!("the request id {id} was used for something else before: each intention needs one of its own");
-    Failed::Answer(RangeError::Invalid { what })
+    Failed::Answer(RangeError::Invalid { message: what })
 }
 
 /// Where a transaction of several ranges would have its record, and so where a repetition looks.
-fn anchor(whole: &Whole) -> Option<&Key> {
+fn anchor(whole: &ConditionalTxn) -> Option<&Key> {
     whole.keys().min()
 }
 
 /// What an earlier try did.
-fn earlier(reader: &dyn Reader, id: RequestId, whole: &Whole, now: Timestamp) -> Result<Option<Done>, Failed> {
+fn earlier(reader: &dyn Reader, id: RequestId, whole: &ConditionalTxn, now: Timestamp) -> Result<Option<Done>, Failed> {
     let done = |timestamp, held| {
-        let result = WriteResult::Whole { held, rows: None };
+        let result = WriteResult::ConditionalTxn { succeeded: held, rows: None };
         Some(Done { timestamp, changes: Vec::new(), finished: None, result })
     };
     if whole.compares.is_empty() {
-        let Some(written) = whole.then.iter().find(|step| step.writes()) else { return Ok(None) };
+        let Some(written) = whole.success.iter().find(|step| step.writes()) else { return Ok(None) };
         return Ok(earlier_try(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
     }
     let Some(anchor) = anchor(whole) else { return Ok(None) };
     let Some(record) = reader.get(&keys::finished(anchor, id))? else { return Ok(None) };
-    if !FinishedTxn::is_one(&record) {
+    if !TxnDedupRecord::has_version_tag(&record) {
         return Err(used_otherwise(id));
     }
-    let FinishedTxn { outcome, held, .. } = FinishedTxn::decode(&record)?;
+    let TxnDedupRecord { outcome, succeeded: held, .. } = TxnDedupRecord::decode(&record)?;
     Ok(if let Outcome::Committed { at } = outcome { done(at, held) } else { None })
 }

@@ -24,7 +24,7 @@ impl Passes {
     pub(crate) fn insert(&mut self, txn: TxnId, kind: PushKind) {
         let (above, limit) = match kind {
             PushKind::Timestamp { above, limit } => (above, limit),
-            PushKind::Ask { limit } => (Timestamp::ZERO, limit),
+            PushKind::Uncertainty { limit } => (Timestamp::ZERO, limit),
             PushKind::End => return,
         };
         let known = self.0.entry(txn).or_default();
@@ -35,14 +35,14 @@ impl Passes {
         let Some((above, limit)) = self.0.get(&txn) else { return false };
         match kind {
             PushKind::Timestamp { above: wanted, limit: upto } => wanted <= *above && upto <= *limit,
-            PushKind::Ask { limit: upto } => upto <= *limit,
+            PushKind::Uncertainty { limit: upto } => upto <= *limit,
             PushKind::End => false,
         }
     }
 }
 
 fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
-    Blocker { key: key.clone(), txn: lock.txn.clone(), seen: lock.laid, kind }
+    Blocker { key: key.clone(), txn: lock.txn.clone(), seen: lock.acquired_at, kind }
 }
 
 /// Whether a lock is in the way of a plain read in a window. Locks without a value, and values above the window, are passed.
@@ -57,7 +57,7 @@ pub(crate) fn of_read(
     let kind = if lock.ts <= window.at {
         PushKind::Timestamp { above: window.at, limit: window.limit }
     } else {
-        PushKind::Ask { limit: window.limit }
+        PushKind::Uncertainty { limit: window.limit }
     };
     let blocks = Some(lock.txn.id) != reader
         && lock.strength == Strength::Intent
@@ -115,9 +115,9 @@ pub(crate) fn of_write(locked: Locked<'_>, write: &Write) -> Result<Vec<Blocker>
         | Write::PutMeta { key, .. } => on_key(locked, key, judge),
         // Any lock is in its way: the first ones tell, and no cut hides them.
         Write::DeleteRange { span, .. } => in_span(locked, span, false, &mut ScanResult::default(), judge),
-        Write::Whole(whole) => {
+        Write::ConditionalTxn(whole) => {
             let mut met = Vec::new();
-            for (key, writes) in whole.named() {
+            for (key, writes) in whole.accessed_keys() {
                 // What is only read passes locks without a value.
                 met.extend(on_key(locked, key, |key, lock| {
                     judge(key, lock).filter(|_| writes || lock.strength == Strength::Intent)

@@ -73,7 +73,7 @@ impl Unreplicated {
         let mut old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)> = BTreeMap::new();
         for (txn, key) in self.by_txn.iter().take(max) {
             let lock = self.by_key.get(key).and_then(|locks| locks.iter().find(|lock| lock.txn.id == *txn));
-            if let Some(lock) = lock.filter(|lock| lock.laid < time) {
+            if let Some(lock) = lock.filter(|lock| lock.acquired_at < time) {
                 old.entry(*txn).or_insert_with(|| (lock.txn.clone(), Vec::new())).1.push(key.clone());
             }
         }

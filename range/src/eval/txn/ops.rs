@@ -8,7 +8,7 @@ use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds, Version};
 use flotilla_types::{
     HISTORY_MAX, Increment, Key, KeySpan, LockRecord, OwnValue, RangeError, RangeReply, Reply, Row, ScanResult, Seq,
-    Strength, Timestamp, TxnAnswer, TxnHeader, TxnId, TxnOp, TxnRefusal, is_ignored,
+    Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, is_ignored,
 };
 
 use super::conflicts::{self, Passes};
@@ -47,7 +47,7 @@ struct Met {
     blockers: Vec<Blocker>,
 }
 
-fn refuse<T>(refusal: TxnRefusal) -> Result<T, Failed> {
+fn refuse<T>(refusal: TxnRejection) -> Result<T, Failed> {
     Err(Failed::Answer(RangeError::Txn(refusal)))
 }
 
@@ -69,7 +69,7 @@ impl Evaluation<'_> {
             }
             TxnOp::Write { key, value, was_read } => self.write(&[(key.clone(), value.clone())], *was_read),
             TxnOp::Batch { writes } => self.write(writes, false),
-            TxnOp::Prove { key, seq, at } => self.prove(key, *seq, *at),
+            TxnOp::QueryIntent { key, seq, at } => self.prove(key, *seq, *at),
             TxnOp::CompareAndSet { key, expected, new } => self.compare_and_set(key, expected.as_ref(), new.clone()),
             TxnOp::Increment(increment) => self.increment(increment),
             TxnOp::DeleteRange { span, keys_max } => self.delete_range(span, *keys_max),
@@ -86,8 +86,8 @@ impl Evaluation<'_> {
         Seq(self.header.seq.0.saturating_sub(1))
     }
 
-    fn reply(&self, answer: TxnAnswer, locked: Option<Timestamp>) -> RangeReply {
-        RangeReply { timestamp: self.read, reply: Reply::Txn { answer, locked } }
+    fn reply(&self, answer: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
+        RangeReply { timestamp: self.read, reply: Reply::Txn { result: answer, locked } }
     }
 
     fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
@@ -98,7 +98,7 @@ impl Evaluation<'_> {
     fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Option<Option<Row>> {
         let lock = own?;
         match lock.own_value(self.sees(), &self.header.ignored) {
-            OwnValue::Below => None,
+            OwnValue::NotWritten => None,
             OwnValue::Value(value) => Some(value.map(|value| Row { key: key.clone(), value, timestamp: lock.ts })),
         }
     }
@@ -113,7 +113,7 @@ impl Evaluation<'_> {
             Some(row) => row,
             None => mvcc::get(self.reader, key, self.window()).map_err(|error| of_mvcc(error, self.read))?,
         };
-        Ok(Evaluated::Answer(self.reply(TxnAnswer::Row(row), None)))
+        Ok(Evaluated::Answer(self.reply(TxnOpResult::Row(row), None)))
     }
 
     fn scan(&self, span: &KeySpan, bounds: ScanBounds) -> Result<Evaluated, Failed> {
@@ -121,7 +121,7 @@ impl Evaluation<'_> {
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
-        Ok(Evaluated::Answer(self.reply(TxnAnswer::Rows(found), None)))
+        Ok(Evaluated::Answer(self.reply(TxnOpResult::Rows(found), None)))
     }
 
     fn blocks_read(&self, key: &Key, lock: &LockRecord, window: ReadWindow) -> Option<Blocker> {
@@ -166,7 +166,7 @@ impl Evaluation<'_> {
         let mut bytes = 0;
         let fits = result.rows.iter().take_while(|row| {
             let fits = bytes < bounds.bytes_max;
-            bytes += row.weight();
+            bytes += row.size_bytes();
             fits
         });
         let most = fits.count().min(usize::try_from(rows_max).unwrap_or(usize::MAX));
@@ -191,7 +191,7 @@ impl Evaluation<'_> {
         match &newest {
             Some(version) if version.timestamp > self.read => {
                 let (existing, other) = (version.timestamp, writer(version));
-                refuse(TxnRefusal::WriteTooOld { key: key.clone(), existing, other })
+                refuse(TxnRejection::WriteTooOld { key: key.clone(), existing, other })
             }
             _ => Ok(newest),
         }
@@ -204,13 +204,13 @@ impl Evaluation<'_> {
         }
         let newest = self.newest_within(key)?;
         let row = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest));
-        let answer = TxnAnswer::Row(row);
+        let answer = TxnOpResult::Row(row);
         match met.own {
             Some(own) if own.strength >= strength => Ok(Evaluated::Answer(self.reply(answer, Some(own.ts)))),
             _ if self.header.is_serializable() && !self.header.durable && !self.locked.unreplicated.is_full() => {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
                 let (txn, laid) = (self.header.meta.clone(), self.now);
-                let lock = LockRecord { txn, ts, laid, seq, strength, value: None, history };
+                let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value: None, history };
                 Ok(Evaluated::Remember(Box::new((key.clone(), lock)), self.reply(answer, Some(ts))))
             }
             own => {
@@ -245,11 +245,11 @@ impl Evaluation<'_> {
                     "{key} was written {} times, with {bytes} bytes, while earlier values are still needed: release savepoints",
                     history.len()
                 );
-                return Err(Failed::Answer(RangeError::Invalid { what }));
+                return Err(Failed::Answer(RangeError::Invalid { message: what }));
             }
         }
         let (txn, laid, seq) = (self.header.meta.clone(), self.now, self.header.seq);
-        let lock = LockRecord { txn, ts, laid, seq, strength, value, history };
+        let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value, history };
         edits.push(Edit::lay(key, &lock));
         Ok((edits, ts))
     }
@@ -271,7 +271,7 @@ impl Evaluation<'_> {
         if own.seq == seq || own.history.iter().any(|(at, ..)| *at == seq) {
             return Ok(Some(own.ts));
         }
-        if own.seq > seq { refuse(TxnRefusal::StaleWrite { key: key.clone() }) } else { Ok(None) }
+        if own.seq > seq { refuse(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
     }
 
     /// A client's earlier try of the same intention may have written the key.
@@ -281,7 +281,7 @@ impl Evaluation<'_> {
             return Ok(());
         }
         match earlier_try(self.reader, key, meta.commit_id, self.now)? {
-            Some(at) => refuse(TxnRefusal::AlreadyCommitted { at, held: None }),
+            Some(at) => refuse(TxnRejection::AlreadyCommitted { at, succeeded: None }),
             None => Ok(()),
         }
     }
@@ -314,14 +314,14 @@ impl Evaluation<'_> {
             edits.extend(laid);
             highest = highest.max(ts);
         }
-        Ok(Evaluated::edit(edits, self.reply(TxnAnswer::Written, Some(highest))))
+        Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Written, Some(highest))))
     }
 
     /// Whether a write is there. The caller sees to it that a missing one cannot come any more.
     fn prove(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, Failed> {
         let own = self.own(&self.locked.of_key(key)?);
         let there = own.is_some_and(|own| proves(&own, seq, at));
-        Ok(Evaluated::Answer(self.reply(TxnAnswer::Proven(there), None)))
+        Ok(Evaluated::Answer(self.reply(TxnOpResult::IntentFound(there), None)))
     }
 
     fn intend(
@@ -342,7 +342,7 @@ impl Evaluation<'_> {
         if !met.blockers.is_empty() {
             return Ok(Evaluated::Blocked(met.blockers));
         }
-        let swapped = TxnAnswer::Compared { swapped: true, actual: None };
+        let swapped = TxnOpResult::Compared { swapped: true, actual: None };
         if let Some(ts) = self.written_before(key, met.own.as_ref())? {
             self.newest_within(key)?;
             return Ok(Evaluated::Answer(self.reply(swapped, Some(ts))));
@@ -352,7 +352,7 @@ impl Evaluation<'_> {
         let actual = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
-            let answer = TxnAnswer::Compared { swapped: false, actual };
+            let answer = TxnOpResult::Compared { swapped: false, actual };
             return Ok(Evaluated::Answer(self.reply(answer, met.own.map(|own| own.ts))));
         }
         let (edits, ts) = self.intend(key, met.own, newest.as_ref(), new)?;
@@ -368,7 +368,7 @@ impl Evaluation<'_> {
             self.newest_within(key)?;
             let written = met.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
             let value = if let Some(OwnValue::Value(value)) = written { value } else { None };
-            return Ok(Evaluated::Answer(self.reply(TxnAnswer::Number(number(key, value.as_ref())?), Some(ts))));
+            return Ok(Evaluated::Answer(self.reply(TxnOpResult::Number(number(key, value.as_ref())?), Some(ts))));
         }
         self.check_done(key)?;
         let newest = self.newest_within(key)?;
@@ -376,13 +376,13 @@ impl Evaluation<'_> {
         let sum = match number(key, row.map(|row| row.value).as_ref()).and_then(|value| sum(key, value, *by)) {
             // To be refused is to read, and a refusal does not say when: the transaction moves there first.
             Err(Failed::Answer(_)) if self.read != self.header.read => {
-                return refuse(TxnRefusal::WriteTooOld { key: key.clone(), existing: self.read, other: None });
+                return refuse(TxnRejection::WriteTooOld { key: key.clone(), existing: self.read, other: None });
             }
             sum => sum?,
         };
         let bytes = Bytes::copy_from_slice(&sum.to_be_bytes());
         let (edits, ts) = self.intend(key, met.own, newest.as_ref(), Some(bytes))?;
-        Ok(Evaluated::edit(edits, self.reply(TxnAnswer::Number(sum), Some(ts))))
+        Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Number(sum), Some(ts))))
     }
 
     fn delete_range(&self, span: &KeySpan, keys_max: u64) -> Result<Evaluated, Failed> {
@@ -413,7 +413,7 @@ impl Evaluation<'_> {
             keys.push(row.key);
         }
         let locked = (!keys.is_empty()).then_some(highest);
-        let reply = self.reply(TxnAnswer::Deleted { keys, resume: rows.resume }, locked);
+        let reply = self.reply(TxnOpResult::Deleted { keys, resume: rows.resume }, locked);
         Ok(Evaluated::edit(edits, reply))
     }
 
@@ -421,16 +421,16 @@ impl Evaluation<'_> {
     fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, Failed> {
         let mut seen = match mvcc::changed_in(self.reader, span, from, to)? {
             Changed::First(key, version) => {
-                return refuse(TxnRefusal::RefreshFailed { key, other: writer(&version) });
+                return refuse(TxnRejection::RefreshFailed { key, other: writer(&version) });
             }
             Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
         };
         let judge = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
         let blockers = conflicts::in_span(self.locked, span, false, &mut seen, judge)?;
         if let Some(first) = blockers.into_iter().next() {
-            return refuse(TxnRefusal::RefreshFailed { key: first.key, other: Some(first.txn.id) });
+            return refuse(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
         }
-        Ok(Evaluated::Answer(self.reply(TxnAnswer::Refreshed { resume: seen.resume }, None)))
+        Ok(Evaluated::Answer(self.reply(TxnOpResult::Refreshed { resume: seen.resume }, None)))
     }
 }
 
@@ -472,7 +472,7 @@ mod tests {
 
     fn intent(txn: TxnMeta, value: Option<&'static str>) -> LockRecord {
         let (at, value) = (txn.min_ts, value.map(Bytes::from));
-        LockRecord { txn, ts: at, laid: at, seq: Seq(1), strength: Strength::Intent, value, history: Vec::new() }
+        LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength: Strength::Intent, value, history: Vec::new() }
     }
 
     /// A range whose keys all have an old value and a lock, as the first transaction meets it.
@@ -516,7 +516,7 @@ mod tests {
                     Evaluated::Blocked(blockers) => return (rows, pieces, Some(blockers[0].key.clone())),
                     other => panic!("{other:?}"),
                 };
-                let Reply::Txn { answer: TxnAnswer::Rows(found), .. } = reply else { panic!("{reply:?}") };
+                let Reply::Txn { result: TxnOpResult::Rows(found), .. } = reply else { panic!("{reply:?}") };
                 rows.extend(found.rows.into_iter().map(|row| (row.key, row.value)));
                 match found.resume {
                     None => return (rows, pieces, None),

@@ -9,9 +9,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::{keys, locks};
 use flotilla_types::{
-    AbortCause, AbortedBy, EndKind, EndTxn, FinishedTxn, Isolation, KeySpan, Outcome, PushKind, PushResult, PushTxn,
-    RangeError, RangeId, RangeReply, RecordOp, Reply, RequestId, SeqRange, Staged, Timestamp, TxnId, TxnMeta,
-    TxnRecord, TxnRefusal, TxnState, TxnStatus,
+    AbortCause, AbortedBy, EndKind, EndTxn, Isolation, KeySpan, Outcome, PushKind, PushResult, PushTxn, RangeError,
+    RangeId, RangeReply, RecordOp, Reply, RequestId, SeqRange, Staged, Timestamp, TxnDedupRecord, TxnId, TxnMeta,
+    TxnRecord, TxnRejection, TxnState, TxnStatus,
 };
 
 use super::ops::proves;
@@ -28,9 +28,9 @@ pub(crate) const EXPIRY: Duration = Duration::from_secs(5);
 struct Known {
     open: Option<TxnRecord>,
     /// What became of it.
-    own: Option<FinishedTxn>,
+    own: Option<TxnDedupRecord>,
     /// What became of its intention, perhaps by another transaction.
-    intention: Option<FinishedTxn>,
+    intention: Option<TxnDedupRecord>,
 }
 
 /// What a decision rests on besides the state.
@@ -64,9 +64,12 @@ impl Rules {
     fn load(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<Known, Failed> {
         let open = reader.get(&keys::txn_record(&meta.anchor, meta.id))?;
         let open = open.map(|bytes| TxnRecord::decode(&bytes)).transpose()?;
-        let finished = |id: RequestId| -> Result<Option<FinishedTxn>, Failed> {
+        let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, Failed> {
             let bytes = reader.get(&keys::finished(&meta.anchor, id))?;
-            Ok(bytes.filter(|bytes| FinishedTxn::is_one(bytes)).map(|bytes| FinishedTxn::decode(&bytes)).transpose()?)
+            Ok(bytes
+                .filter(|bytes| TxnDedupRecord::has_version_tag(bytes))
+                .map(|bytes| TxnDedupRecord::decode(&bytes))
+                .transpose()?)
         };
         let intention = finished(meta.commit_id)?;
         let own = if meta.is_one_shot() { finished(meta.id.into())? } else { intention.clone() };
@@ -99,15 +102,15 @@ impl Rules {
             RecordOp::Query(query) => {
                 let state = self.state(&query.meta, &known);
                 match state {
-                    Some(TxnState::Open { .. }) if query.settle => {
+                    Some(TxnState::Open { .. }) if query.abort_if_open => {
                         let edits = self.abort(&query.meta, &known, None);
-                        let status = TxnState::Ended { outcome: Outcome::Aborted, held: None, aborted_by: None };
-                        self.propose(edits, Reply::Queried { status: Some(status), on: Vec::new() })
+                        let status = TxnState::Ended { outcome: Outcome::Aborted, succeeded: None, aborted_by: None };
+                        self.propose(edits, Reply::Queried { status: Some(status), waits_for: Vec::new() })
                     }
-                    status => self.answer(Reply::Queried { status, on: Vec::new() }),
+                    status => self.answer(Reply::Queried { status, waits_for: Vec::new() }),
                 }
             }
-            RecordOp::Recover { meta, at, proven } => self.recover(meta, *at, *proven, known),
+            RecordOp::Recover { meta, at, all_intents_found: proven } => self.recover(meta, *at, *proven, known),
             RecordOp::Collect { meta } => self.collect(meta, known),
         }
     }
@@ -116,8 +119,8 @@ impl Rules {
     fn state(&self, meta: &TxnMeta, known: &Known) -> Option<TxnState> {
         let finished = known.intention.as_ref().or(known.own.as_ref());
         match (&known.open, finished) {
-            (_, Some(FinishedTxn { outcome, held, aborted_by, .. })) => {
-                Some(TxnState::Ended { outcome: *outcome, held: *held, aborted_by: *aborted_by })
+            (_, Some(TxnDedupRecord { outcome, succeeded: held, aborted_by, .. })) => {
+                Some(TxnState::Ended { outcome: *outcome, succeeded: *held, aborted_by: *aborted_by })
             }
             (Some(open), None) => Some(open.status.clone().into()),
             (None, None) => self.creatable(meta).then_some(TxnState::Open { recorded: false }),
@@ -135,10 +138,12 @@ impl Rules {
     }
 
     /// When another transaction has done the same intention.
-    fn done_by_another(meta: &TxnMeta, known: &Known) -> Option<TxnRefusal> {
+    fn done_by_another(meta: &TxnMeta, known: &Known) -> Option<TxnRejection> {
         match &known.intention {
-            Some(FinishedTxn { outcome: Outcome::Committed { at }, txn, held, .. }) if *txn != meta.id => {
-                Some(TxnRefusal::AlreadyCommitted { at: *at, held: *held })
+            Some(TxnDedupRecord { outcome: Outcome::Committed { at }, txn, succeeded: held, .. })
+                if *txn != meta.id =>
+            {
+                Some(TxnRejection::AlreadyCommitted { at: *at, succeeded: *held })
             }
             _ => None,
         }
@@ -153,7 +158,8 @@ impl Rules {
         held: Option<bool>,
     ) -> Edit {
         let ignored = ignored.to_vec();
-        let record = FinishedTxn { outcome, txn: meta.id, end: self.now, ignored, held, aborted_by: None };
+        let record =
+            TxnDedupRecord { outcome, txn: meta.id, end: self.now, ignored, succeeded: held, aborted_by: None };
         Edit::Finish { anchor: meta.anchor.clone(), id, record: record.encode() }
     }
 
@@ -161,7 +167,7 @@ impl Rules {
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
         let drop = known.open.is_some().then_some(drop);
         let (outcome, end) = (Outcome::Aborted, self.now);
-        let record = FinishedTxn { outcome, txn: meta.id, end, ignored: Vec::new(), held: None, aborted_by };
+        let record = TxnDedupRecord { outcome, txn: meta.id, end, ignored: Vec::new(), succeeded: None, aborted_by };
         let finish = Edit::Finish { anchor: meta.anchor.clone(), id: meta.id.into(), record: record.encode() };
         drop.into_iter().chain([finish]).collect()
     }
@@ -187,7 +193,7 @@ impl Rules {
         if let Some(refusal) = Self::done_by_another(meta, &known) {
             return Err(Failed::Answer(RangeError::Txn(refusal)));
         }
-        let intention_known = !meta.is_one_shot() || meta.commit_id.born_ms() > self.floor_ms;
+        let intention_known = !meta.is_one_shot() || meta.commit_id.issued_ms() > self.floor_ms;
         if !creatable || !intention_known {
             return Err(Failed::Answer(RangeError::TooOld { range: self.range, floor: self.floor() }));
         }
@@ -195,18 +201,18 @@ impl Rules {
         // What was staged has passed the marker, and nobody who met it since went below.
         if commit_at <= self.marker && staged != Some(commit_at) {
             if meta.isolation == Isolation::Serializable || matches!(end.kind, EndKind::Stage(_)) {
-                return Err(Failed::Answer(RangeError::Txn(TxnRefusal::Pushed { above: self.marker })));
+                return Err(Failed::Answer(RangeError::Txn(TxnRejection::Pushed { above: self.marker })));
             }
             // It needs no refresh up there; and if it had to come again, the marker might have risen by then, each time.
             commit_at = self.marker.next();
         }
-        for claim in &end.proofs {
+        for claim in &end.unverified_writes {
             let there = locks::of_key(reader, &claim.key)?
                 .into_iter()
                 .any(|lock| lock.txn.id == meta.id && proves(&lock, claim.seq, commit_at));
             if !there {
                 let key = claim.key.clone();
-                return Err(Failed::Answer(RangeError::Txn(TxnRefusal::IntentMissing { key })));
+                return Err(Failed::Answer(RangeError::Txn(TxnRejection::IntentMissing { key })));
             }
         }
         match &end.kind {
@@ -239,7 +245,7 @@ impl Rules {
             edits.push(self.record(meta, TxnStatus::Committed(at), &end.ignored, &end.lock_spans));
         }
         if all_local || meta.is_one_shot() {
-            edits.push(self.finish(meta, meta.commit_id, outcome, &end.ignored, end.held));
+            edits.push(self.finish(meta, meta.commit_id, outcome, &end.ignored, end.succeeded));
         }
         self.propose(edits, Reply::Ended(outcome))
     }
@@ -271,7 +277,7 @@ impl Rules {
         }
         let staged = known.open.as_ref().and_then(staged);
         let heard = known.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
-        let heard = heard.max(pushee.anchored).max(push.seen);
+        let heard = heard.max(pushee.anchored).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.victim;
         let gives_way = pushee.isolation != Isolation::Serializable || wins;
         let expired = self.now.since(heard) > EXPIRY;
@@ -282,14 +288,14 @@ impl Rules {
                 PushKind::Timestamp { above, limit } if staged.at > limit.max(above) => {
                     Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit.max(above) })
                 }
-                PushKind::Ask { limit } if staged.at > limit => {
+                PushKind::Uncertainty { limit } if staged.at > limit => {
                     Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit })
                 }
                 _ => Ok(Decision::Wait),
             };
         }
         match push.kind {
-            _ if expired => self.abort_for(push, AbortCause::Silence, known),
+            _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, known),
             PushKind::End if push.victim => self.abort_for(push, AbortCause::Deadlock, known),
             PushKind::End if wins => self.abort_for(push, AbortCause::Priority, known),
             // It has to commit above already, or gives way.
@@ -297,7 +303,7 @@ impl Rules {
                 Ok(Decision::Pass { marker: above, upto: above.max(limit) })
             }
             // It has not ended: nothing of it was acknowledged before the asking read began.
-            PushKind::Ask { limit } => Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit }),
+            PushKind::Uncertainty { limit } => Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit }),
             PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait),
         }
     }

@@ -115,7 +115,15 @@ mod tests {
         let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
         let (id, commit_id) = (TxnId(id), RequestId(id));
         let txn = TxnMeta { id, anchor: key.clone(), anchored: at, min_ts: at, isolation, priority, commit_id };
-        LockRecord { txn, ts: at, laid: at, seq: Seq(1), strength: Strength::Shared, value: None, history: Vec::new() }
+        LockRecord {
+            txn,
+            ts: at,
+            acquired_at: at,
+            seq: Seq(1),
+            strength: Strength::Shared,
+            value: None,
+            history: Vec::new(),
+        }
     }
 
     #[test]

@@ -2,13 +2,14 @@
 
 use bytes::Bytes;
 use flotilla_types::{
-    AbortCause, AbortedBy, Claim, Command, Compare, EndKind, EndTxn, Increment, Isolation, Key, KeySpan, LockedBy,
-    OneShot, Outcome, Priority, PushKind, PushTxn, QueryTxn, RecordOp, RequestId, Resolve, ResolveTarget, Seq,
-    SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRefusal, Wait, WaitsFor, Whole,
+    AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
+    Isolation, Key, KeySpan, LockedBy, Outcome, Priority, PushKind, PushTxn, QueryTxn, RecordOp, RequestId, Resolve,
+    ResolveTarget, Seq, SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnId, TxnMeta, TxnOp, TxnRejection, Wait,
+    WaitsFor,
 };
 
 use super::request::key_in;
-use super::{WireError, key_out, needed};
+use super::{WireError, key_out, required};
 use crate::internal::{self as wire, range_error::Kind, range_request, txn_record_step, txn_step};
 use crate::v1;
 
@@ -20,8 +21,8 @@ pub(super) fn id_in(bytes: &[u8]) -> Result<TxnId, WireError> {
     TxnId::try_from(bytes).map_err(|error| WireError::new(error.to_string()))
 }
 
-pub(super) fn time_in(timestamp: Option<v1::Timestamp>, name: &'static str) -> Result<Timestamp, WireError> {
-    needed(timestamp, name).map(Into::into)
+pub(super) fn timestamp_in(timestamp: Option<v1::Timestamp>, name: &'static str) -> Result<Timestamp, WireError> {
+    required(timestamp, name).map(Into::into)
 }
 
 impl From<Isolation> for v1::Isolation {
@@ -110,8 +111,8 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
         Ok(Self {
             id: id_in(&meta.id)?,
             anchor: key_in(meta.anchor)?,
-            anchored: time_in(meta.anchored, "when a transaction was anchored")?,
-            min_ts: time_in(meta.min_ts, "a transaction's birth")?,
+            anchored: timestamp_in(meta.anchored, "when a transaction was anchored")?,
+            min_ts: timestamp_in(meta.min_ts, "a transaction's birth")?,
             isolation,
             priority,
             commit_id,
@@ -120,7 +121,7 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
 }
 
 fn meta_in(meta: Option<wire::TxnMeta>) -> Result<TxnMeta, WireError> {
-    needed(meta, "a transaction")?.try_into()
+    required(meta, "a transaction")?.try_into()
 }
 
 pub(super) fn ignored_out(ignored: &[SeqRange]) -> Vec<wire::SeqRange> {
@@ -150,7 +151,7 @@ impl From<&TxnHeader> for wire::TxnHeader {
             ignored: ignored_out(&header.ignored),
             keep_from: header.keep_from.0,
             can_forward: header.can_forward,
-            past: header.past,
+            historical: header.historical,
             wait: v1::WaitPolicy::from(header.wait).into(),
             pipelined: header.pipelined,
             durable: header.durable,
@@ -163,21 +164,21 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
 
     fn try_from(header: wire::TxnHeader) -> Result<Self, WireError> {
         let wait = header.wait().into();
-        let read = time_in(header.read, "a transaction's read timestamp")?;
-        let limit = time_in(header.limit, "a transaction's limit")?;
+        let read = timestamp_in(header.read, "a transaction's read timestamp")?;
+        let limit = timestamp_in(header.limit, "a transaction's limit")?;
         if limit < read {
             return Err(WireError::new("a transaction's limit lies below its read timestamp"));
         }
         Ok(Self {
             meta: meta_in(header.meta)?,
             read,
-            write: time_in(header.write, "a transaction's write timestamp")?,
+            write: timestamp_in(header.write, "a transaction's write timestamp")?,
             limit,
             seq: Seq(header.seq),
             ignored: ignored_in(header.ignored),
             keep_from: Seq(header.keep_from),
             can_forward: header.can_forward,
-            past: header.past,
+            historical: header.historical,
             wait,
             pipelined: header.pipelined,
             durable: header.durable,
@@ -209,8 +210,8 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
             let ops = writes.iter().map(|(key, value)| wire::KeyValue { key: key_out(key), value: value.clone() });
             Op::Batch(wire::Batch { ops: ops.collect() })
         }
-        TxnOp::Prove { key, seq, at } => {
-            Op::Prove(wire::Prove { key: key_out(key), seq: seq.0, at: Some((*at).into()) })
+        TxnOp::QueryIntent { key, seq, at } => {
+            Op::QueryIntent(wire::QueryIntent { key: key_out(key), seq: seq.0, at: Some((*at).into()) })
         }
         TxnOp::CompareAndSet { key, expected, new } => {
             let (expected, new) = (expected.clone(), new.clone());
@@ -230,8 +231,8 @@ pub(super) fn step_out(header: &TxnHeader, op: &TxnOp) -> range_request::Command
 
 pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
     use txn_step::Op;
-    let header = Box::new(needed(step.header, "a transaction's header")?.try_into()?);
-    let op = match needed(step.op, "a transaction's operation")? {
+    let header = Box::new(required(step.header, "a transaction's header")?.try_into()?);
+    let op = match required(step.op, "a transaction's operation")? {
         Op::Get(get) => {
             let lock = match get.lock() {
                 v1::LockStrength::Unspecified => None,
@@ -241,7 +242,7 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
             TxnOp::Get { key: key_in(get.key)?, lock }
         }
         Op::Scan(scan) => TxnOp::Scan {
-            span: needed(scan.span, "a scan's span")?.try_into()?,
+            span: required(scan.span, "a scan's span")?.try_into()?,
             reverse: scan.reverse,
             rows_max: scan.rows_max,
             bytes_max: scan.bytes_max,
@@ -255,21 +256,23 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
             }
             TxnOp::Batch { writes }
         }
-        Op::Prove(prove) => {
-            TxnOp::Prove { key: key_in(prove.key)?, seq: Seq(prove.seq), at: time_in(prove.at, "a proof's timestamp")? }
-        }
+        Op::QueryIntent(query_intent) => TxnOp::QueryIntent {
+            key: key_in(query_intent.key)?,
+            seq: Seq(query_intent.seq),
+            at: timestamp_in(query_intent.at, "a proof's timestamp")?,
+        },
         Op::CompareAndSet(swap) => {
             TxnOp::CompareAndSet { key: key_in(swap.key)?, expected: swap.expected, new: swap.new }
         }
         Op::Increment(increment) => TxnOp::Increment(increment.try_into()?),
         Op::DeleteRange(delete) => TxnOp::DeleteRange {
-            span: needed(delete.span, "a range delete's span")?.try_into()?,
+            span: required(delete.span, "a range delete's span")?.try_into()?,
             keys_max: delete.keys_max,
         },
         Op::Refresh(refresh) => TxnOp::Refresh {
-            span: needed(refresh.span, "a refresh's span")?.try_into()?,
-            from: time_in(refresh.from, "a refresh's begin")?,
-            to: time_in(refresh.to, "a refresh's end")?,
+            span: required(refresh.span, "a refresh's span")?.try_into()?,
+            from: timestamp_in(refresh.from, "a refresh's begin")?,
+            to: timestamp_in(refresh.to, "a refresh's end")?,
         },
     };
     Ok(Command::Txn { header, op })
@@ -296,8 +299,8 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
             meta: Some((&end.meta).into()),
             commit_at: if let EndKind::Commit(at) = end.kind { Some(at.into()) } else { None },
             stage: if let EndKind::Stage(staged) = &end.kind { Some(staged_out(staged)) } else { None },
-            held: end.held,
-            proofs: end.proofs.iter().map(claim_out).collect(),
+            succeeded: end.succeeded,
+            unverified_writes: end.unverified_writes.iter().map(in_flight_out).collect(),
             lock_spans: spans_out(&end.lock_spans),
             ignored: ignored_out(&end.ignored),
             local: end.local.iter().map(key_out).collect(),
@@ -306,14 +309,16 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
             Op::Heartbeat(wire::Heartbeat { meta: Some(meta.into()), lock_spans: spans_out(lock_spans) })
         }
         RecordOp::Push(push) => Op::Push(push_out(push)),
-        RecordOp::Query(QueryTxn { meta, settle, waits_for }) => Op::Query(wire::QueryTxn {
+        RecordOp::Query(QueryTxn { meta, abort_if_open, waits_for }) => Op::Query(wire::QueryTxn {
             meta: Some(meta.into()),
-            settle: *settle,
-            waits_for: waits_for.as_ref().map(waits_out),
+            abort_if_open: *abort_if_open,
+            waits_for: waits_for.as_ref().map(wait_edge_out),
         }),
-        RecordOp::Recover { meta, at, proven } => {
-            Op::Recover(wire::Recover { meta: Some(meta.into()), at: Some((*at).into()), proven: *proven })
-        }
+        RecordOp::Recover { meta, at, all_intents_found } => Op::Recover(wire::Recover {
+            meta: Some(meta.into()),
+            at: Some((*at).into()),
+            all_intents_found: *all_intents_found,
+        }),
         RecordOp::Collect { meta } => Op::Collect(meta.into()),
     };
     range_request::Command::Record(wire::TxnRecordStep { op: Some(op) })
@@ -321,7 +326,7 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
 
 pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError> {
     use txn_record_step::Op;
-    let op = match needed(step.op, "what is asked of a record")? {
+    let op = match required(step.op, "what is asked of a record")? {
         Op::End(end) => RecordOp::End(EndTxn {
             meta: meta_in(end.meta)?,
             kind: match (end.commit_at, end.stage) {
@@ -329,84 +334,84 @@ pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError>
                 (Some(at), None) => EndKind::Commit(at.into()),
                 (None, None) => EndKind::Abort,
             },
-            held: end.held,
-            proofs: end.proofs.into_iter().map(claim_in).collect::<Result<_, _>>()?,
+            succeeded: end.succeeded,
+            unverified_writes: end.unverified_writes.into_iter().map(in_flight_in).collect::<Result<_, _>>()?,
             lock_spans: spans_in(end.lock_spans)?,
             ignored: ignored_in(end.ignored),
             local: end.local.into_iter().map(key_in).collect::<Result<_, _>>()?,
         }),
-        Op::Heartbeat(beat) => {
-            RecordOp::Heartbeat { meta: meta_in(beat.meta)?, lock_spans: spans_in(beat.lock_spans)? }
+        Op::Heartbeat(heartbeat) => {
+            RecordOp::Heartbeat { meta: meta_in(heartbeat.meta)?, lock_spans: spans_in(heartbeat.lock_spans)? }
         }
         Op::Push(push) => RecordOp::Push(push_in(push)?),
         Op::Query(query) => RecordOp::Query(QueryTxn {
             meta: meta_in(query.meta)?,
-            settle: query.settle,
-            waits_for: query.waits_for.map(waits_in).transpose()?,
+            abort_if_open: query.abort_if_open,
+            waits_for: query.waits_for.map(wait_edge_in).transpose()?,
         }),
         Op::Recover(recover) => RecordOp::Recover {
             meta: meta_in(recover.meta)?,
-            at: time_in(recover.at, "when a transaction would commit")?,
-            proven: recover.proven,
+            at: timestamp_in(recover.at, "when a transaction would commit")?,
+            all_intents_found: recover.all_intents_found,
         },
         Op::Collect(meta) => RecordOp::Collect { meta: meta.try_into()? },
     };
     Ok(Command::Record(Box::new(op)))
 }
 
-fn claim_out(claim: &Claim) -> wire::Claim {
-    wire::Claim { key: key_out(&claim.key), seq: claim.seq.0 }
+fn in_flight_out(write: &InFlightWrite) -> wire::InFlightWrite {
+    wire::InFlightWrite { key: key_out(&write.key), seq: write.seq.0 }
 }
 
-fn claim_in(claim: wire::Claim) -> Result<Claim, WireError> {
-    Ok(Claim { key: key_in(claim.key)?, seq: Seq(claim.seq) })
+fn in_flight_in(write: wire::InFlightWrite) -> Result<InFlightWrite, WireError> {
+    Ok(InFlightWrite { key: key_in(write.key)?, seq: Seq(write.seq) })
 }
 
 pub(super) fn staged_out(staged: &Staged) -> wire::Staged {
-    wire::Staged { at: Some(staged.at.into()), in_flight: staged.in_flight.iter().map(claim_out).collect() }
+    wire::Staged { at: Some(staged.at.into()), in_flight: staged.in_flight.iter().map(in_flight_out).collect() }
 }
 
 pub(super) fn staged_in(staged: wire::Staged) -> Result<Staged, WireError> {
-    let in_flight = staged.in_flight.into_iter().map(claim_in).collect::<Result<_, _>>()?;
-    Ok(Staged { at: time_in(staged.at, "when a transaction would commit")?, in_flight })
+    let in_flight = staged.in_flight.into_iter().map(in_flight_in).collect::<Result<_, _>>()?;
+    Ok(Staged { at: timestamp_in(staged.at, "when a transaction would commit")?, in_flight })
 }
 
-pub(super) fn whole_out(whole: &Whole) -> wire::Whole {
+pub(super) fn conditional_out(conditional_txn: &ConditionalTxn) -> wire::ConditionalTxn {
     let compare = |compare: &Compare| v1::Compare { key: key_out(&compare.key), expected: compare.expected.clone() };
-    wire::Whole {
-        compare: whole.compares.iter().map(compare).collect(),
-        then: whole.then.iter().map(one_shot_out).collect(),
-        otherwise: whole.otherwise.iter().map(one_shot_out).collect(),
+    wire::ConditionalTxn {
+        compare: conditional_txn.compares.iter().map(compare).collect(),
+        success: conditional_txn.success.iter().map(conditional_op_out).collect(),
+        failure: conditional_txn.failure.iter().map(conditional_op_out).collect(),
     }
 }
 
-fn one_shot_out(step: &OneShot) -> v1::TransactOp {
+fn conditional_op_out(step: &ConditionalOp) -> v1::TransactOp {
     use v1::transact_op::Op;
     let op = match step {
-        OneShot::Get(key) => Op::Get(key_out(key)),
-        OneShot::Write(key, Some(value)) => Op::Put(v1::BatchPut { key: key_out(key), value: value.clone() }),
-        OneShot::Write(key, None) => Op::Delete(key_out(key)),
-        OneShot::Increment(key, by) => Op::Increment(v1::TransactIncrement { key: key_out(key), by: *by }),
+        ConditionalOp::Get(key) => Op::Get(key_out(key)),
+        ConditionalOp::Write(key, Some(value)) => Op::Put(v1::BatchPut { key: key_out(key), value: value.clone() }),
+        ConditionalOp::Write(key, None) => Op::Delete(key_out(key)),
+        ConditionalOp::Increment(key, by) => Op::Increment(v1::TransactIncrement { key: key_out(key), by: *by }),
     };
     v1::TransactOp { op: Some(op) }
 }
 
-pub(super) fn whole_in(whole: wire::Whole) -> Result<Whole, WireError> {
+pub(super) fn conditional_in(conditional_txn: wire::ConditionalTxn) -> Result<ConditionalTxn, WireError> {
     let compare = |compare: v1::Compare| Ok(Compare { key: key_in(compare.key)?, expected: compare.expected });
-    Ok(Whole {
-        compares: whole.compare.into_iter().map(compare).collect::<Result<_, WireError>>()?,
-        then: whole.then.into_iter().map(one_shot_in).collect::<Result<_, _>>()?,
-        otherwise: whole.otherwise.into_iter().map(one_shot_in).collect::<Result<_, _>>()?,
+    Ok(ConditionalTxn {
+        compares: conditional_txn.compare.into_iter().map(compare).collect::<Result<_, WireError>>()?,
+        success: conditional_txn.success.into_iter().map(conditional_op_in).collect::<Result<_, _>>()?,
+        failure: conditional_txn.failure.into_iter().map(conditional_op_in).collect::<Result<_, _>>()?,
     })
 }
 
-fn one_shot_in(step: v1::TransactOp) -> Result<OneShot, WireError> {
+fn conditional_op_in(step: v1::TransactOp) -> Result<ConditionalOp, WireError> {
     use v1::transact_op::Op;
-    Ok(match needed(step.op, "a step of a transaction")? {
-        Op::Get(key) => OneShot::Get(key_in(key)?),
-        Op::Put(put) => OneShot::Write(key_in(put.key)?, Some(put.value)),
-        Op::Delete(key) => OneShot::Write(key_in(key)?, None),
-        Op::Increment(increment) => OneShot::Increment(key_in(increment.key)?, increment.by),
+    Ok(match required(step.op, "a step of a transaction")? {
+        Op::Get(key) => ConditionalOp::Get(key_in(key)?),
+        Op::Put(put) => ConditionalOp::Write(key_in(put.key)?, Some(put.value)),
+        Op::Delete(key) => ConditionalOp::Write(key_in(key)?, None),
+        Op::Increment(increment) => ConditionalOp::Increment(key_in(increment.key)?, increment.by),
     })
 }
 
@@ -416,21 +421,21 @@ fn kind_out(kind: PushKind) -> wire::PushKind {
         PushKind::Timestamp { above, limit } => {
             Kind::Timestamp(wire::PushTimestamp { above: Some(above.into()), limit: Some(limit.into()) })
         }
-        PushKind::Ask { limit } => Kind::Ask(limit.into()),
-        PushKind::End => Kind::End(wire::Nothing {}),
+        PushKind::Uncertainty { limit } => Kind::Uncertainty(limit.into()),
+        PushKind::End => Kind::End(wire::Empty {}),
     };
     wire::PushKind { kind: Some(kind) }
 }
 
 fn kind_in(kind: Option<wire::PushKind>) -> Result<PushKind, WireError> {
     use wire::push_kind::Kind;
-    Ok(match needed(kind.and_then(|kind| kind.kind), "what a push wants")? {
+    Ok(match required(kind.and_then(|kind| kind.kind), "what a push wants")? {
         Kind::Timestamp(wanted) => PushKind::Timestamp {
-            above: time_in(wanted.above, "a push's timestamp")?,
-            limit: time_in(wanted.limit, "a push's limit")?,
+            above: timestamp_in(wanted.above, "a push's timestamp")?,
+            limit: timestamp_in(wanted.limit, "a push's limit")?,
         },
-        Kind::Ask(limit) => PushKind::Ask { limit: limit.into() },
-        Kind::End(wire::Nothing {}) => PushKind::End,
+        Kind::Uncertainty(limit) => PushKind::Uncertainty { limit: limit.into() },
+        Kind::End(wire::Empty {}) => PushKind::End,
     })
 }
 
@@ -440,7 +445,7 @@ fn push_out(push: &PushTxn) -> wire::PushTxn {
         kind: Some(kind_out(push.kind)),
         pusher: push.pusher.as_ref().map(Into::into),
         priority: v1::Priority::from(push.priority).into(),
-        seen: Some(push.seen.into()),
+        lock_acquired_at: Some(push.lock_acquired_at.into()),
         victim: push.victim,
     }
 }
@@ -451,45 +456,45 @@ fn push_in(push: wire::PushTxn) -> Result<PushTxn, WireError> {
         pushee: meta_in(push.pushee)?,
         kind: kind_in(push.kind)?,
         pusher: push.pusher.map(|pusher| meta_in(Some(pusher))).transpose()?,
-        seen: time_in(push.seen, "when a lock was laid")?,
+        lock_acquired_at: timestamp_in(push.lock_acquired_at, "when a lock was laid")?,
         victim: push.victim,
     })
 }
 
-fn waits_out(waits: &WaitsFor) -> wire::WaitsFor {
+fn wait_edge_out(waits: &WaitsFor) -> wire::WaitsFor {
     wire::WaitsFor { holder: Some((&waits.holder).into()), key: key_out(&waits.key), kind: Some(kind_out(waits.kind)) }
 }
 
-fn waits_in(waits: wire::WaitsFor) -> Result<WaitsFor, WireError> {
+fn wait_edge_in(waits: wire::WaitsFor) -> Result<WaitsFor, WireError> {
     Ok(WaitsFor { holder: meta_in(waits.holder)?, key: key_in(waits.key)?, kind: kind_in(waits.kind)? })
 }
 
-pub(super) fn on_out(on: &[WaitsFor]) -> Vec<wire::WaitsFor> {
-    on.iter().map(waits_out).collect()
+pub(super) fn wait_edges_out(waits_for: &[WaitsFor]) -> Vec<wire::WaitsFor> {
+    waits_for.iter().map(wait_edge_out).collect()
 }
 
-pub(super) fn on_in(on: Vec<wire::WaitsFor>) -> Result<Vec<WaitsFor>, WireError> {
-    on.into_iter().map(waits_in).collect()
+pub(super) fn wait_edges_in(waits_for: Vec<wire::WaitsFor>) -> Result<Vec<WaitsFor>, WireError> {
+    waits_for.into_iter().map(wait_edge_in).collect()
 }
 
 pub(super) fn aborted_by_out(by: AbortedBy) -> wire::AbortedBy {
     let cause = match by.cause {
-        AbortCause::Silence => wire::aborted_by::Cause::Silence,
+        AbortCause::HeartbeatExpired => wire::aborted_by::Cause::HeartbeatExpired,
         AbortCause::Deadlock => wire::aborted_by::Cause::Deadlock,
         AbortCause::Priority => wire::aborted_by::Cause::Priority,
     };
-    wire::AbortedBy { cause: cause.into(), other: by.other.map(id_out).unwrap_or_default() }
+    wire::AbortedBy { cause: cause.into(), other_txn_id: by.other.map(id_out).unwrap_or_default() }
 }
 
 /// A cause that is not known here is left out: it only explains.
 pub(super) fn aborted_by_in(by: &wire::AbortedBy) -> Result<Option<AbortedBy>, WireError> {
     let cause = match by.cause() {
         wire::aborted_by::Cause::Unspecified => return Ok(None),
-        wire::aborted_by::Cause::Silence => AbortCause::Silence,
+        wire::aborted_by::Cause::HeartbeatExpired => AbortCause::HeartbeatExpired,
         wire::aborted_by::Cause::Deadlock => AbortCause::Deadlock,
         wire::aborted_by::Cause::Priority => AbortCause::Priority,
     };
-    let other = if by.other.is_empty() { None } else { Some(id_in(&by.other)?) };
+    let other = if by.other_txn_id.is_empty() { None } else { Some(id_in(&by.other_txn_id)?) };
     Ok(Some(AbortedBy { cause, other }))
 }
 
@@ -502,7 +507,7 @@ pub(super) fn outcome_out(outcome: Outcome) -> wire::TxnOutcome {
 }
 
 pub(super) fn outcome_in(outcome: Option<wire::TxnOutcome>) -> Result<Outcome, WireError> {
-    let outcome = needed(outcome, "a transaction's outcome")?;
+    let outcome = required(outcome, "a transaction's outcome")?;
     Ok(outcome.committed_at.map_or(Outcome::Aborted, |at| Outcome::Committed { at: at.into() }))
 }
 
@@ -533,48 +538,48 @@ pub(super) fn resolve_in(resolve: wire::Resolve) -> Result<Command, WireError> {
     })))
 }
 
-pub(super) fn refusal_out(refusal: TxnRefusal) -> wire::RangeError {
+pub(super) fn rejection_out(rejection: TxnRejection) -> wire::RangeError {
     let of = |kind: Kind| wire::RangeError { kind: kind.into(), ..wire::RangeError::default() };
     let about = |kind: Kind, key: &Key| wire::RangeError { key: key_out(key), ..of(kind) };
     let at = |kind: Kind, timestamp: Timestamp| wire::RangeError { timestamp: Some(timestamp.into()), ..of(kind) };
     let by = |kind: Kind, by: &LockedBy| wire::RangeError { txn_id: Some(id_out(by.holder)), ..about(kind, &by.key) };
-    match refusal {
-        TxnRefusal::WriteTooOld { key, existing, other } => wire::RangeError {
+    match rejection {
+        TxnRejection::WriteTooOld { key, existing, other } => wire::RangeError {
             timestamp: Some(existing.into()),
             txn_id: other.map(id_out),
             ..about(Kind::WriteTooOld, &key)
         },
-        TxnRefusal::Pushed { above } => at(Kind::TxnPushed, above),
-        TxnRefusal::RefreshFailed { key, other } => {
+        TxnRejection::Pushed { above } => at(Kind::TxnPushed, above),
+        TxnRejection::RefreshFailed { key, other } => {
             wire::RangeError { txn_id: other.map(id_out), ..about(Kind::RefreshFailed, &key) }
         }
-        TxnRefusal::Aborted => of(Kind::TxnAborted),
-        TxnRefusal::LockHeld(locked) => by(Kind::LockHeld, &locked),
-        TxnRefusal::LockTimeout(locked) => by(Kind::LockTimeout, &locked),
-        TxnRefusal::IntentMissing { key } => about(Kind::IntentMissing, &key),
-        TxnRefusal::StaleWrite { key } => about(Kind::StaleWrite, &key),
-        TxnRefusal::AlreadyCommitted { at: committed, held } => {
-            wire::RangeError { held, ..at(Kind::AlreadyCommitted, committed) }
+        TxnRejection::Aborted => of(Kind::TxnAborted),
+        TxnRejection::LockHeld(locked) => by(Kind::LockHeld, &locked),
+        TxnRejection::LockTimeout(locked) => by(Kind::LockTimeout, &locked),
+        TxnRejection::IntentMissing { key } => about(Kind::IntentMissing, &key),
+        TxnRejection::StaleWrite { key } => about(Kind::StaleWrite, &key),
+        TxnRejection::AlreadyCommitted { at: committed, succeeded } => {
+            wire::RangeError { succeeded, ..at(Kind::AlreadyCommitted, committed) }
         }
     }
 }
 
 /// `None`: the error is none of a transaction's.
-pub(super) fn refusal_in(error: &wire::RangeError) -> Result<Option<TxnRefusal>, WireError> {
+pub(super) fn rejection_in(error: &wire::RangeError) -> Result<Option<TxnRejection>, WireError> {
     let key = || key_in(error.key.clone());
-    let timestamp = || time_in(error.timestamp, "an error's timestamp");
+    let timestamp = || timestamp_in(error.timestamp, "an error's timestamp");
     let other = || error.txn_id.as_deref().map(id_in).transpose();
-    let by = || Ok::<_, WireError>(LockedBy { key: key()?, holder: needed(other()?, "who holds a lock")? });
+    let by = || Ok::<_, WireError>(LockedBy { key: key()?, holder: required(other()?, "who holds a lock")? });
     Ok(Some(match error.kind() {
-        Kind::WriteTooOld => TxnRefusal::WriteTooOld { key: key()?, existing: timestamp()?, other: other()? },
-        Kind::TxnPushed => TxnRefusal::Pushed { above: timestamp()? },
-        Kind::RefreshFailed => TxnRefusal::RefreshFailed { key: key()?, other: other()? },
-        Kind::TxnAborted => TxnRefusal::Aborted,
-        Kind::LockHeld => TxnRefusal::LockHeld(by()?),
-        Kind::LockTimeout => TxnRefusal::LockTimeout(by()?),
-        Kind::IntentMissing => TxnRefusal::IntentMissing { key: key()? },
-        Kind::StaleWrite => TxnRefusal::StaleWrite { key: key()? },
-        Kind::AlreadyCommitted => TxnRefusal::AlreadyCommitted { at: timestamp()?, held: error.held },
+        Kind::WriteTooOld => TxnRejection::WriteTooOld { key: key()?, existing: timestamp()?, other: other()? },
+        Kind::TxnPushed => TxnRejection::Pushed { above: timestamp()? },
+        Kind::RefreshFailed => TxnRejection::RefreshFailed { key: key()?, other: other()? },
+        Kind::TxnAborted => TxnRejection::Aborted,
+        Kind::LockHeld => TxnRejection::LockHeld(by()?),
+        Kind::LockTimeout => TxnRejection::LockTimeout(by()?),
+        Kind::IntentMissing => TxnRejection::IntentMissing { key: key()? },
+        Kind::StaleWrite => TxnRejection::StaleWrite { key: key()? },
+        Kind::AlreadyCommitted => TxnRejection::AlreadyCommitted { at: timestamp()?, succeeded: error.succeeded },
         _ => return Ok(None),
     }))
 }

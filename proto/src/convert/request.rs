@@ -7,7 +7,7 @@ use flotilla_types::{
     StoreId, Write, nanoseconds,
 };
 
-use super::{WireError, key_out, needed, txn};
+use super::{WireError, key_out, required, txn};
 use crate::internal::{self as wire, range_request, write};
 
 impl From<&RangeRequest> for wire::RangeRequest {
@@ -64,7 +64,7 @@ fn write_out(id: RequestId, write: &Write) -> wire::Write {
             write::Write::DeleteRange(wire::DeleteRange { span: Some(span.into()), keys_max: *keys_max })
         }
         Write::Increment(increment) => write::Write::Increment(increment.into()),
-        Write::Whole(whole) => write::Write::Whole(txn::whole_out(whole)),
+        Write::ConditionalTxn(conditional_txn) => write::Write::ConditionalTxn(txn::conditional_out(conditional_txn)),
         Write::PutMeta { key, descriptor } => {
             write::Write::PutMeta(wire::PutMeta { key: key_out(key), descriptor: Some(descriptor.into()) })
         }
@@ -99,12 +99,12 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
 
     fn try_from(request: wire::RangeRequest) -> Result<Self, WireError> {
         use range_request::Command as C;
-        let command = match needed(request.command, "a request's command")? {
+        let command = match required(request.command, "a request's command")? {
             C::Get(get) => Command::Read { at: at_in(get.at)?, read: Read::Get { key: key_in(get.key)? } },
             C::Scan(scan) => Command::Read {
                 at: at_in(scan.at)?,
                 read: Read::Scan {
-                    span: needed(scan.span, "a scan's span")?.try_into()?,
+                    span: required(scan.span, "a scan's span")?.try_into()?,
                     reverse: scan.reverse,
                     rows_max: scan.rows_max,
                     bytes_max: scan.bytes_max,
@@ -113,8 +113,8 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
             C::Protect(protect) => Command::Read {
                 at: at_in(protect.at)?,
                 read: Read::Protect {
-                    span: needed(protect.span, "a protection's span")?.try_into()?,
-                    timestamp: needed(protect.timestamp, "a protection's timestamp")?.into(),
+                    span: required(protect.span, "a protection's span")?.try_into()?,
+                    timestamp: required(protect.timestamp, "a protection's timestamp")?.into(),
                 },
             },
             C::Write(write) => write_in(write)?,
@@ -142,8 +142,8 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
 
 fn at_in(at: Option<wire::ReadAt>) -> Result<ReadAt, WireError> {
     let Some(at) = at else { return Ok(ReadAt::Leaseholder) };
-    let timestamp = needed(at.timestamp, "a read's timestamp")?.into();
-    let limit = needed(at.limit, "a read's limit")?.into();
+    let timestamp = required(at.timestamp, "a read's timestamp")?.into();
+    let limit = required(at.limit, "a read's limit")?.into();
     if limit < timestamp {
         return Err(WireError::new("a read's limit lies below its timestamp"));
     }
@@ -157,22 +157,22 @@ pub(super) fn key_in(key: bytes::Bytes) -> Result<Key, WireError> {
 fn write_in(write: wire::Write) -> Result<Command, WireError> {
     use write::Write as W;
     let id = RequestId::try_from(&write.request_id[..]).map_err(|error| WireError::new(error.to_string()))?;
-    let write = match needed(write.write, "a write's kind")? {
-        W::Put(put) => Write::Put { key: key_in(put.key)?, value: needed(put.value, "a put's value")? },
+    let write = match required(write.write, "a write's kind")? {
+        W::Put(put) => Write::Put { key: key_in(put.key)?, value: required(put.value, "a put's value")? },
         W::Delete(key) => Write::Delete { key: key_in(key)? },
         W::CompareAndSwap(swap) => {
             Write::CompareAndSwap { key: key_in(swap.key)?, expected: swap.expected, new: swap.new }
         }
         W::Batch(batch) => Write::Batch { ops: batch.ops.into_iter().map(op_in).collect::<Result<_, _>>()? },
         W::DeleteRange(delete) => Write::DeleteRange {
-            span: needed(delete.span, "a range delete's span")?.try_into()?,
+            span: required(delete.span, "a range delete's span")?.try_into()?,
             keys_max: delete.keys_max,
         },
         W::Increment(increment) => Write::Increment(increment.try_into()?),
-        W::Whole(whole) => Write::Whole(Box::new(txn::whole_in(whole)?)),
+        W::ConditionalTxn(conditional_txn) => Write::ConditionalTxn(Box::new(txn::conditional_in(conditional_txn)?)),
         W::PutMeta(put) => Write::PutMeta {
             key: key_in(put.key)?,
-            descriptor: needed(put.descriptor, "an addressing record's descriptor")?.try_into()?,
+            descriptor: required(put.descriptor, "an addressing record's descriptor")?.try_into()?,
         },
     };
     Ok(Command::Write { id, write })

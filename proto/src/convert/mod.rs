@@ -21,15 +21,15 @@ use crate::{internal, v1};
 
 /// Bytes from the network that are no noun.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a message from the network is malformed: {what}")]
+#[error("a message from the network is malformed: {message}")]
 pub struct WireError {
-    what: String,
+    message: String,
 }
 
 impl WireError {
     /// Says what is wrong.
-    pub fn new(what: impl Into<String>) -> Self {
-        Self { what: what.into() }
+    pub fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into() }
     }
 }
 
@@ -37,7 +37,7 @@ impl WireError {
 ///
 /// # Errors
 /// It is not there.
-pub fn needed<T>(field: Option<T>, name: &'static str) -> Result<T, WireError> {
+pub fn required<T>(field: Option<T>, name: &'static str) -> Result<T, WireError> {
     field.ok_or_else(|| WireError::new(format!("{name} is missing")))
 }
 

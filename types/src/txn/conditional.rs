@@ -17,7 +17,7 @@ pub struct Compare {
 
 /// One step of a branch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OneShot {
+pub enum ConditionalOp {
     /// Reads a key.
     Get(Key),
     /// Sets a key, or removes it with `None`.
@@ -26,7 +26,7 @@ pub enum OneShot {
     Increment(Key, i64),
 }
 
-impl OneShot {
+impl ConditionalOp {
     /// The key it is about.
     #[must_use]
     pub const fn key(&self) -> &Key {
@@ -44,26 +44,26 @@ impl OneShot {
 
 /// If all comparisons hold, the first branch is done, else the second: all or nothing, at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Whole {
+pub struct ConditionalTxn {
     /// What must hold.
     pub compares: Vec<Compare>,
     /// What is done then, in order.
-    pub then: Vec<OneShot>,
+    pub success: Vec<ConditionalOp>,
     /// What is done else, in order.
-    pub otherwise: Vec<OneShot>,
+    pub failure: Vec<ConditionalOp>,
 }
 
-impl Whole {
+impl ConditionalTxn {
     /// All keys that it names, in no order and some perhaps twice.
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
-        let steps = self.then.iter().chain(&self.otherwise).map(OneShot::key);
+        let steps = self.success.iter().chain(&self.failure).map(ConditionalOp::key);
         self.compares.iter().map(|compare| &compare.key).chain(steps)
     }
 
     /// It only writes, whatever is there.
     #[must_use]
     pub fn is_blind(&self) -> bool {
-        self.compares.is_empty() && self.then.iter().all(|step| matches!(step, OneShot::Write(..)))
+        self.compares.is_empty() && self.success.iter().all(|step| matches!(step, ConditionalOp::Write(..)))
     }
 
     /// Bytes of values that it may read: the answer is sent as a whole.
@@ -71,25 +71,26 @@ impl Whole {
 
     /// One of the branches.
     #[must_use]
-    pub fn branch(&self, held: bool) -> &[OneShot] {
-        if held { &self.then } else { &self.otherwise }
+    pub fn branch(&self, succeeded: bool) -> &[ConditionalOp] {
+        if succeeded { &self.success } else { &self.failure }
     }
 
     /// The keys whose values matter to it.
     #[must_use]
-    pub fn looked_at(&self) -> BTreeSet<&Key> {
-        let steps = self.then.iter().chain(&self.otherwise);
-        let read = steps.filter(|step| !matches!(step, OneShot::Write(..))).map(OneShot::key);
+    pub fn read_keys(&self) -> BTreeSet<&Key> {
+        let steps = self.success.iter().chain(&self.failure);
+        let read = steps.filter(|step| !matches!(step, ConditionalOp::Write(..))).map(ConditionalOp::key);
         self.compares.iter().map(|compare| &compare.key).chain(read).collect()
     }
 
     /// All keys that it names, each once, and whether a step of any branch may change it.
     #[must_use]
-    pub fn named(&self) -> BTreeMap<&Key, bool> {
-        let mut named: BTreeMap<&Key, bool> = self.compares.iter().map(|compare| (&compare.key, false)).collect();
-        for step in self.then.iter().chain(&self.otherwise) {
-            *named.entry(step.key()).or_default() |= step.writes();
+    pub fn accessed_keys(&self) -> BTreeMap<&Key, bool> {
+        let mut accessed_keys: BTreeMap<&Key, bool> =
+            self.compares.iter().map(|compare| (&compare.key, false)).collect();
+        for step in self.success.iter().chain(&self.failure) {
+            *accessed_keys.entry(step.key()).or_default() |= step.writes();
         }
-        named
+        accessed_keys
     }
 }

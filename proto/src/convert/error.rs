@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_types::{Key, RangeDescriptor, RangeError, RangeId, StoreId, Term, nanoseconds};
 
-use super::{WireError, key_out, needed, txn};
+use super::{WireError, key_out, required, txn};
 use crate::internal::{self as wire, range_error::Kind};
 
 impl From<RangeError> for wire::RangeError {
@@ -26,11 +26,11 @@ impl From<RangeError> for wire::RangeError {
                 descriptors: known.iter().map(Into::into).collect(),
                 ..of(Kind::RangeMismatch)
             },
-            RangeError::RangeUnavailable { range, why } => {
-                Self { range_id: range.0, text: why, ..of(Kind::RangeUnavailable) }
+            RangeError::RangeUnavailable { range, reason } => {
+                Self { range_id: range.0, text: reason, ..of(Kind::RangeUnavailable) }
             }
-            RangeError::StoreNotServing { store, why } => {
-                Self { store_id: store.0, text: why, ..of(Kind::StoreNotServing) }
+            RangeError::StoreNotServing { store, reason } => {
+                Self { store_id: store.0, text: reason, ..of(Kind::StoreNotServing) }
             }
             RangeError::Overloaded { queue, retry_after } => {
                 Self { text: queue.into_owned(), retry_after_ns: nanoseconds(retry_after), ..of(Kind::Overloaded) }
@@ -54,13 +54,13 @@ impl From<RangeError> for wire::RangeError {
                 Self { descriptors: vec![current.as_ref().into()], ..of(Kind::GenerationMismatch) }
             }
             RangeError::DeadlineExceeded { range } => Self { range_id: range.0, ..of(Kind::DeadlineExceeded) },
-            RangeError::Ambiguous { why } => Self { text: why, ..of(Kind::Ambiguous) },
+            RangeError::Ambiguous { reason } => Self { text: reason, ..of(Kind::Ambiguous) },
             RangeError::TooOld { range, floor } => {
                 Self { range_id: range.0, timestamp: Some(floor.into()), ..of(Kind::TooOld) }
             }
             RangeError::Diverged { range } => Self { range_id: range.0, ..of(Kind::Diverged) },
-            RangeError::Txn(refusal) => txn::refusal_out(refusal),
-            RangeError::Invalid { what } => Self { text: what, ..of(Kind::Invalid) },
+            RangeError::Txn(rejection) => txn::rejection_out(rejection),
+            RangeError::Invalid { message } => Self { text: message, ..of(Kind::Invalid) },
         }
     }
 }
@@ -70,12 +70,12 @@ impl TryFrom<wire::RangeError> for RangeError {
 
     fn try_from(error: wire::RangeError) -> Result<Self, WireError> {
         let (range, store) = (RangeId(error.range_id), StoreId(error.store_id));
-        if let Some(refusal) = txn::refusal_in(&error)? {
-            return Ok(Self::Txn(refusal));
+        if let Some(rejection) = txn::rejection_in(&error)? {
+            return Ok(Self::Txn(rejection));
         }
         let kind = error.kind();
-        let timestamp = || needed(error.timestamp, "an error's timestamp").map(Into::into);
-        let other = || needed(error.other_timestamp, "an error's other timestamp").map(Into::into);
+        let timestamp = || required(error.timestamp, "an error's timestamp").map(Into::into);
+        let other = || required(error.other_timestamp, "an error's other timestamp").map(Into::into);
         Ok(match kind {
             Kind::NotLeaseholder => {
                 Self::NotLeaseholder { range, leader: (store.0 != 0).then_some(store), term: Term(error.term) }
@@ -83,11 +83,11 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::RangeNotFound => Self::RangeNotFound { range, store },
             Kind::RangeMismatch => Self::RangeMismatch {
                 range,
-                span: needed(error.span, "an error's span")?.try_into()?,
+                span: required(error.span, "an error's span")?.try_into()?,
                 known: error.descriptors.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
             },
-            Kind::RangeUnavailable => Self::RangeUnavailable { range, why: error.text },
-            Kind::StoreNotServing => Self::StoreNotServing { store, why: error.text },
+            Kind::RangeUnavailable => Self::RangeUnavailable { range, reason: error.text },
+            Kind::StoreNotServing => Self::StoreNotServing { store, reason: error.text },
             Kind::Overloaded => {
                 let queue = error.text.into();
                 Self::Overloaded { queue, retry_after: Duration::from_nanos(error.retry_after_ns) }
@@ -99,14 +99,14 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::FutureTimestamp => Self::FutureTimestamp { timestamp: timestamp()? },
             Kind::BelowGcThreshold => Self::BelowGcThreshold { timestamp: timestamp()?, threshold: other()? },
             Kind::GenerationMismatch => {
-                let current = needed(error.descriptors.into_iter().next(), "an error's descriptor")?;
+                let current = required(error.descriptors.into_iter().next(), "an error's descriptor")?;
                 Self::GenerationMismatch { current: Box::new(RangeDescriptor::try_from(current)?) }
             }
             Kind::DeadlineExceeded => Self::DeadlineExceeded { range },
-            Kind::Ambiguous => Self::Ambiguous { why: error.text },
+            Kind::Ambiguous => Self::Ambiguous { reason: error.text },
             Kind::TooOld => Self::TooOld { range, floor: timestamp()? },
             Kind::Diverged => Self::Diverged { range },
-            Kind::Invalid => Self::Invalid { what: error.text },
+            Kind::Invalid => Self::Invalid { message: error.text },
             Kind::Unspecified => return Err(WireError::new("an error has no kind")),
             // Taken above.
             Kind::WriteTooOld

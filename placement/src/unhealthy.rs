@@ -8,7 +8,7 @@ use flotilla_types::{ConfTarget, RangeDescriptor, ReplicaDescriptor, ReplicaId, 
 /// The range without its replicas that are out of order. `None` if it has none, or if what remains on stores that live
 /// is no quorum: then no membership change commits, or the wrong half would decide, and a person must look.
 #[must_use]
-pub fn without_lost(
+pub fn without_unhealthy(
     descriptor: &RangeDescriptor,
     lost: &BTreeSet<ReplicaId>,
     lives: impl Fn(StoreId) -> bool,

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use flotilla_types::{
-    AbortCause, AbortedBy, Claim, Command, Compare, EndKind, EndTxn, Increment, Isolation, Key, KeySpan, LockedBy,
-    OneShot, Outcome, Priority, PushKind, PushResult, PushTxn, QueryTxn, RangeError, RecordOp, Reply, RequestId,
-    Resolve, ResolveTarget, Row, ScanResult, Seq, SeqRange, Staged, Strength, Timestamp, TxnAnswer, TxnHeader, TxnId,
-    TxnMeta, TxnOp, TxnRefusal, TxnState, Wait, WaitsFor, Whole, Write, WriteResult, keys,
+    AbortCause, AbortedBy, Command, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, InFlightWrite, Increment,
+    Isolation, Key, KeySpan, LockedBy, Outcome, Priority, PushKind, PushResult, PushTxn, QueryTxn, RangeError,
+    RecordOp, Reply, RequestId, Resolve, ResolveTarget, Row, ScanResult, Seq, SeqRange, Staged, Strength, Timestamp,
+    TxnHeader, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Wait, WaitsFor, Write, WriteResult, keys,
 };
 
 fn key(n: u8) -> Key {
@@ -35,7 +35,7 @@ fn header(wait: Wait) -> TxnHeader {
         ignored: vec![SeqRange { from: Seq(2), to: Seq(4) }],
         keep_from: Seq(1),
         can_forward: true,
-        past: true,
+        historical: true,
         wait,
         pipelined: wait == Wait::Error,
         durable: wait == Wait::Skip,
@@ -43,20 +43,25 @@ fn header(wait: Wait) -> TxnHeader {
 }
 
 fn waits_for() -> WaitsFor {
-    WaitsFor { holder: meta(Isolation::Snapshot, Priority::Low), key: key(4), kind: PushKind::Ask { limit: at(7) } }
+    WaitsFor {
+        holder: meta(Isolation::Snapshot, Priority::Low),
+        key: key(4),
+        kind: PushKind::Uncertainty { limit: at(7) },
+    }
 }
 
 fn staged() -> Staged {
-    Staged { at: at(4), in_flight: vec![Claim { key: key(2), seq: Seq(3) }] }
+    Staged { at: at(4), in_flight: vec![InFlightWrite { key: key(2), seq: Seq(3) }] }
 }
 
-fn whole() -> Whole {
+fn conditional_txn() -> ConditionalTxn {
     let compares = vec![
         Compare { key: key(1), expected: None },
         Compare { key: key(2), expected: Some(Bytes::from_static(b"x")) },
     ];
-    let then = vec![OneShot::Write(key(1), Some(Bytes::from_static(b"y"))), OneShot::Increment(key(3), -2)];
-    Whole { compares, then, otherwise: vec![OneShot::Get(key(1)), OneShot::Write(key(2), None)] }
+    let success =
+        vec![ConditionalOp::Write(key(1), Some(Bytes::from_static(b"y"))), ConditionalOp::Increment(key(3), -2)];
+    ConditionalTxn { compares, success, failure: vec![ConditionalOp::Get(key(1)), ConditionalOp::Write(key(2), None)] }
 }
 
 pub(super) fn commands() -> Vec<Command> {
@@ -69,12 +74,27 @@ pub(super) fn commands() -> Vec<Command> {
     };
     let end = |kind, local| {
         let (meta, lock_spans) = (meta(Isolation::ReadCommitted, Priority::Low), vec![span()]);
-        let proofs = vec![Claim { key: key(2), seq: Seq(8) }];
-        record(RecordOp::End(EndTxn { meta, kind, lock_spans, ignored: Vec::new(), local, proofs, held: Some(true) }))
+        let unverified_writes = vec![InFlightWrite { key: key(2), seq: Seq(8) }];
+        record(RecordOp::End(EndTxn {
+            meta,
+            kind,
+            lock_spans,
+            ignored: Vec::new(),
+            local,
+            unverified_writes,
+            succeeded: Some(true),
+        }))
     };
     let push = |kind, pusher| {
         let (pushee, priority) = (meta(Isolation::Serializable, Priority::Normal), Priority::High);
-        record(RecordOp::Push(PushTxn { pushee, kind, pusher, priority, seen: at(8), victim: kind == PushKind::End }))
+        record(RecordOp::Push(PushTxn {
+            pushee,
+            kind,
+            pusher,
+            priority,
+            lock_acquired_at: at(8),
+            victim: kind == PushKind::End,
+        }))
     };
     let own = || meta(Isolation::Serializable, Priority::Normal);
     vec![
@@ -89,20 +109,20 @@ pub(super) fn commands() -> Vec<Command> {
         op(TxnOp::DeleteRange { span: span(), keys_max: 7 }),
         op(TxnOp::Refresh { span: span(), from: at(3), to: at(4) }),
         op(TxnOp::Batch { writes: vec![(key(1), None), (key(2), Some(Bytes::from_static(b"two")))] }),
-        op(TxnOp::Prove { key: key(1), seq: Seq(3), at: at(4) }),
+        op(TxnOp::QueryIntent { key: key(1), seq: Seq(3), at: at(4) }),
         end(EndKind::Stage(staged()), Vec::new()),
-        record(RecordOp::Recover { meta: own(), at: at(4), proven: true }),
-        Command::Write { id: RequestId([7; 16]), write: Write::Whole(Box::new(whole())) },
+        record(RecordOp::Recover { meta: own(), at: at(4), all_intents_found: true }),
+        Command::Write { id: RequestId([7; 16]), write: Write::ConditionalTxn(Box::new(conditional_txn())) },
         Command::Txn { header: Box::new(header(Wait::Error)), op: TxnOp::Get { key: key(1), lock: None } },
         Command::Txn { header: Box::new(header(Wait::Skip)), op: TxnOp::Get { key: key(1), lock: None } },
         end(EndKind::Commit(at(9)), vec![key(1), key(2)]),
         end(EndKind::Abort, Vec::new()),
         record(RecordOp::Heartbeat { meta: own(), lock_spans: vec![span()] }),
         push(PushKind::Timestamp { above: at(1), limit: at(2) }, None),
-        push(PushKind::Ask { limit: at(2) }, Some(meta(Isolation::Snapshot, Priority::Low))),
+        push(PushKind::Uncertainty { limit: at(2) }, Some(meta(Isolation::Snapshot, Priority::Low))),
         push(PushKind::End, None),
-        record(RecordOp::Query(QueryTxn { meta: own(), settle: true, waits_for: None })),
-        record(RecordOp::Query(QueryTxn { meta: own(), settle: false, waits_for: Some(waits_for()) })),
+        record(RecordOp::Query(QueryTxn { meta: own(), abort_if_open: true, waits_for: None })),
+        record(RecordOp::Query(QueryTxn { meta: own(), abort_if_open: false, waits_for: Some(waits_for()) })),
         record(RecordOp::Collect { meta: own() }),
         resolve(Outcome::Committed { at: at(9) }, ResolveTarget::Keys(vec![key(1), key(3)])),
         resolve(Outcome::Aborted, ResolveTarget::Span(span())),
@@ -112,50 +132,51 @@ pub(super) fn commands() -> Vec<Command> {
 
 pub(super) fn replies() -> Vec<Reply> {
     let row = Row { key: key(1), value: Bytes::from_static(b"v"), timestamp: at(3) };
-    let txn = |answer| Reply::Txn { answer, locked: Some(at(4)) };
+    let txn = |result| Reply::Txn { result, locked: Some(at(4)) };
     let ended = |outcome| PushResult::Final {
         outcome,
         ignored: vec![SeqRange { from: Seq(1), to: Seq(2) }],
         lock_spans: vec![span()],
     };
-    let queried = |status| Reply::Queried { status, on: vec![waits_for()] };
-    let aborted = |aborted_by| queried(Some(TxnState::Ended { outcome: Outcome::Aborted, held: None, aborted_by }));
+    let queried = |status| Reply::Queried { status, waits_for: vec![waits_for()] };
+    let aborted =
+        |aborted_by| queried(Some(TxnState::Ended { outcome: Outcome::Aborted, succeeded: None, aborted_by }));
     vec![
-        Reply::Txn { answer: TxnAnswer::Row(None), locked: None },
-        txn(TxnAnswer::Row(Some(row.clone()))),
-        txn(TxnAnswer::Rows(ScanResult { rows: vec![row.clone()], resume: Some(key(2)) })),
-        Reply::Write(WriteResult::Whole { held: Some(true), rows: Some(vec![None, Some(row)]) }),
-        txn(TxnAnswer::Written),
-        txn(TxnAnswer::Compared { swapped: false, actual: Some(Bytes::new()) }),
-        txn(TxnAnswer::Number(-1)),
-        txn(TxnAnswer::Deleted { keys: vec![key(1)], resume: Some(key(2)) }),
-        txn(TxnAnswer::Refreshed { resume: None }),
-        txn(TxnAnswer::Refreshed { resume: Some(key(2)) }),
+        Reply::Txn { result: TxnOpResult::Row(None), locked: None },
+        txn(TxnOpResult::Row(Some(row.clone()))),
+        txn(TxnOpResult::Rows(ScanResult { rows: vec![row.clone()], resume: Some(key(2)) })),
+        Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(true), rows: Some(vec![None, Some(row)]) }),
+        txn(TxnOpResult::Written),
+        txn(TxnOpResult::Compared { swapped: false, actual: Some(Bytes::new()) }),
+        txn(TxnOpResult::Number(-1)),
+        txn(TxnOpResult::Deleted { keys: vec![key(1)], resume: Some(key(2)) }),
+        txn(TxnOpResult::Refreshed { resume: None }),
+        txn(TxnOpResult::Refreshed { resume: Some(key(2)) }),
         Reply::Ended(Outcome::Committed { at: at(3) }),
         Reply::Ended(Outcome::Aborted),
         Reply::Alive,
         Reply::Pushed(PushResult::Passed),
-        Reply::Pushed(PushResult::Waiting { on: vec![waits_for()] }),
+        Reply::Pushed(PushResult::Waiting { waits_for: vec![waits_for()] }),
         Reply::Pushed(ended(Outcome::Aborted)),
         Reply::Pushed(ended(Outcome::Committed { at: at(3) })),
         queried(None),
         queried(Some(TxnState::Open { recorded: false })),
         queried(Some(TxnState::Open { recorded: true })),
         aborted(None),
-        aborted(Some(AbortedBy { cause: AbortCause::Silence, other: None })),
+        aborted(Some(AbortedBy { cause: AbortCause::HeartbeatExpired, other: None })),
         aborted(Some(AbortedBy { cause: AbortCause::Deadlock, other: Some(TxnId([6; 16])) })),
         aborted(Some(AbortedBy { cause: AbortCause::Priority, other: Some(TxnId([6; 16])) })),
         queried(Some(TxnState::Ended {
             outcome: Outcome::Committed { at: at(3) },
-            held: Some(false),
+            succeeded: Some(false),
             aborted_by: None,
         })),
         queried(Some(TxnState::Staging(staged()))),
         Reply::Staged,
         Reply::Pushed(PushResult::Indeterminate(staged())),
         Reply::Pushed(PushResult::PusherAborted),
-        txn(TxnAnswer::Proven(true)),
-        Reply::Write(WriteResult::Whole { held: None, rows: None }),
+        txn(TxnOpResult::IntentFound(true)),
+        Reply::Write(WriteResult::ConditionalTxn { succeeded: None, rows: None }),
         Reply::Collected,
         Reply::Resolved { resume: Some(key(1)) },
         Reply::Resolved { resume: None },
@@ -165,19 +186,19 @@ pub(super) fn replies() -> Vec<Reply> {
 
 pub(super) fn errors() -> Vec<RangeError> {
     let by = || LockedBy { key: key(1), holder: TxnId([6; 16]) };
-    let refusals = [
-        TxnRefusal::WriteTooOld { key: key(1), existing: at(2), other: None },
-        TxnRefusal::WriteTooOld { key: key(1), existing: at(2), other: Some(TxnId([6; 16])) },
-        TxnRefusal::Pushed { above: at(2) },
-        TxnRefusal::RefreshFailed { key: key(1), other: None },
-        TxnRefusal::RefreshFailed { key: key(1), other: Some(TxnId([6; 16])) },
-        TxnRefusal::Aborted,
-        TxnRefusal::LockHeld(by()),
-        TxnRefusal::LockTimeout(by()),
-        TxnRefusal::StaleWrite { key: key(1) },
-        TxnRefusal::IntentMissing { key: key(1) },
-        TxnRefusal::AlreadyCommitted { at: at(2), held: None },
-        TxnRefusal::AlreadyCommitted { at: at(2), held: Some(true) },
+    let rejections = [
+        TxnRejection::WriteTooOld { key: key(1), existing: at(2), other: None },
+        TxnRejection::WriteTooOld { key: key(1), existing: at(2), other: Some(TxnId([6; 16])) },
+        TxnRejection::Pushed { above: at(2) },
+        TxnRejection::RefreshFailed { key: key(1), other: None },
+        TxnRejection::RefreshFailed { key: key(1), other: Some(TxnId([6; 16])) },
+        TxnRejection::Aborted,
+        TxnRejection::LockHeld(by()),
+        TxnRejection::LockTimeout(by()),
+        TxnRejection::StaleWrite { key: key(1) },
+        TxnRejection::IntentMissing { key: key(1) },
+        TxnRejection::AlreadyCommitted { at: at(2), succeeded: None },
+        TxnRejection::AlreadyCommitted { at: at(2), succeeded: Some(true) },
     ];
-    refusals.into_iter().map(RangeError::Txn).collect()
+    rejections.into_iter().map(RangeError::Txn).collect()
 }

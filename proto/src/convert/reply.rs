@@ -1,10 +1,10 @@
 //! What a range answers.
 
 use flotilla_types::{
-    Key, PushResult, RangeReply, Reply, Row, ScanResult, Timestamp, TxnAnswer, TxnState, WaitsFor, WriteResult,
+    Key, PushResult, RangeReply, Reply, Row, ScanResult, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
 };
 
-use super::{WireError, key_out, needed, txn};
+use super::{WireError, key_out, required, txn};
 use crate::internal::{self as wire, push_reply, query_reply::State, range_reply, txn_reply, write_reply};
 use crate::v1;
 
@@ -19,7 +19,7 @@ impl TryFrom<v1::Row> for Row {
     type Error = WireError;
 
     fn try_from(row: v1::Row) -> Result<Self, WireError> {
-        let timestamp = needed(row.timestamp, "a row's timestamp")?.into();
+        let timestamp = required(row.timestamp, "a row's timestamp")?.into();
         Ok(Self { key: Key::new(row.key), value: row.value, timestamp })
     }
 }
@@ -29,18 +29,18 @@ impl From<RangeReply> for wire::RangeReply {
         let body = match reply.reply {
             Reply::Get(row) => range_reply::Reply::Get(wire::GetReply { row: row.map(Into::into) }),
             Reply::Scan(scan) => range_reply::Reply::Scan(scan.into()),
-            Reply::Protected => range_reply::Reply::Protected(wire::Nothing {}),
+            Reply::Protected => range_reply::Reply::Protected(wire::Empty {}),
             Reply::Write(result) => range_reply::Reply::Write(wire::WriteReply { result: Some(result_out(result)) }),
-            Reply::Txn { answer, locked } => range_reply::Reply::Txn(wire::TxnReply {
+            Reply::Txn { result, locked } => range_reply::Reply::Txn(wire::TxnReply {
                 locked: locked.map(Into::into),
-                answer: Some(answer_out(answer)),
+                result: Some(op_result_out(result)),
             }),
             Reply::Ended(outcome) => range_reply::Reply::Ended(txn::outcome_out(outcome)),
-            Reply::Staged => range_reply::Reply::Staged(wire::Nothing {}),
-            Reply::Alive => range_reply::Reply::Alive(wire::Nothing {}),
+            Reply::Staged => range_reply::Reply::Staged(wire::Empty {}),
+            Reply::Alive => range_reply::Reply::Alive(wire::Empty {}),
             Reply::Pushed(result) => range_reply::Reply::Pushed(wire::PushReply { result: Some(pushed_out(result)) }),
-            Reply::Queried { status, on } => range_reply::Reply::Queried(queried_out(status, &on)),
-            Reply::Collected => range_reply::Reply::Collected(wire::Nothing {}),
+            Reply::Queried { status, waits_for } => range_reply::Reply::Queried(queried_out(status, &waits_for)),
+            Reply::Collected => range_reply::Reply::Collected(wire::Empty {}),
             Reply::Resolved { resume } => {
                 range_reply::Reply::Resolved(wire::ResolveReply { resume: resume.map(Key::into_bytes) })
             }
@@ -54,15 +54,15 @@ impl From<RangeReply> for wire::RangeReply {
 
 fn result_out(result: WriteResult) -> write_reply::Result {
     match result {
-        WriteResult::Done => write_reply::Result::Done(wire::Nothing {}),
+        WriteResult::Done => write_reply::Result::Done(wire::Empty {}),
         WriteResult::ConditionFailed { actual } => {
             write_reply::Result::ConditionFailed(wire::ConditionFailed { actual })
         }
         WriteResult::Number(value) => write_reply::Result::Number(value),
-        WriteResult::Whole { held, rows } => {
+        WriteResult::ConditionalTxn { succeeded, rows } => {
             let row = |row: Option<Row>| wire::GetReply { row: row.map(Into::into) };
-            let rows = rows.map(|rows| wire::WholeRows { rows: rows.into_iter().map(row).collect() });
-            write_reply::Result::Whole(wire::WholeDone { held, rows })
+            let rows = rows.map(|rows| wire::ConditionalTxnRows { rows: rows.into_iter().map(row).collect() });
+            write_reply::Result::ConditionalTxn(wire::ConditionalTxnResult { succeeded, rows })
         }
         WriteResult::Deleted { keys, resume } => {
             write_reply::Result::Deleted(wire::Deleted { keys, resume: resume.as_ref().map(key_out) })
@@ -75,34 +75,35 @@ impl TryFrom<wire::RangeReply> for RangeReply {
 
     fn try_from(reply: wire::RangeReply) -> Result<Self, WireError> {
         use range_reply::Reply as R;
-        let timestamp: Timestamp = needed(reply.timestamp, "a reply's timestamp")?.into();
-        let reply = match needed(reply.reply, "a reply's content")? {
+        let timestamp: Timestamp = required(reply.timestamp, "a reply's timestamp")?.into();
+        let reply = match required(reply.reply, "a reply's content")? {
             R::Get(get) => Reply::Get(get.row.map(Row::try_from).transpose()?),
             R::Scan(scan) => Reply::Scan(scan.try_into()?),
-            R::Protected(wire::Nothing {}) => Reply::Protected,
-            R::Write(write) => Reply::Write(match needed(write.result, "a write's result")? {
-                write_reply::Result::Done(wire::Nothing {}) => WriteResult::Done,
+            R::Protected(wire::Empty {}) => Reply::Protected,
+            R::Write(write) => Reply::Write(match required(write.result, "a write's result")? {
+                write_reply::Result::Done(wire::Empty {}) => WriteResult::Done,
                 write_reply::Result::ConditionFailed(failed) => WriteResult::ConditionFailed { actual: failed.actual },
                 write_reply::Result::Number(value) => WriteResult::Number(value),
-                write_reply::Result::Whole(whole) => {
+                write_reply::Result::ConditionalTxn(conditional_txn) => {
                     let row = |get: wire::GetReply| get.row.map(Row::try_from).transpose();
-                    let rows = whole.rows.map(|rows| rows.rows.into_iter().map(row).collect::<Result<_, _>>());
-                    WriteResult::Whole { held: whole.held, rows: rows.transpose()? }
+                    let rows =
+                        conditional_txn.rows.map(|rows| rows.rows.into_iter().map(row).collect::<Result<_, _>>());
+                    WriteResult::ConditionalTxn { succeeded: conditional_txn.succeeded, rows: rows.transpose()? }
                 }
                 write_reply::Result::Deleted(deleted) => {
                     WriteResult::Deleted { keys: deleted.keys, resume: deleted.resume.map(Key::new) }
                 }
             }),
             R::Txn(reply) => Reply::Txn {
-                answer: answer_in(needed(reply.answer, "a transaction's answer")?)?,
+                result: op_result_in(required(reply.result, "a transaction's answer")?)?,
                 locked: reply.locked.map(Into::into),
             },
             R::Ended(outcome) => Reply::Ended(txn::outcome_in(Some(outcome))?),
-            R::Staged(wire::Nothing {}) => Reply::Staged,
-            R::Alive(wire::Nothing {}) => Reply::Alive,
-            R::Pushed(pushed) => Reply::Pushed(pushed_in(needed(pushed.result, "a push's result")?)?),
+            R::Staged(wire::Empty {}) => Reply::Staged,
+            R::Alive(wire::Empty {}) => Reply::Alive,
+            R::Pushed(pushed) => Reply::Pushed(pushed_in(required(pushed.result, "a push's result")?)?),
             R::Queried(queried) => queried_in(queried)?,
-            R::Collected(wire::Nothing {}) => Reply::Collected,
+            R::Collected(wire::Empty {}) => Reply::Collected,
             R::Resolved(resolved) => Reply::Resolved { resume: resolved.resume.map(Key::new) },
             R::Admin(admin) => {
                 Reply::Admin(admin.descriptors.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?)
@@ -127,45 +128,49 @@ impl TryFrom<wire::ScanReply> for ScanResult {
     }
 }
 
-fn answer_out(answer: TxnAnswer) -> txn_reply::Answer {
-    use txn_reply::Answer;
-    match answer {
-        TxnAnswer::Row(row) => Answer::Row(wire::GetReply { row: row.map(Into::into) }),
-        TxnAnswer::Rows(scan) => Answer::Rows(scan.into()),
-        TxnAnswer::Written => Answer::Written(wire::Nothing {}),
-        TxnAnswer::Compared { swapped, actual } => Answer::Compared(wire::Compared { swapped, actual }),
-        TxnAnswer::Number(value) => Answer::Number(value),
-        TxnAnswer::Deleted { keys, resume } => Answer::Deleted(wire::DeletedKeys {
+fn op_result_out(result: TxnOpResult) -> txn_reply::Result {
+    use txn_reply::Result as OpResult;
+    match result {
+        TxnOpResult::Row(row) => OpResult::Row(wire::GetReply { row: row.map(Into::into) }),
+        TxnOpResult::Rows(scan) => OpResult::Rows(scan.into()),
+        TxnOpResult::Written => OpResult::Written(wire::Empty {}),
+        TxnOpResult::Compared { swapped, actual } => OpResult::Compared(wire::Compared { swapped, actual }),
+        TxnOpResult::Number(value) => OpResult::Number(value),
+        TxnOpResult::Deleted { keys, resume } => OpResult::Deleted(wire::DeletedKeys {
             keys: keys.into_iter().map(Key::into_bytes).collect(),
             resume: resume.map(Key::into_bytes),
         }),
-        TxnAnswer::Refreshed { resume } => Answer::Refreshed(wire::Refreshed { resume: resume.map(Key::into_bytes) }),
-        TxnAnswer::Proven(there) => Answer::Proven(there),
+        TxnOpResult::Refreshed { resume } => {
+            OpResult::Refreshed(wire::Refreshed { resume: resume.map(Key::into_bytes) })
+        }
+        TxnOpResult::IntentFound(found) => OpResult::IntentFound(found),
     }
 }
 
-fn answer_in(answer: txn_reply::Answer) -> Result<TxnAnswer, WireError> {
-    use txn_reply::Answer;
-    Ok(match answer {
-        Answer::Row(get) => TxnAnswer::Row(get.row.map(Row::try_from).transpose()?),
-        Answer::Rows(scan) => TxnAnswer::Rows(scan.try_into()?),
-        Answer::Written(wire::Nothing {}) => TxnAnswer::Written,
-        Answer::Compared(wire::Compared { swapped, actual }) => TxnAnswer::Compared { swapped, actual },
-        Answer::Number(value) => TxnAnswer::Number(value),
-        Answer::Deleted(deleted) => TxnAnswer::Deleted {
+fn op_result_in(result: txn_reply::Result) -> Result<TxnOpResult, WireError> {
+    use txn_reply::Result as OpResult;
+    Ok(match result {
+        OpResult::Row(get) => TxnOpResult::Row(get.row.map(Row::try_from).transpose()?),
+        OpResult::Rows(scan) => TxnOpResult::Rows(scan.try_into()?),
+        OpResult::Written(wire::Empty {}) => TxnOpResult::Written,
+        OpResult::Compared(wire::Compared { swapped, actual }) => TxnOpResult::Compared { swapped, actual },
+        OpResult::Number(value) => TxnOpResult::Number(value),
+        OpResult::Deleted(deleted) => TxnOpResult::Deleted {
             keys: deleted.keys.into_iter().map(Key::new).collect(),
             resume: deleted.resume.map(Key::new),
         },
-        Answer::Refreshed(refreshed) => TxnAnswer::Refreshed { resume: refreshed.resume.map(Key::new) },
-        Answer::Proven(there) => TxnAnswer::Proven(there),
+        OpResult::Refreshed(refreshed) => TxnOpResult::Refreshed { resume: refreshed.resume.map(Key::new) },
+        OpResult::IntentFound(found) => TxnOpResult::IntentFound(found),
     })
 }
 
 fn pushed_out(result: PushResult) -> push_reply::Result {
     match result {
-        PushResult::Passed => push_reply::Result::Passed(wire::Nothing {}),
-        PushResult::Waiting { on } => push_reply::Result::Waiting(wire::PushWaiting { on: txn::on_out(&on) }),
-        PushResult::PusherAborted => push_reply::Result::PusherAborted(wire::Nothing {}),
+        PushResult::Passed => push_reply::Result::Passed(wire::Empty {}),
+        PushResult::Waiting { waits_for } => {
+            push_reply::Result::Waiting(wire::PushWaiting { waits_for: txn::wait_edges_out(&waits_for) })
+        }
+        PushResult::PusherAborted => push_reply::Result::PusherAborted(wire::Empty {}),
         PushResult::Indeterminate(staged) => push_reply::Result::Indeterminate(txn::staged_out(&staged)),
         PushResult::Final { outcome, ignored, lock_spans } => push_reply::Result::Final(wire::PushFinal {
             outcome: Some(txn::outcome_out(outcome)),
@@ -177,9 +182,11 @@ fn pushed_out(result: PushResult) -> push_reply::Result {
 
 fn pushed_in(result: push_reply::Result) -> Result<PushResult, WireError> {
     Ok(match result {
-        push_reply::Result::Passed(wire::Nothing {}) => PushResult::Passed,
-        push_reply::Result::Waiting(waiting) => PushResult::Waiting { on: txn::on_in(waiting.on)? },
-        push_reply::Result::PusherAborted(wire::Nothing {}) => PushResult::PusherAborted,
+        push_reply::Result::Passed(wire::Empty {}) => PushResult::Passed,
+        push_reply::Result::Waiting(waiting) => {
+            PushResult::Waiting { waits_for: txn::wait_edges_in(waiting.waits_for)? }
+        }
+        push_reply::Result::PusherAborted(wire::Empty {}) => PushResult::PusherAborted,
         push_reply::Result::Indeterminate(staged) => PushResult::Indeterminate(txn::staged_in(staged)?),
         push_reply::Result::Final(ended) => PushResult::Final {
             outcome: txn::outcome_in(ended.outcome)?,
@@ -189,9 +196,12 @@ fn pushed_in(result: push_reply::Result) -> Result<PushResult, WireError> {
     })
 }
 
-fn queried_out(status: Option<TxnState>, on: &[WaitsFor]) -> wire::QueryReply {
-    let of =
-        |state: State| wire::QueryReply { state: state.into(), on: txn::on_out(on), ..wire::QueryReply::default() };
+fn queried_out(status: Option<TxnState>, waits_for: &[WaitsFor]) -> wire::QueryReply {
+    let of = |state: State| wire::QueryReply {
+        state: state.into(),
+        waits_for: txn::wait_edges_out(waits_for),
+        ..wire::QueryReply::default()
+    };
     match status {
         None => of(State::Unspecified),
         Some(TxnState::Open { recorded: false }) => of(State::Open),
@@ -199,9 +209,9 @@ fn queried_out(status: Option<TxnState>, on: &[WaitsFor]) -> wire::QueryReply {
         Some(TxnState::Staging(staged)) => {
             wire::QueryReply { staged: Some(txn::staged_out(&staged)), ..of(State::Staging) }
         }
-        Some(TxnState::Ended { outcome, held, aborted_by }) => wire::QueryReply {
+        Some(TxnState::Ended { outcome, succeeded, aborted_by }) => wire::QueryReply {
             outcome: Some(txn::outcome_out(outcome)),
-            held,
+            succeeded,
             aborted_by: aborted_by.map(txn::aborted_by_out),
             ..of(State::Ended)
         },
@@ -214,13 +224,17 @@ fn queried_in(queried: wire::QueryReply) -> Result<Reply, WireError> {
         State::Open => Some(TxnState::Open { recorded: false }),
         State::Recorded => Some(TxnState::Open { recorded: true }),
         State::Staging => {
-            let staged = needed(queried.staged, "what a transaction staged")?;
+            let staged = required(queried.staged, "what a transaction staged")?;
             Some(TxnState::Staging(txn::staged_in(staged)?))
         }
         State::Ended => {
             let aborted_by = queried.aborted_by.as_ref().map(txn::aborted_by_in).transpose()?.flatten();
-            Some(TxnState::Ended { outcome: txn::outcome_in(queried.outcome)?, held: queried.held, aborted_by })
+            Some(TxnState::Ended {
+                outcome: txn::outcome_in(queried.outcome)?,
+                succeeded: queried.succeeded,
+                aborted_by,
+            })
         }
     };
-    Ok(Reply::Queried { status, on: txn::on_in(queried.on)? })
+    Ok(Reply::Queried { status, waits_for: txn::wait_edges_in(queried.waits_for)? })
 }

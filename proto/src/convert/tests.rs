@@ -92,15 +92,15 @@ fn replies() -> Vec<Reply> {
 }
 
 fn errors() -> Vec<RangeError> {
-    let (range, store, why) = (RangeId(1), StoreId(2), "why".to_owned());
+    let (range, store, reason) = (RangeId(1), StoreId(2), "why".to_owned());
     let span = KeySpan { start: key(1), end: key(2) };
     vec![
         RangeError::NotLeaseholder { range, leader: Some(store), term: Term(3) },
         RangeError::NotLeaseholder { range, leader: None, term: Term(3) },
         RangeError::RangeNotFound { range, store },
         RangeError::RangeMismatch { range, span, known: vec![descriptor()] },
-        RangeError::RangeUnavailable { range, why: why.clone() },
-        RangeError::StoreNotServing { store, why: why.clone() },
+        RangeError::RangeUnavailable { range, reason: reason.clone() },
+        RangeError::StoreNotServing { store, reason: reason.clone() },
         RangeError::Overloaded { queue: "the range's latches".into(), retry_after: Duration::from_millis(3) },
         RangeError::DiskFull { store },
         RangeError::Uncertain { key: key(1), read: at(1), existing: at(2) },
@@ -108,10 +108,10 @@ fn errors() -> Vec<RangeError> {
         RangeError::BelowGcThreshold { timestamp: at(1), threshold: at(2) },
         RangeError::GenerationMismatch { current: Box::new(descriptor()) },
         RangeError::DeadlineExceeded { range },
-        RangeError::Ambiguous { why: why.clone() },
+        RangeError::Ambiguous { reason: reason.clone() },
         RangeError::TooOld { range, floor: at(1) },
         RangeError::Diverged { range },
-        RangeError::Invalid { what: why },
+        RangeError::Invalid { message: reason },
     ]
 }
 
