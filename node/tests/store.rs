@@ -416,7 +416,7 @@ async fn a_snapshot_that_would_fill_the_disk_is_given_up() {
     let (store, handle) = world::try_start(opened, StoreConfig { space, ..config() }).await.unwrap();
     let descriptor = handle.inspect_range(world::USER).await.unwrap().descriptor;
     let (range, spans) = (descriptor.range, keys::spans(descriptor.range, &descriptor.span));
-    let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message: Bytes::new() };
+    let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message: Bytes::new() };
     let id = SnapshotId { from: StoreId(2), number: 1 };
     let mut intake = handle.intake(SnapshotHeader { id, descriptor, envelope }).unwrap();
     told.0.store(4 << 20, std::sync::atomic::Ordering::Relaxed);

@@ -9,7 +9,7 @@ use flotilla_types::{RangeId, StoreId};
 
 use crate::event::{AppendSeq, Effect};
 use crate::message::{PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
-use crate::raft::{GroupReady, Sends};
+use crate::raft::{GroupReady, Outbox};
 use crate::raftstore::flush::{AfterFlush, PostFlushAction};
 
 /// When ranges have read for so long in a turn, no further request is begun in it. A thousand reads from a slow disk take seconds, in which
@@ -34,7 +34,7 @@ pub(crate) struct IterationOutput {
     acks: Vec<(StoreId, PeerMessage)>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
     pub(crate) beats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
-    pub(crate) beat_replies: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
+    pub(crate) heartbeat_responses: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
     pub(crate) effects: Vec<Effect>,
     /// Answers to what the batch writes.
     pub(crate) replies: Vec<Effect>,
@@ -58,14 +58,14 @@ impl IterationOutput {
     }
 
     /// Takes up a group's messages. The fleet has filled in the beats.
-    pub(crate) fn send(&mut self, sends: Sends) {
+    pub(crate) fn send(&mut self, sends: Outbox) {
         let messages = sends.messages.into_iter();
         self.messages.extend(messages.map(|(to, envelope)| (to, PeerMessage::Raft(envelope))));
-        for (to, beat) in sends.beats {
+        for (to, beat) in sends.heartbeats {
             self.beats.entry(to).or_default().push(beat);
         }
-        for (to, reply) in sends.beat_replies {
-            self.beat_replies.entry(to).or_default().push(reply);
+        for (to, reply) in sends.heartbeat_responses {
+            self.heartbeat_responses.entry(to).or_default().push(reply);
         }
     }
 
@@ -101,8 +101,11 @@ impl IterationOutput {
         flush.wait(self.acts);
         effects.extend(append.map(|ticket| Effect::Append { seq: ticket, ops: self.log_ops, acks: self.acks }));
         effects.extend(self.messages.into_iter().map(|(to, message)| Effect::Send { to, message }));
-        let beats = self.beats.into_iter().map(|(to, beats)| (to, PeerMessage::Beats(beats)));
-        let replies = self.beat_replies.into_iter().map(|(to, replies)| (to, PeerMessage::BeatReplies(replies)));
+        let beats = self.beats.into_iter().map(|(to, beats)| (to, PeerMessage::RaftHeartbeats(beats)));
+        let replies = self
+            .heartbeat_responses
+            .into_iter()
+            .map(|(to, replies)| (to, PeerMessage::RaftHeartbeatResponses(replies)));
         effects.extend(beats.chain(replies).map(|(to, message)| Effect::Send { to, message }));
         self.effects.iter().filter(|effect| matches!(effect, Effect::Ingest { .. })).for_each(|_| flush.count());
         effects.extend(self.effects);

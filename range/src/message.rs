@@ -8,7 +8,7 @@ use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Ter
 
 /// Which connection a message travels on. Lanes fail apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Lane {
+pub enum ConnectionClass {
     /// Raft messages, and requests forwarded between nodes.
     Raft,
     /// Store liveness and the coalesced heartbeats of ranges.
@@ -27,7 +27,7 @@ pub struct Envelope {
     /// Receiving replica. A store that holds another incarnation drops the message.
     pub to: ReplicaId,
     /// Support epoch of the sender's durable promise to the receiver in this term; 0 for none (leases 3.3).
-    pub promised: u64,
+    pub lead_epoch: u64,
     /// A raft message, in a format of our own.
     pub message: Bytes,
 }
@@ -67,9 +67,9 @@ pub struct RaftHeartbeatResponse {
     /// The follower's applied index.
     pub applied: LogIndex,
     /// Running checksum of applied commands at `applied` (docs/design/durability.md, "Checking that replicas agree").
-    pub sum: u64,
+    pub checksum: u64,
     /// As in `Envelope`.
-    pub promised: u64,
+    pub lead_epoch: u64,
     /// The follower fell asleep.
     pub asleep: bool,
 }
@@ -80,9 +80,9 @@ pub enum PeerMessage {
     /// Raft lane.
     Raft(Envelope),
     /// Heartbeat lane: all beats of one turn between two stores.
-    Beats(Vec<RaftHeartbeat>),
+    RaftHeartbeats(Vec<RaftHeartbeat>),
     /// Heartbeat lane.
-    BeatReplies(Vec<RaftHeartbeatResponse>),
+    RaftHeartbeatResponses(Vec<RaftHeartbeatResponse>),
     /// Raft lane: the former leader `replica` of `term` frees its followers from their promise (leases 5.2).
     Release {
         /// Range.
@@ -104,10 +104,10 @@ pub enum PeerMessage {
 impl PeerMessage {
     /// Which lane it takes.
     #[must_use]
-    pub const fn lane(&self) -> Lane {
+    pub const fn connection_class(&self) -> ConnectionClass {
         match self {
-            Self::Beats(_) | Self::BeatReplies(_) => Lane::Heartbeats,
-            Self::Raft(_) | Self::Release { .. } | Self::Removed { .. } => Lane::Raft,
+            Self::RaftHeartbeats(_) | Self::RaftHeartbeatResponses(_) => ConnectionClass::Heartbeats,
+            Self::Raft(_) | Self::Release { .. } | Self::Removed { .. } => ConnectionClass::Raft,
         }
     }
 }

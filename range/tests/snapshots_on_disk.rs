@@ -58,7 +58,8 @@ fn fill_records(engine: &dyn Engine, descriptor: &RangeDescriptor) {
 }
 
 fn header(descriptor: &RangeDescriptor) -> SnapshotHeader {
-    let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message: Bytes::new() };
+    let envelope =
+        Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message: Bytes::new() };
     SnapshotHeader { id: SnapshotId { from: StoreId(1), number: 9 }, descriptor: descriptor.clone(), envelope }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_range::event::AppendSeq;
-use flotilla_range::liveness::LogTicket;
+use flotilla_range::liveness::LogWriteSeq;
 use flotilla_range::message::PeerMessage;
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
 use flotilla_storage::memory::MemoryEngine;
@@ -23,7 +23,7 @@ use rand_chacha::ChaCha8Rng;
 pub(crate) enum Submitter {
     /// With what it sends then.
     RaftStore(AppendSeq, Vec<(StoreId, PeerMessage)>),
-    Liveness(LogTicket),
+    Liveness(LogWriteSeq),
 }
 
 #[derive(Debug, Default)]

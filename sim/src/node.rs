@@ -323,7 +323,7 @@ impl Host {
         if let Some(peers) = peers {
             self.step_liveness(env, LivenessEvent::Peers(peers));
         }
-        self.step_liveness(env, LivenessEvent::FleetTurned);
+        self.step_liveness(env, LivenessEvent::RaftStoreProgressed);
         let Some(node) = &self.node else { return Ok(()) };
         let wake = node.fleet.next_wake().map_or(IDLE_TURN, |at| at.saturating_sub(env.time).min(IDLE_TURN));
         self.plan_turn(env, wake.max(Duration::from_micros(50)));
@@ -515,7 +515,7 @@ impl Host {
         while let Some(event) = events.pop_front() {
             let Some(node) = &mut self.node else { return };
             let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
-            node.liveness.disk_is_full(self.is_full);
+            node.liveness.set_disk_full(self.is_full);
             for effect in node.liveness.step(event, now) {
                 match effect {
                     LivenessEffect::WriteLog(ticket, ops) => self.submit(env, ops, Submitter::Liveness(ticket)),
@@ -525,7 +525,7 @@ impl Host {
                         self.plan_turn(env, Duration::ZERO);
                     }
                     LivenessEffect::Send(to, message) => self.send_liveness(env, to, message),
-                    LivenessEffect::SupportLeft(peer, epoch) => {
+                    LivenessEffect::SupportWithdrawn(peer, epoch) => {
                         env.wants.push(Want::Count("support left", 1));
                         self.tell(env, Event::SupportWithdrawn { peer, epoch });
                     }

@@ -223,7 +223,7 @@ fn put_heartbeat(frame: &mut wire::HeartbeatFrame, item: HeartbeatItem) {
         HeartbeatItem::Liveness(LivenessMessage::Heartbeat(heartbeat)) => {
             frame.heartbeats.push(convert::heartbeat_out(&heartbeat));
         }
-        HeartbeatItem::Liveness(LivenessMessage::Reply(reply)) => frame.replies.push(convert::reply_out(reply)),
+        HeartbeatItem::Liveness(LivenessMessage::Response(reply)) => frame.replies.push(convert::reply_out(reply)),
         HeartbeatItem::Beats(beats) => frame.raft_heartbeats.extend(beats.into_iter().map(convert::beat_out)),
         HeartbeatItem::BeatReplies(replies) => {
             frame.raft_heartbeat_responses.extend(replies.into_iter().map(convert::beat_reply_out));

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_proto::convert::{WireError, required};
 use flotilla_proto::internal as wire;
 use flotilla_range::check::{Chunk, ChunkedHash};
-use flotilla_range::liveness::{GivenHint, Heartbeat, HeartbeatReply};
+use flotilla_range::liveness::{Heartbeat, HeartbeatResponse, SupportHint};
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
 
@@ -14,7 +14,7 @@ pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
         range_id: envelope.range.0,
         from: envelope.from.0,
         to: envelope.to.0,
-        lead_epoch: envelope.promised,
+        lead_epoch: envelope.lead_epoch,
         message: envelope.message,
     }
 }
@@ -25,7 +25,7 @@ pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
         range: RangeId(envelope.range_id),
         from: ReplicaId(envelope.from),
         to: ReplicaId(envelope.to),
-        promised: envelope.lead_epoch,
+        lead_epoch: envelope.lead_epoch,
         message: envelope.message,
     }
 }
@@ -62,8 +62,8 @@ pub(super) fn beat_reply_out(reply: RaftHeartbeatResponse) -> wire::RaftHeartbea
         term: reply.term.0,
         commit: reply.commit.0,
         applied: reply.applied.0,
-        checksum: reply.sum,
-        lead_epoch: reply.promised,
+        checksum: reply.checksum,
+        lead_epoch: reply.lead_epoch,
         asleep: reply.asleep,
     }
 }
@@ -76,8 +76,8 @@ pub(super) fn beat_reply_in(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeat
         term: Term(reply.term),
         commit: LogIndex(reply.commit),
         applied: LogIndex(reply.applied),
-        sum: reply.checksum,
-        promised: reply.lead_epoch,
+        checksum: reply.checksum,
+        lead_epoch: reply.lead_epoch,
         asleep: reply.asleep,
     }
 }
@@ -104,19 +104,19 @@ pub(super) fn heartbeat_in(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbe
         until: required(heartbeat.until, "a heartbeat's end")?.into(),
         support: Duration::from_nanos(heartbeat.support_ns),
         heard: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
-        given: given.map(|g| GivenHint { store: StoreId(g.store_id), boot: g.boot, active: g.active }).collect(),
+        given: given.map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active }).collect(),
         asked: Duration::from_nanos(heartbeat.request_sent_ns),
         full: heartbeat.disk_full,
     })
 }
 
-pub(super) fn reply_out(reply: HeartbeatReply) -> wire::LivenessReply {
+pub(super) fn reply_out(reply: HeartbeatResponse) -> wire::LivenessReply {
     let (wall_ns, request_sent_ns) = (nanoseconds(reply.wall), nanoseconds(reply.asked));
     wire::LivenessReply { epoch: reply.epoch, until: Some(reply.until.into()), wall_ns, request_sent_ns }
 }
 
-pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatReply {
-    HeartbeatReply {
+pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatResponse {
+    HeartbeatResponse {
         epoch: reply.epoch,
         until: reply.until.map_or(Timestamp::ZERO, Into::into),
         wall: Duration::from_nanos(reply.wall_ns),

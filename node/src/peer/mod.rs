@@ -410,11 +410,11 @@ impl Network for PeerNetwork {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
                 PeerMessage::Release { range, replica, term } => RaftItem::Release { range, replica, term },
                 PeerMessage::Removed { range, next } => RaftItem::Removed { range, next },
-                PeerMessage::Beats(beats) => {
+                PeerMessage::RaftHeartbeats(beats) => {
                     self.heartbeat(to, HeartbeatItem::Beats(beats));
                     continue;
                 }
-                PeerMessage::BeatReplies(replies) => {
+                PeerMessage::RaftHeartbeatResponses(replies) => {
                     self.heartbeat(to, HeartbeatItem::BeatReplies(replies));
                     continue;
                 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_server::Peer, snapshot_part::Part};
-use flotilla_range::liveness::{HeartbeatReply, LivenessMessage};
+use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, StoreId, Timestamp};
@@ -88,7 +88,8 @@ impl Peer for PeerService {
                 peers.meters(caller.store).lane(Lane::Heartbeats).received.increment(1);
                 if !peers.take_clock(caller.store, frame.now) {
                     // It may be this node's clock that stood still, and then nothing else would tell.
-                    let replies = frame.replies.into_iter().map(convert::reply_in).filter(HeartbeatReply::measures);
+                    let replies =
+                        frame.replies.into_iter().map(convert::reply_in).filter(HeartbeatResponse::has_clock_sample);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
                     let clock_ahead = frame.now.is_some_and(|now| peers.is_ahead(now.into()));
                     let answer = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead };
@@ -227,14 +228,14 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
         }
     }
     for reply in frame.replies {
-        store.deliver_liveness(caller.store, sent, LivenessMessage::Reply(convert::reply_in(reply)));
+        store.deliver_liveness(caller.store, sent, LivenessMessage::Response(convert::reply_in(reply)));
     }
     let mut messages = Vec::new();
     if !frame.raft_heartbeats.is_empty() {
-        messages.push(PeerMessage::Beats(frame.raft_heartbeats.into_iter().map(convert::beat_in).collect()));
+        messages.push(PeerMessage::RaftHeartbeats(frame.raft_heartbeats.into_iter().map(convert::beat_in).collect()));
     }
     if !frame.raft_heartbeat_responses.is_empty() {
-        messages.push(PeerMessage::BeatReplies(
+        messages.push(PeerMessage::RaftHeartbeatResponses(
             frame.raft_heartbeat_responses.into_iter().map(convert::beat_reply_in).collect(),
         ));
     }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwap;
 use flotilla_range::check::ChunkedHash;
 use flotilla_range::event::Event;
-use flotilla_range::liveness::{HeartbeatReply, LivenessMessage, SupportView};
+use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage, SupportView};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::log::LogSeq;
@@ -101,7 +101,7 @@ impl StoreHandle {
     }
 
     /// What a peer says of the two clocks, though its messages are dropped because its time is too far ahead of this node's.
-    pub fn peer_is_ahead(&self, peer: StoreId, reply: HeartbeatReply) {
+    pub fn peer_is_ahead(&self, peer: StoreId, reply: HeartbeatResponse) {
         self.shared.liveness.ahead(peer, reply);
     }
 

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use flotilla_range::liveness::{
-    ClockVerdict, ClockWatch, Heartbeat, HeartbeatReply, Liveness, LivenessEffect, LivenessEvent, LivenessMessage,
-    LivenessNow, LogTicket, SupportView, Suspicion,
+    ClockVerdict, ClockWatch, Heartbeat, HeartbeatResponse, Liveness, LivenessEffect, LivenessEvent, LivenessMessage,
+    LivenessNow, LogWriteSeq, SupportView, SuspendReason,
 };
 use flotilla_storage::log::LogOp;
 use flotilla_storage::writer::{LogWriter, Submission};
@@ -47,11 +47,11 @@ struct State {
 
 #[derive(Default)]
 struct Waiting {
-    durable: Option<LogTicket>,
+    durable: Option<LogWriteSeq>,
     peers: Option<BTreeSet<StoreId>>,
     messages: Vec<(StoreId, Timestamp, LivenessMessage)>,
     /// Replies that say something about clocks alone, since their senders' time is too far ahead.
-    ahead: BTreeMap<StoreId, HeartbeatReply>,
+    ahead: BTreeMap<StoreId, HeartbeatResponse>,
     /// Peers that say that this store's time is too far ahead.
     refused: BTreeSet<StoreId>,
 }
@@ -84,7 +84,7 @@ impl LivenessInbox {
         self.filled.notify_one();
     }
 
-    fn durable(&self, ticket: LogTicket) {
+    fn durable(&self, ticket: LogWriteSeq) {
         self.put(|waiting| waiting.durable = waiting.durable.max(Some(ticket)));
     }
 
@@ -105,7 +105,7 @@ impl LivenessInbox {
     }
 
     /// All that is believed of a peer is its wall clock.
-    pub(crate) fn ahead(&self, from: StoreId, reply: HeartbeatReply) {
+    pub(crate) fn ahead(&self, from: StoreId, reply: HeartbeatResponse) {
         self.put(|waiting| {
             waiting.ahead.insert(from, reply);
         });
@@ -154,10 +154,10 @@ impl LivenessInbox {
 /// The process should stop; it was said why.
 struct Stopped;
 
-fn words(why: Suspicion) -> String {
+fn words(why: SuspendReason) -> String {
     match why {
-        Suspicion::Stepped(by) => format!("it moved by {by:?} against the monotonic clock"),
-        Suspicion::Off(by) => format!("it differs by at least {by:?} from a majority of the peers'"),
+        SuspendReason::Stepped(by) => format!("it moved by {by:?} against the monotonic clock"),
+        SuspendReason::Offset(by) => format!("it differs by at least {by:?} from a majority of the peers'"),
     }
 }
 
@@ -199,11 +199,11 @@ impl LivenessLoop {
             let turned = self.turns.load(Ordering::Relaxed);
             if turned != turns {
                 turns = turned;
-                events.push(LivenessEvent::FleetTurned);
+                events.push(LivenessEvent::RaftStoreProgressed);
             }
             events.push(LivenessEvent::Tick);
-            self.liveness.lanes_wait(self.network.unacknowledged());
-            self.liveness.disk_is_full(self.tight.load(Ordering::Relaxed));
+            self.liveness.set_unacknowledged(self.network.unacknowledged());
+            self.liveness.set_disk_full(self.tight.load(Ordering::Relaxed));
             let mut effects = Vec::new();
             for event in events {
                 let now = self.now();
@@ -217,28 +217,30 @@ impl LivenessLoop {
     fn note_refusals(&mut self, by: &BTreeSet<StoreId>) {
         let Readings { wall, mono } = self.clock.readings();
         let follows = self.clock.peek().since(Timestamp::from_wall(nanoseconds(wall))) <= self.clock.max_offset() / 10;
-        by.iter().filter(|_| follows).for_each(|peer| self.watch.refused(*peer, mono));
+        by.iter().filter(|_| follows).for_each(|peer| self.watch.on_rejection(*peer, mono));
     }
 
     /// Holds the clock against itself and against the peers'. Fails if the process should stop.
     fn watch_clock(
         &mut self,
-        ahead: &BTreeMap<StoreId, HeartbeatReply>,
+        ahead: &BTreeMap<StoreId, HeartbeatResponse>,
         events: &[LivenessEvent],
     ) -> Result<(), Stopped> {
         let Readings { wall, mono } = self.clock.readings();
         // A step first: what others say is held against the clock as it is now.
-        let mut verdict = self.watch.look(wall, mono);
+        let mut verdict = self.watch.check(wall, mono);
         for (peer, theirs) in ahead {
-            self.watch.answered(*peer, theirs.asked, theirs.wall, (wall, mono));
-            verdict = self.watch.look(wall, mono);
+            self.watch.on_response(*peer, theirs.asked, theirs.wall, (wall, mono));
+            verdict = self.watch.check(wall, mono);
         }
         for event in events {
             match event {
-                LivenessEvent::Peers(peers) => self.watch.peers(peers),
-                LivenessEvent::Message { from, message: LivenessMessage::Reply(reply), .. } if reply.measures() => {
-                    self.watch.answered(*from, reply.asked, reply.wall, (wall, mono));
-                    verdict = self.watch.look(wall, mono);
+                LivenessEvent::Peers(peers) => self.watch.set_peers(peers),
+                LivenessEvent::Message { from, message: LivenessMessage::Response(reply), .. }
+                    if reply.has_clock_sample() =>
+                {
+                    self.watch.on_response(*from, reply.asked, reply.wall, (wall, mono));
+                    verdict = self.watch.check(wall, mono);
                 }
                 _ => {}
             }
@@ -256,7 +258,7 @@ impl LivenessLoop {
                 );
                 self.suspend(true);
             }
-            ClockVerdict::Hopeless(why) => {
+            ClockVerdict::Fatal(why) => {
                 self.on_failure.meet(Failure::Clock(words(why)));
                 return Err(Stopped);
             }
@@ -312,7 +314,7 @@ impl LivenessLoop {
                     raised = true;
                 }
                 LivenessEffect::Send(to, message) => sends.push((to, message)),
-                LivenessEffect::SupportLeft(peer, epoch) => left.push((peer, epoch)),
+                LivenessEffect::SupportWithdrawn(peer, epoch) => left.push((peer, epoch)),
                 LivenessEffect::ViewChanged => changed = true,
             }
         }
@@ -320,7 +322,7 @@ impl LivenessLoop {
         let mut told = false;
         if changed || !left.is_empty() {
             let view = self.liveness.view(self.clock.peek());
-            told = !view.tells_the_same(&self.view.load());
+            told = !view.is_equivalent(&self.view.load());
             self.view.store(view);
         }
         left.iter().for_each(|(peer, _)| self.network.given_up(*peer));
@@ -337,7 +339,7 @@ impl LivenessLoop {
             let Readings { wall, mono } = self.clock.readings();
             match &mut message {
                 LivenessMessage::Heartbeat(heartbeat) => heartbeat.asked = mono,
-                LivenessMessage::Reply(reply) => reply.wall = wall,
+                LivenessMessage::Response(reply) => reply.wall = wall,
             }
             self.network.send_liveness(to, message);
         }
@@ -346,11 +348,11 @@ impl LivenessLoop {
     /// A store that shares no range asks nobody for support, and would not find out that its clock is wrong (leases 1.4).
     fn ask_the_time(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
         let witnesses: BTreeSet<_> = self.network.reached().into_iter().take(WITNESSES).collect();
-        self.watch.peers(&witnesses);
+        self.watch.set_peers(&witnesses);
         witnesses.into_iter().map(|store| (store, LivenessMessage::Heartbeat(Heartbeat::default())))
     }
 
-    fn write(&self, ticket: LogTicket, ops: Vec<LogOp>) {
+    fn write(&self, ticket: LogWriteSeq, ops: Vec<LogOp>) {
         let inbox = Arc::clone(&self.inbox);
         let done = Box::new(move |_| inbox.durable(ticket));
         // Behind a peak of appends a bound would be over before it is durable. A few are under way at most, and the queue has

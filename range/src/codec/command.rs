@@ -66,11 +66,11 @@ pub enum Command {
     },
     /// Finished requests that nobody sends again are forgotten (durability 8). The leader found them; naming them spares
     /// every replica the search, and makes all of them do the same.
-    Forget {
+    DedupGc {
         /// Range deletions born below (ms since 1970) are refused as too old to be known. Only rises.
         floor_ms: u64,
         /// Whose records go: all were born below the floor.
-        finished: Vec<(Key, RequestId)>,
+        records: Vec<(Key, RequestId)>,
     },
     /// Everything that its leader proposes from now on lies above, and later leaders begin above.
     Close {
@@ -96,7 +96,7 @@ pub struct Versions {
     /// Keys and values; `None` deletes. Each carries the request's id.
     pub changes: Vec<(Key, Option<Bytes>)>,
     /// The answer of a request that the versions alone cannot tell again: its anchor key, and the answer's record.
-    pub finished: Option<(Key, Bytes)>,
+    pub dedup_record: Option<(Key, Bytes)>,
 }
 
 impl Command {
@@ -104,10 +104,11 @@ impl Command {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = match self {
-            Self::Write(Versions { changes, finished, .. }) => {
+            Self::Write(Versions { changes, dedup_record, .. }) => {
                 let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
                 let room: usize = changes.iter().map(|(key, new)| 9 + key.as_bytes().len() + value(new)).sum();
-                let answer = finished.as_ref().map_or(0, |(anchor, answer)| 8 + anchor.as_bytes().len() + answer.len());
+                let answer =
+                    dedup_record.as_ref().map_or(0, |(anchor, answer)| 8 + anchor.as_bytes().len() + answer.len());
                 RecordWriter::with_capacity(VERSION, WRITE_HEAD + room + answer)
             }
             Self::Close { .. } => RecordWriter::with_capacity(VERSION, CLOSE_BYTES),
@@ -124,8 +125,8 @@ impl Command {
                     record = record.bytes(key.as_bytes()).u8(u8::from(value.is_some()));
                     record = record.bytes(value.as_deref().unwrap_or_default());
                 }
-                record = record.u8(u8::from(versions.finished.is_some()));
-                if let Some((anchor, answer)) = &versions.finished {
+                record = record.u8(u8::from(versions.dedup_record.is_some()));
+                if let Some((anchor, answer)) = &versions.dedup_record {
                     record = record.bytes(anchor.as_bytes()).bytes(answer);
                 }
                 record.finish().into()
@@ -141,9 +142,9 @@ impl Command {
                 record.u8(SPLIT).bytes(&left.encode()).bytes(&right.encode()).timestamp(*floor).finish().into()
             }
             Self::Check { check } => record.u8(CHECK).u64(check.0).finish().into(),
-            Self::Forget { floor_ms, finished } => {
-                let mut record = record.u8(FORGET).u64(*floor_ms).u32(finished.len() as u32);
-                for (anchor, id) in finished {
+            Self::DedupGc { floor_ms, records } => {
+                let mut record = record.u8(FORGET).u64(*floor_ms).u32(records.len() as u32);
+                for (anchor, id) in records {
                     record = record.bytes(anchor.as_bytes()).bytes(&id.0);
                 }
                 record.finish().into()
@@ -192,13 +193,13 @@ impl Command {
 
 fn decode_forget(record: &mut RecordReader<'_>) -> Result<Command, RecordError> {
     let floor_ms = record.u64()?;
-    let mut finished = Vec::new();
+    let mut records = Vec::new();
     for _ in 0..record.u32()? {
         let anchor = Key::new(record.bytes()?.to_vec());
         let Ok(id) = record.bytes()?.try_into() else { return record.reject("a request id has another length") };
-        finished.push((anchor, RequestId(id)));
+        records.push((anchor, RequestId(id)));
     }
-    Ok(Command::Forget { floor_ms, finished })
+    Ok(Command::DedupGc { floor_ms, records })
 }
 
 /// Keys and values are slices of `bytes`, not copies.
@@ -211,11 +212,11 @@ fn decode_versions(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Versi
         let value = bytes.slice_ref(record.bytes()?);
         changes.push((key, there.then_some(value)));
     }
-    let finished = match record.flag()? {
+    let dedup_record = match record.flag()? {
         true => Some((Key::new(bytes.slice_ref(record.bytes()?)), bytes.slice_ref(record.bytes()?))),
         false => None,
     };
-    Ok(Versions { timestamp, changes, finished })
+    Ok(Versions { timestamp, changes, dedup_record })
 }
 
 #[cfg(test)]
@@ -229,7 +230,7 @@ mod tests {
         let (timestamp, bytes) = (Timestamp { wall: 7, logical: 1 }, Bytes::from_static(b"record"));
         let version = |value| Edit::Version { key: key.clone(), timestamp, value, request: id };
         vec![
-            Edit::Lay { key: key.clone(), txn, shared: true, lock: bytes.clone() },
+            Edit::PutLock { key: key.clone(), txn, shared: true, lock: bytes.clone() },
             Edit::Release { key: key.clone(), txn, shared: false },
             version(Some(bytes.clone())),
             version(None),
@@ -251,17 +252,17 @@ mod tests {
             replicas: [voter].into_iter().collect(),
             next_replica: ReplicaId(2),
         };
-        let finished = Some((keys::user(b"a"), Bytes::from_static(b"answer")));
+        let dedup_record = Some((keys::user(b"a"), Bytes::from_static(b"answer")));
         for command in [
             Command::LeaseStart { replica: ReplicaId(1), store: StoreId(2), start: timestamp },
-            Command::Write(Versions { timestamp, changes: changes.clone(), finished }),
-            Command::Write(Versions { timestamp, changes, finished: None }),
+            Command::Write(Versions { timestamp, changes: changes.clone(), dedup_record }),
+            Command::Write(Versions { timestamp, changes, dedup_record: None }),
             Command::Edit(edits()),
             Command::Split { left: descriptor.clone(), right: descriptor.clone(), floor: timestamp },
             Command::ChangeReplicas { descriptor },
             Command::Check { check: CheckId(9) },
             Command::EndLease { floor: timestamp },
-            Command::Forget { floor_ms: 7, finished: vec![(keys::user(b"a"), RequestId([7; 16]))] },
+            Command::DedupGc { floor_ms: 7, records: vec![(keys::user(b"a"), RequestId([7; 16]))] },
             Command::Gc { threshold: timestamp, garbage: 7, sweep: true },
         ] {
             let bytes = command.encode();

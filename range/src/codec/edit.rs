@@ -16,7 +16,7 @@ const FINISH: u8 = 6;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
     /// Lays a lock, or replaces an own one of the same kind.
-    Lay {
+    PutLock {
         /// On which key.
         key: Key,
         /// Whose.
@@ -80,9 +80,9 @@ const fn kind(shared: bool) -> Strength {
 impl Edit {
     /// Lays this lock.
     #[must_use]
-    pub fn lay(key: &Key, lock: &LockRecord) -> Self {
+    pub fn put_lock(key: &Key, lock: &LockRecord) -> Self {
         let shared = lock.strength == Strength::Shared;
-        Self::Lay { key: key.clone(), txn: lock.txn.id, shared, lock: lock.encode() }
+        Self::PutLock { key: key.clone(), txn: lock.txn.id, shared, lock: lock.encode() }
     }
 
     /// Removes this lock.
@@ -95,7 +95,7 @@ impl Edit {
     #[must_use]
     pub const fn key(&self) -> &Key {
         match self {
-            Self::Lay { key, .. } | Self::Release { key, .. } | Self::Version { key, .. } => key,
+            Self::PutLock { key, .. } | Self::Release { key, .. } | Self::Version { key, .. } => key,
             Self::Record { anchor, .. } | Self::DropRecord { anchor, .. } | Self::Finish { anchor, .. } => anchor,
         }
     }
@@ -103,7 +103,7 @@ impl Edit {
     /// Makes the change.
     pub(crate) fn apply(self, batch: &mut WriteBatch) {
         match self {
-            Self::Lay { key, txn, shared, lock } => batch.put(keys::lock(&key, kind(shared), txn), lock),
+            Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, kind(shared), txn), lock),
             Self::Release { key, txn, shared } => batch.delete(keys::lock(&key, kind(shared), txn)),
             Self::Version { key, timestamp, value, request } => {
                 mvcc::write(batch, &key, timestamp, value.as_deref(), Some(request));
@@ -116,7 +116,7 @@ impl Edit {
 
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {
         match self {
-            Self::Lay { key, txn, shared, lock } => {
+            Self::PutLock { key, txn, shared, lock } => {
                 record.u8(LAY).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared)).bytes(lock)
             }
             Self::Release { key, txn, shared } => {
@@ -143,7 +143,7 @@ impl Edit {
         Ok(match kind {
             LAY => {
                 let (txn, shared) = (TxnId(id(record)?), record.flag()?);
-                Self::Lay { key, txn, shared, lock: Bytes::copy_from_slice(record.bytes()?) }
+                Self::PutLock { key, txn, shared, lock: Bytes::copy_from_slice(record.bytes()?) }
             }
             RELEASE => Self::Release { key, txn: TxnId(id(record)?), shared: record.flag()? },
             VERSION => {

@@ -49,7 +49,7 @@ pub struct Latches {
 
 impl ConstDefault for Latches {
     const NEW: Self = Self { next: 0, commands: BTreeMap::new(), points: BTreeMap::new(), wide: Vec::new() };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl Latches {

@@ -15,7 +15,7 @@ use std::hash::BuildHasherDefault;
 
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Key, KeySpan, Timestamp, TxnId};
 
-use crate::util::hash::{Hashed, hash};
+use crate::util::hash::{ByHash, hash};
 use crate::util::lazy_box::ConstDefault;
 
 /// A read timestamp, and who read there if it was one transaction alone: it may write at the very timestamp.
@@ -44,12 +44,12 @@ impl Piece {
 #[derive(Debug, Default)]
 struct Points {
     /// Keys with one hash count as one.
-    reads: Hashed<Piece>,
+    reads: ByHash<Piece>,
     newest: Timestamp,
 }
 
 impl Points {
-    const NONE: Self = Self { reads: Hashed::with_hasher(BuildHasherDefault::new()), newest: Timestamp::ZERO };
+    const NONE: Self = Self { reads: ByHash::with_hasher(BuildHasherDefault::new()), newest: Timestamp::ZERO };
 
     /// The lowest timestamp at which `writer` may write a key; of a span: above all that was read in the whole range.
     fn floor(&self, key: Option<u32>, writer: Option<TxnId>) -> Timestamp {
@@ -85,7 +85,7 @@ impl ConstDefault for TimestampCache {
         pieces_max: PIECES,
         aged: Timestamp::ZERO,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl TimestampCache {

@@ -21,34 +21,34 @@ use flotilla_types::{
 
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
-use crate::eval::recent_writes::Before;
-use crate::eval::txn::Blocker;
+use crate::eval::recent_writes::WriteHint;
+pub(crate) use crate::eval::txn::Blocker;
 use crate::eval::txn::conditional::{self, Done};
 
 /// A client's clock may lag behind the version's by so much: ids are looked for in versions newer than birth minus this.
-pub(crate) const BIRTH_SLACK: Duration = Duration::from_secs(2);
+pub(crate) const ISSUE_TIME_SLACK: Duration = Duration::from_secs(2);
 /// How long a client may send a request again.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(60);
 const FINISHED_VERSION: u8 = 1;
 
 /// Why a request could not be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Failed {
+pub(crate) enum EvalError {
     /// The answer to the caller.
-    Answer(RangeError),
+    Rejected(RangeError),
     /// It was born below, and whether it was done would take too long to find out.
     TooOld(Timestamp),
     /// The engine failed: the replica is lost.
     Engine(String),
 }
 
-impl From<EngineError> for Failed {
+impl From<EngineError> for EvalError {
     fn from(error: EngineError) -> Self {
         Self::Engine(error.to_string())
     }
 }
 
-impl From<RecordError> for Failed {
+impl From<RecordError> for EvalError {
     fn from(error: RecordError) -> Self {
         Self::Engine(error.to_string())
     }
@@ -61,11 +61,11 @@ pub(crate) enum Evaluated {
     /// Foreign locks are in the way.
     Blocked(Vec<Blocker>),
     /// The answer would be a promise that needs a proof of leadership first.
-    Unproven(ReadWindow),
+    NeedsReadIndex(ReadWindow),
     /// Answer now: nothing is to be written.
-    Answer(RangeReply),
+    Respond(RangeReply),
     /// Answer now, and remember this lock.
-    Remember(Box<(Key, LockRecord)>, RangeReply),
+    UnreplicatedLock(Box<(Key, LockRecord)>, RangeReply),
     /// Propose this; answer so when it was applied.
     Propose(Command, RangeReply),
 }
@@ -73,7 +73,7 @@ pub(crate) enum Evaluated {
 impl Evaluated {
     /// What a transaction changes, and the answer then; the answer alone if it changes nothing.
     pub(crate) fn edit(edits: Vec<Edit>, reply: RangeReply) -> Self {
-        if edits.is_empty() { Self::Answer(reply) } else { Self::Propose(Command::Edit(edits), reply) }
+        if edits.is_empty() { Self::Respond(reply) } else { Self::Propose(Command::Edit(edits), reply) }
     }
 }
 
@@ -81,7 +81,7 @@ impl Evaluated {
 pub(crate) const PIECE_BYTES: u64 = 4 << 20;
 
 /// Evaluates a read.
-pub(crate) fn read(reader: &dyn Reader, read: &Read, window: ReadWindow) -> Result<RangeReply, Failed> {
+pub(crate) fn read(reader: &dyn Reader, read: &Read, window: ReadWindow) -> Result<RangeReply, EvalError> {
     let answer = match read {
         Read::Get { key } => mvcc::get(reader, key, window).map(Reply::Get),
         Read::Scan { span, reverse, rows_max, bytes_max } => {
@@ -94,7 +94,7 @@ pub(crate) fn read(reader: &dyn Reader, read: &Read, window: ReadWindow) -> Resu
     match answer {
         Ok(reply) => Ok(RangeReply { timestamp: window.at, reply }),
         Err(MvccError::Uncertain { key, existing }) => {
-            Err(Failed::Answer(RangeError::Uncertain { key, read: window.at, existing }))
+            Err(EvalError::Rejected(RangeError::Uncertain { key, read: window.at, existing }))
         }
         Err(MvccError::Engine(error)) => Err(error.into()),
     }
@@ -107,11 +107,11 @@ pub(crate) fn write(
     write: &Write,
     floor: Timestamp,
     now: Timestamp,
-    before: Before,
-) -> Result<Evaluated, Failed> {
-    check_birth(id, floor)?;
+    before: WriteHint,
+) -> Result<Evaluated, EvalError> {
+    check_issue_time(id, floor)?;
     let blind = |changes| match before {
-        Before::New(newest) => Ok(propose(floor.max(newest.next()), changes, WriteResult::Done)),
+        WriteHint::SkipRead(newest) => Ok(propose(floor.max(newest.next()), changes, WriteResult::Done)),
         _ => blind(reader, id, floor, changes, before),
     };
     match write {
@@ -124,13 +124,13 @@ pub(crate) fn write(
         Write::Increment(Increment { key, by }) => increment(reader, id, floor, key, *by, before),
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),
         Write::ConditionalTxn(whole) => {
-            let Done { timestamp, changes, finished, result } =
+            let Done { timestamp, changes, dedup_record, result } =
                 conditional::evaluate(reader, id, whole, floor, now, before)?;
             let reply = done(timestamp, result);
             Ok(if changes.is_empty() {
-                Evaluated::Answer(reply)
+                Evaluated::Respond(reply)
             } else {
-                Evaluated::Propose(Command::Write(Versions { timestamp, changes, finished }), reply)
+                Evaluated::Propose(Command::Write(Versions { timestamp, changes, dedup_record }), reply)
             })
         }
         Write::PutMeta { key, descriptor } => {
@@ -141,7 +141,7 @@ pub(crate) fn write(
                 .map(RangeDescriptor::decode)
                 .transpose()?;
             if known.is_some_and(|known| known.generation >= descriptor.generation) {
-                return Ok(Evaluated::Answer(done(floor, WriteResult::Done)));
+                return Ok(Evaluated::Respond(done(floor, WriteResult::Done)));
             }
             blind(vec![(key.clone(), Some(descriptor.encode()))])
         }
@@ -149,12 +149,12 @@ pub(crate) fn write(
 }
 
 /// Versions are written at or above `floor`; the id of one that was born later would not be looked for there.
-pub(crate) fn check_birth(id: RequestId, floor: Timestamp) -> Result<(), Failed> {
+pub(crate) fn check_issue_time(id: RequestId, floor: Timestamp) -> Result<(), EvalError> {
     let timestamp = birth(id);
-    if timestamp < floor.plus(BIRTH_SLACK) {
+    if timestamp < floor.plus(ISSUE_TIME_SLACK) {
         return Ok(());
     }
-    Err(Failed::Answer(RangeError::FutureTimestamp { timestamp }))
+    Err(EvalError::Rejected(RangeError::FutureTimestamp { timestamp }))
 }
 
 fn done(timestamp: Timestamp, result: WriteResult) -> RangeReply {
@@ -162,12 +162,12 @@ fn done(timestamp: Timestamp, result: WriteResult) -> RangeReply {
 }
 
 fn propose(timestamp: Timestamp, changes: Vec<(Key, Option<Bytes>)>, result: WriteResult) -> Evaluated {
-    let versions = Versions { timestamp, changes, finished: None };
+    let versions = Versions { timestamp, changes, dedup_record: None };
     Evaluated::Propose(Command::Write(versions), done(timestamp, result))
 }
 
 /// The changes of a batch, by key.
-fn checked(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, Failed> {
+fn checked(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, EvalError> {
     let mut changes: Vec<_> = ops
         .iter()
         .map(|op| match op {
@@ -183,7 +183,7 @@ fn checked(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, Failed> {
     } else {
         return Ok(changes);
     };
-    Err(Failed::Answer(RangeError::Invalid { message: what.to_owned() }))
+    Err(EvalError::Rejected(RangeError::Invalid { message: what.to_owned() }))
 }
 
 /// Writes that look at nothing but their own repetition.
@@ -192,13 +192,13 @@ fn blind(
     id: RequestId,
     floor: Timestamp,
     changes: Vec<(Key, Option<Bytes>)>,
-    before: Before,
-) -> Result<Evaluated, Failed> {
+    before: WriteHint,
+) -> Result<Evaluated, EvalError> {
     let mut timestamp = floor;
     for (key, _) in &changes {
         // Each version of a batch carries the id: the first key tells of all.
         let newest = match look(reader, key, id, floor, before)? {
-            Looked::Done(version) => return Ok(Evaluated::Answer(done(version.timestamp, WriteResult::Done))),
+            Looked::Done(version) => return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Done))),
             Looked::Newest(newest) => newest,
         };
         timestamp = newest.map_or(timestamp, |version| timestamp.max(version.timestamp.next()));
@@ -213,16 +213,16 @@ fn swap(
     key: &Key,
     expected: Option<&Bytes>,
     new: Option<&Bytes>,
-    before: Before,
-) -> Result<Evaluated, Failed> {
+    before: WriteHint,
+) -> Result<Evaluated, EvalError> {
     let newest = match look(reader, key, id, floor, before)? {
-        Looked::Done(version) => return Ok(Evaluated::Answer(done(version.timestamp, WriteResult::Done))),
+        Looked::Done(version) => return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Done))),
         Looked::Newest(newest) => newest,
     };
     let timestamp = newest.as_ref().map_or(floor, |version| floor.max(version.timestamp.next()));
     let actual = newest.and_then(|version| version.value);
     if actual.as_ref() != expected {
-        return Ok(Evaluated::Answer(done(timestamp, WriteResult::ConditionFailed { actual })));
+        return Ok(Evaluated::Respond(done(timestamp, WriteResult::ConditionFailed { actual })));
     }
     Ok(propose(timestamp, vec![(key.clone(), new.cloned())], WriteResult::Done))
 }
@@ -233,22 +233,22 @@ fn delete_range(
     floor: Timestamp,
     span: &KeySpan,
     keys_max: u64,
-) -> Result<Evaluated, Failed> {
+) -> Result<Evaluated, EvalError> {
     if let Some(answer) = reader.get(&physical::finished(&span.start, id))? {
         if TxnDedupRecord::has_version_tag(&answer) {
             return Err(conditional::used_otherwise(id));
         }
-        return Ok(Evaluated::Answer(decode_finished(&answer, &span.end)?));
+        return Ok(Evaluated::Respond(decode_finished(&answer, &span.end)?));
     }
     let bounds = ScanBounds { reverse: false, rows_max: keys_max.max(1), bytes_max: PIECE_BYTES };
     let found = mvcc::scan(reader, span, ReadWindow::exactly(Timestamp::MAX), bounds);
-    let found = found.map_err(|error| Failed::Engine(error.to_string()))?;
+    let found = found.map_err(|error| EvalError::Engine(error.to_string()))?;
     let timestamp = found.rows.iter().map(|row| row.timestamp.next()).fold(floor, Timestamp::max);
     let keys = found.rows.len() as u64;
     let reply = done(timestamp, WriteResult::Deleted { keys, resume: found.resume });
     let changes = found.rows.into_iter().map(|row| (row.key, None)).collect();
-    let finished = Some((span.start.clone(), encode_finished(&reply, &span.end)));
-    Ok(Evaluated::Propose(Command::Write(Versions { timestamp, changes, finished }), reply))
+    let dedup_record = Some((span.start.clone(), encode_finished(&reply, &span.end)));
+    Ok(Evaluated::Propose(Command::Write(Versions { timestamp, changes, dedup_record }), reply))
 }
 
 /// Keeps where the piece ended. A retry may ask for a shorter piece, if the range was cut meanwhile: it then goes on behind
@@ -275,18 +275,18 @@ fn birth(id: RequestId) -> Timestamp {
 }
 
 /// An earlier try of a request lies above this.
-pub(crate) fn born_after(id: RequestId) -> Timestamp {
-    birth(id).minus(BIRTH_SLACK)
+pub(crate) fn attempts_lower_bound(id: RequestId) -> Timestamp {
+    birth(id).minus(ISSUE_TIME_SLACK)
 }
 
 /// When an earlier try of the request wrote the key.
-pub(crate) fn earlier_try(
+pub(crate) fn earlier_attempt(
     reader: &dyn Reader,
     key: &Key,
     id: RequestId,
     now: Timestamp,
-) -> Result<Option<Timestamp>, Failed> {
-    Ok(match look(reader, key, id, now, Before::Unknown)? {
+) -> Result<Option<Timestamp>, EvalError> {
+    Ok(match look(reader, key, id, now, WriteHint::Unknown)? {
         Looked::Done(version) => Some(version.timestamp),
         Looked::Newest(_) => None,
     })
@@ -301,37 +301,39 @@ enum Looked {
 }
 
 /// One look, unless an earlier try may have been done and the key was written since the request was born.
-fn look(reader: &dyn Reader, key: &Key, id: RequestId, now: Timestamp, before: Before) -> Result<Looked, Failed> {
+fn look(reader: &dyn Reader, key: &Key, id: RequestId, now: Timestamp, before: WriteHint) -> Result<Looked, EvalError> {
     let newest = mvcc::newest(reader, key)?;
-    if before != Before::Unknown || newest.as_ref().is_none_or(|version| version.timestamp <= born_after(id)) {
+    if before != WriteHint::Unknown
+        || newest.as_ref().is_none_or(|version| version.timestamp <= attempts_lower_bound(id))
+    {
         return Ok(Looked::Newest(newest));
     }
     // So late nobody should ask again, and the key may have got millions of versions meanwhile.
     let oldest = now.minus(RETRY_WINDOW);
     let passed_max = if birth(id) < oldest { mvcc::PASSED_MAX } else { usize::MAX };
-    match mvcc::find_request(reader, key, id, born_after(id), passed_max)? {
+    match mvcc::find_request(reader, key, id, attempts_lower_bound(id), passed_max)? {
         Search::Found(version) => Ok(Looked::Done(version)),
         Search::Nothing => Ok(Looked::Newest(newest)),
-        Search::GivenUp => Err(Failed::TooOld(oldest)),
+        Search::GivenUp => Err(EvalError::TooOld(oldest)),
     }
 }
 
 /// A counter's value.
-pub(crate) fn number(key: &Key, value: Option<&Bytes>) -> Result<i64, Failed> {
+pub(crate) fn number(key: &Key, value: Option<&Bytes>) -> Result<i64, EvalError> {
     let Some(value) = value else { return Ok(0) };
     let bytes: Result<[u8; 8], _> = value[..].try_into();
     bytes.map(i64::from_be_bytes).map_err(|_| {
         let what =
             format!("{key} holds {} bytes, and a counter is 8 bytes, big-endian: set it to one first", value.len());
-        Failed::Answer(RangeError::Invalid { message: what })
+        EvalError::Rejected(RangeError::Invalid { message: what })
     })
 }
 
 /// What a counter holds after an addition.
-pub(crate) fn sum(key: &Key, value: i64, by: i64) -> Result<i64, Failed> {
+pub(crate) fn sum(key: &Key, value: i64, by: i64) -> Result<i64, EvalError> {
     value.checked_add(by).ok_or_else(|| {
         let what = format!("{key} holds {value}, and adding {by} leaves the 64 bits of a counter");
-        Failed::Answer(RangeError::Invalid { message: what })
+        EvalError::Rejected(RangeError::Invalid { message: what })
     })
 }
 
@@ -341,12 +343,12 @@ fn increment(
     floor: Timestamp,
     key: &Key,
     by: i64,
-    before: Before,
-) -> Result<Evaluated, Failed> {
+    before: WriteHint,
+) -> Result<Evaluated, EvalError> {
     let newest = match look(reader, key, id, floor, before)? {
         Looked::Done(version) => {
             let value = number(key, version.value.as_ref())?;
-            return Ok(Evaluated::Answer(done(version.timestamp, WriteResult::Number(value))));
+            return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Number(value))));
         }
         Looked::Newest(newest) => newest,
     };
@@ -388,7 +390,7 @@ mod tests {
         mvcc::write(&mut batch, &n, now, Some(&5i64.to_be_bytes()), None);
         engine.write(&batch).unwrap();
         let increment = Write::Increment(Increment { key: n, by: 1 });
-        let evaluated = write(&Still(engine), RequestId::new(0, 1, 1), &increment, now, now, Before::First);
+        let evaluated = write(&Still(engine), RequestId::new(0, 1, 1), &increment, now, now, WriteHint::FirstAttempt);
         let Ok(Evaluated::Propose(_, reply)) = evaluated else { panic!("{evaluated:?}") };
         assert_eq!(reply.reply, Reply::Write(WriteResult::Number(6)));
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_types::{Key, RequestId, Timestamp};
 
-use crate::util::hash::{Hashed, hash};
+use crate::util::hash::{ByHash, hash};
 use crate::util::lazy_box::ConstDefault;
 
 /// A generation is closed after so long, or with so many keys. Two are kept: they have to cover the retries of a client and the
@@ -25,16 +25,16 @@ const UNSEEN_MAX: usize = 128 << 10;
 
 struct Generation {
     /// Newest version by key.
-    keys: Hashed<Timestamp>,
-    requests: Hashed<()>,
+    keys: ByHash<Timestamp>,
+    requests: ByHash<()>,
     newest: Timestamp,
     since: Duration,
 }
 
 impl Generation {
     const NEW: Self = Self {
-        keys: Hashed::with_hasher(BuildHasherDefault::new()),
-        requests: Hashed::with_hasher(BuildHasherDefault::new()),
+        keys: ByHash::with_hasher(BuildHasherDefault::new()),
+        requests: ByHash::with_hasher(BuildHasherDefault::new()),
         newest: Timestamp::ZERO,
         since: Duration::ZERO,
     };
@@ -54,15 +54,15 @@ pub(crate) struct RecentWrites {
 
 /// What is known of a write before anything is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Before {
+pub(crate) enum WriteHint {
     /// Nothing.
     Unknown,
     /// No earlier try was done.
-    First,
+    FirstAttempt,
     /// The same as `New`, but look: this one stands for so many.
     Sampled(u64),
     /// No earlier try was done, and no version of its keys lies above this timestamp or the one that was asked for.
-    New(Timestamp),
+    SkipRead(Timestamp),
 }
 
 impl ConstDefault for RecentWrites {
@@ -75,22 +75,22 @@ impl ConstDefault for RecentWrites {
         // The first one reads.
         unseen_bytes: UNSEEN_MAX,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl RecentWrites {
     /// Another leader may have written anything at or below.
-    pub(crate) fn starts(&mut self, at: Timestamp) {
+    pub(crate) fn reset(&mut self, at: Timestamp) {
         *self = Self { complete_above: at, ..Self::NEW };
     }
 
     /// Forgets all, for the room.
-    pub(crate) fn forget(&mut self) {
-        self.starts(self.complete_above.max(self.old.newest).max(self.young.newest));
+    pub(crate) fn shrink(&mut self) {
+        self.reset(self.complete_above.max(self.old.newest).max(self.young.newest));
     }
 
     /// A request is about to write a version of a key.
-    pub(crate) fn writes(
+    pub(crate) fn record(
         &mut self,
         request: RequestId,
         key: &Key,
@@ -110,33 +110,33 @@ impl RecentWrites {
     }
 
     /// Whether it is known that no earlier try of a request was done, if one can only lie above a timestamp.
-    pub(crate) fn is_first(&self, request: RequestId, above: Timestamp) -> bool {
+    pub(crate) fn is_first_attempt(&self, request: RequestId, above: Timestamp) -> bool {
         let request = hash(&request.0);
         above > self.complete_above && ![&self.young, &self.old].iter().any(|of| of.requests.contains_key(&request))
     }
 
     /// What is known of a request that wants to write these keys, if an earlier try, and versions that matter, can only lie above a
     /// timestamp.
-    pub(crate) fn before<'a>(
+    pub(crate) fn hint<'a>(
         &mut self,
         request: RequestId,
         keys: impl Iterator<Item = &'a Key>,
         above: Timestamp,
-    ) -> Before {
-        if !self.is_first(request, above) {
-            return Before::Unknown;
+    ) -> WriteHint {
+        if !self.is_first_attempt(request, above) {
+            return WriteHint::Unknown;
         }
         self.unseen += 1;
         if self.unseen_bytes >= UNSEEN_MAX {
             self.unseen_bytes = 0;
-            return Before::Sampled(std::mem::take(&mut self.unseen));
+            return WriteHint::Sampled(std::mem::take(&mut self.unseen));
         }
         let generations = [&self.young, &self.old];
         let newest = keys.flat_map(|key| {
             let key = hash(key.as_bytes());
             generations.iter().filter_map(move |written| written.keys.get(&key).copied())
         });
-        Before::New(newest.max().unwrap_or_default())
+        WriteHint::SkipRead(newest.max().unwrap_or_default())
     }
 }
 
@@ -163,23 +163,23 @@ mod tests {
             steps in prop::collection::vec((0u8..40, 0u64..3, prop::bool::weighted(0.02)), 1..400),
         ) {
             let mut recent = RecentWrites::NEW;
-            recent.starts(at(100));
+            recent.reset(at(100));
             let (mut twin, mut wall, mut said) = (vec![(100, 0); 40], 101, 0);
             for (n, (key, pause, forget)) in (1..).zip(steps) {
                 wall += pause;
                 if forget {
-                    recent.forget();
+                    recent.shrink();
                 }
                 for (key, (newest, writer)) in (0u8..).zip(&twin) {
                     let above = wall.saturating_sub(u64::from(key) % 7);
-                    if let Before::New(highest) = recent.before(request(n), [keys::user(&[key])].iter(), at(above)) {
+                    if let WriteHint::SkipRead(highest) = recent.hint(request(n), [keys::user(&[key])].iter(), at(above)) {
                         said += 1;
                         prop_assert!(*newest < above || at(*newest) <= highest);
                     }
-                    let again = recent.before(request(*writer), [keys::user(&[key])].iter(), at(above));
-                    prop_assert!(*newest < above || again == Before::Unknown);
+                    let again = recent.hint(request(*writer), [keys::user(&[key])].iter(), at(above));
+                    prop_assert!(*newest < above || again == WriteHint::Unknown);
                 }
-                recent.writes(request(n), &keys::user(&[key]), None, at(wall), Duration::from_secs(wall));
+                recent.record(request(n), &keys::user(&[key]), None, at(wall), Duration::from_secs(wall));
                 twin[usize::from(key)] = (wall, n);
             }
             prop_assert!(said > 0 || wall < 120, "it knows something");
@@ -189,26 +189,26 @@ mod tests {
     #[test]
     fn a_leader_knows_nothing_from_before_its_term() {
         let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
-        let mut before = |above| recent.before(request(1), [&key].into_iter(), above);
-        assert_eq!(before(Timestamp::MAX), Before::Unknown);
-        recent.starts(at(100));
-        let mut before = |above| recent.before(request(1), [&key].into_iter(), above);
-        assert_eq!(before(at(100)), Before::Unknown);
-        assert_eq!(before(at(101)), Before::Sampled(1));
-        assert_eq!(before(at(101)), Before::New(Timestamp::ZERO));
+        let mut before = |above| recent.hint(request(1), [&key].into_iter(), above);
+        assert_eq!(before(Timestamp::MAX), WriteHint::Unknown);
+        recent.reset(at(100));
+        let mut before = |above| recent.hint(request(1), [&key].into_iter(), above);
+        assert_eq!(before(at(100)), WriteHint::Unknown);
+        assert_eq!(before(at(101)), WriteHint::Sampled(1));
+        assert_eq!(before(at(101)), WriteHint::SkipRead(Timestamp::ZERO));
     }
 
     #[test]
     fn of_small_writes_few_read_and_of_large_ones_each() {
         let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
-        recent.starts(at(100));
+        recent.reset(at(100));
         let mut stand_for = |writes: u32, bytes| {
             let value = Bytes::from(vec![7; bytes]);
             let asked = (0..writes).map(|n| {
-                recent.writes(request(n), &key, Some(&value), at(101), Duration::ZERO);
-                recent.before(request(1 << 20), [&key].into_iter(), at(101))
+                recent.record(request(n), &key, Some(&value), at(101), Duration::ZERO);
+                recent.hint(request(1 << 20), [&key].into_iter(), at(101))
             });
-            asked.filter_map(|before| if let Before::Sampled(many) = before { Some(many) } else { None }).collect()
+            asked.filter_map(|before| if let WriteHint::Sampled(many) = before { Some(many) } else { None }).collect()
         };
         let (small, large): (Vec<u64>, Vec<u64>) = (stand_for(10_000, 300), stand_for(5, 1 << 20));
         assert!((20..30).contains(&small.len()), "{small:?}");

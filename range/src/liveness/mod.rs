@@ -22,10 +22,10 @@ mod tests;
 mod view;
 mod watch;
 
-pub use records::{decode_bound, decode_row, encode_bound, encode_row};
+pub use records::{decode_bound, decode_support, encode_bound, encode_support};
 pub use state::{
-    GivenHint, Heartbeat, HeartbeatReply, Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage,
-    LivenessNow, LogTicket, RestoreError, Row,
+    Heartbeat, HeartbeatResponse, Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage,
+    LivenessNow, LogWriteSeq, RestoreError, SupportHint, SupportRecord,
 };
 pub use view::SupportView;
-pub use watch::{ClockVerdict, ClockWatch, Suspicion};
+pub use watch::{ClockVerdict, ClockWatch, SuspendReason};

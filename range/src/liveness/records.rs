@@ -6,7 +6,7 @@ use bytes::Bytes;
 use flotilla_storage::log::StoreBound;
 use flotilla_types::{RecordError, RecordReader, RecordWriter, nanoseconds};
 
-use super::state::Row;
+use super::state::SupportRecord;
 
 const VERSION: u8 = 1;
 
@@ -29,7 +29,7 @@ pub fn decode_bound(bytes: &[u8]) -> Result<StoreBound, RecordError> {
 
 /// Writes `MetaKey::Support`.
 #[must_use]
-pub fn encode_row(row: &Row) -> Bytes {
+pub fn encode_support(row: &SupportRecord) -> Bytes {
     let record = RecordWriter::new(VERSION).u64(row.epoch).u8(u8::from(row.active));
     record.u64(nanoseconds(row.support)).finish().into()
 }
@@ -38,9 +38,10 @@ pub fn encode_row(row: &Row) -> Bytes {
 ///
 /// # Errors
 /// It is damaged or of another version.
-pub fn decode_row(bytes: &[u8]) -> Result<Row, RecordError> {
+pub fn decode_support(bytes: &[u8]) -> Result<SupportRecord, RecordError> {
     let mut record = RecordReader::new("support row", VERSION, bytes)?;
-    let row = Row { epoch: record.u64()?, active: record.flag()?, support: Duration::from_nanos(record.u64()?) };
+    let row =
+        SupportRecord { epoch: record.u64()?, active: record.flag()?, support: Duration::from_nanos(record.u64()?) };
     record.end()?;
     Ok(row)
 }

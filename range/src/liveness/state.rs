@@ -9,9 +9,9 @@ use flotilla_storage::log::{LogOp, MetaKey, StoreBound};
 use flotilla_types::{RecordError, StoreId, Timestamp};
 use thiserror::Error;
 
-use super::records::{decode_bound, decode_row, encode_bound, encode_row};
+use super::records::{decode_bound, decode_support, encode_bound, encode_support};
 use super::view::SupportView;
-use crate::raft::Given;
+use crate::raft::GivenSupport;
 
 /// A request that reaches further into the future than this is an error of its sender.
 const ASKED_AHEAD_MAX: Duration = Duration::from_secs(10);
@@ -44,11 +44,11 @@ pub struct LivenessNow {
 
 /// Names a log write of liveness; ascends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct LogTicket(pub u64);
+pub struct LogWriteSeq(pub u64);
 
 /// That a store gives support to another: told to everybody as a hint (leases 2.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GivenHint {
+pub struct SupportHint {
     /// To whom.
     pub store: StoreId,
     /// In which boot of that store.
@@ -69,7 +69,7 @@ pub struct Heartbeat {
     /// The newest clock reading of the receiver that the asking store has heard: proves that both directions work.
     pub heard: Timestamp,
     /// Whom the asking store supports.
-    pub given: Vec<GivenHint>,
+    pub given: Vec<SupportHint>,
     /// When it was sent, in the asking store's monotonic time, which comes back with the reply. The shell fills it in.
     pub asked: Duration,
     /// The asking store's disk is nearly full.
@@ -78,7 +78,7 @@ pub struct Heartbeat {
 
 /// What is given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HeartbeatReply {
+pub struct HeartbeatResponse {
     /// In which epoch; a higher one than asked for tells which to ask for.
     pub epoch: u64,
     /// Until when; zero if nothing is given.
@@ -89,10 +89,10 @@ pub struct HeartbeatReply {
     pub asked: Duration,
 }
 
-impl HeartbeatReply {
+impl HeartbeatResponse {
     /// Whether it says something about the two stores' clocks.
     #[must_use]
-    pub const fn measures(&self) -> bool {
+    pub const fn has_clock_sample(&self) -> bool {
         !self.wall.is_zero() && !self.asked.is_zero()
     }
 }
@@ -103,7 +103,7 @@ pub enum LivenessMessage {
     /// Asks.
     Heartbeat(Heartbeat),
     /// Answers.
-    Reply(HeartbeatReply),
+    Response(HeartbeatResponse),
 }
 
 /// What can happen to a store's liveness.
@@ -112,7 +112,7 @@ pub enum LivenessEvent {
     /// Time passed. Call at `next_wake`; calling early is harmless.
     Tick,
     /// All log writes up to and including this one are durable.
-    Durable(LogTicket),
+    Durable(LogWriteSeq),
     /// A message came. `sent` is its frame's clock reading, which the shell has taken in already.
     Message {
         /// The sender.
@@ -125,27 +125,27 @@ pub enum LivenessEvent {
     /// Which stores share a range with this one.
     Peers(BTreeSet<StoreId>),
     /// The fleet's loop turned.
-    FleetTurned,
+    RaftStoreProgressed,
 }
 
 /// What a store's liveness wants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LivenessEffect {
     /// Write to the log; tell `LivenessEvent::Durable` when it is durable. At most a few are under way.
-    WriteLog(LogTicket, Vec<LogOp>),
+    WriteLog(LogWriteSeq, Vec<LogOp>),
     /// The clock's durable bound has risen.
     RaiseBound(Timestamp),
     /// Send on the heartbeat lane.
     Send(StoreId, LivenessMessage),
     /// This store durably left its support of the epoch: fleets may break promises that rest on it.
-    SupportLeft(StoreId, u64),
+    SupportWithdrawn(StoreId, u64),
     /// The view changed in an epoch, an end of support, or a hint: publish it.
     ViewChanged,
 }
 
 /// What this store gives a peer, durable (leases, `SupportRow`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Row {
+pub struct SupportRecord {
     /// The newest epoch seen or left.
     pub epoch: u64,
     /// Whether support in it stands.
@@ -165,7 +165,7 @@ pub struct RestoreError {
 /// What this store gives a peer.
 #[derive(Debug)]
 struct Giving {
-    row: Row,
+    row: SupportRecord,
     /// Support stands until then, at least.
     until: Timestamp,
     /// A change of the row that is not durable yet. Meanwhile nothing is given or extended.
@@ -174,8 +174,8 @@ struct Giving {
 
 #[derive(Debug)]
 struct Change {
-    ticket: LogTicket,
-    row: Row,
+    ticket: LogWriteSeq,
+    row: SupportRecord,
     /// What the row gives once it is durable.
     until: Timestamp,
 }
@@ -197,18 +197,18 @@ pub struct Liveness {
     config: LivenessConfig,
     boot: u32,
     bound: Timestamp,
-    bound_write: Option<(LogTicket, Timestamp)>,
+    bound_write: Option<(LogWriteSeq, Timestamp)>,
     next_bound_at: Duration,
     /// When the last log write of this module became durable: a disk that syncs nothing supports nobody (2.4).
     synced_at: Duration,
     fleet_turned_at: Duration,
-    next_ticket: LogTicket,
+    next_ticket: LogWriteSeq,
     peers: BTreeSet<StoreId>,
     giving: BTreeMap<StoreId, Giving>,
     receiving: BTreeMap<StoreId, Receiving>,
-    /// Peers whose raft lane owes an acknowledgement, and since when: as `lanes_wait` was last told.
+    /// Peers whose raft lane owes an acknowledgement, and since when: as `set_unacknowledged` was last told.
     unacknowledged: BTreeMap<StoreId, Duration>,
-    hints: BTreeMap<StoreId, (Timestamp, Vec<GivenHint>)>,
+    hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
     /// This store's disk is nearly full, and the peers that said so of theirs last.
     is_full: bool,
     full: BTreeSet<StoreId>,
@@ -234,7 +234,7 @@ impl Liveness {
             match key {
                 MetaKey::Bound => bound = decode_bound(value).map_err(failed)?.bound,
                 MetaKey::Support(peer) => {
-                    let row = decode_row(value).map_err(failed)?;
+                    let row = decode_support(value).map_err(failed)?;
                     giving.insert(*peer, Giving { row, until: Timestamp::ZERO, change: None });
                 }
                 MetaKey::Identity | MetaKey::Boot => {}
@@ -252,7 +252,7 @@ impl Liveness {
             next_bound_at: now.mono + phase,
             synced_at: now.mono,
             fleet_turned_at: now.mono,
-            next_ticket: LogTicket(1),
+            next_ticket: LogWriteSeq(1),
             peers: BTreeSet::new(),
             giving,
             receiving: BTreeMap::new(),
@@ -292,7 +292,7 @@ impl Liveness {
     pub fn view(&self, as_of: Timestamp) -> Arc<SupportView> {
         let given = self.giving.iter().map(|(peer, given)| {
             let until = if given.row.active { given.until } else { Timestamp::ZERO };
-            (*peer, Given { epoch: given.row.epoch, active: given.row.active, until })
+            (*peer, GivenSupport { epoch: given.row.epoch, active: given.row.active, until })
         });
         Arc::new(SupportView {
             as_of,
@@ -307,12 +307,12 @@ impl Liveness {
 
     /// Messages of ranges to these peers have waited for their acknowledgement since then (monotonic); to all others none wait. To be
     /// told before each step that may ask for support.
-    pub fn lanes_wait(&mut self, unacknowledged: BTreeMap<StoreId, Duration>) {
+    pub fn set_unacknowledged(&mut self, unacknowledged: BTreeMap<StoreId, Duration>) {
         self.unacknowledged = unacknowledged;
     }
 
     /// Whether the disk is nearly full: peers hear it with the next heartbeats.
-    pub fn disk_is_full(&mut self, full: bool) {
+    pub fn set_disk_full(&mut self, full: bool) {
         self.is_full = full;
     }
 
@@ -321,7 +321,7 @@ impl Liveness {
         let mut effects = Vec::new();
         match event {
             LivenessEvent::Tick => {}
-            LivenessEvent::FleetTurned => self.fleet_turned_at = now.mono,
+            LivenessEvent::RaftStoreProgressed => self.fleet_turned_at = now.mono,
             LivenessEvent::Peers(peers) => self.peers = peers,
             LivenessEvent::Durable(ticket) => self.durable(ticket, now, &mut effects),
             // 1.3: beyond its durable bound a store neither answers nor decides anything.
@@ -330,7 +330,7 @@ impl Liveness {
                 self.heard(from, sent);
                 self.asked(from, asked, now, &mut effects);
             }
-            LivenessEvent::Message { from, sent, message: LivenessMessage::Reply(reply) } => {
+            LivenessEvent::Message { from, sent, message: LivenessMessage::Response(reply) } => {
                 let first = self.heard(from, sent);
                 self.answered(from, reply, first, now, &mut effects);
             }
@@ -348,7 +348,7 @@ impl Liveness {
         first
     }
 
-    fn write(&mut self, key: MetaKey, value: Bytes, effects: &mut Vec<LivenessEffect>) -> LogTicket {
+    fn write(&mut self, key: MetaKey, value: Bytes, effects: &mut Vec<LivenessEffect>) -> LogWriteSeq {
         let ticket = self.next_ticket;
         self.next_ticket.0 += 1;
         effects.push(LivenessEffect::WriteLog(ticket, vec![LogOp::Meta { key, value }]));
@@ -367,7 +367,7 @@ impl Liveness {
         self.next_bound_at = now.mono + self.config.interval;
     }
 
-    fn durable(&mut self, through: LogTicket, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+    fn durable(&mut self, through: LogWriteSeq, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
         self.synced_at = now.mono;
         let peers: Vec<_> = self.giving.keys().copied().collect();
         for peer in peers {
@@ -384,7 +384,7 @@ impl Liveness {
         }
     }
 
-    fn row_durable(&mut self, peer: StoreId, through: LogTicket, effects: &mut Vec<LivenessEffect>) {
+    fn row_durable(&mut self, peer: StoreId, through: LogWriteSeq, effects: &mut Vec<LivenessEffect>) {
         let Some(given) = self.giving.get_mut(&peer) else { return };
         let Some(change) = given.change.take_if(|change| change.ticket <= through) else { return };
         let before = given.row;
@@ -392,13 +392,18 @@ impl Liveness {
         given.until = if before.epoch == change.row.epoch { given.until.max(change.until) } else { change.until };
         let (epoch, until) = (given.row.epoch, given.until);
         if before.active && before.epoch != epoch {
-            effects.push(LivenessEffect::SupportLeft(peer, before.epoch));
+            effects.push(LivenessEffect::SupportWithdrawn(peer, before.epoch));
         }
         effects.push(LivenessEffect::ViewChanged);
         if change.row.active {
             effects.push(LivenessEffect::Send(
                 peer,
-                LivenessMessage::Reply(HeartbeatReply { epoch, until, wall: Duration::ZERO, asked: Duration::ZERO }),
+                LivenessMessage::Response(HeartbeatResponse {
+                    epoch,
+                    until,
+                    wall: Duration::ZERO,
+                    asked: Duration::ZERO,
+                }),
             ));
         }
     }
@@ -420,7 +425,7 @@ impl Liveness {
         if self.unacknowledged.get(&peer).is_some_and(|since| now.mono.saturating_sub(*since) >= self.config.support) {
             return None;
         }
-        let given = self.giving.iter().map(|(store, given)| GivenHint {
+        let given = self.giving.iter().map(|(store, given)| SupportHint {
             store: *store,
             boot: u32::try_from(given.row.epoch >> 32).unwrap_or(u32::MAX),
             active: given.row.active,
@@ -448,15 +453,15 @@ impl Liveness {
         if hint_changed || full_changed {
             effects.push(LivenessEffect::ViewChanged);
         }
-        let fresh = Row { epoch: 0, active: false, support: asked.support };
+        let fresh = SupportRecord { epoch: 0, active: false, support: asked.support };
         let given = self.giving.entry(from).or_insert(Giving { row: fresh, until: Timestamp::ZERO, change: None });
         if given.change.is_some() {
             // The answer waits for the disk; the next request finds it.
             return;
         }
         let until = if given.row.active { given.until } else { Timestamp::ZERO };
-        let reply = HeartbeatReply { epoch: given.row.epoch, until, wall: Duration::ZERO, asked: asked.asked };
-        let row = LivenessEffect::Send(from, LivenessMessage::Reply(reply));
+        let reply = HeartbeatResponse { epoch: given.row.epoch, until, wall: Duration::ZERO, asked: asked.asked };
+        let row = LivenessEffect::Send(from, LivenessMessage::Response(reply));
         if asked.epoch < given.row.epoch {
             effects.push(row);
             return;
@@ -471,12 +476,12 @@ impl Liveness {
         let renewed = asked.epoch == given.row.epoch && given.row.active && asked.support <= given.row.support;
         if renewed {
             given.until = given.until.max(asked.until);
-            let reply = HeartbeatReply { until: given.until, ..reply };
-            effects.push(LivenessEffect::Send(from, LivenessMessage::Reply(reply)));
+            let reply = HeartbeatResponse { until: given.until, ..reply };
+            effects.push(LivenessEffect::Send(from, LivenessMessage::Response(reply)));
             effects.push(LivenessEffect::ViewChanged);
             return;
         }
-        let row = Row { epoch: asked.epoch, active: true, support: asked.support.max(given.row.support) };
+        let row = SupportRecord { epoch: asked.epoch, active: true, support: asked.support.max(given.row.support) };
         self.change_row(from, row, asked.until, effects);
     }
 
@@ -484,7 +489,7 @@ impl Liveness {
     fn answered(
         &mut self,
         from: StoreId,
-        reply: HeartbeatReply,
+        reply: HeartbeatResponse,
         first: bool,
         now: LivenessNow,
         effects: &mut Vec<LivenessEffect>,
@@ -513,12 +518,17 @@ impl Liveness {
         });
         let over: Vec<_> = over.map(|(peer, given)| (*peer, given.row)).collect();
         for (peer, row) in over {
-            self.change_row(peer, Row { epoch: row.epoch + 1, active: false, ..row }, Timestamp::ZERO, effects);
+            self.change_row(
+                peer,
+                SupportRecord { epoch: row.epoch + 1, active: false, ..row },
+                Timestamp::ZERO,
+                effects,
+            );
         }
     }
 
-    fn change_row(&mut self, peer: StoreId, row: Row, until: Timestamp, effects: &mut Vec<LivenessEffect>) {
-        let ticket = self.write(MetaKey::Support(peer), encode_row(&row), effects);
+    fn change_row(&mut self, peer: StoreId, row: SupportRecord, until: Timestamp, effects: &mut Vec<LivenessEffect>) {
+        let ticket = self.write(MetaKey::Support(peer), encode_support(&row), effects);
         if let Some(given) = self.giving.get_mut(&peer) {
             given.change = Some(Change { ticket, row, until });
         }

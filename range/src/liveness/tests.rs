@@ -27,7 +27,7 @@ struct Store {
     /// How far the wall clock is ahead of the world's, in milliseconds.
     skew_ms: i64,
     disk: BTreeMap<MetaKey, Bytes>,
-    writing: VecDeque<(LogTicket, Vec<LogOp>)>,
+    writing: VecDeque<(LogWriteSeq, Vec<LogOp>)>,
     left: BTreeSet<(StoreId, u64)>,
     fleet_hangs: bool,
     disk_stalls: bool,
@@ -99,7 +99,7 @@ impl World {
             match effect {
                 LivenessEffect::WriteLog(ticket, ops) => node.writing.push_back((ticket, ops)),
                 LivenessEffect::RaiseBound(bound) => node.clock.raise_bound(bound),
-                LivenessEffect::SupportLeft(peer, epoch) => {
+                LivenessEffect::SupportWithdrawn(peer, epoch) => {
                     node.left.insert((peer, epoch));
                 }
                 LivenessEffect::ViewChanged => {}
@@ -108,7 +108,7 @@ impl World {
                     if let LivenessMessage::Heartbeat(asked) = &content {
                         assert!(asked.until <= node.liveness.bound(), "I3: asks beyond its durable bound");
                     }
-                    if let LivenessMessage::Reply(reply) = &content {
+                    if let LivenessMessage::Response(reply) = &content {
                         let left = node.left.contains(&(to, reply.epoch));
                         assert!(!left || reply.until == Timestamp::ZERO, "I1: {store} grants a left epoch to {to}");
                     }
@@ -170,7 +170,7 @@ impl World {
             let all: Vec<_> = self.stores.keys().copied().collect();
             for store in all {
                 if !self.stores[&store].fleet_hangs {
-                    self.step(store, LivenessEvent::FleetTurned);
+                    self.step(store, LivenessEvent::RaftStoreProgressed);
                 }
                 self.step(store, LivenessEvent::Tick);
                 while !self.stores[&store].disk_stalls && !self.stores[&store].writing.is_empty() {
@@ -267,10 +267,10 @@ fn a_store_asks_nobody_over_a_lane_that_carries_no_writes() {
     let mut world = World::new(2);
     world.run(H * 4);
     let unacknowledged = BTreeMap::from([(id(2), world.time)]);
-    world.stores.get_mut(&id(1)).unwrap().liveness.lanes_wait(unacknowledged);
+    world.stores.get_mut(&id(1)).unwrap().liveness.set_unacknowledged(unacknowledged);
     world.run(D * 3);
     assert!(!world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
-    world.stores.get_mut(&id(1)).unwrap().liveness.lanes_wait(BTreeMap::new());
+    world.stores.get_mut(&id(1)).unwrap().liveness.set_unacknowledged(BTreeMap::new());
     world.run(H * 4);
     assert!(world.supported(id(1), id(2)));
 }
@@ -302,7 +302,7 @@ fn a_hint_tells_the_third_whom_a_store_has_left() {
     world.run(2 * D);
     let free = |world: &World| {
         let mut clock = world.stores[&id(3)].clock.clone();
-        world.stores[&id(3)].liveness.view(clock.peek(world.wall(id(3)))).hinted_free(id(2), id(1), 1 << 32)
+        world.stores[&id(3)].liveness.view(clock.peek(world.wall(id(3)))).hinted_withdrawn(id(2), id(1), 1 << 32)
     };
     assert!(!free(&world));
     world.cut.extend([(id(1), id(2)), (id(2), id(1))]);
@@ -312,9 +312,9 @@ fn a_hint_tells_the_third_whom_a_store_has_left() {
 
 #[test]
 fn records_read_back_as_written() {
-    let row = Row { epoch: 3 << 32 | 7, active: true, support: D };
-    assert_eq!(decode_row(&encode_row(&row)), Ok(row));
-    assert!(decode_row(b"").is_err() && decode_bound(b"\x07").is_err());
+    let row = SupportRecord { epoch: 3 << 32 | 7, active: true, support: D };
+    assert_eq!(decode_support(&encode_support(&row)), Ok(row));
+    assert!(decode_support(b"").is_err() && decode_bound(b"\x07").is_err());
 }
 
 /// Loss, delay, reordering, duplication, one-way cuts, stalls, restarts with clocks that jump within the offset.
@@ -345,7 +345,7 @@ fn invariants_hold_in_random_runs() {
                         }
                     }
                 }
-                92..96 => world.step(store, LivenessEvent::FleetTurned),
+                92..96 => world.step(store, LivenessEvent::RaftStoreProgressed),
                 96 => {
                     world.cut.insert((store, id(random.random_range(1..=3))));
                 }

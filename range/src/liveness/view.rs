@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
 
-use super::state::GivenHint;
-use crate::raft::{Given, Support};
+use super::state::SupportHint;
+use crate::raft::{GivenSupport, Support};
 
 /// A picture of store liveness (leases 2.8). An old one is safe: it shows less received and more given support than
 /// there is.
@@ -15,11 +15,11 @@ pub struct SupportView {
     /// The reading at which the picture was taken.
     pub(super) as_of: Timestamp,
     pub(super) bound: Timestamp,
-    pub(super) given: BTreeMap<StoreId, Given>,
+    pub(super) given: BTreeMap<StoreId, GivenSupport>,
     /// Epoch and end of the support that each peer gives.
     pub(super) received: BTreeMap<StoreId, (u64, Timestamp)>,
     /// What each peer last said that it gives, and when.
-    pub(super) hints: BTreeMap<StoreId, (Timestamp, Vec<GivenHint>)>,
+    pub(super) hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
     /// Hints older than this count for nothing.
     pub(super) hint_age_max: Duration,
     /// Peers whose disks are nearly full.
@@ -30,7 +30,7 @@ impl SupportView {
     /// Whether a fleet need not look again: the other picture differs at most in how long support stands that stood
     /// already. That changes with every heartbeat, and a look costs as much as there are ranges.
     #[must_use]
-    pub fn tells_the_same(&self, other: &Self) -> bool {
+    pub fn is_equivalent(&self, other: &Self) -> bool {
         let given = |view: &Self| -> Vec<_> {
             view.given.iter().map(|(store, given)| (*store, given.epoch, given.active)).collect()
         };
@@ -48,7 +48,7 @@ impl SupportView {
 }
 
 impl Support for SupportView {
-    fn given(&self, peer: StoreId) -> Option<Given> {
+    fn given(&self, peer: StoreId) -> Option<GivenSupport> {
         self.given.get(&peer).copied()
     }
 
@@ -64,14 +64,14 @@ impl Support for SupportView {
         self.bound
     }
 
-    fn hinted_free(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool {
+    fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool {
         let Some((when, given)) = self.hints.get(&witness) else { return false };
         let fresh = self.as_of.since(*when) <= self.hint_age_max;
         let boot = u32::try_from(epoch >> 32).unwrap_or(u32::MAX);
         fresh && given.iter().all(|hint| hint.store != of || !hint.active || hint.boot > boot)
     }
 
-    fn full(&self) -> &BTreeSet<StoreId> {
+    fn full_disks(&self) -> &BTreeSet<StoreId> {
         &self.full
     }
 }

@@ -18,11 +18,11 @@ const PATIENCE: Duration = Duration::from_secs(600);
 
 /// Why the clock is not trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Suspicion {
+pub enum SuspendReason {
     /// It moved by so much against the monotonic clock.
     Stepped(Duration),
     /// It differs from a majority of the peers' by at least so much.
-    Off(Duration),
+    Offset(Duration),
 }
 
 /// What the watch says.
@@ -31,14 +31,14 @@ pub enum ClockVerdict {
     /// The clock is trusted.
     Trusted,
     /// The store is suspended.
-    Suspended(Suspicion),
+    Suspended(SuspendReason),
     /// It has been for so long that it should stop.
-    Hopeless(Suspicion),
+    Fatal(SuspendReason),
 }
 
 #[derive(Debug)]
 struct Suspended {
-    why: Suspicion,
+    why: SuspendReason,
     /// Peers that were measured to be close since.
     close: BTreeSet<StoreId>,
     /// Peers that were not, and when they last showed it: silence says nothing about this store's clock.
@@ -73,7 +73,7 @@ impl ClockWatch {
     }
 
     /// Which peers can speak for the time.
-    pub fn peers(&mut self, peers: &BTreeSet<StoreId>) {
+    pub fn set_peers(&mut self, peers: &BTreeSet<StoreId>) {
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
             self.peers.entry(*peer).or_default();
@@ -81,23 +81,29 @@ impl ClockWatch {
     }
 
     /// A look at both clocks, at every turn of the liveness loop.
-    pub fn look(&mut self, wall: Duration, mono: Duration) -> ClockVerdict {
+    pub fn check(&mut self, wall: Duration, mono: Duration) -> ClockVerdict {
         if let Some((last_wall, last_mono)) = self.last.replace((wall, mono)) {
             let expected = last_wall + mono.saturating_sub(last_mono);
             let apart = expected.abs_diff(wall);
             if apart > self.max_offset / 2 {
-                self.suspend(Suspicion::Stepped(apart));
+                self.suspend(SuspendReason::Stepped(apart));
             }
         }
         let off = self.off_majority();
         if off > self.tolerated() {
-            self.suspend(Suspicion::Off(off));
+            self.suspend(SuspendReason::Offset(off));
         }
         self.verdict(mono)
     }
 
     /// A peer answered with its wall clock what it was asked at `asked`, in monotonic time.
-    pub fn answered(&mut self, from: StoreId, asked: Duration, theirs: Duration, (wall, mono): (Duration, Duration)) {
+    pub fn on_response(
+        &mut self,
+        from: StoreId,
+        asked: Duration,
+        theirs: Duration,
+        (wall, mono): (Duration, Duration),
+    ) {
         let tolerated = self.tolerated();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         // Said of another process that was here before, it may lie ahead.
@@ -110,7 +116,7 @@ impl ClockWatch {
         }
         let calm = peer.far_until.is_none_or(|until| mono >= until);
         if let Some(suspended) = &mut self.suspended {
-            let waits = matches!(suspended.why, Suspicion::Off(_)) && !calm;
+            let waits = matches!(suspended.why, SuspendReason::Offset(_)) && !calm;
             if close && !waits {
                 suspended.close.insert(from);
             } else {
@@ -125,7 +131,7 @@ impl ClockWatch {
     }
 
     /// A peer takes nothing of this store, whose time is too far ahead for it, and so will not answer either.
-    pub fn refused(&mut self, by: StoreId, mono: Duration) {
+    pub fn on_rejection(&mut self, by: StoreId, mono: Duration) {
         let Some(peer) = self.peers.get_mut(&by) else { return };
         peer.off = peer.off.max(self.max_offset);
         if let Some(suspended) = &mut self.suspended {
@@ -139,12 +145,12 @@ impl ClockWatch {
         self.max_offset * 4 / 5
     }
 
-    fn suspend(&mut self, why: Suspicion) {
+    fn suspend(&mut self, why: SuspendReason) {
         let fresh = Suspended { why, close: BTreeSet::new(), far: BTreeMap::new(), outvoted: None };
         let suspended = self.suspended.get_or_insert(fresh);
         // What was measured before counts no more for this clock.
         suspended.close.clear();
-        if matches!(why, Suspicion::Stepped(_)) {
+        if matches!(why, SuspendReason::Stepped(_)) {
             suspended.far.clear();
         }
     }
@@ -161,7 +167,7 @@ impl ClockWatch {
         let outvoted = suspended.far.len() * 2 > self.peers.len();
         suspended.outvoted = outvoted.then(|| suspended.outvoted.unwrap_or(mono));
         match suspended.outvoted.is_some_and(|since| mono.saturating_sub(since) >= PATIENCE) {
-            true => ClockVerdict::Hopeless(suspended.why),
+            true => ClockVerdict::Fatal(suspended.why),
             false => ClockVerdict::Suspended(suspended.why),
         }
     }
@@ -190,13 +196,13 @@ mod tests {
 
     fn watch() -> ClockWatch {
         let mut watch = ClockWatch::new(MS * 250);
-        watch.peers(&[2, 3].map(StoreId).into_iter().collect());
+        watch.set_peers(&[2, 3].map(StoreId).into_iter().collect());
         watch
     }
 
     /// A round trip of 2 ms with a peer whose clock shows the time plus `off`.
     fn round(watch: &mut ClockWatch, peer: u64, now: (Duration, Duration), true_wall: Duration) {
-        watch.answered(StoreId(peer), now.1, true_wall + MS, (now.0 + MS * 2, now.1 + MS * 2));
+        watch.on_response(StoreId(peer), now.1, true_wall + MS, (now.0 + MS * 2, now.1 + MS * 2));
     }
 
     #[test]
@@ -204,7 +210,7 @@ mod tests {
         let mut watch = watch();
         for n in 0..100 {
             let (wall, mono) = at(n * 500, n);
-            assert_eq!(watch.look(wall, mono), ClockVerdict::Trusted, "a drift of a millisecond in each interval");
+            assert_eq!(watch.check(wall, mono), ClockVerdict::Trusted, "a drift of a millisecond in each interval");
         }
     }
 
@@ -212,48 +218,48 @@ mod tests {
     fn a_step_suspends_until_a_majority_is_close() {
         for wrong in [400, 10_000] {
             let mut watch = watch();
-            watch.look(at(0, 0).0, at(0, 0).1);
+            watch.check(at(0, 0).0, at(0, 0).1);
             let stepped = at(500, wrong);
-            let verdict = watch.look(stepped.0, stepped.1);
-            assert_eq!(verdict, ClockVerdict::Suspended(Suspicion::Stepped(MS * wrong)));
+            let verdict = watch.check(stepped.0, stepped.1);
+            assert_eq!(verdict, ClockVerdict::Suspended(SuspendReason::Stepped(MS * wrong)));
             // The peers show that the clock is wrong.
             round(&mut watch, 2, stepped, at(500, 0).0);
             round(&mut watch, 3, stepped, at(500, 0).0);
             let later = at(1000, wrong);
-            assert_ne!(watch.look(later.0, later.1), ClockVerdict::Trusted);
+            assert_ne!(watch.check(later.0, later.1), ClockVerdict::Trusted);
             // Set right: another step, and then they agree.
             let right = at(1500, 0);
-            assert_ne!(watch.look(right.0, right.1), ClockVerdict::Trusted);
+            assert_ne!(watch.check(right.0, right.1), ClockVerdict::Trusted);
             // The other peer may be down.
             round(&mut watch, 2, right, right.0);
-            assert_eq!(watch.look(right.0, right.1), ClockVerdict::Trusted);
+            assert_eq!(watch.check(right.0, right.1), ClockVerdict::Trusted);
         }
     }
 
     #[test]
     fn a_step_to_where_the_clock_may_be_costs_a_round_trip() {
         let mut watch = watch();
-        watch.look(at(0, 0).0, at(0, 0).1);
+        watch.check(at(0, 0).0, at(0, 0).1);
         let stepped = at(500, 150);
-        assert_eq!(watch.look(stepped.0, stepped.1), ClockVerdict::Suspended(Suspicion::Stepped(MS * 150)));
+        assert_eq!(watch.check(stepped.0, stepped.1), ClockVerdict::Suspended(SuspendReason::Stepped(MS * 150)));
         for milliseconds in (500..660_000).step_by(1000) {
             let clocks = at(milliseconds, 150);
             round(&mut watch, 2, clocks, at(milliseconds, 0).0);
             round(&mut watch, 3, clocks, at(milliseconds, 0).0);
-            assert_eq!(watch.look(clocks.0 + MS * 2, clocks.1 + MS * 2), ClockVerdict::Trusted);
+            assert_eq!(watch.check(clocks.0 + MS * 2, clocks.1 + MS * 2), ClockVerdict::Trusted);
         }
     }
 
     #[test]
     fn a_machine_that_was_paused_goes_on_after_a_round_trip() {
         let mut watch = watch();
-        watch.look(DAY, Duration::ZERO);
+        watch.check(DAY, Duration::ZERO);
         // The monotonic clock stood still for an hour, and the wall clock did not.
         let (wall, mono) = (DAY + Duration::from_secs(3600), MS * 10);
-        assert_ne!(watch.look(wall, mono), ClockVerdict::Trusted);
+        assert_ne!(watch.check(wall, mono), ClockVerdict::Trusted);
         round(&mut watch, 2, (wall, mono), wall);
         round(&mut watch, 3, (wall, mono), wall);
-        assert_eq!(watch.look(wall, mono), ClockVerdict::Trusted);
+        assert_eq!(watch.check(wall, mono), ClockVerdict::Trusted);
     }
 
     #[test]
@@ -263,10 +269,10 @@ mod tests {
             let clocks = at(milliseconds, 0);
             round(watch, 2, clocks, clocks.0 + MS * ahead);
             round(watch, 3, clocks, clocks.0 + MS * ahead);
-            watch.look(clocks.0 + MS * 2, clocks.1 + MS * 2)
+            watch.check(clocks.0 + MS * 2, clocks.1 + MS * 2)
         };
         assert_eq!(now(&mut watch, 0, 100), ClockVerdict::Trusted);
-        assert!(matches!(now(&mut watch, 500, 230), ClockVerdict::Suspended(Suspicion::Off(_))));
+        assert!(matches!(now(&mut watch, 500, 230), ClockVerdict::Suspended(SuspendReason::Offset(_))));
         assert_ne!(now(&mut watch, 1000, 20), ClockVerdict::Trusted);
         assert_ne!(now(&mut watch, 9000, 20), ClockVerdict::Trusted);
         assert_eq!(now(&mut watch, 11_000, 20), ClockVerdict::Trusted);
@@ -278,24 +284,24 @@ mod tests {
         let clocks = at(0, 0);
         round(&mut watch, 2, clocks, clocks.0 + MS * 5000);
         round(&mut watch, 3, clocks, clocks.0);
-        assert_eq!(watch.look(clocks.0, clocks.1), ClockVerdict::Trusted);
+        assert_eq!(watch.check(clocks.0, clocks.1), ClockVerdict::Trusted);
         let stepped = at(500, 1000);
-        watch.look(stepped.0, stepped.1);
+        watch.check(stepped.0, stepped.1);
         let late = at(700_000, 1000);
         assert!(
-            matches!(watch.look(late.0, late.1), ClockVerdict::Suspended(_)),
+            matches!(watch.check(late.0, late.1), ClockVerdict::Suspended(_)),
             "nobody was there to say that it is wrong"
         );
         let disagree = |watch: &mut ClockWatch, milliseconds| {
             let clocks = at(milliseconds, 1000);
             round(watch, 2, clocks, at(milliseconds, 0).0);
             round(watch, 3, clocks, at(milliseconds, 0).0);
-            watch.look(clocks.0 + MS * 2, clocks.1 + MS * 2)
+            watch.check(clocks.0 + MS * 2, clocks.1 + MS * 2)
         };
         for milliseconds in (700_500..1_300_000).step_by(1000) {
             assert!(matches!(disagree(&mut watch, milliseconds), ClockVerdict::Suspended(_)));
         }
-        assert!(matches!(disagree(&mut watch, 1_301_000), ClockVerdict::Hopeless(Suspicion::Stepped(_))));
+        assert!(matches!(disagree(&mut watch, 1_301_000), ClockVerdict::Fatal(SuspendReason::Stepped(_))));
     }
 
     #[test]
@@ -304,15 +310,15 @@ mod tests {
         let refused = |watch: &mut ClockWatch, milliseconds| {
             // It was so from the start, and so no step is seen.
             let clocks = at(milliseconds, 10_000);
-            [2, 3].map(StoreId).into_iter().for_each(|peer| watch.refused(peer, clocks.1));
-            watch.look(clocks.0, clocks.1)
+            [2, 3].map(StoreId).into_iter().for_each(|peer| watch.on_rejection(peer, clocks.1));
+            watch.check(clocks.0, clocks.1)
         };
         for milliseconds in (0..601_000).step_by(1000) {
-            assert!(matches!(refused(&mut watch, milliseconds), ClockVerdict::Suspended(Suspicion::Off(_))));
+            assert!(matches!(refused(&mut watch, milliseconds), ClockVerdict::Suspended(SuspendReason::Offset(_))));
         }
-        assert!(matches!(refused(&mut watch, 601_000), ClockVerdict::Hopeless(Suspicion::Off(_))));
+        assert!(matches!(refused(&mut watch, 601_000), ClockVerdict::Fatal(SuspendReason::Offset(_))));
         let silence = at(700_000, 10_000);
-        assert!(matches!(watch.look(silence.0, silence.1), ClockVerdict::Suspended(_)));
+        assert!(matches!(watch.check(silence.0, silence.1), ClockVerdict::Suspended(_)));
     }
 
     #[test]
@@ -321,27 +327,27 @@ mod tests {
         for n in 0..20 {
             let (asked, came) = (at(n * 800, 0), at(n * 800 + 1500, 0));
             for peer in [2, 3].map(StoreId) {
-                watch.answered(peer, asked.1, asked.0 + MS * 750, came);
+                watch.on_response(peer, asked.1, asked.0 + MS * 750, came);
             }
-            assert_eq!(watch.look(came.0, came.1), ClockVerdict::Trusted);
+            assert_eq!(watch.check(came.0, came.1), ClockVerdict::Trusted);
         }
     }
 
     #[test]
     fn of_two_stores_neither_is_suspended_since_nobody_says_which_clock_is_wrong() {
         let mut watch = ClockWatch::new(MS * 250);
-        watch.peers(&BTreeSet::from([StoreId(2)]));
+        watch.set_peers(&BTreeSet::from([StoreId(2)]));
         let clocks = at(0, 0);
         round(&mut watch, 2, clocks, clocks.0 + MS * 5000);
-        assert_eq!(watch.look(clocks.0, clocks.1), ClockVerdict::Trusted);
-        watch.refused(StoreId(2), clocks.1);
-        assert_eq!(watch.look(clocks.0, clocks.1), ClockVerdict::Trusted);
+        assert_eq!(watch.check(clocks.0, clocks.1), ClockVerdict::Trusted);
+        watch.on_rejection(StoreId(2), clocks.1);
+        assert_eq!(watch.check(clocks.0, clocks.1), ClockVerdict::Trusted);
     }
 
     #[test]
     fn a_store_alone_has_nobody_to_ask() {
         let mut watch = ClockWatch::new(MS * 250);
-        watch.look(at(0, 0).0, at(0, 0).1);
-        assert_eq!(watch.look(at(500, 9000).0, at(500, 0).1), ClockVerdict::Trusted);
+        watch.check(at(0, 0).0, at(0, 0).1);
+        assert_eq!(watch.check(at(500, 9000).0, at(500, 0).1), ClockVerdict::Trusted);
     }
 }

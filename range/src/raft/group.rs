@@ -14,7 +14,7 @@ use raft::{ProgressState, RawNode, StateRole};
 use super::elections::{Chance, Elections};
 use super::log::LogView;
 use super::support::Ctx;
-use super::types::{AfterEnd, GroupBoot, GroupConfig, LossReason, Peer, Reader, Role, RoleState, SnapshotIn};
+use super::types::{AfterEnd, GroupBoot, GroupConfig, Peer, QuarantineReason, Reader, Role, RoleState, SnapshotIn};
 use crate::util::lazy_box::{ConstDefault, LazyBox};
 use crate::util::max_by_replica::MaxByReplica;
 
@@ -93,7 +93,7 @@ impl ConstDefault for LeaderTerm {
         told: LogIndex(0),
         tells_at_once: false,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 /// What is left of a leadership that ended without having said so in the log.
@@ -111,7 +111,7 @@ pub(super) struct FormerLeader {
 
 impl ConstDefault for FormerLeader {
     const NEW: Self = Self { hold: None, release: None, releases: Vec::new(), stuck: None };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 /// What a group has to know of the applied lease.
@@ -161,7 +161,7 @@ pub struct Group {
     pub(super) store: StoreId,
     pub(super) config: Arc<GroupConfig>,
     pub(super) node: RawNode<LogView>,
-    pub(super) lost: Option<Box<LossReason>>,
+    pub(super) lost: Option<Box<QuarantineReason>>,
     pub(super) initialised: bool,
     /// Where replicas live: from the descriptor, and for an uninitialised replica from whoever wrote to it.
     pub(super) stores: Stores,
@@ -234,9 +234,9 @@ pub(super) fn panic_text(payload: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }
 
-fn check_boot(boot: &GroupBoot<'_>) -> Result<(), LossReason> {
+fn check_boot(boot: &GroupBoot<'_>) -> Result<(), QuarantineReason> {
     let head = &boot.head;
-    let fail = |why: String| Err(LossReason::Contradiction(why));
+    let fail = |why: String| Err(QuarantineReason::Contradiction(why));
     if head.replica != boot.me {
         return fail(format!("the log is of {}, the state of {}", head.replica, boot.me));
     }
@@ -261,7 +261,7 @@ impl Group {
     ///
     /// # Errors
     /// Log and state contradict each other: the replica is lost.
-    pub fn start(boot: &GroupBoot<'_>, config: &Arc<GroupConfig>, reader: Reader) -> Result<Self, LossReason> {
+    pub fn start(boot: &GroupBoot<'_>, config: &Arc<GroupConfig>, reader: Reader) -> Result<Self, QuarantineReason> {
         check_boot(boot)?;
         let head = &boot.head;
         // The library panics if applied lies above commit, and commit need not have been written.
@@ -286,8 +286,8 @@ impl Group {
         }));
         let mut node = match started {
             Ok(Ok(node)) => node,
-            Ok(Err(why)) => return Err(LossReason::Contradiction(why)),
-            Err(payload) => return Err(LossReason::Panic(panic_text(payload.as_ref()))),
+            Ok(Err(why)) => return Err(QuarantineReason::Contradiction(why)),
+            Err(payload) => return Err(QuarantineReason::Panic(panic_text(payload.as_ref()))),
         };
         node.raft.raft_log.store.started();
         let chance = Chance::new(config.seed, boot.range.0, boot.me.0);
@@ -331,7 +331,7 @@ impl Group {
             return R::default();
         }
         let call = || {
-            // `notes_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds messages
+            // `try_defer_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds messages
             // is left to `persisted`, whose caller sends them.
             self.release_while(|ready| !ready.writes && !ready.awaited);
             f(self)
@@ -339,8 +339,8 @@ impl Group {
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(result) => result,
             Err(payload) => {
-                let why = LossReason::Panic(panic_text(payload.as_ref()));
-                self.lose(ctx, why);
+                let why = QuarantineReason::Panic(panic_text(payload.as_ref()));
+                self.quarantine(ctx, why);
                 R::default()
             }
         }
@@ -348,7 +348,7 @@ impl Group {
 
     /// Declares the replica lost. If it may have led, it counts as a former leader with U at the store's bound
     /// (leases 5.11), since its memory is not trusted.
-    pub fn lose(&mut self, ctx: &Ctx<'_>, why: LossReason) {
+    pub fn quarantine(&mut self, ctx: &Ctx<'_>, why: QuarantineReason) {
         if self.lost.is_some() {
             return;
         }
@@ -370,7 +370,7 @@ impl Group {
 
     /// Why it is lost, if it is. A lost group answers nothing more and proposes nothing; it only sends `Release`.
     #[must_use]
-    pub fn lost(&self) -> Option<&LossReason> {
+    pub fn quarantine_reason(&self) -> Option<&QuarantineReason> {
         self.lost.as_deref()
     }
 
@@ -494,7 +494,7 @@ impl Group {
 
     /// When it last heard its leader, in monotonic time; `None` if it leads.
     #[must_use]
-    pub(crate) fn heard_leader(&self) -> Option<Duration> {
+    pub(crate) fn last_leader_contact(&self) -> Option<Duration> {
         (!self.is_leader()).then_some(self.elections.heard)
     }
 
@@ -545,7 +545,7 @@ impl Group {
     /// Nothing is under way in the library or the log: last = persisted = committed = applied, no pending change, no
     /// ready waiting (leases 7.2).
     #[must_use]
-    pub fn at_rest(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         let last = self.last().index;
         self.lost.is_none()
             && self.pending.is_empty()

@@ -24,7 +24,7 @@ pub(crate) fn majority_value(mut values: Vec<Timestamp>) -> Timestamp {
 impl Group {
     /// Whether the promise, durable or not, binds still.
     #[must_use]
-    pub fn promise_is_active(&self, ctx: &Ctx<'_>) -> bool {
+    pub fn lead_support_is_active(&self, ctx: &Ctx<'_>) -> bool {
         self.promise.is_some_and(|promise| {
             let given = ctx.support.given(promise.leader_store);
             given.is_some_and(|given| given.active && given.epoch == promise.epoch)
@@ -69,14 +69,14 @@ impl Group {
     /// A response of the leader's own term told a promise.
     pub(super) fn fortify(&mut self, replica: ReplicaId, term: u64, epoch: u64) {
         if epoch != 0 && self.is_leader() && term == self.node.raft.term {
-            self.tenure.fortified.tell(replica, epoch);
+            self.tenure.fortified.record(replica, epoch);
         }
     }
 
     /// Until when a quorum of the applied configuration keeps its promise to this leader (leases 3.4). Learners do not
     /// count. Raises nothing.
     #[must_use]
-    pub fn quorum_until(&self, ctx: &Ctx<'_>) -> Timestamp {
+    pub fn quorum_support_until(&self, ctx: &Ctx<'_>) -> Timestamp {
         if !self.is_leader() {
             return Timestamp::ZERO;
         }
@@ -102,19 +102,19 @@ impl Group {
     ///
     /// It rises only when asked for. Whoever serves under the lease asks each time, so that the hold of a former leader covers all that
     /// was served.
-    pub fn lease_until(&mut self, ctx: &Ctx<'_>) -> Timestamp {
+    pub fn lead_support_until(&mut self, ctx: &Ctx<'_>) -> Timestamp {
         if !self.is_leader() {
             return Timestamp::ZERO;
         }
         if !self.tenure.frozen {
-            self.tenure.until = self.tenure.until.max(self.quorum_until(ctx));
+            self.tenure.until = self.tenure.until.max(self.quorum_support_until(ctx));
         }
         self.tenure.until
     }
 
     /// Whether a timestamp lies below U. Mostly it lies below what is known of U, which then need not rise.
     pub(crate) fn lease_covers(&mut self, ctx: &Ctx<'_>, timestamp: Timestamp) -> bool {
-        (self.is_leader() && timestamp < self.tenure.until) || timestamp < self.lease_until(ctx)
+        (self.is_leader() && timestamp < self.tenure.until) || timestamp < self.lead_support_until(ctx)
     }
 
     /// Leads, and its LeaseStart is applied here, and it is not ending (leases 3.6).
@@ -135,25 +135,25 @@ impl Group {
 
     /// The promise, durable or on its way to the log.
     #[must_use]
-    pub const fn promise(&self) -> Option<LeadSupport> {
+    pub const fn lead_support(&self) -> Option<LeadSupport> {
         self.promise
     }
 
     /// Whether the durable promise is active and binds to the present leader in the present term (leases 7.2).
     #[must_use]
-    pub fn follows_by_promise(&self, ctx: &Ctx<'_>) -> bool {
+    pub fn supports_current_leader(&self, ctx: &Ctx<'_>) -> bool {
         let raft = &self.node.raft;
         let leader = ReplicaId(raft.leader_id);
         self.lost.is_none()
             && raft.state == StateRole::Follower
             && leader.0 != INVALID_ID
             && self.promised_to(leader, raft.term) != 0
-            && self.promise_is_active(ctx)
+            && self.lead_support_is_active(ctx)
     }
 
     /// The epoch that a replica's promise of this term names (leases 3.3); 0 without one.
     #[must_use]
-    pub fn fortified(&self, replica: ReplicaId) -> u64 {
+    pub fn lead_epoch_of(&self, replica: ReplicaId) -> u64 {
         let known = self.tenure.fortified.get(replica).filter(|_| self.is_leader());
         known.unwrap_or_default()
     }
@@ -161,7 +161,7 @@ impl Group {
     /// Whether a replica's promise counts in this term.
     #[must_use]
     pub fn is_fortified(&self, replica: ReplicaId) -> bool {
-        self.fortified(replica) != 0
+        self.lead_epoch_of(replica) != 0
     }
 
     /// Keeps term and vote, and clears the library's own vote refusal, which on an unticked follower would last for
@@ -227,7 +227,7 @@ impl Group {
 
     /// Nothing is held or released any more for a leadership of before.
     fn former_is_over(&mut self) {
-        if let Some(former) = self.former.changed() {
+        if let Some(former) = self.former.allocated_mut() {
             (former.hold, former.release) = (None, None);
         }
     }

@@ -31,9 +31,9 @@ pub(crate) mod wire;
 
 pub use group::Group;
 pub(crate) use lease::majority_value;
-pub(crate) use propose::NEAR;
-pub use support::{Ctx, Given, Support};
+pub(crate) use propose::CAUGHT_UP_LAG;
+pub use support::{Ctx, GivenSupport, Support};
 pub use types::{
-    AfterEnd, GroupBoot, GroupConfig, GroupReady, LogRead, LossReason, Peer, Reader, Refused, Role, RoleState, Sends,
-    SnapshotIn,
+    AfterEnd, GroupBoot, GroupConfig, GroupReady, LogRead, Outbox, Peer, ProposeError, QuarantineReason, Reader, Role,
+    RoleState, SnapshotIn,
 };

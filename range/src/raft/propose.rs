@@ -9,17 +9,17 @@ use raft::{Changer, INVALID_ID, ProgressState, SnapshotStatus, StateRole, Storag
 
 use super::group::Group;
 use super::support::Ctx;
-use super::types::{AfterEnd, Refused};
+use super::types::{AfterEnd, ProposeError};
 use super::wire;
 use crate::message::Envelope;
 
 /// Who lacks no more entries is near the end of the log, and may soon lead (leases 5.3) or vote: more than many writers keep on their
 /// way to a replica that is some milliseconds away. Nothing is added behind EndLease, so that the next leader soon has all.
-pub(crate) const NEAR: u64 = 1024;
+pub(crate) const CAUGHT_UP_LAG: u64 = 1024;
 
 impl Group {
     /// Appends one entry; its position is known at once, because nothing else runs in between.
-    fn append(&mut self, ctx: &Ctx<'_>, kind: EntryType, data: Bytes, context: Bytes) -> Result<LogPos, Refused> {
+    fn append(&mut self, ctx: &Ctx<'_>, kind: EntryType, data: Bytes, context: Bytes) -> Result<LogPos, ProposeError> {
         let appended = self.guard(ctx, |group| {
             let before = group.node.raft.raft_log.last_index();
             let mut entry = Entry::default();
@@ -35,21 +35,21 @@ impl Group {
             let after = group.node.raft.raft_log.last_index();
             (result.is_ok() && after == before + 1).then(|| LogPos { index: LogIndex(after), term: group.term_now() })
         });
-        appended.ok_or(if self.lost.is_some() { Refused::Lost } else { Refused::Full })
+        appended.ok_or(if self.lost.is_some() { ProposeError::Quarantined } else { ProposeError::Full })
     }
 
-    fn check_leads(&self) -> Result<(), Refused> {
+    fn check_leads(&self) -> Result<(), ProposeError> {
         match (&self.lost, self.node.raft.state) {
-            (Some(_), _) => Err(Refused::Lost),
+            (Some(_), _) => Err(ProposeError::Quarantined),
             // The library would forward to the leader.
-            (None, role) if role != StateRole::Leader => Err(Refused::NotLeader),
+            (None, role) if role != StateRole::Leader => Err(ProposeError::NotLeader),
             _ => Ok(()),
         }
     }
 
-    fn check_usable(&self) -> Result<(), Refused> {
+    fn check_usable(&self) -> Result<(), ProposeError> {
         self.check_leads()?;
-        if self.usable() { Ok(()) } else { Err(Refused::NotUsable) }
+        if self.usable() { Ok(()) } else { Err(ProposeError::NotUsable) }
     }
 
     /// The leader observed its election and has not proposed LeaseStart in this term: do it before anything else.
@@ -62,10 +62,10 @@ impl Group {
     ///
     /// # Errors
     /// Nothing was appended.
-    pub fn propose_lease_start(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, Refused> {
+    pub fn propose_lease_start(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
         self.check_leads()?;
         if self.tenure.start_proposed {
-            return Err(Refused::NotUsable);
+            return Err(ProposeError::NotUsable);
         }
         let at = self.append(ctx, EntryType::EntryNormal, data, Bytes::new())?;
         self.tenure.start_proposed = true;
@@ -73,7 +73,7 @@ impl Group {
     }
 
     /// Tells followers of a commit when it happens, instead of with the next heartbeat.
-    pub fn tell_commits_at_once(&mut self, at_once: bool) {
+    pub fn set_eager_commit_broadcast(&mut self, at_once: bool) {
         self.node.skip_bcast_commit(!at_once);
         // Followers come by here, too, and have no tenure: writing the same again would make one.
         if self.tenure.tells_at_once != at_once {
@@ -85,18 +85,18 @@ impl Group {
     ///
     /// # Errors
     /// Nothing was appended.
-    pub fn propose(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, Refused> {
+    pub fn propose(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
         self.check_usable()?;
         self.append(ctx, EntryType::EntryNormal, data, Bytes::new())
     }
 
     /// Whether a replica holds this leader's log, or what it lacks is on its way.
     #[must_use]
-    pub fn is_near(&self, replica: ReplicaId) -> bool {
+    pub fn is_nearly_caught_up(&self, replica: ReplicaId) -> bool {
         let (last, truncated) = (self.last().index.0, self.truncated().index.0);
         // After a lost message, or a snapshot, it is probed until it confirms something new, although it may have everything.
         self.node.raft.prs().get(replica.0).is_some_and(|progress| match progress.state {
-            ProgressState::Replicate => progress.matched + NEAR >= last && progress.matched >= truncated,
+            ProgressState::Replicate => progress.matched + CAUGHT_UP_LAG >= last && progress.matched >= truncated,
             ProgressState::Probe => progress.matched == last,
             ProgressState::Snapshot => false,
         })
@@ -107,27 +107,27 @@ impl Group {
     ///
     /// # Errors
     /// It is not.
-    pub fn can_transfer(&self, ctx: &Ctx<'_>, to: ReplicaId) -> Result<(), Refused> {
+    pub fn can_transfer(&self, ctx: &Ctx<'_>, to: ReplicaId) -> Result<(), ProposeError> {
         self.check_usable()?;
         if self.has_pending_conf() {
-            return Err(Refused::PendingConf);
+            return Err(ProposeError::PendingConf);
         }
         let conf = self.conf();
         // Half-way through a change only a leader that is itself demoted hands over: another one finishes it first.
         let due = conf.voters_outgoing.is_empty() || !conf.voters.contains(&self.me.0);
         let voter = conf.voters.contains(&to.0) && due && to != self.me;
-        let alive = |store| ctx.support.is_supported_by(store) && ctx.support.gives_to(store);
-        let fit = voter && self.is_near(to) && self.stores.get(to).is_some_and(alive);
-        if fit { Ok(()) } else { Err(Refused::UnfitTarget) }
+        let alive = |store| ctx.support.is_supported_by(store) && ctx.support.supports(store);
+        let fit = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(alive);
+        if fit { Ok(()) } else { Err(ProposeError::IneligibleTransferee) }
     }
 
     /// Proposes EndLease: from its success on the term serves nothing more, and U stands still. When it was applied
     /// here (`note_applied_lease`) the group does what `then` says (leases 5.3, 5.4). Fail pending read-index reads, and
-    /// put U's floor into the command, before this call: `lease_until` no longer moves after it.
+    /// put U's floor into the command, before this call: `lead_support_until` no longer moves after it.
     ///
     /// # Errors
     /// Nothing was appended, the term goes on.
-    pub fn propose_end(&mut self, ctx: &Ctx<'_>, data: Bytes, then: AfterEnd) -> Result<LogPos, Refused> {
+    pub fn propose_end(&mut self, ctx: &Ctx<'_>, data: Bytes, then: AfterEnd) -> Result<LogPos, ProposeError> {
         self.check_usable()?;
         if let AfterEnd::Transfer(to) = then {
             self.can_transfer(ctx, to)?;
@@ -141,22 +141,22 @@ impl Group {
     }
 
     /// The configuration that a change leads to, if it fits and keeps this leader a voter.
-    fn check_change(&self, change: &ConfChangeV2) -> Result<(), Refused> {
+    fn check_change(&self, change: &ConfChangeV2) -> Result<(), ProposeError> {
         let mut changer = Changer::new(self.node.raft.prs());
         let next = if change.leave_joint() {
             changer.leave_joint()
         } else if let Some(auto_leave) = change.enter_joint() {
             // An automatic leave may be missed when leadership moves (etcd#12136).
             if auto_leave {
-                return Err(Refused::BadConf);
+                return Err(ProposeError::BadConf);
             }
             changer.enter_joint(false, &change.changes)
         } else {
             changer.simple(&change.changes)
         };
-        let (next, _) = next.map_err(|_| Refused::BadConf)?;
+        let (next, _) = next.map_err(|_| ProposeError::BadConf)?;
         // A removed leader would not step down (raft-rs#584): it hands over first (leases 5.6).
-        if next.to_conf_state().voters.contains(&self.me.0) { Ok(()) } else { Err(Refused::BadConf) }
+        if next.to_conf_state().voters.contains(&self.me.0) { Ok(()) } else { Err(ProposeError::BadConf) }
     }
 
     /// Proposes a membership change; `data` goes into the entry's context. The library replaces a change it does not
@@ -170,17 +170,17 @@ impl Group {
         ctx: &Ctx<'_>,
         change: &ConfChangeV2,
         data: Bytes,
-    ) -> Result<LogPos, Refused> {
+    ) -> Result<LogPos, ProposeError> {
         self.check_usable()?;
         if self.has_pending_conf() {
-            return Err(Refused::PendingConf);
+            return Err(ProposeError::PendingConf);
         }
         self.check_change(change)?;
         // Configurations two steps apart need not share a quorum (leases 5.5).
-        if self.quorum_until(ctx) < self.lease_until(ctx) {
-            return Err(Refused::Unsupported);
+        if self.quorum_support_until(ctx) < self.lead_support_until(ctx) {
+            return Err(ProposeError::Unsupported);
         }
-        let bytes = change.write_to_bytes().map_err(|_| Refused::BadConf)?;
+        let bytes = change.write_to_bytes().map_err(|_| ProposeError::BadConf)?;
         self.append(ctx, EntryType::EntryConfChangeV2, bytes.into(), data)
     }
 
@@ -206,11 +206,11 @@ impl Group {
     ///
     /// # Errors
     /// Not a usable leader.
-    pub fn read_index(&mut self, ctx: &Ctx<'_>, id: u64) -> Result<(), Refused> {
+    pub fn read_index(&mut self, ctx: &Ctx<'_>, id: u64) -> Result<(), ProposeError> {
         self.check_usable()?;
         // The library drops a read silently before its term has committed (raft-rs#569).
         if !self.node.raft.commit_to_current_term() {
-            return Err(Refused::NotUsable);
+            return Err(ProposeError::NotUsable);
         }
         self.guard(ctx, |group| {
             group.node.read_index(id.to_be_bytes().to_vec());
@@ -234,7 +234,7 @@ impl Group {
         (message.from, message.to, message.term) = (self.me.0, to.0, self.node.raft.term);
         message.set_snapshot(snapshot);
         let message = wire::write(message);
-        Some((at, Envelope { range: self.range, from: self.me, to, promised: 0, message }))
+        Some((at, Envelope { range: self.range, from: self.me, to, lead_epoch: 0, message }))
     }
 
     /// A wanted snapshot was sent or given up. Must follow every entry of `wants_snapshot`.

@@ -9,7 +9,7 @@ use raft::{Ready, StateRole};
 use super::group::{Group, Pending, Restoring};
 use super::log::to_log;
 use super::support::Ctx;
-use super::types::{GroupReady, Sends, SnapshotIn};
+use super::types::{GroupReady, Outbox, SnapshotIn};
 use super::wire;
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
@@ -25,17 +25,18 @@ impl Group {
 
     /// Whether `ready` has something to tell.
     #[must_use]
-    pub fn has_news(&self) -> bool {
+    pub fn has_output(&self) -> bool {
         self.has_ready() || !self.former.releases.is_empty() || self.wants_catch_up || self.role() != self.reported
     }
 
     /// What is to be done now; `None` if nothing. Carry it out before the next call, and ask again until `None`.
     pub fn ready(&mut self, ctx: &Ctx<'_>) -> Option<GroupReady> {
-        if !self.has_news() {
+        if !self.has_output() {
             return None;
         }
         let mut out = if self.has_ready() { self.guard(ctx, Self::take_ready) } else { GroupReady::default() };
-        out.releases = self.former.changed().map(|former| std::mem::take(&mut former.releases)).unwrap_or_default();
+        out.releases =
+            self.former.allocated_mut().map(|former| std::mem::take(&mut former.releases)).unwrap_or_default();
         out.wants_catch_up = std::mem::take(&mut self.wants_catch_up);
         // It may just have been lost.
         let role = self.role();
@@ -144,7 +145,7 @@ impl Group {
     }
 
     /// The log ops of this ready, and of all before, are durable. Returns what waited for it; then ask `ready` again.
-    pub fn persisted(&mut self, ctx: &Ctx<'_>, number: u64) -> Sends {
+    pub fn persisted(&mut self, ctx: &Ctx<'_>, number: u64) -> Outbox {
         self.guard(ctx, |group| {
             let sends = group.release_pending(number);
             group.observe(ctx);
@@ -154,7 +155,7 @@ impl Group {
 
     /// The same, if nothing follows from it: it is noted, and the library hears of it before the next call, when the group's memory is at
     /// hand anyway. Says whether that was so.
-    pub(crate) fn notes_persisted(&mut self, number: u64) -> bool {
+    pub(crate) fn try_defer_persisted(&mut self, number: u64) -> bool {
         let quiet = !self.awaits_log();
         if quiet {
             self.pending.iter_mut().filter(|ready| ready.number <= number).for_each(|ready| ready.writes = false);
@@ -162,13 +163,13 @@ impl Group {
         quiet
     }
 
-    fn release_pending(&mut self, number: u64) -> Sends {
+    fn release_pending(&mut self, number: u64) -> Outbox {
         self.release_while(|ready| !ready.writes || ready.number <= number)
     }
 
     /// Reports the oldest readies to raft-rs as durable, for as long as `due` accepts them. Returns their held messages.
-    pub(super) fn release_while(&mut self, due: impl Fn(&Pending) -> bool) -> Sends {
-        let mut sends = Sends::default();
+    pub(super) fn release_while(&mut self, due: impl Fn(&Pending) -> bool) -> Outbox {
+        let mut sends = Outbox::default();
         let (mut reached, mut restored) = (None, None);
         while let Some(front) = self.pending.front() {
             if !due(front) {
@@ -236,7 +237,7 @@ impl Group {
     }
 
     /// Frees all that is durable and applied: followers that lack it are served from the log.
-    pub(crate) fn shed(&mut self) {
+    pub(crate) fn evict_cache(&mut self) {
         let log = &mut self.node.raft.raft_log;
         let settled = log.persisted.min(log.store.applied.index.0);
         log.store.evict(settled, settled, 0);
@@ -267,8 +268,8 @@ impl Group {
     }
 
     /// Puts the library's messages into envelopes, beats and snapshot requests.
-    fn sends(&mut self, messages: Vec<Message>) -> Sends {
-        let mut sends = Sends::default();
+    fn sends(&mut self, messages: Vec<Message>) -> Outbox {
+        let mut sends = Outbox::default();
         for mut message in messages {
             if message.get_msg_type() == MessageType::MsgAppend {
                 message.commit = message.commit.min(self.told(&message).0);
@@ -279,16 +280,18 @@ impl Group {
             match message.get_msg_type() {
                 // The library forwards what a follower was asked; we never ask a follower.
                 MessageType::MsgPropose | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {}
-                MessageType::MsgHeartbeat if plain => sends.beats.push((store, self.beat(&message))),
+                MessageType::MsgHeartbeat if plain => sends.heartbeats.push((store, self.beat(&message))),
                 MessageType::MsgHeartbeatResponse if plain => {
-                    sends.beat_replies.push((store, self.beat_reply(&message)));
+                    sends.heartbeat_responses.push((store, self.beat_reply(&message)));
                 }
                 MessageType::MsgSnapshot => sends.wants_snapshot.push((to, store)),
                 kind => {
                     let responds = matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse);
-                    let promised = if responds { self.promised_to(to, message.term) } else { 0 };
+                    let lead_epoch = if responds { self.promised_to(to, message.term) } else { 0 };
                     let message = wire::write(message);
-                    sends.messages.push((store, Envelope { range: self.range, from: self.me, to, promised, message }));
+                    sends
+                        .messages
+                        .push((store, Envelope { range: self.range, from: self.me, to, lead_epoch, message }));
                 }
             }
         }
@@ -315,8 +318,8 @@ impl Group {
             term: Term(message.term),
             commit: LogIndex(message.commit),
             applied: self.applied().index,
-            sum: 0,
-            promised: self.promised_to(ReplicaId(message.to), message.term),
+            checksum: 0,
+            lead_epoch: self.promised_to(ReplicaId(message.to), message.term),
             asleep: false,
         }
     }

@@ -8,7 +8,7 @@ use raft::{INVALID_ID, StateRole};
 use super::filter::{Verdict, View, always_passes};
 use super::group::Group;
 use super::support::Ctx;
-use super::types::LossReason;
+use super::types::QuarantineReason;
 use super::wire;
 use crate::codec::entry::verify;
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
@@ -53,13 +53,13 @@ impl Group {
                 return;
             }
             if expected && is_continuous(&message) && message.from == envelope.from.0 && message.to == envelope.to.0 {
-                group.take(ctx, from, message, envelope.promised);
+                group.take(ctx, from, message, envelope.lead_epoch);
             }
         });
     }
 
     /// Takes a leader's heartbeat.
-    pub fn receive_beat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &RaftHeartbeat) {
+    pub fn receive_heartbeat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &RaftHeartbeat) {
         if beat.range != self.range || beat.to != self.me {
             return;
         }
@@ -71,7 +71,7 @@ impl Group {
     }
 
     /// Takes a follower's answer.
-    pub fn receive_beat_reply(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
+    pub fn receive_heartbeat_response(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
         if reply.range != self.range || reply.to != self.me {
             return;
         }
@@ -79,7 +79,7 @@ impl Group {
         message.set_msg_type(MessageType::MsgHeartbeatResponse);
         (message.from, message.to, message.term) = (reply.from.0, reply.to.0, reply.term.0);
         (message.commit, message.context) = (reply.commit.0, Bytes::new());
-        self.guard(ctx, |group| group.take(ctx, from, message, reply.promised));
+        self.guard(ctx, |group| group.take(ctx, from, message, reply.lead_epoch));
     }
 
     /// Takes a former leader's word that it is over (leases 5.2): the promise to it falls.
@@ -99,7 +99,7 @@ impl Group {
 
     fn filter_view(&mut self, ctx: &Ctx<'_>) -> View {
         let leads = self.is_leader();
-        let until = self.lease_until(ctx);
+        let until = self.lead_support_until(ctx);
         // An applied end binds the one that led as little as its followers (leases 3.7).
         let ended = self.lease.ended_in(self.term_now());
         let raft = &self.node.raft;
@@ -113,7 +113,7 @@ impl Group {
             last: raft.raft_log.last_index(),
             now: ctx.now,
             promise: self.promise,
-            promise_active: self.promise_is_active(ctx),
+            promise_active: self.lead_support_is_active(ctx),
             hold: if leads { (!ended).then_some((self.tenure.term, until)) } else { self.former.hold },
             leader_heard: self.elections.heard_unpromised && !silent,
             leased_leader: leads && !ended && ctx.now < until,
@@ -129,7 +129,7 @@ impl Group {
             Verdict::CatchUp => self.wants_catch_up |= !self.tenure.ending,
             Verdict::LostTail { commit } => {
                 let last = self.last().index;
-                self.lose(ctx, LossReason::LostTail { commit, last });
+                self.quarantine(ctx, QuarantineReason::LostTail { commit, last });
             }
             Verdict::Step { forget } => {
                 if forget {
@@ -155,7 +155,7 @@ impl Group {
         let accepted = raft.state == StateRole::Follower && raft.leader_id == sender && raft.term == term;
         if matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot) && accepted {
             self.promise_to_leader(ctx, from);
-            let promised = self.promise_is_active(ctx);
+            let promised = self.lead_support_is_active(ctx);
             self.elections.leader_spoke(ctx.mono, self.config.support_duration, promised);
         }
     }

@@ -10,7 +10,7 @@ use flotilla_types::{StoreId, Timestamp};
 
 /// Support that this store gives a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Given {
+pub struct GivenSupport {
     /// In which epoch.
     pub epoch: u64,
     /// Whether it still stands. Invariant: shown `false` only after leaving was durable (leases 2.5).
@@ -22,9 +22,9 @@ pub struct Given {
 /// Store liveness as a group reads it.
 pub trait Support {
     /// What this store gives `peer`; `None` if it never gave anything.
-    fn given(&self, peer: StoreId) -> Option<Given>;
+    fn given(&self, peer: StoreId) -> Option<GivenSupport>;
     /// Whether this store supports `peer` at this moment.
-    fn gives_to(&self, peer: StoreId) -> bool {
+    fn supports(&self, peer: StoreId) -> bool {
         self.given(peer).is_some_and(|given| given.active)
     }
     /// Until when `peer` supports this store in `epoch`; zero if its present epoch is another one (leases 3.4).
@@ -35,9 +35,9 @@ pub trait Support {
     fn own_bound(&self) -> Timestamp;
     /// Whether `witness` says that it gives `of` nothing in `epoch` any more (leases 2.9). A hint paces elections and
     /// decides nothing.
-    fn hinted_free(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
+    fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
     /// Peers whose disks are nearly full, as they said last.
-    fn full(&self) -> &BTreeSet<StoreId>;
+    fn full_disks(&self) -> &BTreeSet<StoreId>;
 }
 
 /// The world of one call into a group, as values.

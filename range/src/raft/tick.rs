@@ -110,7 +110,7 @@ impl Group {
     }
 
     fn is_blocked(&self, ctx: &Ctx<'_>) -> bool {
-        self.promise_is_active(ctx) || self.former.hold.is_some_and(|(_, until)| ctx.now < until)
+        self.lead_support_is_active(ctx) || self.former.hold.is_some_and(|(_, until)| ctx.now < until)
     }
 
     /// Whether the chosen voters are a majority of each configuration.
@@ -133,7 +133,7 @@ impl Group {
 
     /// Leases 4, campaigning. The library checks pending configuration changes itself.
     fn campaign(&mut self, ctx: &Ctx<'_>) {
-        if !self.promotable() || self.promise_is_active(ctx) {
+        if !self.promotable() || self.lead_support_is_active(ctx) {
             self.elections.campaign_at = None;
             return;
         }
@@ -169,7 +169,7 @@ impl Group {
     }
 
     /// This store durably left its support of a peer's epoch: a promise that rests on it is void.
-    pub fn support_left(&mut self, ctx: &Ctx<'_>, peer: StoreId, epoch: u64) {
+    pub fn support_withdrawn(&mut self, ctx: &Ctx<'_>, peer: StoreId, epoch: u64) {
         self.guard(ctx, |group| {
             let Some(promise) = group.promise else { return };
             if promise.leader_store != peer || promise.epoch > epoch {
@@ -196,7 +196,7 @@ impl Group {
     fn plan_if_winnable(&mut self, ctx: &Ctx<'_>, left: &LeadSupport) {
         let free = |id| {
             let store = self.stores.get(id);
-            let hinted = |store| ctx.support.hinted_free(store, left.leader_store, left.epoch);
+            let hinted = |store| ctx.support.hinted_withdrawn(store, left.leader_store, left.epoch);
             id == self.me || store.is_some_and(hinted)
         };
         if self.is_quorum(free) {
@@ -210,7 +210,7 @@ impl Group {
         if !self.promotable() || self.is_leader() || self.is_blocked(ctx) {
             return;
         }
-        let live = |id: &ReplicaId| self.stores.get(*id).is_some_and(|store| ctx.support.gives_to(store));
+        let live = |id: &ReplicaId| self.stores.get(*id).is_some_and(|store| ctx.support.supports(store));
         let voters = self.voters();
         let before = voters.range(..self.me).filter(|id| **id != over && live(id)).count();
         let rank = u32::try_from(before).unwrap_or(u32::MAX);
@@ -227,7 +227,7 @@ impl Group {
                 group.tenure.oldest = None;
                 return;
             }
-            if !group.promise_is_active(ctx) {
+            if !group.lead_support_is_active(ctx) {
                 group.forget(ctx);
                 // Also if it has no vote: after a start its log may give it one in this very turn.
                 if group.elections.campaign_at.is_none() {

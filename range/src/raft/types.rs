@@ -100,7 +100,7 @@ pub struct GroupBoot<'a> {
 
 /// Why a replica is out of order. It then helps nobody and waits to be replaced under a new id.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum LossReason {
+pub enum QuarantineReason {
     /// The log and the state contradict each other.
     #[error("log and state do not fit: {0}")]
     Contradiction(String),
@@ -125,7 +125,7 @@ pub enum LossReason {
 
 /// Why a group did not take a proposal. Nothing was appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum Refused {
+pub enum ProposeError {
     /// Not the leader.
     #[error("this replica does not lead")]
     NotLeader,
@@ -146,10 +146,10 @@ pub enum Refused {
     Unsupported,
     /// The target of a transfer is not fit (leases 5.3).
     #[error("the target is not fit to lead")]
-    UnfitTarget,
+    IneligibleTransferee,
     /// The replica is lost.
     #[error("the replica is lost")]
-    Lost,
+    Quarantined,
 }
 
 /// What to do when an `EndLease` was applied here.
@@ -197,32 +197,32 @@ pub struct SnapshotIn {
 
 /// What may leave the store now.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub struct Sends {
+pub struct Outbox {
     /// On the raft lane.
     pub messages: Vec<(StoreId, Envelope)>,
     /// To pack, one message per store (leases 7.1). `sleep_at` and `keep_from` are zero: the fleet fills them in.
-    pub beats: Vec<(StoreId, RaftHeartbeat)>,
+    pub heartbeats: Vec<(StoreId, RaftHeartbeat)>,
     /// To pack likewise. `sum` and `asleep` are the fleet's to fill in.
-    pub beat_replies: Vec<(StoreId, RaftHeartbeatResponse)>,
+    pub heartbeat_responses: Vec<(StoreId, RaftHeartbeatResponse)>,
     /// These replicas need a snapshot: build one from applied state, its envelope by `Group::snapshot_envelope`, and
     /// call `Group::report_snapshot` whatever happens.
     pub wants_snapshot: Vec<(ReplicaId, StoreId)>,
 }
 
-impl Sends {
+impl Outbox {
     /// Nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
-            && self.beats.is_empty()
-            && self.beat_replies.is_empty()
+            && self.heartbeats.is_empty()
+            && self.heartbeat_responses.is_empty()
             && self.wants_snapshot.is_empty()
     }
 
     pub(crate) fn append(&mut self, mut other: Self) {
         self.messages.append(&mut other.messages);
-        self.beats.append(&mut other.beats);
-        self.beat_replies.append(&mut other.beat_replies);
+        self.heartbeats.append(&mut other.heartbeats);
+        self.heartbeat_responses.append(&mut other.heartbeat_responses);
         self.wants_snapshot.append(&mut other.wants_snapshot);
     }
 }
@@ -235,7 +235,7 @@ pub struct GroupReady {
     /// What to write to the log, in one batch.
     pub log_ops: Vec<LogOp>,
     /// To send at once.
-    pub sends: Sends,
+    pub sends: Outbox,
     /// To send as soon as `log_ops` are durable, without asking the group again.
     pub acks: Vec<(StoreId, Envelope)>,
     /// `PeerMessage::Release` of the named term to these stores (leases 5.2).

@@ -35,7 +35,7 @@ impl RaftStore {
     /// Whose disk is nearly full, if a range that is led here has no living majority without such disks. Followers write as much as
     /// their leader, and a process without any room ends: who leads makes no difference.
     fn needs_full_disk(&self, ctx: &Ctx<'_>, range: RangeId) -> Option<StoreId> {
-        let (own, peers) = (self.config.store, ctx.support.full());
+        let (own, peers) = (self.config.store, ctx.support.full_disks());
         // Of a range that is led elsewhere the caller has to learn that.
         if (!self.disk_full && peers.is_empty()) || !self.leaders.contains(&range) {
             return None;
@@ -44,7 +44,7 @@ impl RaftStore {
             true => self.disk_full,
             false => peers.contains(&replica.store),
         };
-        let lives = |store: StoreId| store == own || ctx.support.gives_to(store);
+        let lives = |store: StoreId| store == own || ctx.support.supports(store);
         let descriptor = &self.replicas.get(&range)?.state.descriptor;
         if descriptor.is_quorum(|replica| !is_full(replica) && lives(replica.store)) {
             return None;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_types::RangeId;
 
-use crate::util::hash::ByRange;
+use crate::util::hash::RangeMap;
 
 /// Bytes of entries that all groups of a store keep.
 const BUDGET: usize = 256 << 20;
@@ -18,7 +18,7 @@ const GRAIN: usize = 4 << 10;
 pub(crate) struct CacheBudget {
     total: usize,
     sizes: BTreeSet<(usize, RangeId)>,
-    of: ByRange<usize>,
+    of: RangeMap<usize>,
 }
 
 impl CacheBudget {

@@ -16,7 +16,7 @@ use super::RaftStore;
 use crate::event::Effect;
 use crate::iteration::IterationOutput;
 use crate::message::PeerMessage;
-use crate::raft::{Ctx, LossReason};
+use crate::raft::{Ctx, QuarantineReason};
 use crate::raftstore::flush::PostFlushAction;
 use crate::replica::ORPHANED;
 
@@ -33,15 +33,15 @@ impl RaftStore {
             // The files would come back after the batch. Whoever proves it will prove it again.
             return;
         }
-        if let Some(arrival) = self.incoming.give_up(range) {
+        if let Some(arrival) = self.incoming.cancel(range) {
             turn.effects.push(Effect::Discard { files: arrival.files });
         }
         let Some(mut replica) = self.replicas.remove(&range) else { return };
         self.sleepers.woke(range);
         self.awake.remove(&range);
         self.leaders.remove(&range);
-        let damaged = replica.group.lost().is_some();
-        replica.group.lose(ctx, LossReason::Removed);
+        let damaged = replica.group.quarantine_reason().is_some();
+        replica.group.quarantine(ctx, QuarantineReason::Removed);
         replica.role_changed(ctx, replica.group.role(), &mut turn.effects);
         replica.give_up_waits(&mut turn.effects);
         if self.peers.count(&replica.state.descriptor.replicas, &[]) {
@@ -85,7 +85,7 @@ impl RaftStore {
             if let Some(lost) = self.lost.remove(&range) {
                 self.bury(&lost.descriptor, next, true, turn);
             }
-        } else if self.uninit.get(&range).is_some_and(|uninit| uninit.me < next) && !self.incoming.is_arriving(range) {
+        } else if self.uninit.get(&range).is_some_and(|uninit| uninit.me < next) && !self.incoming.is_receiving(range) {
             // It holds nothing and has promised nothing.
             self.uninit.remove(&range);
             turn.batch.put(keys::tombstone(range), encode_replica_id(next));
@@ -139,7 +139,7 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(&range) else { return };
         if replica.asks_at().is_some_and(|at| ctx.mono >= at) {
             replica.asked = ctx.mono;
-            if replica.slumber.asleep && replica.group.follows_by_promise(ctx) {
+            if replica.slumber.asleep && replica.group.supports_current_leader(ctx) {
                 return;
             }
             let key = replica.state.descriptor.span.start.clone();

@@ -41,8 +41,8 @@ use crate::raftstore::flush::{AfterFlush, PostFlushAction};
 pub use crate::replica::LocksSeen;
 use crate::replica::Replica;
 use crate::replica::apply::{Raised, State};
-use crate::snapshot::{Incoming, Outgoing};
-use crate::util::hash::{ByRange, Ranges};
+use crate::snapshot::{IncomingSnapshots, OutgoingSnapshots};
+use crate::util::hash::{RangeMap, RangeSet};
 use destroy::Lost;
 use peers::Peers;
 pub(crate) use sleepers::Member;
@@ -70,7 +70,7 @@ pub struct RaftStoreConfig {
 /// All replicas of one store. See the module's page.
 pub struct RaftStore {
     config: RaftStoreConfig,
-    replicas: ByRange<Box<Replica>>,
+    replicas: RangeMap<Box<Replica>>,
     /// Ranges to look at in this turn.
     touched: BTreeSet<RangeId>,
     /// The first range that found the last turn's time for reading used up. The next turn begins with it.
@@ -113,8 +113,8 @@ pub struct RaftStore {
     /// Destroyed in the engine, not known to be flushed: no new replica of these begins (durability D11). With the span
     /// that they had, if any.
     closing: BTreeMap<RangeId, Option<KeySpan>>,
-    outgoing: Outgoing,
-    incoming: Incoming,
+    outgoing: OutgoingSnapshots,
+    incoming: IncomingSnapshots,
     peers: Peers,
     caches: CacheBudget,
     sleepers: Sleepers,
@@ -122,8 +122,8 @@ pub struct RaftStore {
     /// The protected timestamps, as this store last heard of them.
     protections: Protections,
     /// Replicas that do not sleep, and those that lead.
-    awake: Ranges,
-    leaders: Ranges,
+    awake: RangeSet,
+    leaders: RangeSet,
     /// Descriptors that took the place of others since the start: whoever places replicas need not look while it stands.
     changes: u64,
     /// Somebody may rest on support that is gone, or came.
@@ -152,12 +152,12 @@ impl RaftStore {
         heads: &[(RangeId, LogHead)],
         mono: Duration,
     ) -> Result<(Self, Vec<Effect>), BootError> {
-        let outgoing = Outgoing::new(config.store, config.boot);
+        let outgoing = OutgoingSnapshots::new(config.store, config.boot);
         let peers = Peers::new(config.store);
         let sleepers = Sleepers::new(config.store);
         let mut fleet = Self {
             config,
-            replicas: ByRange::default(),
+            replicas: RangeMap::default(),
             touched: BTreeSet::new(),
             passed_over: None,
             wakes: BTreeSet::new(),
@@ -182,14 +182,14 @@ impl RaftStore {
             unborn: BTreeMap::new(),
             closing: BTreeMap::new(),
             outgoing,
-            incoming: Incoming::default(),
+            incoming: IncomingSnapshots::default(),
             peers,
             caches: CacheBudget::default(),
             sleepers,
             sweeps: Sweeps::default(),
             protections: Protections::default(),
-            awake: Ranges::default(),
-            leaders: Ranges::default(),
+            awake: RangeSet::default(),
+            leaders: RangeSet::default(),
             changes: 0,
             support_changed: false,
             left: BTreeMap::new(),
@@ -309,7 +309,7 @@ impl RaftStore {
         self.turns_of_touched(&ctx, engine, &mut turn);
         while let Some(range) = self.caches.next_to_shed() {
             if let Some(replica) = self.replicas.get_mut(&range) {
-                replica.group.shed();
+                replica.group.evict_cache();
             }
             turn.effects.push(Effect::Count("flotilla_entry_cache_evictions_total", 1));
         }
@@ -327,7 +327,7 @@ impl RaftStore {
                 }
                 // While a snapshot is put in place the engine may show more, or less, than was applied. And what a start replays, to make
                 // children again, it shows in the next step.
-                let shown = turn.changes_nothing() && !self.incoming.is_arriving(range);
+                let shown = turn.changes_nothing() && !self.incoming.is_receiving(range);
                 let replica = self.replicas.get_mut(&range).filter(|_| shown);
                 if replica.is_some_and(|replica| replica.read_closed(ctx, engine, token, &request, &mut turn.effects)) {
                     return;
@@ -352,9 +352,9 @@ impl RaftStore {
             }
             Event::SupportWithdrawn { peer, epoch } => {
                 self.left.insert(peer, ctx.mono);
-                self.sleepers.support_left(peer, epoch);
+                self.sleepers.support_withdrawn(peer, epoch);
                 self.support_changed = true;
-                self.each_awake(|replica| replica.group.support_left(ctx, peer, epoch));
+                self.each_awake(|replica| replica.group.support_withdrawn(ctx, peer, epoch));
             }
             Event::SupportChanged => {
                 self.support_changed = true;
@@ -374,7 +374,7 @@ impl RaftStore {
             Event::Ingested(id) => self.ingested(ctx, id, engine, turn),
             Event::Damaged { range, replica, reason: why } => {
                 if let Some(group) = self.group(range).filter(|group| group.me() == replica) {
-                    group.lose(ctx, raft::LossReason::Damaged(why));
+                    group.quarantine(ctx, raft::QuarantineReason::Damaged(why));
                 }
             }
             Event::Inconsistent { range, replica, reason: why } => {
@@ -419,7 +419,7 @@ impl RaftStore {
                 // Of the keys that it still has: what was cut off meanwhile waits for its own next threshold. A merge, once
                 // there are some, must not widen it: the other half's threshold may not be flushed.
                 // And nobody rewrites files that are known to be damaged.
-                let replica = self.replicas.get(&range).filter(|replica| replica.group.lost().is_none());
+                let replica = self.replicas.get(&range).filter(|replica| replica.group.quarantine_reason().is_none());
                 turn.effects.extend(replica.and_then(|replica| publish(&replica.state, threshold, garbage)));
                 if sweep {
                     self.sweeps.add(range, threshold);
@@ -459,13 +459,13 @@ impl RaftStore {
                 self.wake(ctx, envelope.range, false);
                 self.visit(envelope.range, |group| group.receive(ctx, from, &envelope));
             }
-            PeerMessage::Beats(beats) => {
+            PeerMessage::RaftHeartbeats(beats) => {
                 for beat in &beats {
                     self.meet(ctx, beat.range, beat.to, engine, turn);
                     self.beat(ctx, from, beat);
                 }
             }
-            PeerMessage::BeatReplies(replies) => {
+            PeerMessage::RaftHeartbeatResponses(replies) => {
                 for reply in &replies {
                     self.beat_reply(ctx, from, reply);
                     self.compare(reply, turn);
@@ -498,7 +498,7 @@ impl RaftStore {
         let told = tell(&mut replica.group);
         let group = &replica.group;
         let sooner = |at: Duration| replica.planned.is_none_or(|planned| at < planned);
-        if group.has_news() || group.lost().is_some() || group.next_wake().is_some_and(sooner) {
+        if group.has_output() || group.quarantine_reason().is_some() || group.next_wake().is_some_and(sooner) {
             self.touched.insert(range);
         }
         if group.awaits_log() {
@@ -523,7 +523,7 @@ impl RaftStore {
             && *entry.key() <= through
         {
             for (range, number) in entry.remove() {
-                if self.replicas.get_mut(&range).is_some_and(|replica| replica.group.notes_persisted(number)) {
+                if self.replicas.get_mut(&range).is_some_and(|replica| replica.group.try_defer_persisted(number)) {
                     continue;
                 }
                 let Some(sends) = self.visit(range, |group| group.persisted(ctx, number)) else { continue };
@@ -534,23 +534,23 @@ impl RaftStore {
     }
 
     /// Fills in what the group does not know.
-    fn send(&mut self, ctx: &Ctx<'_>, range: RangeId, mut sends: raft::Sends, turn: &mut IterationOutput) {
+    fn send(&mut self, ctx: &Ctx<'_>, range: RangeId, mut sends: raft::Outbox, turn: &mut IterationOutput) {
         if sends.is_empty() {
             return;
         }
         // A replica that has just applied its own removal has nothing left to be compared by.
         let applied = self.replicas.get(&range).map(|replica| replica.state.applied).unwrap_or_default();
-        for (_, reply) in &mut sends.beat_replies {
-            (reply.applied, reply.sum) = (applied.pos.index, applied.sum);
+        for (_, reply) in &mut sends.heartbeat_responses {
+            (reply.applied, reply.checksum) = (applied.pos.index, applied.sum);
         }
         self.tell_sleep(ctx, range, &mut sends);
-        if !(sends.beats.is_empty() && sends.beat_replies.is_empty()) {
+        if !(sends.heartbeats.is_empty() && sends.heartbeat_responses.is_empty()) {
             self.truncate(ctx, range, turn);
             let keep_from = self.replicas.get(&range).map(|replica| replica.keeping.keep_from).unwrap_or_default();
-            sends.beats.iter_mut().for_each(|(_, beat)| beat.keep_from = keep_from);
+            sends.heartbeats.iter_mut().for_each(|(_, beat)| beat.keep_from = keep_from);
         }
         for (to, _) in std::mem::take(&mut sends.wants_snapshot) {
-            self.outgoing.want(range, to, ctx.mono);
+            self.outgoing.request(range, to, ctx.mono);
         }
         turn.send(sends);
     }
@@ -684,7 +684,7 @@ impl RaftStore {
                     born
                 }
                 Err(why) => {
-                    replica.group.lose(ctx, raft::LossReason::Damaged(why));
+                    replica.group.quarantine(ctx, raft::QuarantineReason::Damaged(why));
                     committed = &[];
                     None
                 }

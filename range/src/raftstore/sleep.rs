@@ -10,7 +10,7 @@ use super::RaftStore;
 use super::tombstone_gc::PAGE_EVERY;
 use crate::iteration::IterationOutput;
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
-use crate::raft::{Ctx, Role, Sends};
+use crate::raft::{Ctx, Outbox, Role};
 use crate::replica::Replica;
 
 /// A range is idle after so many heartbeat intervals without a proposal.
@@ -25,7 +25,7 @@ impl RaftStore {
     pub(super) fn start_asleep(&mut self, ctx: &Ctx<'_>) {
         for (range, replica) in &mut self.replicas {
             replica.slumber.asleep = true;
-            match replica.group.promise().filter(|_| replica.group.promise_is_active(ctx)) {
+            match replica.group.lead_support().filter(|_| replica.group.lead_support_is_active(ctx)) {
                 Some(promise) => {
                     let voters = replica.voter_stores();
                     self.sleepers.follows(*range, promise.leader_store, voters, replica.is_users());
@@ -49,7 +49,7 @@ impl RaftStore {
     /// Looked at once a turn. On a full disk the leaders, also those that sleep, find out how much they can let go, in turns of a
     /// page. Who knows of enough wakes, and stays awake until it may go.
     pub(super) fn seek_room(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) {
-        self.seeks_room = self.disk_full || ctx.support.full().iter().any(|peer| ctx.support.gives_to(*peer));
+        self.seeks_room = self.disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
         if !self.seeks_room || self.seek_at > ctx.mono {
             return;
         }
@@ -100,7 +100,7 @@ impl RaftStore {
             self.wake(ctx, beat.range, false);
         }
         if let Some(group) = self.group(beat.range) {
-            group.receive_beat(ctx, from, beat);
+            group.receive_heartbeat(ctx, from, beat);
         }
         if let Some(replica) = self.replicas.get_mut(&beat.range).filter(|replica| replica.id() == beat.to) {
             replica.heard_beat(beat);
@@ -109,7 +109,7 @@ impl RaftStore {
 
     /// A follower's answer. It does not wake a leader: nothing is asked of it.
     pub(super) fn beat_reply(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
-        self.visit(reply.range, |group| group.receive_beat_reply(ctx, from, reply));
+        self.visit(reply.range, |group| group.receive_heartbeat_response(ctx, from, reply));
         if let Some(replica) = self.replicas.get_mut(&reply.range).filter(|_| reply.asleep) {
             // Perhaps all do now.
             replica.heard_asleep(reply);
@@ -118,27 +118,27 @@ impl RaftStore {
     }
 
     /// Fills in what heartbeats and their answers say about sleep. A follower that may sleep does, before it says so.
-    pub(super) fn tell_sleep(&mut self, ctx: &Ctx<'_>, range: RangeId, sends: &mut Sends) {
+    pub(super) fn tell_sleep(&mut self, ctx: &Ctx<'_>, range: RangeId, sends: &mut Outbox) {
         let Some(replica) = self.replicas.get_mut(&range) else { return };
-        sends.beats.iter_mut().for_each(|(_, beat)| beat.sleep_at = replica.slumber.offered);
-        if sends.beat_replies.is_empty() {
+        sends.heartbeats.iter_mut().for_each(|(_, beat)| beat.sleep_at = replica.slumber.offered);
+        if sends.heartbeat_responses.is_empty() {
             return;
         }
         if !replica.slumber.asleep
             && replica.may_doze(ctx)
-            && let Some(promise) = replica.group.promise()
+            && let Some(promise) = replica.group.lead_support()
         {
             replica.fall_asleep();
             self.awake.remove(&range);
             self.sleepers.follows(range, promise.leader_store, replica.voter_stores(), replica.is_users());
         }
         let asleep = replica.slumber.asleep && replica.may_doze(ctx);
-        sends.beat_replies.iter_mut().for_each(|(_, reply)| reply.asleep = asleep);
+        sends.heartbeat_responses.iter_mut().for_each(|(_, reply)| reply.asleep = asleep);
     }
 
     /// What time brings to an awake replica.
     pub(super) fn tick(&mut self, ctx: &Ctx<'_>, range: RangeId) {
-        let (idle, sends_snapshot) = (self.idle(), self.outgoing.held(range).is_some());
+        let (idle, sends_snapshot) = (self.idle(), self.outgoing.retained_index(range).is_some());
         let Some(replica) = self.replicas.get_mut(&range).filter(|replica| !replica.slumber.asleep) else { return };
         if replica.group.role().role == Role::Leader {
             replica.offer_sleep(ctx, idle, sends_snapshot);
@@ -161,8 +161,8 @@ impl RaftStore {
             self.leaders.remove(&range);
         }
         if replica.slumber.asleep {
-            let disturbed = replica.group.lost().is_some()
-                || if leads { !replica.group.usable() || !replica.group.at_rest() } else { !follows(replica) };
+            let disturbed = replica.group.quarantine_reason().is_some()
+                || if leads { !replica.group.usable() || !replica.group.is_quiescent() } else { !follows(replica) };
             if disturbed {
                 self.wake(ctx, range, false);
             }

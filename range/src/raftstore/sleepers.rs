@@ -17,7 +17,7 @@ use std::time::Duration;
 use flotilla_types::{RangeId, StoreId, Timestamp};
 
 use crate::raft::{Support, majority_value};
-use crate::util::hash::ByRange;
+use crate::util::hash::RangeMap;
 
 /// Ranges woken in a second, per fleet.
 const QUICK_PER_SECOND: u32 = 4000;
@@ -116,7 +116,7 @@ impl Queue {
 #[derive(Debug)]
 pub(super) struct Sleepers {
     own: StoreId,
-    places: ByRange<Place>,
+    places: RangeMap<Place>,
     following: BTreeMap<Arc<Followed>, BTreeSet<RangeId>>,
     /// Their leader's support was left in this epoch, and no election can be won yet.
     dozing: BTreeMap<Arc<Followed>, (u64, BTreeSet<RangeId>)>,
@@ -130,7 +130,7 @@ impl Sleepers {
     pub(super) fn new(own: StoreId) -> Self {
         Self {
             own,
-            places: ByRange::default(),
+            places: RangeMap::default(),
             following: BTreeMap::new(),
             dozing: BTreeMap::new(),
             leading: BTreeMap::new(),
@@ -222,7 +222,7 @@ impl Sleepers {
     }
 
     /// This store left its support of `peer` in `epoch`: what followed it dozes.
-    pub(super) fn support_left(&mut self, peer: StoreId, epoch: u64) {
+    pub(super) fn support_withdrawn(&mut self, peer: StoreId, epoch: u64) {
         let from = Followed { leader: peer, voters: Vec::new(), users: false };
         let of_peer = self.following.range::<Followed, _>(&from..).take_while(|(key, _)| key.leader == peer);
         for key in of_peer.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
@@ -241,7 +241,7 @@ impl Sleepers {
     pub(super) fn look(&mut self, now: Timestamp, support: &dyn Support) {
         let own = self.own;
         let winnable = |Followed { leader, voters, .. }: &Followed, epoch| {
-            let free = |store: &&StoreId| **store == own || support.hinted_free(**store, *leader, epoch);
+            let free = |store: &&StoreId| **store == own || support.hinted_withdrawn(**store, *leader, epoch);
             voters.iter().filter(free).count() * 2 > voters.len()
         };
         let ready = self.dozing.iter().filter(|(key, (epoch, _))| winnable(key, *epoch));
@@ -251,7 +251,7 @@ impl Sleepers {
         }
         for (crew, led) in &mut self.leading {
             let back = |member: &&Member| member.store != own && is_back(member, now, support);
-            if quorum_until(&crew.members, own, support) <= now
+            if quorum_support_until(&crew.members, own, support) <= now
                 || crew.members.iter().filter(back).any(|member| member.behind)
             {
                 self.quick.extend(crew.users, &led.ranges);
@@ -286,7 +286,7 @@ impl Sleepers {
 }
 
 /// Leases 3.4, of all ranges with this crew.
-fn quorum_until(crew: &[Member], own: StoreId, support: &dyn Support) -> Timestamp {
+fn quorum_support_until(crew: &[Member], own: StoreId, support: &dyn Support) -> Timestamp {
     let value = |member: &Member| {
         if member.store == own { support.own_bound() } else { support.received_until(member.store, member.epoch) }
     };
@@ -305,7 +305,7 @@ fn is_back(member: &Member, now: Timestamp, support: &dyn Support) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Given;
+    use crate::raft::GivenSupport;
 
     /// Store 1's view: whom it supports, who supports it, and who is hinted free of whom.
     #[derive(Default)]
@@ -319,8 +319,8 @@ mod tests {
     const NOW: Timestamp = Timestamp::from_wall(10);
 
     impl Support for Stub {
-        fn given(&self, peer: StoreId) -> Option<Given> {
-            self.given.get(&peer).map(|epoch| Given { epoch: *epoch, active: true, until: LATER })
+        fn given(&self, peer: StoreId) -> Option<GivenSupport> {
+            self.given.get(&peer).map(|epoch| GivenSupport { epoch: *epoch, active: true, until: LATER })
         }
 
         fn received_until(&self, peer: StoreId, epoch: u64) -> Timestamp {
@@ -335,11 +335,11 @@ mod tests {
             LATER
         }
 
-        fn hinted_free(&self, witness: StoreId, of: StoreId, _: u64) -> bool {
+        fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, _: u64) -> bool {
             self.free.contains(&(witness, of))
         }
 
-        fn full(&self) -> &BTreeSet<StoreId> {
+        fn full_disks(&self) -> &BTreeSet<StoreId> {
             static NONE: BTreeSet<StoreId> = BTreeSet::new();
             &NONE
         }
@@ -373,7 +373,7 @@ mod tests {
         }
         let mut support = all_well();
         let mono = Duration::from_secs(1);
-        sleepers.support_left(StoreId(2), 7);
+        sleepers.support_withdrawn(StoreId(2), 7);
         support.given.remove(&StoreId(2));
         sleepers.look(NOW, &support);
         assert_eq!(drain(&mut sleepers, mono), Vec::<u64>::new(), "store 3 has not left store 2 yet: they doze");

@@ -9,11 +9,11 @@ use super::RaftStore;
 use crate::event::{AppendSeq, Effect};
 use crate::iteration::IterationOutput;
 use crate::message::{SnapshotHeader, SnapshotId};
-use crate::raft::{Ctx, GroupReady, LossReason};
+use crate::raft::{Ctx, GroupReady, QuarantineReason};
 use crate::raftstore::boot;
 use crate::replica::Replica;
 use crate::snapshot::receiver::cleared;
-use crate::snapshot::{Open, Stage};
+use crate::snapshot::{Stage, Transfer};
 
 /// For so long a child that a split made here takes no snapshot: longer than a leader takes to try its log again.
 const CHILDHOOD: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ impl RaftStore {
             let Some((at, envelope)) = replica.group.snapshot_envelope(to) else { continue };
             let descriptor = replica.state.descriptor.clone();
             let Some(store) = descriptor.replica(to).map(|replica| replica.store) else { continue };
-            let id = self.outgoing.begin(Open { range, to, at: at.index });
+            let id = self.outgoing.begin(Transfer { range, to, at: at.index });
             turn.look(Effect::SendSnapshot {
                 to: store,
                 header: Box::new(SnapshotHeader { id, descriptor, envelope }),
@@ -46,7 +46,7 @@ impl RaftStore {
 
     /// A transfer ended; the library must hear of it, whatever happened.
     pub(super) fn snapshot_sent(&mut self, ctx: &Ctx<'_>, id: SnapshotId, delivered: bool) {
-        let Some(open) = self.outgoing.ended(id, delivered, ctx.mono) else { return };
+        let Some(open) = self.outgoing.finish(id, delivered, ctx.mono) else { return };
         if let Some(group) = self.group(open.range) {
             group.report_snapshot(ctx, open.to, delivered);
         }
@@ -102,7 +102,7 @@ impl RaftStore {
         if !own || header.descriptor.validate().is_err() {
             return Err("its descriptor does not name this replica");
         }
-        if self.incoming.is_arriving(range) {
+        if self.incoming.is_receiving(range) {
             return Err("another one is being installed");
         }
         // It was sent to the replica that had no state yet. What comes by the log also makes the children of later splits
@@ -161,7 +161,7 @@ impl RaftStore {
 
     /// The library did not take what was stepped: it has it already, or follows another leader.
     pub(super) fn discard_refused(&mut self, range: RangeId, turn: &mut IterationOutput) {
-        if let Some(refused) = self.incoming.take_refused(range) {
+        if let Some(refused) = self.incoming.take_rejected(range) {
             turn.effects.push(Effect::Discard { files: refused.files });
         }
     }
@@ -176,7 +176,7 @@ impl RaftStore {
             Ok(state) => state,
             Err(why) => {
                 if let Some(group) = self.group(range) {
-                    group.lose(ctx, LossReason::Damaged(why));
+                    group.quarantine(ctx, QuarantineReason::Damaged(why));
                 }
                 return;
             }

@@ -127,7 +127,7 @@ impl RaftStore {
         if let Some(head) = self.unborn.remove(&range).filter(|head| head.replica == me) {
             return head;
         }
-        if let Some(arrival) = self.incoming.give_up(range) {
+        if let Some(arrival) = self.incoming.cancel(range) {
             turn.effects.push(Effect::Discard { files: arrival.files });
         }
         let before = self.uninit.remove(&range).filter(|uninit| uninit.me == me);
@@ -184,6 +184,8 @@ impl RaftStore {
     /// Whether the parent is here, and its log still has to come to the birth.
     fn replays(&self, birth: &SplitOrigin) -> bool {
         let parent = self.replicas.get(&birth.parent).filter(|parent| parent.id() == birth.parent_replica);
-        parent.is_some_and(|parent| parent.group.lost().is_none() && parent.state.applied.pos.index < birth.at)
+        parent.is_some_and(|parent| {
+            parent.group.quarantine_reason().is_none() && parent.state.applied.pos.index < birth.at
+        })
     }
 }

@@ -52,7 +52,7 @@ impl RangeStatus {
             committed: replica.group.committed(),
             last: replica.group.last().index,
             truncated: replica.group.truncated().index,
-            is_quarantined: replica.group.lost().is_some(),
+            is_quarantined: replica.group.quarantine_reason().is_some(),
             asleep: replica.slumber.asleep,
             gc_threshold: replica.state.thresholds.gc,
         }
@@ -129,7 +129,7 @@ impl RaftStore {
     pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
         let mut found: Vec<_> = self.lost.iter().map(|(range, lost)| (*range, lost.me)).collect();
         for (range, replica) in &self.replicas {
-            found.extend(replica.group.lost().map(|_| (*range, replica.id())));
+            found.extend(replica.group.quarantine_reason().map(|_| (*range, replica.id())));
             if replica.group.usable() {
                 found.extend(replica.sums.diverged().into_iter().map(|other| (*range, other)));
             }

@@ -120,9 +120,9 @@ impl RaftStore {
         }
         self.sweeps.look_at = ctx.mono + PAGE_EVERY;
         let Some((range, mut sweep)) = self.sweeps.waiting.pop_front() else { return };
-        let replica = self.replicas.get(&range).filter(|replica| replica.group.lost().is_none());
+        let replica = self.replicas.get(&range).filter(|replica| replica.group.quarantine_reason().is_none());
         let Some(replica) = replica else { return };
-        if self.incoming.is_arriving(range) {
+        if self.incoming.is_receiving(range) {
             // It may enter the engine between the look and the write, and bring what the look did not see: the walk begins anew.
             return self.sweeps.add(range, sweep.threshold);
         }

@@ -13,6 +13,7 @@ use crate::raft::{Ctx, Role};
 use crate::raftstore::flush::PostFlushAction;
 use crate::replica::Replica;
 use crate::replica::truncation::Holder;
+use crate::snapshot::LogSize;
 
 /// A restart takes less, and to catch up after it.
 const RESTART: Duration = Duration::from_secs(600);
@@ -55,11 +56,12 @@ impl RaftStore {
     /// Gives up what may be given up now.
     pub(super) fn truncate(&mut self, ctx: &Ctx<'_>, range: RangeId, turn: &mut IterationOutput) {
         let Some(replica) = self.replicas.get_mut(&range) else { return };
-        if self.outgoing.has_landed(range) {
+        if self.outgoing.is_catching_up(range) {
             let peers: Vec<_> = replica.group.peers().collect();
-            self.outgoing.follow(range, &peers, replica.group.last().index, &replica.keeping, ctx.mono);
+            let log = LogSize { bytes: replica.keeping.bytes, is_small: replica.keeping.is_small() };
+            self.outgoing.track_catch_up(range, &peers, replica.group.last().index, log, ctx.mono);
         }
-        let (held, truncated) = (self.outgoing.held(range), replica.group.truncated().index);
+        let (held, truncated) = (self.outgoing.retained_index(range), replica.group.truncated().index);
         let needless = match replica.group.role().role {
             Role::Leader => {
                 let needless = needless(ctx, replica, &self.left, held);
@@ -83,7 +85,7 @@ fn needless(ctx: &Ctx<'_>, replica: &Replica, left: &BTreeMap<StoreId, Duration>
     let descriptor = &replica.state.descriptor;
     let holders = replica.group.peers().map(|peer| {
         let store = descriptor.replica(peer.replica).map(|replica| replica.store);
-        let live = store.is_some_and(|store| ctx.support.gives_to(store));
+        let live = store.is_some_and(|store| ctx.support.supports(store));
         let left = store.and_then(|store| left.get(&store));
         let restarts = left.is_some_and(|at| ctx.mono.saturating_sub(*at) < RESTART);
         Holder { matched: peer.matched, live, restarts, in_snapshot: peer.in_snapshot }

@@ -33,7 +33,7 @@ impl RaftStore {
             // parent to make it again.
             return self.told_removed(ctx, range, to, turn);
         }
-        let older = self.uninit.get(&range).is_some_and(|uninit| uninit.me < to) && !self.incoming.is_arriving(range);
+        let older = self.uninit.get(&range).is_some_and(|uninit| uninit.me < to) && !self.incoming.is_receiving(range);
         let free = older || !self.uninit.contains_key(&range);
         if !free || to == ReplicaId(0) || self.closing.contains_key(&range) {
             return;
@@ -121,7 +121,7 @@ mod tests {
         (message.from, message.to, message.term, message.index, message.log_term) = (1, to, term, 10, 5);
         message.set_msg_type(MessageType::MsgRequestVote);
         let (from, to) = (ReplicaId(1), ReplicaId(to));
-        let envelope = Envelope { range: RANGE, from, to, promised: 0, message: wire::write(message) };
+        let envelope = Envelope { range: RANGE, from, to, lead_epoch: 0, message: wire::write(message) };
         Event::Message { from: StoreId(1), message: PeerMessage::Raft(envelope) }
     }
 

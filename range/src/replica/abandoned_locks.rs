@@ -44,7 +44,7 @@ pub struct LocksSeen {
 
 impl ConstDefault for AbandonedLocks {
     const NEW: Self = Self { look_at: Duration::ZERO, from: None, walk: LocksSeen::NONE, seen: LocksSeen::NONE };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl LocksSeen {
@@ -83,7 +83,7 @@ impl Replica {
         self.leftovers.look_at = ctx.mono + EVERY;
         match self.page_of_locks(ctx, engine) {
             Ok(abandoned) => {
-                let remembered = self.transactions.unreplicated.laid_before(ctx.now.minus(ABANDONED), PAGE);
+                let remembered = self.transactions.unreplicated.acquired_before(ctx.now.minus(ABANDONED), PAGE);
                 for (meta, keys) in abandoned.into_values().chain(remembered.into_values()) {
                     self.ask_leftover(meta, keys, effects);
                 }

@@ -75,7 +75,7 @@ pub(crate) struct TxnEffects {
 impl TxnEffects {
     fn note(&mut self, edit: &Edit) {
         match edit {
-            Edit::Lay { .. } => self.laid = true,
+            Edit::PutLock { .. } => self.laid = true,
             Edit::Release { key, txn, .. } => self.released.push((key.clone(), *txn)),
             Edit::Finish { id, .. } => self.finished.push((*id).into()),
             Edit::Record { .. } => self.recorded = true,
@@ -175,7 +175,7 @@ impl State {
                     && self.descriptor.split(&right.span.start, right.range) == Some((left.clone(), right.clone()))
             }
             // It holds no latch: a split may have been applied since it was proposed, and the floor would rise on the left only.
-            Command::Forget { finished, .. } => finished.iter().all(|(anchor, _)| span.contains(anchor)),
+            Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
             Command::Check { .. } | Command::EndLease { .. } | Command::Gc { .. } | Command::Close { .. } => true,
             // Only beside the library's own.
             Command::ChangeReplicas { .. } => false,
@@ -204,7 +204,7 @@ impl State {
                 for (key, value) in &versions.changes {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
                 }
-                if let Some((anchor, answer)) = versions.finished {
+                if let Some((anchor, answer)) = versions.dedup_record {
                     batch.put(keys::finished(&anchor, request), answer);
                 }
             }
@@ -229,8 +229,8 @@ impl State {
                 self.lease.ended = true;
                 self.lease.read_floor = self.lease.read_floor.max(floor);
             }
-            Command::Forget { floor_ms, finished } => {
-                for (anchor, id) in finished {
+            Command::DedupGc { floor_ms, records } => {
+                for (anchor, id) in records {
                     batch.delete(keys::finished(&anchor, id));
                 }
                 self.thresholds.dedup_floor_ms = self.thresholds.dedup_floor_ms.max(floor_ms);
@@ -269,7 +269,7 @@ mod tests {
         let mut state = State { descriptor, applied, lease: LeaseState { term, ..LeaseState::default() }, thresholds };
         let mut forgets = |anchor: &[u8]| {
             let finished = vec![(user(anchor), RequestId::new(1, 1, 1))];
-            let body = Command::Forget { floor_ms: 9, finished }.encode();
+            let body = Command::DedupGc { floor_ms: 9, records: finished }.encode();
             let commands = vec![EntryCommand { request: RequestId([0; 16]), body }];
             let data = Payload { term, commands }.encode(range);
             let entry = LogEntry { pos: LogPos { index: LogIndex(11), term }, kind: 0, data, context: Bytes::new() };

@@ -25,7 +25,7 @@ pub(super) struct ProposalBatcher {
 
 impl ConstDefault for ProposalBatcher {
     const NEW: Self = Self { writes: Vec::new(), until: Duration::ZERO };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl ProposalBatcher {
@@ -50,14 +50,14 @@ impl Replica {
 
     /// They go on in the next turn.
     pub(super) fn gathered(&mut self) {
-        if let Some(gathering) = self.gathering.changed() {
+        if let Some(gathering) = self.gathering.allocated_mut() {
             self.work.granted.extend(gathering.writes.drain(..));
         }
     }
 
     /// Forgets what has its latches and was not begun yet: it was answered.
     pub(super) fn begin_nothing(&mut self) {
-        if let Some(work) = self.work.changed() {
+        if let Some(work) = self.work.allocated_mut() {
             work.granted.clear();
         }
         self.gathering.take();

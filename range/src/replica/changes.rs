@@ -14,7 +14,7 @@ use super::{NOBODY, Replica};
 use crate::codec::command::Command;
 use crate::codec::entry::{EntryCommand, Payload};
 use crate::event::{CallerId, Effect};
-use crate::raft::{Ctx, Refused};
+use crate::raft::{Ctx, ProposeError};
 use crate::replica::apply::State;
 use crate::replica::membership::{self, Step};
 
@@ -63,9 +63,9 @@ impl Replica {
             Step::Change(change, after) => {
                 let refused = self.propose_change(ctx, &change, *after, Some(token))?;
                 match refused {
-                    Refused::PendingConf => wait("its membership changes"),
-                    Refused::Full | Refused::Unsupported => wait("its proposals"),
-                    Refused::BadConf => {
+                    ProposeError::PendingConf => wait("its membership changes"),
+                    ProposeError::Full | ProposeError::Unsupported => wait("its proposals"),
+                    ProposeError::BadConf => {
                         let what = format!("the change does not fit: {refused}");
                         Some(Err(RangeError::Invalid { message: what }))
                     }
@@ -87,11 +87,12 @@ impl Replica {
     pub(crate) fn is_near(&self, replica: ReplicaId) -> bool {
         let group = &self.group;
         let lacks = |matched| self.keeping.bytes_above(matched, group.truncated().index, group.last().index);
-        group.is_near(replica) && group.peers().any(|peer| peer.replica == replica && lacks(peer.matched) <= LACKS_MAX)
+        group.is_nearly_caught_up(replica)
+            && group.peers().any(|peer| peer.replica == replica && lacks(peer.matched) <= LACKS_MAX)
     }
 
     fn has_caught_up(&self, ctx: &Ctx<'_>, replica: &ReplicaDescriptor) -> bool {
-        self.is_near(replica.replica) && ctx.support.gives_to(replica.store)
+        self.is_near(replica.replica) && ctx.support.supports(replica.store)
     }
 
     /// Says why it was refused, if it was.
@@ -101,7 +102,7 @@ impl Replica {
         change: &ConfChangeV2,
         after: RangeDescriptor,
         token: Option<CallerId>,
-    ) -> Option<Refused> {
+    ) -> Option<ProposeError> {
         let data = self.alone(&Command::ChangeReplicas { descriptor: after });
         match self.group.propose_conf_change(ctx, change, data) {
             Ok(pos) => {
@@ -156,7 +157,7 @@ impl Replica {
                 self.work.changing.insert(pos.index, (pos.term, token));
                 None
             }
-            Err(Refused::Full) => {
+            Err(ProposeError::Full) => {
                 Some(Err(RangeError::Overloaded { queue: "its proposals".into(), retry_after: RETRY_AFTER }))
             }
             Err(_) => Some(Err(self.not_leaseholder())),
@@ -171,7 +172,8 @@ impl Replica {
 
     /// Answers whoever asked for the change that stood at this entry.
     pub(super) fn reply_changed(&mut self, ctx: &Ctx<'_>, entry: &LogEntry, accepted: bool, replies: &mut Vec<Effect>) {
-        let Some((term, token)) = self.work.changed().and_then(|work| work.changing.remove(&entry.pos.index)) else {
+        let Some((term, token)) = self.work.allocated_mut().and_then(|work| work.changing.remove(&entry.pos.index))
+        else {
             return;
         };
         let result = if term == entry.pos.term && accepted {

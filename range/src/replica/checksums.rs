@@ -21,7 +21,7 @@ pub(crate) struct ApplyChecksums {
 
 impl ConstDefault for ApplyChecksums {
     const NEW: Self = Self { lately: VecDeque::new(), diverged: BTreeSet::new() };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl ApplyChecksums {
@@ -42,7 +42,7 @@ impl ApplyChecksums {
     pub(crate) fn differs(&self, now: &Applied, reply: &RaftHeartbeatResponse) -> bool {
         let now = (now.pos.index, now.sum);
         let here = self.lately.iter().chain([&now]).find(|(index, _)| *index == reply.applied);
-        here.is_some_and(|(_, sum)| *sum != reply.sum)
+        here.is_some_and(|(_, sum)| *sum != reply.checksum)
     }
 
     /// Remembers who was seen to differ. Says whether it is new.
@@ -78,8 +78,8 @@ mod tests {
             term: Term(5),
             commit: LogIndex(0),
             applied: LogIndex(applied),
-            sum,
-            promised: 0,
+            checksum: sum,
+            lead_epoch: 0,
             asleep: false,
         };
         let now = at(40);

@@ -16,9 +16,9 @@ use flotilla_types::{
 use super::{NOBODY, Replica};
 use crate::codec::command::Command;
 use crate::codec::entry::EntryCommand;
-use crate::eval::txn::locked::Locked;
+use crate::eval::txn::lock_view::LockView;
 use crate::eval::txn::ops::Evaluation;
-use crate::eval::{self, Evaluated, Failed};
+use crate::eval::{self, EvalError, Evaluated};
 use crate::event::{CallerId, Effect};
 use crate::raft::Ctx;
 
@@ -97,7 +97,7 @@ impl Replica {
     ) -> bool {
         let Some(oldest) = request.command.historical_timestamp() else { return false };
         let Some(span) = request.command.span() else { return false };
-        let in_order = self.group.lost().is_none() && self.wrong.is_none() && !self.diverged;
+        let in_order = self.group.quarantine_reason().is_none() && self.wrong.is_none() && !self.diverged;
         if !in_order || span.start >= span.end || !self.state.descriptor.span.covers(&span) {
             return false;
         }
@@ -130,7 +130,7 @@ impl Replica {
         request: &RangeRequest,
         span: &KeySpan,
         oldest: Timestamp,
-    ) -> Result<Option<RangeReply>, Failed> {
+    ) -> Result<Option<RangeReply>, EvalError> {
         let resolved = self.resolved(ctx, engine, span, oldest)?;
         if resolved < oldest || self.check_threshold(oldest).is_err() {
             return Ok(None);
@@ -143,12 +143,12 @@ impl Replica {
                 let latest = resolved.minus(TELLS_EVERY * 2 + self.group.heartbeat_interval());
                 let at = if header.can_forward { latest.max(oldest) } else { oldest };
                 // No lock is in the way, and none is its own.
-                let (passes, unreplicated, aborted) = Default::default();
+                let (pushed_txns, unreplicated, aborted) = Default::default();
                 let locked =
-                    Locked { reader: engine, replicated: false, unreplicated: &unreplicated, aborted: &aborted };
-                let (read, now, floor, passes) = (at, ctx.now, Timestamp::ZERO, &passes);
-                let evaluation = Evaluation { reader: engine, header, read, now, floor, passes, locked };
-                Ok(if let Evaluated::Answer(reply) = evaluation.run(op)? { Some(reply) } else { None })
+                    LockView { reader: engine, replicated: false, unreplicated: &unreplicated, aborted: &aborted };
+                let (read, now, floor, pushed_txns) = (at, ctx.now, Timestamp::ZERO, &pushed_txns);
+                let evaluation = Evaluation { reader: engine, header, read, now, floor, pushed_txns, locked };
+                Ok(if let Evaluated::Respond(reply) = evaluation.run(op)? { Some(reply) } else { None })
             }
             _ => Ok(None),
         }
@@ -163,7 +163,7 @@ impl Replica {
         engine: &dyn Reader,
         span: &KeySpan,
         oldest: Timestamp,
-    ) -> Result<Timestamp, Failed> {
+    ) -> Result<Timestamp, EvalError> {
         let mut resolved = self.state.applied.closed;
         if self.may_be_locked(ctx, engine)? {
             let rest = locks::walk(engine, span, false, PASSED_MAX, |_, lock| {

@@ -86,7 +86,7 @@ impl ConstDefault for DedupGc {
         passed: Size::NONE,
         came_before: Size::NONE,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl DedupGc {
@@ -215,7 +215,7 @@ impl Replica {
         }
         if !page.old.is_empty() {
             effects.push(Effect::Count("flotilla_dedup_records_expired_total", page.old.len() as u64));
-            let command = Command::Forget { floor_ms, finished: page.old };
+            let command = Command::DedupGc { floor_ms, records: page.old };
             if self.group.propose(ctx, self.alone(&command)).is_err() {
                 // Nothing is lost: the next pass finds them again.
                 self.forgetting.look_at = ctx.mono + PASS_EVERY;

@@ -12,7 +12,7 @@ use super::changes::{Answer, RETRY_AFTER};
 use crate::codec::command::Command;
 use crate::event::CallerId;
 use crate::message::RaftHeartbeatResponse;
-use crate::raft::{AfterEnd, Ctx, LossReason, NEAR, Refused, Role};
+use crate::raft::{AfterEnd, CAUGHT_UP_LAG, Ctx, ProposeError, QuarantineReason, Role};
 
 /// How long a leader that is wrong tries to find an heir.
 const HANDS_OVER: Duration = Duration::from_secs(5);
@@ -34,11 +34,13 @@ impl Replica {
         let fit = if self.is_ready(heir) {
             self.end_lease(ctx, AfterEnd::Transfer(heir), Some(token))
         } else {
-            Err(Refused::UnfitTarget)
+            Err(ProposeError::IneligibleTransferee)
         };
         match fit {
             Ok(()) => None,
-            Err(Refused::NotLeader | Refused::NotUsable | Refused::Lost) => Some(Err(self.not_leaseholder())),
+            Err(ProposeError::NotLeader | ProposeError::NotUsable | ProposeError::Quarantined) => {
+                Some(Err(self.not_leaseholder()))
+            }
             Err(_) => Some(Err(RangeError::Overloaded {
                 queue: "what its next leader still has to receive".into(),
                 retry_after: RETRY_AFTER,
@@ -48,14 +50,15 @@ impl Replica {
 
     /// A follower says how far it has applied.
     pub(crate) fn heard_applied(&mut self, reply: &RaftHeartbeatResponse) {
-        self.followers.tell(reply.from, reply.applied);
+        self.followers.record(reply.from, reply.applied);
     }
 
     /// Whether a replica would lead at once: one that lacks much of the log, or has much of it to apply, would serve nobody
     /// until it has (leases 5.3). One that did not say in this term how far it has applied is believed to be near.
     fn is_ready(&self, heir: ReplicaId) -> bool {
         let last = self.group.last().index.0;
-        self.is_near(heir) && self.followers.get(heir).is_none_or(|applied| last.saturating_sub(applied.0) <= NEAR)
+        self.is_near(heir)
+            && self.followers.get(heir).is_none_or(|applied| last.saturating_sub(applied.0) <= CAUGHT_UP_LAG)
     }
 
     /// Hands over to one of these that is fit. Says whether it was begun.
@@ -84,7 +87,7 @@ impl Replica {
         if self.group.role().role == Role::Leader && patient {
             self.leave_to_others(ctx);
         } else if let Some((why, _)) = self.wrong.take().map(|wrong| *wrong) {
-            self.group.lose(ctx, LossReason::Damaged(why));
+            self.group.quarantine(ctx, QuarantineReason::Damaged(why));
         }
     }
 
@@ -95,7 +98,7 @@ impl Replica {
         }
     }
 
-    fn end_lease(&mut self, ctx: &Ctx<'_>, then: AfterEnd, token: Option<CallerId>) -> Result<(), Refused> {
+    fn end_lease(&mut self, ctx: &Ctx<'_>, then: AfterEnd, token: Option<CallerId>) -> Result<(), ProposeError> {
         let data = self.alone(&Command::EndLease { floor: self.max_served });
         let at = self.group.propose_end(ctx, data, then)?;
         self.work.changing.extend(token.map(|token| (at.index, (at.term, token))));

@@ -16,8 +16,8 @@ use flotilla_types::{KeySpan, Protections, RangeError, RequestId, StoreId, Times
 use super::Replica;
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
-use crate::eval::recent_writes::Before;
-use crate::eval::{BIRTH_SLACK, Failed};
+use crate::eval::recent_writes::WriteHint;
+use crate::eval::{EvalError, ISSUE_TIME_SLACK};
 use crate::event::Effect;
 use crate::gc::{GarbageByAge, GcConfig, max_threshold};
 use crate::raft::Ctx;
@@ -76,7 +76,7 @@ impl ConstDefault for Garbage {
         proposed: Timestamp::ZERO,
         pledged: Timestamp::ZERO,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl Garbage {
@@ -263,7 +263,7 @@ impl Replica {
     /// Refuses a write that might have been done by a version that is gone.
     pub(super) fn check_known(&self, id: RequestId) -> Result<(), RangeError> {
         let threshold = self.state.thresholds.gc;
-        let floor = threshold.plus(BIRTH_SLACK);
+        let floor = threshold.plus(ISSUE_TIME_SLACK);
         if threshold > Timestamp::ZERO && id.issued_ms().saturating_mul(1_000_000) < floor.wall {
             return Err(RangeError::TooOld { range: self.state.descriptor.range, floor });
         }
@@ -271,8 +271,8 @@ impl Replica {
     }
 
     /// A write was evaluated, on this engine, and goes into the log.
-    pub(super) fn note_hidden(&mut self, hiding: &Hiding<'_>, write: &Write, versions: &Versions, before: Before) {
-        let stands_for = if let Before::Sampled(many) = before { many } else { 1 };
+    pub(super) fn note_hidden(&mut self, hiding: &Hiding<'_>, write: &Write, versions: &Versions, before: WriteHint) {
+        let stands_for = if let WriteHint::Sampled(many) = before { many } else { 1 };
         let (bytes, markers) = hiding.sizes(write, versions, stands_for);
         if bytes > 0 {
             self.garbage.hides(versions.timestamp, bytes, markers);
@@ -280,7 +280,7 @@ impl Replica {
     }
 
     /// The lowest timestamp of the range's locks: the threshold stays below.
-    fn oldest_lock(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<Option<Timestamp>, Failed> {
+    fn oldest_lock(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<Option<Timestamp>, EvalError> {
         if !self.may_be_locked(ctx, engine)? {
             return Ok(None);
         }
@@ -302,7 +302,7 @@ impl Replica {
 
     /// Locks were laid that hide so much once their transaction commits. Those of one that is aborted count, too: few are.
     pub(super) fn note_laid(&mut self, hiding: &Hiding<'_>, edits: &[Edit], at: Timestamp) {
-        if hiding.found.get() > 0 && edits.iter().any(|edit| matches!(edit, Edit::Lay { .. })) {
+        if hiding.found.get() > 0 && edits.iter().any(|edit| matches!(edit, Edit::PutLock { .. })) {
             self.garbage.hides(at, hiding.found.get(), 0);
         }
     }
@@ -376,13 +376,13 @@ impl Replica {
     /// Whether the disk of one of its replicas has no room, which a follower's gets only by what its leader lets go. `here`: this
     /// store's has none.
     pub(crate) fn lacks_room(&self, ctx: &Ctx<'_>, here: bool) -> bool {
-        let full = |store: StoreId| ctx.support.full().contains(&store) && ctx.support.gives_to(store);
+        let full = |store: StoreId| ctx.support.full_disks().contains(&store) && ctx.support.supports(store);
         here || self.state.descriptor.replicas.iter().any(|replica| full(replica.store))
     }
 
     /// One page of what the terms before left, if it is not all known. Says whether there is another.
     pub(crate) fn looks_further(&mut self, config: &GcConfig, engine: &dyn Reader) -> bool {
-        let garbage = self.garbage.changed().filter(|_| self.group.usable());
+        let garbage = self.garbage.allocated_mut().filter(|_| self.group.usable());
         let Some(mut look) = garbage.and_then(|garbage| garbage.look.take()) else { return false };
         // What was hidden in this term was counted then, and what was given up before is going.
         let (from, until) = (self.state.thresholds.gc, self.state.lease.start);

@@ -24,7 +24,7 @@ pub(super) struct LeaderWaitQueue {
 
 impl ConstDefault for LeaderWaitQueue {
     const NEW: Self = Self { until: Duration::ZERO, waiting: Vec::new() };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl LeaderWaitQueue {
@@ -62,7 +62,9 @@ impl Replica {
     fn knows_leader(&self) -> bool {
         let role = self.group.role();
         // A lost replica will never hear of a leader.
-        self.group.lost().is_some() || self.group.usable() || (role.role != Role::Leader && role.leader.is_some())
+        self.group.quarantine_reason().is_some()
+            || self.group.usable()
+            || (role.role != Role::Leader && role.leader.is_some())
     }
 
     /// Lets a request wait. It starts again at its admission, as if it came then.
@@ -77,13 +79,13 @@ impl Replica {
 
     /// Who waits: this replica will not say who leads.
     pub(super) fn take_waiting_for_leader(&mut self) -> Vec<PendingRequest> {
-        self.succession.changed().map(|succession| std::mem::take(&mut succession.waiting)).unwrap_or_default()
+        self.succession.allocated_mut().map(|succession| std::mem::take(&mut succession.waiting)).unwrap_or_default()
     }
 
     /// Lets requests go on if it is settled, or has taken too long, and ends those whose time is over.
     pub(super) fn look_at_succession(&mut self, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         let awaits = self.awaits_leader(ctx);
-        let Some(succession) = self.succession.changed() else { return };
+        let Some(succession) = self.succession.allocated_mut() else { return };
         let on: Vec<PendingRequest> =
             succession.waiting.extract_if(.., |open| !awaits || open.deadline <= ctx.mono).collect();
         if !awaits {

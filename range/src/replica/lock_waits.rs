@@ -22,9 +22,9 @@ use flotilla_types::{
 
 use super::PendingRequest;
 use crate::concurrency::latches::LatchId;
-use crate::eval::txn::Blocker;
-use crate::eval::txn::conflicts::Passes;
-use crate::eval::txn::locked::Aborted;
+use crate::eval::Blocker;
+use crate::eval::txn::conflicts::PushedTxns;
+use crate::eval::txn::lock_view::AbortedTxns;
 use crate::util::lazy_box::ConstDefault;
 
 /// Pauses between pushes in milliseconds, the last one repeats: of a transaction that holds other locks, and so may be in a circle,
@@ -51,7 +51,7 @@ pub(super) struct LockWaitState {
     passed: bool,
     /// Since when it waits for the locks that it met last.
     since: Duration,
-    pub(super) passes: Passes,
+    pub(super) pushed_txns: PushedTxns,
 }
 
 impl LockWaitState {
@@ -194,7 +194,7 @@ impl ConstDefault for LockWaits {
         deadlines: BTreeSet::new(),
         pushes: BTreeMap::new(),
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl LockWaits {
@@ -399,7 +399,7 @@ impl LockWaits {
 
     /// These locks are gone: who waited for them, first come first, and the readers that met any lock of an aborted transaction.
     /// Lines move with the next call of `firsts`.
-    pub(super) fn released(&mut self, released: &[(Key, TxnId)], aborted: &Aborted) -> Vec<PendingRequest> {
+    pub(super) fn released(&mut self, released: &[(Key, TxnId)], aborted: &AbortedTxns) -> Vec<PendingRequest> {
         if self.waiting.is_empty() {
             return Vec::new();
         }
@@ -427,7 +427,7 @@ impl LockWaits {
         let (txn, kind) = waiting.pushing.remove(&number)?;
         match result {
             Some(PushResult::Passed) => {
-                waiting.open.story.passes.insert(txn, kind);
+                waiting.open.story.pushed_txns.insert(txn, kind);
                 waiting.blockers.retain(|blocker| blocker.txn.id != txn);
                 self.by_txn.remove(&(txn, arrival));
                 if !waiting.blockers.is_empty() {

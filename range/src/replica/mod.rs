@@ -44,12 +44,12 @@ use crate::codec::edit::Edit;
 use crate::codec::entry::{EntryCommand, Payload};
 use crate::concurrency::latches::{Access, LatchId, Latches};
 use crate::concurrency::timestamp_cache::TimestampCache;
-use crate::eval::recent_writes::{Before, RecentWrites};
+use crate::eval::recent_writes::{RecentWrites, WriteHint};
 use crate::eval::txn::conflicts;
-use crate::eval::{self, Evaluated, Failed};
+use crate::eval::{self, EvalError, Evaluated};
 use crate::event::{CallerId, Effect};
 use crate::iteration::IterationOutput;
-use crate::raft::{Ctx, Group, LossReason, Refused, Role, RoleState};
+use crate::raft::{Ctx, Group, ProposeError, QuarantineReason, Role, RoleState};
 use crate::raftstore::flush::PostFlushAction;
 use crate::replica::apply::{SplitChild, State};
 use crate::replica::checksums::ApplyChecksums;
@@ -137,7 +137,7 @@ impl ConstDefault for InFlightRequests {
         heir: None,
         unusable_since: None,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 /// A replica.
@@ -274,7 +274,7 @@ impl Replica {
         // Sleepers hear nothing as long as all is well.
         let patience = if self.slumber.asleep && self.group.role().leader.is_some() { ORPHANED * 60 } else { ORPHANED };
         // In whole seconds: very many ranges that are due one after the other then share their turns.
-        let at = self.group.heard_leader()?.max(self.asked) + patience;
+        let at = self.group.last_leader_contact()?.max(self.asked) + patience;
         Some(Duration::from_secs(at.as_secs() + 1))
     }
 
@@ -299,7 +299,7 @@ impl Replica {
 
     fn sequence(&mut self, ctx: &Ctx<'_>, spans: Vec<(KeySpan, Access)>, open: PendingRequest) {
         let (latch, held) = self.latches.acquire(spans);
-        if let Some(waits) = self.lock_waits.changed() {
+        if let Some(waits) = self.lock_waits.allocated_mut() {
             waits.tries(latch, &open);
         }
         let gathers = held && self.gathers(ctx, &open.request.command);
@@ -387,7 +387,7 @@ impl Replica {
     fn watch_usable(&mut self, ctx: &Ctx<'_>) {
         if self.group.role().role == Role::Leader && !self.group.usable() {
             self.work.unusable_since.get_or_insert(ctx.mono);
-        } else if let Some(work) = self.work.changed() {
+        } else if let Some(work) = self.work.allocated_mut() {
             work.unusable_since = None;
         }
     }
@@ -405,7 +405,7 @@ impl Replica {
     pub(crate) fn leader_store(&self) -> Option<StoreId> {
         let leader = self.group.role().leader.or_else(|| {
             let asleep = self.slumber.asleep;
-            self.group.promise().filter(|_| asleep).map(|promise| promise.leader_replica)
+            self.group.lead_support().filter(|_| asleep).map(|promise| promise.leader_replica)
         });
         self.work.heir.or_else(|| self.state.descriptor.replica(leader?).map(|leader| leader.store))
     }
@@ -414,7 +414,7 @@ impl Replica {
     pub(crate) fn expire(&mut self, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         self.watch_usable(ctx);
         self.look_at_succession(ctx, effects);
-        let late = self.work.changed().map(|work| work.proposed.late(ctx.mono));
+        let late = self.work.allocated_mut().map(|work| work.proposed.late(ctx.mono));
         for token in late.into_iter().flatten() {
             let why = "the command is in the log and was not committed in time".to_owned();
             effects.push(Effect::Reply { caller: token, result: Err(RangeError::Ambiguous { reason: why }) });
@@ -431,7 +431,7 @@ impl Replica {
     }
 
     fn overdue(&mut self, mono: Duration) -> Option<LatchId> {
-        let deadlines = &mut self.work.changed()?.deadlines;
+        let deadlines = &mut self.work.allocated_mut()?.deadlines;
         deadlines.first().filter(|(at, _)| *at <= mono)?;
         deadlines.pop_first().map(|(_, latch)| latch)
     }
@@ -496,8 +496,8 @@ impl Replica {
                         Err(error) => Err(error),
                     }
                 }
-                Ok(Evaluated::Answer(reply)) => Ok(reply),
-                Ok(Evaluated::Remember(lock, reply)) => {
+                Ok(Evaluated::Respond(reply)) => Ok(reply),
+                Ok(Evaluated::UnreplicatedLock(lock, reply)) => {
                     self.remember_lock(*lock);
                     Ok(reply)
                 }
@@ -506,7 +506,7 @@ impl Replica {
                     self.release(latch);
                     continue;
                 }
-                Ok(Evaluated::Unproven(window)) => {
+                Ok(Evaluated::NeedsReadIndex(window)) => {
                     self.wait_for_proof(ctx, window, *open, &mut turn.effects);
                     self.release(latch);
                     continue;
@@ -572,13 +572,13 @@ impl Replica {
         open: &PendingRequest,
         id: RequestId,
         write: &Write,
-    ) -> Result<Evaluated, Failed> {
+    ) -> Result<Evaluated, EvalError> {
         let Some(span) = write.span() else {
-            return Err(Failed::Answer(RangeError::Invalid { message: "nothing to do".to_owned() }));
+            return Err(EvalError::Rejected(RangeError::Invalid { message: "nothing to do".to_owned() }));
         };
-        self.check_still_here(&span).map_err(Failed::Answer)?;
-        self.check_known(id).map_err(Failed::Answer)?;
-        let blockers = conflicts::of_write(self.locked(ctx, engine)?, write)?;
+        self.check_still_here(&span).map_err(EvalError::Rejected)?;
+        self.check_known(id).map_err(EvalError::Rejected)?;
+        let blockers = conflicts::for_write(self.locked(ctx, engine)?, write)?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
@@ -591,40 +591,40 @@ impl Replica {
             _ => false,
         };
         if by_record {
-            self.check_age(id).map_err(Failed::Answer)?;
+            self.check_age(id).map_err(EvalError::Rejected)?;
         }
         let hiding = Hiding::new(engine);
-        let since = floor.min(eval::born_after(id));
+        let since = floor.min(eval::attempts_lower_bound(id));
         let before = match write {
-            Write::Put { key, .. } | Write::Delete { key } => self.recent.before(id, std::iter::once(key), since),
-            Write::Batch { ops } => self.recent.before(id, ops.iter().map(BatchOp::key), since),
-            Write::ConditionalTxn(whole) if whole.is_blind() => self.recent.before(id, whole.keys(), since),
-            _ if !by_record && self.recent.is_first(id, since) => Before::First,
-            _ => Before::Unknown,
+            Write::Put { key, .. } | Write::Delete { key } => self.recent.hint(id, std::iter::once(key), since),
+            Write::Batch { ops } => self.recent.hint(id, ops.iter().map(BatchOp::key), since),
+            Write::ConditionalTxn(whole) if whole.is_blind() => self.recent.hint(id, whole.keys(), since),
+            _ if !by_record && self.recent.is_first_attempt(id, since) => WriteHint::FirstAttempt,
+            _ => WriteHint::Unknown,
         };
         let evaluated = eval::write(&hiding, id, write, floor, ctx.now, before)?;
         if let (Write::ConditionalTxn(whole), Evaluated::Propose(Command::Write(versions), _)) = (write, &evaluated)
             && let Some(window) = self.keep_off_read(ctx, open, whole, versions)
         {
-            return Ok(Evaluated::Unproven(window));
+            return Ok(Evaluated::NeedsReadIndex(window));
         }
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
             self.note_hidden(&hiding, write, versions, before);
         }
-        if let Evaluated::Propose(Command::Write(Versions { finished: Some(record), .. }), _) = &evaluated {
-            self.remember(record).map_err(Failed::Answer)?;
+        if let Evaluated::Propose(Command::Write(Versions { dedup_record: Some(record), .. }), _) = &evaluated {
+            self.remember(record).map_err(EvalError::Rejected)?;
         }
-        if let Evaluated::Answer(reply) = evaluated {
+        if let Evaluated::Respond(reply) = evaluated {
             if self.answers_as_read(ctx, &span, &reply) {
-                return Ok(Evaluated::Answer(reply));
+                return Ok(Evaluated::Respond(reply));
             }
             // It tells what its keys hold, and nobody may write them below any more (`keep_off_read`).
             if reply.timestamp > ctx.now {
-                return Ok(Evaluated::Unproven(ReadWindow::exactly(reply.timestamp)));
+                return Ok(Evaluated::NeedsReadIndex(ReadWindow::exactly(reply.timestamp)));
             }
             self.entered(&span, reply.timestamp, None);
             // The log orders it as well as a lease does.
-            let nothing = Versions { timestamp: reply.timestamp, changes: Vec::new(), finished: None };
+            let nothing = Versions { timestamp: reply.timestamp, changes: Vec::new(), dedup_record: None };
             return Ok(Evaluated::Propose(Command::Write(nothing), reply));
         }
         Ok(evaluated)
@@ -635,13 +635,13 @@ impl Replica {
         match command {
             Command::Write(versions) => {
                 for (key, value) in &versions.changes {
-                    self.recent.writes(id, key, value.as_ref(), versions.timestamp, ctx.mono);
+                    self.recent.record(id, key, value.as_ref(), versions.timestamp, ctx.mono);
                 }
             }
             Command::Edit(edits) => {
                 for edit in edits {
                     if let Edit::Version { key, timestamp, value, request } = edit {
-                        self.recent.writes(*request, key, value.as_ref(), *timestamp, ctx.mono);
+                        self.recent.record(*request, key, value.as_ref(), *timestamp, ctx.mono);
                     }
                 }
             }
@@ -650,12 +650,12 @@ impl Replica {
     }
 
     /// What the caller is told.
-    fn failed(&mut self, ctx: &Ctx<'_>, failed: Failed) -> RangeError {
+    fn failed(&mut self, ctx: &Ctx<'_>, failed: EvalError) -> RangeError {
         match failed {
-            Failed::Answer(error) => error,
-            Failed::TooOld(floor) => RangeError::TooOld { range: self.state.descriptor.range, floor },
-            Failed::Engine(why) => {
-                self.group.lose(ctx, LossReason::Damaged(why));
+            EvalError::Rejected(error) => error,
+            EvalError::TooOld(floor) => RangeError::TooOld { range: self.state.descriptor.range, floor },
+            EvalError::Engine(why) => {
+                self.group.quarantine(ctx, QuarantineReason::Damaged(why));
                 self.not_leaseholder()
             }
         }
@@ -694,7 +694,7 @@ impl Replica {
             Err(refused) => {
                 // Nothing was appended, so nothing was done.
                 let error = match refused {
-                    Refused::Full => RangeError::Overloaded {
+                    ProposeError::Full => RangeError::Overloaded {
                         queue: "the range's commands that wait for a quorum".into(),
                         retry_after: RETRY_AFTER,
                     },
@@ -731,8 +731,8 @@ impl Replica {
                 // Of what a leader remembers, nothing counts before its own lease began.
                 if self.group.role().role == Role::Leader {
                     self.cache.raise_low_water(self.state.lease.start);
-                    self.recent.starts(self.state.lease.start.plus(self.group.max_offset() * 4));
-                    self.transactions.markers.raise_low(self.state.lease.start);
+                    self.recent.reset(self.state.lease.start.plus(self.group.max_offset() * 4));
+                    self.transactions.min_commit_ts.raise_low_water(self.state.lease.start);
                 }
                 self.group.note_applied_lease(ctx, &self.state.lease);
             }
@@ -740,7 +740,7 @@ impl Replica {
                 self.apply_conf(ctx, change)?;
             }
             if let Some(raised) = done.gc {
-                if let Some(garbage) = self.garbage.changed() {
+                if let Some(garbage) = self.garbage.allocated_mut() {
                     garbage.passed(raised);
                 }
                 turn.acts.push(PostFlushAction::PublishGc { range: self.state.descriptor.range, raised });
@@ -755,9 +755,9 @@ impl Replica {
             self.reply_changed(ctx, entry, done.accepted, &mut turn.replies);
             if let Some(child) = done.split {
                 self.cut_off = Some(Box::new(child.state.descriptor.clone()));
-                self.group.tell_commits_at_once(false);
-                if let Some(transactions) = self.transactions.changed() {
-                    transactions.unreplicated.cut_to(&self.state.descriptor.span);
+                self.group.set_eager_commit_broadcast(false);
+                if let Some(transactions) = self.transactions.allocated_mut() {
+                    transactions.unreplicated.retain_span(&self.state.descriptor.span);
                 }
                 self.disturb_lock_waits(ctx, &mut turn.replies);
                 born = Some(child);
@@ -775,7 +775,7 @@ impl Replica {
     }
 
     fn reply_applied(&mut self, ctx: &Ctx<'_>, entry: &LogEntry, accepted: bool, replies: &mut Vec<Effect>) {
-        let proposed = self.work.changed().and_then(|work| work.proposed.remove(entry.pos.index));
+        let proposed = self.work.allocated_mut().and_then(|work| work.proposed.remove(entry.pos.index));
         let Some((term, callers)) = proposed else { return };
         if self.work.proposed.is_empty() {
             self.gathered();
@@ -795,7 +795,7 @@ impl Replica {
 
     /// Why the group was lost, once. It may happen in any call into the library, and reports no change of role.
     pub(crate) fn newly_lost(&mut self) -> Option<String> {
-        let why = self.group.lost().filter(|_| !self.loss_told)?.to_string();
+        let why = self.group.quarantine_reason().filter(|_| !self.loss_told)?.to_string();
         self.loss_told = true;
         Some(why)
     }
@@ -804,7 +804,7 @@ impl Replica {
     pub(crate) fn role_changed(&mut self, ctx: &Ctx<'_>, role: RoleState, effects: &mut Vec<Effect>) {
         self.followers.clear();
         if role.role == Role::Leader {
-            if let Some(work) = self.work.changed() {
+            if let Some(work) = self.work.allocated_mut() {
                 work.heir = None;
             }
             self.succession_begins(ctx);
@@ -864,7 +864,7 @@ impl Replica {
     }
 
     fn release(&mut self, latch: LatchId) {
-        if let Some(waits) = self.lock_waits.changed() {
+        if let Some(waits) = self.lock_waits.allocated_mut() {
             waits.done(latch);
         }
         let granted = self.latches.release(latch);

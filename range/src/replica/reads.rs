@@ -17,10 +17,10 @@ use flotilla_types::{
 use super::waits::{Due, Held, Proof};
 use super::{OPEN_MAX, PendingRequest, RETRY_AFTER, Replica};
 use crate::concurrency::latches::LatchId;
-use crate::eval::txn::Blocker;
-use crate::eval::txn::conflicts::{self, Passes};
-use crate::eval::txn::locked::Locked;
-use crate::eval::{self, Failed};
+use crate::eval::Blocker;
+use crate::eval::txn::conflicts::{self, PushedTxns};
+use crate::eval::txn::lock_view::LockView;
+use crate::eval::{self, EvalError};
 use crate::event::Effect;
 use crate::raft::Ctx;
 
@@ -99,7 +99,7 @@ impl Replica {
             let mut result = eval::read(engine, read, window);
             if locked {
                 let locked = self.transactions.locked(engine, true);
-                let blockers = blockers(locked, read, result.as_mut().ok(), window, &open.story.passes);
+                let blockers = blockers(locked, read, result.as_mut().ok(), window, &open.story.pushed_txns);
                 let blockers = blockers.map_err(|failed| self.failed(ctx, failed.into()))?;
                 if !blockers.is_empty() {
                     open.stamp = Some(window);
@@ -110,7 +110,7 @@ impl Replica {
             // Entered before it is answered, and also if it fails: an error tells something too.
             self.entered(&span, window.at, None);
             match result {
-                Err(Failed::Answer(RangeError::Uncertain { existing, .. }))
+                Err(EvalError::Rejected(RangeError::Uncertain { existing, .. }))
                     if matches!(at, ReadAt::Leaseholder) && redone < REDONE_MAX =>
                 {
                     // It may have been acknowledged before this read began, by a leader whose clock was ahead.
@@ -186,7 +186,7 @@ impl Replica {
     /// Begins a read-index round for the reads that wait for one, all of them in one.
     pub(crate) fn prove_leadership(&mut self, ctx: &Ctx<'_>) {
         let term = self.group.term();
-        if !self.waits.changed().is_some_and(|waits| waits.wants_round(term)) {
+        if !self.waits.allocated_mut().is_some_and(|waits| waits.wants_round(term)) {
             return;
         }
         // Every message that leaves from now on carries a later reading, and whoever answers has taken it in.
@@ -202,13 +202,13 @@ impl Replica {
 
     /// A quorum confirmed these rounds.
     pub(crate) fn proven(&mut self, reads: &[(u64, LogIndex)]) {
-        let Some(waits) = self.waits.changed() else { return };
+        let Some(waits) = self.waits.allocated_mut() else { return };
         reads.iter().for_each(|(id, index)| waits.confirmed(*id, *index));
     }
 
     /// Admits the reads of a confirmed round once more, if the state shows its index.
     pub(crate) fn admit_proven(&mut self, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
-        let Some(waits) = self.waits.changed() else { return };
+        let Some(waits) = self.waits.allocated_mut() else { return };
         for open in waits.proven(self.state.applied.pos.index) {
             self.again(ctx, open, effects);
         }
@@ -219,7 +219,7 @@ impl Replica {
         match self.admit(ctx, &open) {
             Ok(spans) => self.sequence(ctx, spans, open),
             Err(error) => {
-                if let Some(waits) = self.lock_waits.changed() {
+                if let Some(waits) = self.lock_waits.allocated_mut() {
                     waits.refused(&open);
                 }
                 effects.push(Effect::Reply { caller: open.token, result: Err(error) });
@@ -235,7 +235,7 @@ impl Replica {
 
     /// Who waits for a clock, a proof, or locks.
     pub(super) fn take_waiting_reads(&mut self) -> Vec<PendingRequest> {
-        let mut reads = self.waits.changed().map(|waits| waits.take_reads()).unwrap_or_default();
+        let mut reads = self.waits.allocated_mut().map(|waits| waits.take_reads()).unwrap_or_default();
         reads.extend(self.take_lock_waits());
         reads
     }
@@ -251,7 +251,7 @@ impl Replica {
         self.refuse_waiting_reads(effects);
         let waiting = self.take_waiting_for_leader();
         self.refuse_reads(waiting, effects);
-        doubt(self.waits.changed().map(|waits| waits.take_held()).unwrap_or_default(), effects);
+        doubt(self.waits.allocated_mut().map(|waits| waits.take_held()).unwrap_or_default(), effects);
     }
 
     /// Whether another request may come. Those that wait for locks do not count: they would keep out whoever clears these.
@@ -265,13 +265,13 @@ impl Replica {
 
 /// The locks in the way of a read without a transaction; of a scan, within what it has seen, which is cut if they are too many.
 fn blockers(
-    locked: Locked<'_>,
+    locked: LockView<'_>,
     read: &Read,
     reply: Option<&mut RangeReply>,
     window: ReadWindow,
-    passes: &Passes,
+    pushed_txns: &PushedTxns,
 ) -> Result<Vec<Blocker>, EngineError> {
-    let judge = |key: &Key, lock: &LockRecord| conflicts::of_read(locked, key, lock, window, None, passes);
+    let judge = |key: &Key, lock: &LockRecord| conflicts::blocking_read(locked, key, lock, window, None, pushed_txns);
     match (read, reply.map(|reply| &mut reply.reply)) {
         (Read::Get { key }, _) => conflicts::on_key(locked, key, judge),
         (Read::Scan { span, reverse, .. }, Some(Reply::Scan(result))) => {

@@ -59,13 +59,13 @@ impl Replica {
     }
 
     fn may_sleep(&self, ctx: &Ctx<'_>) -> bool {
-        if !self.group.usable() || !self.group.at_rest() || self.group.quorum_until(ctx) <= ctx.now {
+        if !self.group.usable() || !self.group.is_quiescent() || self.group.quorum_support_until(ctx) <= ctx.now {
             return false;
         }
         let descriptor = &self.state.descriptor;
         let holds_all = self.group.peers().all(|peer| {
             let Some(store) = descriptor.replica(peer.replica).map(|replica| replica.store) else { return false };
-            let promised = ctx.support.received_until(store, self.group.fortified(peer.replica)) > ctx.now;
+            let promised = ctx.support.received_until(store, self.group.lead_epoch_of(peer.replica)) > ctx.now;
             !is_live(ctx, store) || (peer.matched == self.group.last().index && promised)
         });
         holds_all && descriptor.is_quorum(|replica| replica.replica == self.id() || is_live(ctx, replica.store))
@@ -107,7 +107,7 @@ impl Replica {
             && beat.sleep_at == self.slumber.asked
             && beat.sleep_at != LogIndex(0)
             && (role.term, role.leader) == (beat.term, Some(beat.from))
-            && self.group.follows_by_promise(ctx)
+            && self.group.supports_current_leader(ctx)
     }
 
     /// Whether a follower may sleep at what its leader offers.
@@ -115,8 +115,8 @@ impl Replica {
         let offer = self.slumber.asked;
         offer != LogIndex(0)
             && self.group.last().index == offer
-            && self.group.follows_by_promise(ctx)
-            && self.group.at_rest()
+            && self.group.supports_current_leader(ctx)
+            && self.group.is_quiescent()
             && self.work.open.is_empty()
             && self.waits.is_empty()
             && self.lock_waits.is_empty()
@@ -134,10 +134,10 @@ impl Replica {
         self.leftovers.take();
         self.slumber.said = BTreeSet::new();
         self.group.shrink();
-        if let Some(recent) = self.recent.changed() {
-            recent.forget();
+        if let Some(recent) = self.recent.allocated_mut() {
+            recent.shrink();
         }
-        if let Some(cache) = self.cache.changed() {
+        if let Some(cache) = self.cache.allocated_mut() {
             cache.shrink();
         }
         // Who was seen to differ stays known.
@@ -158,7 +158,7 @@ impl Replica {
                 let id = replica.replica;
                 let behind = self.group.peers().any(|peer| peer.replica == id && peer.matched < last);
                 let boot = ctx.support.given(replica.store).map_or(0, |given| given.epoch >> 32);
-                let epoch = self.group.fortified(id);
+                let epoch = self.group.lead_epoch_of(id);
                 Member { store: replica.store, votes: replica.kind.votes_incoming(), epoch, boot, behind }
             })
             .collect();
@@ -183,14 +183,14 @@ impl Replica {
         self.slumber.idle_since = if soon { ctx.mono.saturating_sub(idle) } else { ctx.mono };
         self.closing.rose = ctx.mono;
         self.group.wake(ctx);
-        if let Some(promise) = self.group.promise().filter(|_| !self.group.promise_is_active(ctx)) {
+        if let Some(promise) = self.group.lead_support().filter(|_| !self.group.lead_support_is_active(ctx)) {
             // It slept while the support was left: now it plans its election as those did who were awake.
-            self.group.support_left(ctx, promise.leader_store, promise.epoch);
+            self.group.support_withdrawn(ctx, promise.leader_store, promise.epoch);
         }
     }
 }
 
 /// In whatever direction: a store that has no state of any common range yet supports, and does not ask for support.
 pub(super) fn is_live(ctx: &Ctx<'_>, store: StoreId) -> bool {
-    ctx.support.is_supported_by(store) || ctx.support.gives_to(store)
+    ctx.support.is_supported_by(store) || ctx.support.supports(store)
 }

@@ -18,7 +18,7 @@ use super::{Proposed, Replica};
 use crate::codec::command::Command;
 use crate::concurrency::latches::{Access, LatchId};
 use crate::event::Effect;
-use crate::raft::{Ctx, Refused};
+use crate::raft::{Ctx, ProposeError};
 use crate::replica::apply::State;
 
 impl Replica {
@@ -89,9 +89,9 @@ impl Replica {
                     vec![Proposed { token, latch, reply, deadline }],
                 );
                 // A follower that heard of the cut only with the next heartbeat would leave the child without a quorum.
-                self.group.tell_commits_at_once(true);
+                self.group.set_eager_commit_broadcast(true);
             }
-            Err(Refused::Full) => {
+            Err(ProposeError::Full) => {
                 let error = RangeError::Overloaded { queue: "its proposals".into(), retry_after: RETRY_AFTER };
                 self.answer(latch, Err(error), effects);
             }

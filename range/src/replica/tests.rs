@@ -51,7 +51,7 @@ fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
 fn what_needs_the_state_beside_it_gets_it_although_the_library_has_failed_meanwhile() {
     let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    replica.group.lose(&ctx, LossReason::Panic("on purpose".to_owned()));
+    replica.group.quarantine(&ctx, QuarantineReason::Panic("on purpose".to_owned()));
     replica.apply_committed(&ctx, &[entry(11, b"")], &mut turn).unwrap();
     let mut expected = flotilla_storage::engine::WriteBatch::default();
     replica.state.write_applied(&mut expected);

@@ -18,11 +18,11 @@ use super::{OPEN_MAX, PendingRequest, RETRY_AFTER, Replica};
 use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
 use crate::concurrency::latches::Access;
-use crate::eval::txn::locked::{Aborted, Locked, Unreplicated};
+use crate::eval::txn::lock_view::{AbortedTxns, LockView, UnreplicatedLocks};
 use crate::eval::txn::ops::Evaluation;
-use crate::eval::txn::record::{Decision, Markers, Rules};
+use crate::eval::txn::record::{Decision, MinCommitTs, RecordContext};
 use crate::eval::txn::{deadlock, resolve};
-use crate::eval::{Evaluated, Failed, check_birth};
+use crate::eval::{EvalError, Evaluated, check_issue_time};
 use crate::event::Effect;
 use crate::raft::{Ctx, Role};
 use crate::replica::apply::TxnEffects;
@@ -36,33 +36,33 @@ const PROBE_EVERY: Duration = Duration::from_secs(5);
 /// What a leader remembers of transactions. All of it may be lost with the lease.
 #[derive(Debug)]
 pub(super) struct Transactions {
-    pub(super) markers: Markers,
-    pub(super) waiting: deadlock::Waiting,
+    pub(super) min_commit_ts: MinCommitTs,
+    pub(super) waiting: deadlock::WaitGraph,
     /// They may not have heard of it, and would not see what they wrote.
-    aborted: Aborted,
+    aborted: AbortedTxns,
     /// When the last look found no lock in the range, and none was laid since.
     pub(super) unlocked: bool,
     probe_at: Duration,
     /// Locks that are not in the state.
-    pub(super) unreplicated: Unreplicated,
+    pub(super) unreplicated: UnreplicatedLocks,
 }
 
 impl ConstDefault for Transactions {
     const NEW: Self = Self {
-        markers: Markers::NONE,
-        waiting: deadlock::Waiting::NONE,
-        aborted: Aborted::NONE,
+        min_commit_ts: MinCommitTs::NONE,
+        waiting: deadlock::WaitGraph::NONE,
+        aborted: AbortedTxns::NONE,
         unlocked: false,
         probe_at: Duration::ZERO,
-        unreplicated: Unreplicated::NONE,
+        unreplicated: UnreplicatedLocks::NONE,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl Transactions {
     /// All locks; `replicated`: whether there may be any in the state.
-    pub(super) fn locked<'a>(&'a self, reader: &'a dyn Reader, replicated: bool) -> Locked<'a> {
-        Locked { reader, replicated, unreplicated: &self.unreplicated, aborted: &self.aborted }
+    pub(super) fn locked<'a>(&'a self, reader: &'a dyn Reader, replicated: bool) -> LockView<'a> {
+        LockView { reader, replicated, unreplicated: &self.unreplicated, aborted: &self.aborted }
     }
 }
 
@@ -113,7 +113,7 @@ pub(super) fn latches(command: &RangeCommand, span: KeySpan) -> Vec<(KeySpan, Ac
 
 impl Replica {
     /// Whether there may be a lock in the range. Most ranges have none, most of the time.
-    pub(super) fn may_be_locked(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<bool, Failed> {
+    pub(super) fn may_be_locked(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<bool, EvalError> {
         let txns = &mut *self.transactions;
         if !txns.unlocked && ctx.mono >= txns.probe_at {
             txns.probe_at = ctx.mono + PROBE_EVERY;
@@ -123,14 +123,14 @@ impl Replica {
     }
 
     /// The locks of the range.
-    pub(super) fn locked<'a>(&'a mut self, ctx: &Ctx<'_>, reader: &'a dyn Reader) -> Result<Locked<'a>, Failed> {
+    pub(super) fn locked<'a>(&'a mut self, ctx: &Ctx<'_>, reader: &'a dyn Reader) -> Result<LockView<'a>, EvalError> {
         let replicated = self.may_be_locked(ctx, reader)?;
         Ok(self.transactions.locked(reader, replicated))
     }
 
     /// A lock was granted that is not worth a round of consensus.
     pub(super) fn remember_lock(&mut self, (key, lock): (Key, LockRecord)) {
-        self.transactions.unreplicated.lay(&key, lock);
+        self.transactions.unreplicated.insert(&key, lock);
     }
 
     /// An operation of a transaction.
@@ -141,11 +141,11 @@ impl Replica {
         open: &PendingRequest,
         header: &TxnHeader,
         op: &TxnOp,
-    ) -> Result<Evaluated, Failed> {
+    ) -> Result<Evaluated, EvalError> {
         let span = op.span();
-        self.check_still_here(&span).map_err(Failed::Answer)?;
+        self.check_still_here(&span).map_err(EvalError::Rejected)?;
         if self.transactions.aborted.contains(header.meta.id) && !matches!(op, TxnOp::QueryIntent { .. }) {
-            return Err(Failed::Answer(RangeError::Txn(TxnRejection::Aborted)));
+            return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Aborted)));
         }
         let ahead = ctx.now.plus(self.group.max_offset()).max(self.state.lease.start);
         let (me, mut read) = (header.meta.id, header.read);
@@ -159,13 +159,13 @@ impl Replica {
             TxnOp::QueryIntent { at, .. } => (Timestamp::MAX, *at),
             _ => (read, read),
         };
-        self.check_threshold(oldest).map_err(Failed::Answer)?;
+        self.check_threshold(oldest).map_err(EvalError::Rejected)?;
         if op.locks() && header.meta.is_one_shot() {
-            check_birth(header.meta.commit_id, header.write.min(ctx.now))?;
-            self.check_known(header.meta.commit_id).map_err(Failed::Answer)?;
+            check_issue_time(header.meta.commit_id, header.write.min(ctx.now))?;
+            self.check_known(header.meta.commit_id).map_err(EvalError::Rejected)?;
         }
         if latest > ahead {
-            return Err(Failed::Answer(RangeError::FutureTimestamp { timestamp: latest }));
+            return Err(EvalError::Rejected(RangeError::FutureTimestamp { timestamp: latest }));
         }
         let floor = self.state.lease.start.max(self.read_floor(op, &span, me)).max(self.lock_floor(ctx));
         let floor = floor.max(self.closing.floor());
@@ -178,14 +178,14 @@ impl Replica {
             };
             let tells = op.reads() || !header.is_serializable();
             if tells && !self.may_serve(ctx, window, open.proof) {
-                return Ok(Evaluated::Unproven(window));
+                return Ok(Evaluated::NeedsReadIndex(window));
             }
-            let (now, passes) = (ctx.now, &open.story.passes);
+            let (now, pushed_txns) = (ctx.now, &open.story.pushed_txns);
             let locked = self.transactions.locked(&hiding, replicated);
-            let evaluation = Evaluation { reader: &hiding, header, read, now, floor, passes, locked };
+            let evaluation = Evaluation { reader: &hiding, header, read, now, floor, pushed_txns, locked };
             let result = evaluation.run(op);
             let newer = match &result {
-                Err(Failed::Answer(
+                Err(EvalError::Rejected(
                     RangeError::Uncertain { existing, .. }
                     | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
                 )) => Some(*existing),
@@ -206,7 +206,7 @@ impl Replica {
             }
             return result;
         }
-        Err(Failed::Answer(self.not_leaseholder()))
+        Err(EvalError::Rejected(self.not_leaseholder()))
     }
 
     /// The operation's keys were read by others below.
@@ -224,46 +224,46 @@ impl Replica {
         open: &PendingRequest,
         op: &RecordOp,
         effects: &mut Vec<Effect>,
-    ) -> Result<Evaluated, Failed> {
-        self.check_still_here(&op.span()).map_err(Failed::Answer)?;
+    ) -> Result<Evaluated, EvalError> {
+        self.check_still_here(&op.span()).map_err(EvalError::Rejected)?;
         let meta = op.meta();
-        let rules = Rules {
+        let rules = RecordContext {
             range: self.state.descriptor.range,
             now: ctx.now,
             floor_ms: self.state.thresholds.dedup_floor_ms,
-            marker: self.transactions.markers.of(meta.id),
+            min_commit_ts: self.transactions.min_commit_ts.get(meta.id),
         };
         let evaluated = match rules.decide(engine, op)? {
             Decision::Evaluated(evaluated) => evaluated,
-            Decision::Pass { marker, upto } => {
-                let window = ReadWindow { at: marker, limit: upto.max(marker) };
+            Decision::Pass { min_commit_ts, up_to } => {
+                let window = ReadWindow { at: min_commit_ts, limit: up_to.max(min_commit_ts) };
                 if !self.may_serve(ctx, window, open.proof) {
-                    return Ok(Evaluated::Unproven(window));
+                    return Ok(Evaluated::NeedsReadIndex(window));
                 }
-                self.transactions.markers.raise(meta.id, marker);
-                self.max_served = self.max_served.max(marker);
+                self.transactions.min_commit_ts.raise(meta.id, min_commit_ts);
+                self.max_served = self.max_served.max(min_commit_ts);
                 told(ctx, PushResult::Passed)
             }
             Decision::Wait => {
-                told(ctx, PushResult::Waiting { waits_for: self.transactions.waiting.on(meta.id, ctx.mono) })
+                told(ctx, PushResult::Waiting { waits_for: self.transactions.waiting.waits_of(meta.id, ctx.mono) })
             }
         };
         Ok(match evaluated {
-            Evaluated::Answer(RangeReply { timestamp, reply: Reply::Queried { status, .. } }) => {
+            Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, .. } }) => {
                 let lives = status.as_ref().is_some_and(|status| !status.has_ended());
                 if let RecordOp::Query(QueryTxn { waits_for: Some(wait), .. }) = op
                     && lives
                 {
                     self.transactions.waiting.insert(meta.id, wait, ctx.mono);
                 }
-                let on = if lives { self.transactions.waiting.on(meta.id, ctx.mono) } else { Vec::new() };
-                Evaluated::Answer(RangeReply { timestamp, reply: Reply::Queried { status, waits_for: on } })
+                let on = if lives { self.transactions.waiting.waits_of(meta.id, ctx.mono) } else { Vec::new() };
+                Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, waits_for: on } })
             }
             Evaluated::Propose(Command::Edit(edits), reply) => {
                 if let Reply::Ended(Outcome::Committed { at }) = reply.reply
                     && let Some(window) = self.keep_off(ctx, open, meta.isolation, at, &edits)
                 {
-                    return Ok(Evaluated::Unproven(window));
+                    return Ok(Evaluated::NeedsReadIndex(window));
                 }
                 if matches!(op, RecordOp::Push(PushTxn { victim: true, .. })) {
                     effects.push(Effect::Count("flotilla_txn_deadlocks_total", 1));
@@ -281,9 +281,9 @@ impl Replica {
         engine: &dyn Reader,
         open: &PendingRequest,
         resolve: &Resolve,
-    ) -> Result<Evaluated, Failed> {
+    ) -> Result<Evaluated, EvalError> {
         if let Some(span) = resolve.span() {
-            self.check_still_here(&span).map_err(Failed::Answer)?;
+            self.check_still_here(&span).map_err(EvalError::Rejected)?;
         }
         if resolve.outcome == Outcome::Aborted {
             self.transactions.aborted.insert(resolve.meta.id);
@@ -291,7 +291,7 @@ impl Replica {
         if !self.transactions.unreplicated.is_empty() {
             let released = match &resolve.target {
                 ResolveTarget::Keys(keys) => keys.clone(),
-                ResolveTarget::Span(span) => self.transactions.unreplicated.of(resolve.meta.id, span),
+                ResolveTarget::Span(span) => self.transactions.unreplicated.keys_of(resolve.meta.id, span),
             };
             self.forget_locks(resolve.meta.id, &released);
         }
@@ -299,9 +299,9 @@ impl Replica {
         if let (Evaluated::Propose(Command::Edit(edits), _), Outcome::Committed { at }) = (&evaluated, resolve.outcome)
             && let Some(window) = self.keep_off(ctx, open, resolve.meta.isolation, at, edits)
         {
-            return Ok(Evaluated::Unproven(window));
+            return Ok(Evaluated::NeedsReadIndex(window));
         }
-        if let (Evaluated::Answer(reply), Outcome::Committed { .. }) = (&evaluated, resolve.outcome)
+        if let (Evaluated::Respond(reply), Outcome::Committed { .. }) = (&evaluated, resolve.outcome)
             && !self.covers_present(ctx)
         {
             // Another may lead by now and hold such locks. Whoever is told that there are none has the record forgotten.
@@ -314,7 +314,7 @@ impl Replica {
     fn forget_locks(&mut self, txn: TxnId, keys: &[Key]) {
         for key in keys {
             if self.transactions.unreplicated.release(txn, key)
-                && let Some(waits) = self.lock_waits.changed()
+                && let Some(waits) = self.lock_waits.allocated_mut()
             {
                 waits.came_free(key);
             }
@@ -411,7 +411,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         open: PendingRequest,
-        blockers: Vec<crate::eval::txn::Blocker>,
+        blockers: Vec<crate::eval::Blocker>,
         effects: &mut Vec<Effect>,
     ) {
         if let Err(error) = self.check_lock_waits(&open) {
@@ -423,7 +423,7 @@ impl Replica {
 
     /// What an applied entry did to transactions.
     pub(super) fn txns_applied(&mut self, ctx: &Ctx<'_>, txns: &TxnEffects, effects: &mut Vec<Effect>) {
-        if let Some(transactions) = self.transactions.changed().filter(|_| txns.laid) {
+        if let Some(transactions) = self.transactions.allocated_mut().filter(|_| txns.laid) {
             transactions.unlocked = false;
         }
         if self.group.role().role != Role::Leader {
@@ -436,13 +436,13 @@ impl Replica {
             self.transactions.unreplicated.release(*txn, key);
         }
         for txn in &txns.finished {
-            let remembered = self.transactions.unreplicated.of(*txn, &self.state.descriptor.span);
+            let remembered = self.transactions.unreplicated.keys_of(*txn, &self.state.descriptor.span);
             self.forget_locks(*txn, &remembered);
-            self.transactions.waiting.forget(*txn);
-            self.transactions.markers.forget(*txn);
+            self.transactions.waiting.remove(*txn);
+            self.transactions.min_commit_ts.remove(*txn);
             self.forgetting.comes(FINISHED_BYTES);
         }
-        let waits = self.lock_waits.changed();
+        let waits = self.lock_waits.allocated_mut();
         let released = waits.map(|waits| waits.released(&txns.released, &self.transactions.aborted));
         for open in released.into_iter().flatten() {
             effects.push(waited(ctx, &open));
@@ -479,7 +479,7 @@ impl Replica {
 
     /// Looked at once a turn: who may try, whose time is over, and who pushes.
     pub(super) fn look_at_lock_waits(&mut self, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
-        let Some(waits) = self.lock_waits.changed() else { return };
+        let Some(waits) = self.lock_waits.allocated_mut() else { return };
         for open in waits.firsts() {
             effects.push(waited(ctx, &open));
             self.again(ctx, open, effects);
@@ -502,7 +502,7 @@ impl Replica {
 
     /// All who wait for locks.
     pub(super) fn take_lock_waits(&mut self) -> Vec<PendingRequest> {
-        self.lock_waits.changed().map(|waits| waits.take()).unwrap_or_default()
+        self.lock_waits.allocated_mut().map(|waits| waits.take()).unwrap_or_default()
     }
 
     /// All who wait for locks start again: they may have to wait elsewhere.
@@ -523,7 +523,7 @@ fn waited(ctx: &Ctx<'_>, open: &PendingRequest) -> Effect {
 }
 
 fn told(ctx: &Ctx<'_>, result: PushResult) -> Evaluated {
-    Evaluated::Answer(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) })
+    Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) })
 }
 
 /// The answer to a request that does not wait: a key that is to be skipped counts as absent.

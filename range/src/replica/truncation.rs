@@ -10,6 +10,7 @@ use flotilla_storage::log::LogEntry;
 use flotilla_types::LogIndex;
 
 use crate::event::FlushMark;
+use crate::snapshot::CATCH_UP_BYTES_MAX;
 
 /// Bytes of log that are kept for a replica that is away.
 const KEEP_BYTES: u64 = 16 << 20;
@@ -17,7 +18,7 @@ const KEEP_BYTES: u64 = 16 << 20;
 const KEEP_BYTES_MAX: u64 = 64 << 20;
 /// Bytes of log that are kept for a replica that catches up after a restart of its store, or after a snapshot: then
 /// beyond what came while that was sent.
-const KEEP_BYTES_LANDED: u64 = 1 << 30;
+const KEEP_BYTES_LANDED: u64 = CATCH_UP_BYTES_MAX;
 /// Fewer entries are not worth a log operation.
 const STEP: u64 = 64;
 /// What an entry weighs beyond its content.

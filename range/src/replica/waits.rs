@@ -81,7 +81,7 @@ impl ConstDefault for Waits {
         unproven: Vec::new(),
         round: None,
     };
-    const UNCHANGED: &'static Self = &Self::NEW;
+    const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl Waits {

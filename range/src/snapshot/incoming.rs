@@ -27,7 +27,7 @@ pub(crate) enum Stage {
 
 /// A snapshot whose frames are all here.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct IncomingSnapshot {
     pub(crate) header: SnapshotHeader,
     pub(crate) files: Vec<String>,
     pub(crate) stage: Stage,
@@ -35,29 +35,29 @@ pub(crate) struct Arrival {
 
 /// All of a store: at most one for a range.
 #[derive(Debug, Default)]
-pub(crate) struct Incoming {
-    arrivals: BTreeMap<RangeId, Arrival>,
+pub(crate) struct IncomingSnapshots {
+    arrivals: BTreeMap<RangeId, IncomingSnapshot>,
 }
 
-impl Incoming {
+impl IncomingSnapshots {
     /// Begins one. The range must have none.
     pub(crate) fn begin(&mut self, header: SnapshotHeader, files: Vec<String>) {
-        self.arrivals.insert(header.descriptor.range, Arrival { header, files, stage: Stage::Stepped });
+        self.arrivals.insert(header.descriptor.range, IncomingSnapshot { header, files, stage: Stage::Stepped });
     }
 
     /// The range's.
-    pub(crate) fn get_mut(&mut self, range: RangeId) -> Option<&mut Arrival> {
+    pub(crate) fn get_mut(&mut self, range: RangeId) -> Option<&mut IncomingSnapshot> {
         self.arrivals.get_mut(&range)
     }
 
     /// Whether the range has one.
-    pub(crate) fn is_arriving(&self, range: RangeId) -> bool {
+    pub(crate) fn is_receiving(&self, range: RangeId) -> bool {
         self.arrivals.contains_key(&range)
     }
 
     /// Another range's arrival that claims keys of this descriptor.
     pub(crate) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let claims = |arrival: &&Arrival| {
+        let claims = |arrival: &&IncomingSnapshot| {
             let other = &arrival.header.descriptor;
             other.range != descriptor.range && other.span.overlaps(&descriptor.span)
         };
@@ -65,19 +65,19 @@ impl Incoming {
     }
 
     /// Ends the range's, if the library refused it.
-    pub(crate) fn take_refused(&mut self, range: RangeId) -> Option<Arrival> {
+    pub(crate) fn take_rejected(&mut self, range: RangeId) -> Option<IncomingSnapshot> {
         self.arrivals.get(&range).filter(|arrival| arrival.stage == Stage::Stepped)?;
         self.arrivals.remove(&range)
     }
 
     /// The ranges whose term and vote are durable now.
     pub(crate) fn logged(&mut self, through: AppendSeq) -> Vec<RangeId> {
-        let due = |arrival: &Arrival| matches!(arrival.stage, Stage::Logging(ticket) if ticket <= through);
+        let due = |arrival: &IncomingSnapshot| matches!(arrival.stage, Stage::Logging(ticket) if ticket <= through);
         self.arrivals.iter().filter(|(_, arrival)| due(arrival)).map(|(range, _)| *range).collect()
     }
 
     /// Ends the one that was ingested.
-    pub(crate) fn ingested(&mut self, id: SnapshotId) -> Option<Arrival> {
+    pub(crate) fn ingested(&mut self, id: SnapshotId) -> Option<IncomingSnapshot> {
         let found = self.arrivals.iter().find(|(_, arrival)| arrival.header.id == id).map(|(range, _)| *range)?;
         self.arrivals.remove(&found)
     }
@@ -88,7 +88,7 @@ impl Incoming {
     }
 
     /// Gives up whatever the range has that is not being ingested yet.
-    pub(crate) fn give_up(&mut self, range: RangeId) -> Option<Arrival> {
+    pub(crate) fn cancel(&mut self, range: RangeId) -> Option<IncomingSnapshot> {
         self.arrivals.get(&range).filter(|arrival| arrival.stage != Stage::Ingesting)?;
         self.arrivals.remove(&range)
     }

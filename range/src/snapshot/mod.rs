@@ -10,5 +10,5 @@ mod incoming;
 mod outgoing;
 pub mod receiver;
 
-pub(crate) use incoming::{Incoming, Stage};
-pub(crate) use outgoing::{Open, Outgoing};
+pub(crate) use incoming::{IncomingSnapshots, Stage};
+pub(crate) use outgoing::{CATCH_UP_BYTES_MAX, LogSize, OutgoingSnapshots, Transfer};

@@ -9,8 +9,7 @@ use std::time::Duration;
 use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 
 use crate::message::SnapshotId;
-use crate::raft::{NEAR, Peer};
-use crate::replica::truncation::LogRetention;
+use crate::raft::{CAUGHT_UP_LAG, Peer};
 
 /// Transfers that a store sends at once.
 const OPEN_MAX: usize = 4;
@@ -19,10 +18,21 @@ const REST: Duration = Duration::from_secs(1);
 
 /// The log that follows a snapshot is kept while its replica catches up, unless it makes no progress for so long.
 const STALLED: Duration = Duration::from_secs(60);
+/// How many bytes the log may grow while a replica catches up before the leader stops retaining it for that replica.
+pub(crate) const CATCH_UP_BYTES_MAX: u64 = 1 << 30;
+
+/// The size of a leader's Raft log.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogSize {
+    /// Estimated size in bytes.
+    pub(crate) bytes: u64,
+    /// Whether the log is small enough to be retained for every replica anyway.
+    pub(crate) is_small: bool,
+}
 
 /// A transfer under way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Open {
+pub(crate) struct Transfer {
     pub(crate) range: RangeId,
     pub(crate) to: ReplicaId,
     /// The applied index that it shows: the log keeps what follows.
@@ -42,10 +52,10 @@ struct Landed {
 
 /// All of a store.
 #[derive(Debug)]
-pub(crate) struct Outgoing {
+pub(crate) struct OutgoingSnapshots {
     store: StoreId,
     next: u64,
-    open: BTreeMap<SnapshotId, Open>,
+    open: BTreeMap<SnapshotId, Transfer>,
     /// Wanted, and from when on.
     wanted: BTreeMap<(RangeId, ReplicaId), Duration>,
     /// Ended lately.
@@ -53,7 +63,7 @@ pub(crate) struct Outgoing {
     landed: BTreeMap<(RangeId, ReplicaId), Landed>,
 }
 
-impl Outgoing {
+impl OutgoingSnapshots {
     pub(crate) fn new(store: StoreId, boot: u32) -> Self {
         let next = u64::from(boot) << 32;
         let (open, wanted, rests, landed) = Default::default();
@@ -61,7 +71,7 @@ impl Outgoing {
     }
 
     /// A replica waits for a snapshot.
-    pub(crate) fn want(&mut self, range: RangeId, to: ReplicaId, mono: Duration) {
+    pub(crate) fn request(&mut self, range: RangeId, to: ReplicaId, mono: Duration) {
         let from = self.rests.get(&(range, to)).copied().unwrap_or_default().max(mono);
         self.wanted.entry((range, to)).or_insert(from);
     }
@@ -91,7 +101,7 @@ impl Outgoing {
     }
 
     /// A transfer begins.
-    pub(crate) fn begin(&mut self, open: Open) -> SnapshotId {
+    pub(crate) fn begin(&mut self, open: Transfer) -> SnapshotId {
         self.next += 1;
         let id = SnapshotId { from: self.store, number: self.next };
         self.open.insert(id, open);
@@ -99,7 +109,7 @@ impl Outgoing {
     }
 
     /// A transfer is over, one way or the other.
-    pub(crate) fn ended(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Open> {
+    pub(crate) fn finish(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Transfer> {
         let open = self.open.remove(&id)?;
         if delivered {
             self.landed.insert((open.range, open.to), Landed { at: open.at, since: mono, log_bytes: u64::MAX });
@@ -110,7 +120,7 @@ impl Outgoing {
     }
 
     /// The lowest index that an open transfer of the range shows, or that a replica goes on from which got one.
-    pub(crate) fn held(&self, range: RangeId) -> Option<LogIndex> {
+    pub(crate) fn retained_index(&self, range: RangeId) -> Option<LogIndex> {
         let open = self.open.values().filter(|open| open.range == range).map(|open| open.at);
         open.chain(self.landed_in(range).map(|(_, landed)| landed.at)).min()
     }
@@ -120,18 +130,18 @@ impl Outgoing {
     }
 
     /// Whether replicas of the range go on by the log after a snapshot.
-    pub(crate) fn has_landed(&self, range: RangeId) -> bool {
+    pub(crate) fn is_catching_up(&self, range: RangeId) -> bool {
         self.landed_in(range).next().is_some()
     }
 
     /// How far the range's replicas hold its log by now; nothing if it is led elsewhere. A small log is kept for all of them, so that
     /// who is near needs no hold of its own.
-    pub(crate) fn follow(
+    pub(crate) fn track_catch_up(
         &mut self,
         range: RangeId,
         peers: &[Peer],
         last: LogIndex,
-        log: &LogRetention,
+        log: LogSize,
         mono: Duration,
     ) {
         self.landed.retain(|(of, to), landed| {
@@ -143,8 +153,9 @@ impl Outgoing {
                 (landed.at, landed.since) = (peer.matched, mono);
             }
             landed.log_bytes = landed.log_bytes.min(log.bytes);
-            let near = if log.is_small() { NEAR } else { 0 };
-            let in_vain = log.has_outgrown(landed.log_bytes) || mono.saturating_sub(landed.since) >= STALLED;
+            let near = if log.is_small { CAUGHT_UP_LAG } else { 0 };
+            let outgrown = log.bytes.saturating_sub(landed.log_bytes) > CATCH_UP_BYTES_MAX;
+            let in_vain = outgrown || mono.saturating_sub(landed.since) >= STALLED;
             landed.at.0 + near < last.0 && !in_vain
         });
     }
@@ -157,34 +168,34 @@ mod tests {
     #[test]
     fn few_at_once_one_a_range_and_a_rest_between_two_to_the_same_replica() {
         let (start, second) = (Duration::from_secs(9), Duration::from_secs(1));
-        let mut outgoing = Outgoing::new(StoreId(1), 3);
+        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
         for range in 1..=6 {
-            outgoing.want(RangeId(range), ReplicaId(4), start);
+            outgoing.request(RangeId(range), ReplicaId(4), start);
         }
-        outgoing.want(RangeId(1), ReplicaId(5), start);
+        outgoing.request(RangeId(1), ReplicaId(5), start);
         let due = outgoing.due(start);
         assert_eq!(due, (1..=4).map(|range| (RangeId(range), ReplicaId(4))).collect::<Vec<_>>());
-        let begin = |(range, to)| Open { range, to, at: LogIndex(range.0 * 10) };
+        let begin = |(range, to)| Transfer { range, to, at: LogIndex(range.0 * 10) };
         let ids: Vec<_> = due.into_iter().map(|due| outgoing.begin(begin(due))).collect();
         assert_eq!((outgoing.due(start), outgoing.next_wake()), (vec![], None), "all places are taken");
-        assert_eq!(outgoing.held(RangeId(1)), Some(LogIndex(10)));
-        assert_eq!(outgoing.ended(ids[0], false, start).map(|open| open.range), Some(RangeId(1)));
-        assert_eq!((outgoing.held(RangeId(1)), outgoing.ended(ids[0], false, start)), (None, None));
-        outgoing.want(RangeId(1), ReplicaId(4), start);
+        assert_eq!(outgoing.retained_index(RangeId(1)), Some(LogIndex(10)));
+        assert_eq!(outgoing.finish(ids[0], false, start).map(|open| open.range), Some(RangeId(1)));
+        assert_eq!((outgoing.retained_index(RangeId(1)), outgoing.finish(ids[0], false, start)), (None, None));
+        outgoing.request(RangeId(1), ReplicaId(4), start);
         assert_eq!(outgoing.due(start), [(RangeId(1), ReplicaId(5))], "another replica need not rest");
         let other = outgoing.begin(begin((RangeId(1), ReplicaId(5))));
-        outgoing.ended(ids[1], true, start);
+        outgoing.finish(ids[1], true, start);
         assert_eq!(outgoing.due(start), [(RangeId(5), ReplicaId(4))]);
         assert_eq!(outgoing.next_wake(), Some(start), "the sixth");
-        outgoing.ended(other, true, start);
+        outgoing.finish(other, true, start);
         assert_eq!(outgoing.due(start + second), [(RangeId(1), ReplicaId(4)), (RangeId(6), ReplicaId(4))]);
     }
 
     /// One that has delivered a snapshot after a second.
-    fn deliver(at: u64) -> Outgoing {
-        let mut outgoing = Outgoing::new(StoreId(1), 3);
-        let id = outgoing.begin(Open { range: RangeId(1), to: ReplicaId(4), at: LogIndex(at) });
-        assert!(outgoing.ended(id, true, Duration::from_secs(1)).is_some());
+    fn deliver(at: u64) -> OutgoingSnapshots {
+        let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
+        let id = outgoing.begin(Transfer { range: RangeId(1), to: ReplicaId(4), at: LogIndex(at) });
+        assert!(outgoing.finish(id, true, Duration::from_secs(1)).is_some());
         outgoing
     }
 
@@ -192,10 +203,8 @@ mod tests {
         [Peer { replica: ReplicaId(4), matched: LogIndex(matched), in_snapshot: false }]
     }
 
-    fn log(bytes: u64) -> LogRetention {
-        let mut log = LogRetention::default();
-        log.bytes = bytes;
-        log
+    fn log(bytes: u64) -> LogSize {
+        LogSize { bytes, is_small: bytes <= 16 << 20 }
     }
 
     #[test]
@@ -203,8 +212,8 @@ mod tests {
         let (range, last, gib, second) = (RangeId(1), LogIndex(90_000), 1 << 30, Duration::from_secs(1));
         let mut outgoing = deliver(100);
         for (bytes, held) in [(9 * gib, Some(100)), (10 * gib, Some(100)), (5 * gib, Some(100)), (6 * gib + 1, None)] {
-            outgoing.follow(range, &peer(0), last, &log(bytes), second * 2);
-            assert_eq!(outgoing.held(range), held.map(LogIndex), "{bytes}");
+            outgoing.track_catch_up(range, &peer(0), last, log(bytes), second * 2);
+            assert_eq!(outgoing.retained_index(range), held.map(LogIndex), "{bytes}");
         }
     }
 
@@ -214,20 +223,20 @@ mod tests {
         let (small, large) = (log(1 << 20), log(64 << 20));
         let (mut outgoing, last) = (deliver(100), LogIndex(90_000));
         // It still installs the snapshot, and has acknowledged nothing.
-        outgoing.follow(range, &peer(0), last, &small, second * 30);
-        assert_eq!(outgoing.held(range), Some(LogIndex(100)));
-        outgoing.follow(range, &peer(50_000), last, &small, second * 59);
-        outgoing.follow(range, &peer(50_000), last, &small, second * 100);
-        assert_eq!(outgoing.held(range), Some(LogIndex(50_000)));
-        outgoing.follow(range, &peer(89_990), last, &large, second * 101);
-        assert_eq!(outgoing.held(range), Some(LogIndex(89_990)), "few entries may be large");
-        outgoing.follow(range, &peer(89_990), last, &small, second * 102);
-        assert!(!outgoing.has_landed(range));
+        outgoing.track_catch_up(range, &peer(0), last, small, second * 30);
+        assert_eq!(outgoing.retained_index(range), Some(LogIndex(100)));
+        outgoing.track_catch_up(range, &peer(50_000), last, small, second * 59);
+        outgoing.track_catch_up(range, &peer(50_000), last, small, second * 100);
+        assert_eq!(outgoing.retained_index(range), Some(LogIndex(50_000)));
+        outgoing.track_catch_up(range, &peer(89_990), last, large, second * 101);
+        assert_eq!(outgoing.retained_index(range), Some(LogIndex(89_990)), "few entries may be large");
+        outgoing.track_catch_up(range, &peer(89_990), last, small, second * 102);
+        assert!(!outgoing.is_catching_up(range));
         let mut stalled = deliver(100);
-        stalled.follow(range, &peer(0), last, &small, second * 61);
-        assert_eq!(stalled.held(range), None);
+        stalled.track_catch_up(range, &peer(0), last, small, second * 61);
+        assert_eq!(stalled.retained_index(range), None);
         let mut deposed = deliver(100);
-        deposed.follow(range, &[], last, &small, second);
-        assert_eq!(deposed.held(range), None);
+        deposed.track_catch_up(range, &[], last, small, second);
+        assert_eq!(deposed.retained_index(range), None);
     }
 }

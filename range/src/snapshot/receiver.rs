@@ -18,7 +18,7 @@ const PIECES_MAX: usize = (4 << 30) / PIECE_BYTES;
 
 /// Why a snapshot was not taken in.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum IntakeError {
+pub enum ReceiveError {
     /// What came is not what was announced.
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -74,7 +74,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// The transfer is over and has failed.
-    pub fn accept(&mut self, engine: &dyn Engine, frame: &[u8]) -> Result<bool, IntakeError> {
+    pub fn accept(&mut self, engine: &dyn Engine, frame: &[u8]) -> Result<bool, ReceiveError> {
         let (pieces, whole) = match self.collector.accept(frame)? {
             Progress::More(pieces) => (pieces, false),
             Progress::Whole(pieces) => (pieces, true),
@@ -203,7 +203,7 @@ mod tests {
 
     fn header(descriptor: RangeDescriptor) -> SnapshotHeader {
         let envelope =
-            Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(4), promised: 0, message: Bytes::new() };
+            Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(4), lead_epoch: 0, message: Bytes::new() };
         SnapshotHeader { id: SnapshotId { from: StoreId(1), number: 1 << 32 | 1 }, descriptor, envelope }
     }
 
@@ -223,7 +223,7 @@ mod tests {
         engine
     }
 
-    fn transfer(from: &MemoryEngine, to: &MemoryEngine, header: &SnapshotHeader) -> Result<Vec<String>, IntakeError> {
+    fn transfer(from: &MemoryEngine, to: &MemoryEngine, header: &SnapshotHeader) -> Result<Vec<String>, ReceiveError> {
         let view = from.snapshot();
         let spans = keys::spans(RANGE, &header.descriptor.span);
         let mut writer = FrameWriter::new(view.as_ref(), header.id, spans);
@@ -261,7 +261,7 @@ mod tests {
         let good = descriptor("b", "m");
         let to = MemoryEngine::new();
         let refused = |from: &MemoryEngine, header: &SnapshotHeader| {
-            matches!(transfer(from, &to, header), Err(IntakeError::Frame(FrameError::Malformed(_))))
+            matches!(transfer(from, &to, header), Err(ReceiveError::Frame(FrameError::Malformed(_))))
         };
         assert!(refused(&MemoryEngine::new(), &header(good.clone())));
         assert!(refused(&sender(&good), &header(descriptor("b", "n"))));

@@ -7,13 +7,13 @@ use std::hash::{BuildHasherDefault, Hasher};
 use flotilla_types::RangeId;
 
 /// What is known of ranges.
-pub(crate) type ByRange<V> = HashMap<RangeId, V, BuildHasherDefault<Spread>>;
+pub(crate) type RangeMap<V> = HashMap<RangeId, V, BuildHasherDefault<Spread>>;
 
 /// Some ranges.
-pub(crate) type Ranges = HashSet<RangeId, BuildHasherDefault<Spread>>;
+pub(crate) type RangeSet = HashSet<RangeId, BuildHasherDefault<Spread>>;
 
 /// What is known of keys or names, by their hashes: for what may be said of one too many.
-pub(crate) type Hashed<V> = HashMap<u32, V, BuildHasherDefault<Spread>>;
+pub(crate) type ByHash<V> = HashMap<u32, V, BuildHasherDefault<Spread>>;
 
 /// The processor's checksum: a nanosecond for a short key.
 pub(crate) fn hash(name: &[u8]) -> u32 {

@@ -8,7 +8,7 @@ pub(crate) trait ConstDefault: Sized + 'static {
     /// As it is made.
     const NEW: Self;
     /// The same, to look at.
-    const UNCHANGED: &'static Self;
+    const NEW_REF: &'static Self;
 }
 
 /// See the module's page.
@@ -23,7 +23,7 @@ impl<T> Default for LazyBox<T> {
 
 impl<T> LazyBox<T> {
     /// The part, if it ever changed: for what would change nothing else.
-    pub(crate) fn changed(&mut self) -> Option<&mut T> {
+    pub(crate) fn allocated_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
@@ -40,7 +40,7 @@ impl<T: ConstDefault> Deref for LazyBox<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        self.0.as_deref().unwrap_or(T::UNCHANGED)
+        self.0.as_deref().unwrap_or(T::NEW_REF)
     }
 }
 

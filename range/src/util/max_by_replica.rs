@@ -16,7 +16,7 @@ impl<V: Copy + Ord> MaxByReplica<V> {
     }
 
     /// A replica tells a value; a lower one than before changes nothing.
-    pub(crate) fn tell(&mut self, replica: ReplicaId, value: V) {
+    pub(crate) fn record(&mut self, replica: ReplicaId, value: V) {
         match self.0.iter_mut().find(|(told, _)| *told == replica) {
             Some((_, known)) => *known = value.max(*known),
             None => self.0.push((replica, value)),

@@ -332,7 +332,7 @@ impl World {
                             self.network.push_back((store, to, sent, Post::Liveness(message)));
                         }
                     }
-                    LivenessEffect::SupportLeft(peer, epoch) => {
+                    LivenessEffect::SupportWithdrawn(peer, epoch) => {
                         node.events.push(Event::SupportWithdrawn { peer, epoch });
                     }
                     LivenessEffect::ViewChanged => {}
@@ -458,7 +458,7 @@ impl World {
     /// A disk passes its watermark, one way or the other. Other stores hear of it within a second.
     pub fn fill(&mut self, store: StoreId, full: bool) {
         let node = self.nodes.get_mut(&store).unwrap();
-        node.liveness.disk_is_full(full);
+        node.liveness.set_disk_full(full);
         node.push(Event::DiskFull(full));
     }
 
@@ -479,12 +479,12 @@ impl World {
             }
         }
         for store in &up {
-            self.liveness(*store, LivenessEvent::FleetTurned);
+            self.liveness(*store, LivenessEvent::RaftStoreProgressed);
             self.liveness(*store, LivenessEvent::Tick);
             let wall = self.wall(*store);
             let node = self.nodes.get_mut(store).unwrap();
             let view = node.liveness.view(node.clock.peek(wall));
-            if !view.tells_the_same(&node.told) {
+            if !view.is_equivalent(&node.told) {
                 node.events.push(Event::SupportChanged);
                 node.told = view;
             }

@@ -60,7 +60,7 @@ pub(crate) enum Ask {
 pub(crate) struct Batch {
     pub(crate) persisted: Option<AppendSeq>,
     pub(crate) flushed: Option<FlushMark>,
-    pub(crate) support_left: Vec<(StoreId, u64)>,
+    pub(crate) support_withdrawn: Vec<(StoreId, u64)>,
     pub(crate) support_changed: bool,
     pub(crate) suspended: Option<bool>,
     pub(crate) disk_full: Option<bool>,
@@ -93,7 +93,7 @@ impl Batch {
     fn has_own(&self, awaits_log: bool) -> bool {
         (awaits_log && self.persisted.is_some())
             || self.flushed.is_some()
-            || !self.support_left.is_empty()
+            || !self.support_withdrawn.is_empty()
             || self.support_changed
             || self.suspended.is_some()
             || self.disk_full.is_some()
@@ -114,7 +114,7 @@ impl Batch {
     pub(crate) fn take_own(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
         events.extend(self.flushed.take().map(Event::Flushed));
-        events.extend(self.support_left.drain(..).map(|(peer, epoch)| Event::SupportWithdrawn { peer, epoch }));
+        events.extend(self.support_withdrawn.drain(..).map(|(peer, epoch)| Event::SupportWithdrawn { peer, epoch }));
         if std::mem::take(&mut self.support_changed) {
             events.push(Event::SupportChanged);
         }
@@ -187,7 +187,7 @@ impl Inbox {
     /// What liveness has to tell, in one push.
     pub(crate) fn support(&self, left: Vec<(StoreId, u64)>, changed: bool) {
         self.put(|batch| {
-            batch.support_left.extend(left);
+            batch.support_withdrawn.extend(left);
             batch.support_changed |= changed;
         });
     }
@@ -357,8 +357,8 @@ impl Inbox {
 fn weight_of_message(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Raft(envelope) => 64 + envelope.message.len(),
-        PeerMessage::Beats(beats) => 64 * beats.len(),
-        PeerMessage::BeatReplies(replies) => 72 * replies.len(),
+        PeerMessage::RaftHeartbeats(beats) => 64 * beats.len(),
+        PeerMessage::RaftHeartbeatResponses(replies) => 72 * replies.len(),
         _ => 64,
     }
 }
@@ -428,12 +428,12 @@ mod tests {
     #[test]
     fn messages_past_the_bound_are_dropped_and_counted() {
         let inbox = Inbox::new(StoreId(1));
-        let many = vec![PeerMessage::Beats(Vec::new()); MESSAGES_MAX + 3];
+        let many = vec![PeerMessage::RaftHeartbeats(Vec::new()); MESSAGES_MAX + 3];
         assert_eq!(inbox.messages(StoreId(2), many), 3);
         let mut batch = Batch::default();
         inbox.take(soon(), true, &mut batch).unwrap();
         assert_eq!(batch.messages.len(), MESSAGES_MAX);
-        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::Beats(Vec::new())]), 0, "taking makes room");
+        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 0, "taking makes room");
     }
 
     #[test]
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(inbox.take(soon(), true, &mut batch), Ok(()));
         let mut batch = Batch::default();
         assert_eq!(inbox.take(soon(), true, &mut batch), Err(Closed));
-        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::Beats(Vec::new())]), 1);
+        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 1);
     }
 
     #[test]

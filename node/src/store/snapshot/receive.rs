@@ -31,7 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub enum IntakeError {
     /// A frame was refused, or a file could not be written.
     #[error(transparent)]
-    Refused(#[from] intake::IntakeError),
+    Refused(#[from] receiver::ReceiveError),
     /// The transfer ended before its trailer.
     #[error("the snapshot ended before its last frame")]
     Short,

@@ -11,8 +11,8 @@ use flotilla_types::{
     WriteResult,
 };
 
-use crate::eval::recent_writes::Before;
-use crate::eval::{Failed, earlier_try, number, sum};
+use crate::eval::recent_writes::WriteHint;
+use crate::eval::{EvalError, earlier_attempt, number, sum};
 
 /// What a transaction comes to.
 pub(crate) struct Done {
@@ -20,7 +20,7 @@ pub(crate) struct Done {
     /// Nothing if it only read, or was done before.
     pub(crate) changes: Vec<(Key, Option<Bytes>)>,
     /// What tells a repetition which branch was done.
-    pub(crate) finished: Option<(Key, Bytes)>,
+    pub(crate) dedup_record: Option<(Key, Bytes)>,
     pub(crate) result: WriteResult,
 }
 
@@ -40,22 +40,22 @@ impl View {
     }
 }
 
-/// Evaluates it. `now` stands in for the time in the record of what was done. Only one that looks at nothing may come with `Before::New`.
+/// Evaluates it. `now` stands in for the time in the record of what was done. Only one that looks at nothing may come with `WriteHint::New`.
 pub(crate) fn evaluate(
     reader: &dyn Reader,
     id: RequestId,
     whole: &ConditionalTxn,
     floor: Timestamp,
     now: Timestamp,
-    before: Before,
-) -> Result<Done, Failed> {
+    before: WriteHint,
+) -> Result<Done, EvalError> {
     let mut view = View { before: BTreeMap::new(), after: BTreeMap::new() };
     let (mut timestamp, mut bytes) = (floor, 0);
     let looks_at = whole.read_keys();
-    let keys = if let Before::New(newest) = before {
+    let keys = if let WriteHint::SkipRead(newest) = before {
         timestamp = timestamp.max(newest.next());
         None
-    } else if before == Before::Unknown
+    } else if before == WriteHint::Unknown
         && let Some(done) = earlier(reader, id, whole, now)?
     {
         return Ok(done);
@@ -98,27 +98,27 @@ pub(crate) fn evaluate(
     let changes: Vec<_> = view.after.into_iter().collect();
     // Without comparisons the same keys are written whenever it is repeated, and they tell.
     let remembers = held.is_some() && !changes.is_empty();
-    let finished = if remembers { anchor(whole) } else { None }.map(|anchor| {
+    let dedup_record = if remembers { anchor(whole) } else { None }.map(|anchor| {
         let outcome = Outcome::Committed { at: timestamp };
         let (txn, ignored) = (TxnId::from(id), Vec::new());
         let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded: held, aborted_by: None };
         (anchor.clone(), record.encode())
     });
-    Ok(Done { timestamp, changes, finished, result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) } })
+    Ok(Done { timestamp, changes, dedup_record, result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) } })
 }
 
-fn check_size(bytes: usize) -> Result<(), Failed> {
+fn check_size(bytes: usize) -> Result<(), EvalError> {
     if bytes <= ConditionalTxn::READ_BYTES_MAX {
         return Ok(());
     }
     let what = format!("a transaction reads more than {} bytes: read less at once", ConditionalTxn::READ_BYTES_MAX);
-    Err(Failed::Answer(RangeError::Invalid { message: what }))
+    Err(EvalError::Rejected(RangeError::Invalid { message: what }))
 }
 
 /// A client has given one id to two intentions.
-pub(crate) fn used_otherwise(id: RequestId) -> Failed {
+pub(crate) fn used_otherwise(id: RequestId) -> EvalError {
     let what = format!("the request id {id} was used for something else before: each intention needs one of its own");
-    Failed::Answer(RangeError::Invalid { message: what })
+    EvalError::Rejected(RangeError::Invalid { message: what })
 }
 
 /// Where a transaction of several ranges would have its record, and so where a repetition looks.
@@ -127,14 +127,14 @@ fn anchor(whole: &ConditionalTxn) -> Option<&Key> {
 }
 
 /// What an earlier try did.
-fn earlier(reader: &dyn Reader, id: RequestId, whole: &ConditionalTxn, now: Timestamp) -> Result<Option<Done>, Failed> {
+fn earlier(reader: &dyn Reader, id: RequestId, whole: &ConditionalTxn, now: Timestamp) -> Result<Option<Done>, EvalError> {
     let done = |timestamp, held| {
         let result = WriteResult::ConditionalTxn { succeeded: held, rows: None };
-        Some(Done { timestamp, changes: Vec::new(), finished: None, result })
+        Some(Done { timestamp, changes: Vec::new(), dedup_record: None, result })
     };
     if whole.compares.is_empty() {
         let Some(written) = whole.success.iter().find(|step| step.writes()) else { return Ok(None) };
-        return Ok(earlier_try(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
+        return Ok(earlier_attempt(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
     }
     let Some(anchor) = anchor(whole) else { return Ok(None) };
     let Some(record) = reader.get(&keys::finished(anchor, id))? else { return Ok(None) };

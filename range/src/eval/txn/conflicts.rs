@@ -7,7 +7,7 @@ use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{Increment, Key, KeySpan, LockRecord, PushKind, ScanResult, Strength, Timestamp, TxnId, Write};
 
 use super::Blocker;
-use super::locked::Locked;
+use super::lock_view::LockView;
 
 /// A request that meets more of them waits for these first.
 const BLOCKERS_MAX: usize = 8;
@@ -17,9 +17,9 @@ const BLOCKERS_MAX: usize = 8;
 /// Serves nobody else: a reader that was born later may not rest on an earlier answer, since the transaction may have been
 /// acknowledged meanwhile.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Passes(BTreeMap<TxnId, (Timestamp, Timestamp)>);
+pub(crate) struct PushedTxns(BTreeMap<TxnId, (Timestamp, Timestamp)>);
 
-impl Passes {
+impl PushedTxns {
     /// The transaction commits above the kind's timestamp, or was not acknowledged up to its limit.
     pub(crate) fn insert(&mut self, txn: TxnId, kind: PushKind) {
         let (above, limit) = match kind {
@@ -46,13 +46,13 @@ fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
 }
 
 /// Whether a lock is in the way of a plain read in a window. Locks without a value, and values above the window, are passed.
-pub(crate) fn of_read(
-    locked: Locked<'_>,
+pub(crate) fn blocking_read(
+    locked: LockView<'_>,
     key: &Key,
     lock: &LockRecord,
     window: ReadWindow,
     reader: Option<TxnId>,
-    passes: &Passes,
+    pushed_txns: &PushedTxns,
 ) -> Option<Blocker> {
     let kind = if lock.ts <= window.at {
         PushKind::Timestamp { above: window.at, limit: window.limit }
@@ -63,19 +63,19 @@ pub(crate) fn of_read(
         && lock.strength == Strength::Intent
         && lock.ts <= window.limit
         && locked.minds(lock)
-        && !passes.allow(lock.txn.id, kind);
+        && !pushed_txns.allow(lock.txn.id, kind);
     blocks.then(|| blocker(key, lock, kind))
 }
 
 /// Whether a lock is in the way of a request that writes or locks: every foreign one, but shared ones if it only shares.
-pub(crate) fn of_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, shares: bool) -> Option<Blocker> {
+pub(crate) fn blocking_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, shares: bool) -> Option<Blocker> {
     let blocks = Some(lock.txn.id) != writer && !(shares && lock.strength == Strength::Shared);
     blocks.then(|| blocker(key, lock, PushKind::End))
 }
 
 /// What a request meets on one key.
 pub(crate) fn on_key(
-    locked: Locked<'_>,
+    locked: LockView<'_>,
     key: &Key,
     judge: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
 ) -> Result<Vec<Blocker>, EngineError> {
@@ -84,7 +84,7 @@ pub(crate) fn on_key(
 
 /// What a request meets on the keys that a scan has seen of its span; cuts the scan if there are too many locks for one piece.
 pub(crate) fn in_span(
-    locked: Locked<'_>,
+    locked: LockView<'_>,
     span: &KeySpan,
     reverse: bool,
     scan: &mut ScanResult,
@@ -105,8 +105,8 @@ pub(crate) fn in_span(
 }
 
 /// What a request without a transaction meets that writes: every lock.
-pub(crate) fn of_write(locked: Locked<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
-    let judge = |key: &Key, lock: &LockRecord| of_lock(key, lock, None, false);
+pub(crate) fn for_write(locked: LockView<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
+    let judge = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, false);
     match write {
         Write::Put { key, .. }
         | Write::Delete { key }

@@ -15,12 +15,12 @@ const KEPT_MAX: usize = 16 << 10;
 
 /// What the transactions wait for whose records lie in a range.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitGraph {
     /// By who waits and who is awaited: until when it is believed.
     known: BTreeMap<(TxnId, TxnId), (Duration, WaitsFor)>,
 }
 
-impl Waiting {
+impl WaitGraph {
     pub(crate) const NONE: Self = Self { known: BTreeMap::new() };
 
     /// A transaction waits.
@@ -34,7 +34,7 @@ impl Waiting {
     }
 
     /// A transaction has ended.
-    pub(crate) fn forget(&mut self, txn: TxnId) {
+    pub(crate) fn remove(&mut self, txn: TxnId) {
         let gone: Vec<_> = self.of(txn).map(|(key, _)| *key).collect();
         for key in gone {
             self.known.remove(&key);
@@ -46,7 +46,7 @@ impl Waiting {
     }
 
     /// What a transaction waits for.
-    pub(crate) fn on(&self, waiter: TxnId, mono: Duration) -> Vec<WaitsFor> {
+    pub(crate) fn waits_of(&self, waiter: TxnId, mono: Duration) -> Vec<WaitsFor> {
         self.of(waiter).filter(|(_, (until, _))| *until > mono).map(|(_, (_, wait))| wait.clone()).collect()
     }
 }
@@ -73,13 +73,13 @@ mod tests {
     #[test]
     fn waits_are_known_until_they_are_not_heard_of_any_more_or_their_transaction_ends() {
         let (a, b) = (TxnId([1; 16]), TxnId([2; 16]));
-        let mut waiting = Waiting::default();
+        let mut waiting = WaitGraph::default();
         waiting.insert(a, &wait(7), Duration::ZERO);
         waiting.insert(a, &wait(8), Duration::from_millis(500));
         waiting.insert(b, &wait(8), Duration::ZERO);
-        assert_eq!(waiting.on(a, Duration::from_millis(900)), [wait(7), wait(8)]);
-        assert_eq!(waiting.on(a, WAIT_LIVES), [wait(8)]);
-        waiting.forget(a);
-        assert_eq!((waiting.on(a, Duration::ZERO), waiting.on(b, Duration::ZERO)), (vec![], vec![wait(8)]));
+        assert_eq!(waiting.waits_of(a, Duration::from_millis(900)), [wait(7), wait(8)]);
+        assert_eq!(waiting.waits_of(a, WAIT_LIVES), [wait(8)]);
+        waiting.remove(a);
+        assert_eq!((waiting.waits_of(a, Duration::ZERO), waiting.waits_of(b, Duration::ZERO)), (vec![], vec![wait(8)]));
     }
 }

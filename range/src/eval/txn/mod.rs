@@ -12,7 +12,7 @@
 pub(crate) mod conditional;
 pub(crate) mod conflicts;
 pub(crate) mod deadlock;
-pub(crate) mod locked;
+pub(crate) mod lock_view;
 pub(crate) mod ops;
 pub(crate) mod record;
 pub(crate) mod resolve;

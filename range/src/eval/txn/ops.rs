@@ -11,11 +11,11 @@ use flotilla_types::{
     Strength, Timestamp, TxnHeader, TxnId, TxnOp, TxnOpResult, TxnRejection, is_ignored,
 };
 
-use super::conflicts::{self, Passes};
-use super::locked::Locked;
+use super::conflicts::{self, PushedTxns};
+use super::lock_view::LockView;
 use super::{Blocker, resolve};
 use crate::codec::edit::Edit;
-use crate::eval::{Evaluated, Failed, PIECE_BYTES, earlier_try, number, sum};
+use crate::eval::{EvalError, Evaluated, PIECE_BYTES, earlier_attempt, number, sum};
 
 /// Locks of the transaction itself, one for each key: that of the state, which may have a value, before one that is only remembered.
 type Own = BTreeMap<Key, LockRecord>;
@@ -37,8 +37,8 @@ pub(crate) struct Evaluation<'a> {
     /// The lowest timestamp at which the operation's keys may be written.
     pub(crate) floor: Timestamp,
     /// What the request was told about others.
-    pub(crate) passes: &'a Passes,
-    pub(crate) locked: Locked<'a>,
+    pub(crate) pushed_txns: &'a PushedTxns,
+    pub(crate) locked: LockView<'a>,
 }
 
 /// A key as one operation meets it.
@@ -47,19 +47,19 @@ struct Met {
     blockers: Vec<Blocker>,
 }
 
-fn refuse<T>(refusal: TxnRejection) -> Result<T, Failed> {
-    Err(Failed::Answer(RangeError::Txn(refusal)))
+fn refuse<T>(refusal: TxnRejection) -> Result<T, EvalError> {
+    Err(EvalError::Rejected(RangeError::Txn(refusal)))
 }
 
-fn of_mvcc(error: MvccError, read: Timestamp) -> Failed {
+fn of_mvcc(error: MvccError, read: Timestamp) -> EvalError {
     match error {
-        MvccError::Uncertain { key, existing } => Failed::Answer(RangeError::Uncertain { key, read, existing }),
+        MvccError::Uncertain { key, existing } => EvalError::Rejected(RangeError::Uncertain { key, read, existing }),
         MvccError::Engine(error) => error.into(),
     }
 }
 
 impl Evaluation<'_> {
-    pub(crate) fn run(&self, op: &TxnOp) -> Result<Evaluated, Failed> {
+    pub(crate) fn run(&self, op: &TxnOp) -> Result<Evaluated, EvalError> {
         match op {
             TxnOp::Get { key, lock: None } => self.get(key),
             TxnOp::Get { key, lock: Some(strength) } => self.get_and_lock(key, *strength),
@@ -103,7 +103,7 @@ impl Evaluation<'_> {
         }
     }
 
-    fn get(&self, key: &Key) -> Result<Evaluated, Failed> {
+    fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
         let found = self.locked.of_key(key)?;
         let blockers: Vec<_> = found.iter().filter_map(|lock| self.blocks_read(key, lock, self.window())).collect();
         if !blockers.is_empty() {
@@ -113,19 +113,19 @@ impl Evaluation<'_> {
             Some(row) => row,
             None => mvcc::get(self.reader, key, self.window()).map_err(|error| of_mvcc(error, self.read))?,
         };
-        Ok(Evaluated::Answer(self.reply(TxnOpResult::Row(row), None)))
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Row(row), None)))
     }
 
-    fn scan(&self, span: &KeySpan, bounds: ScanBounds) -> Result<Evaluated, Failed> {
+    fn scan(&self, span: &KeySpan, bounds: ScanBounds) -> Result<Evaluated, EvalError> {
         let (blockers, found, _) = self.piece(span, bounds, |key, lock| self.blocks_read(key, lock, self.window()))?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
-        Ok(Evaluated::Answer(self.reply(TxnOpResult::Rows(found), None)))
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Rows(found), None)))
     }
 
     fn blocks_read(&self, key: &Key, lock: &LockRecord, window: ReadWindow) -> Option<Blocker> {
-        conflicts::of_read(self.locked, key, lock, window, Some(self.header.meta.id), self.passes)
+        conflicts::blocking_read(self.locked, key, lock, window, Some(self.header.meta.id), self.pushed_txns)
     }
 
     /// One piece of a span: what is in the way, the rows as the transaction sees them, and its own locks.
@@ -134,7 +134,7 @@ impl Evaluation<'_> {
         span: &KeySpan,
         bounds: ScanBounds,
         judge: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
-    ) -> Result<(Vec<Blocker>, ScanResult, Own), Failed> {
+    ) -> Result<(Vec<Blocker>, ScanResult, Own), EvalError> {
         let mut found =
             mvcc::scan(self.reader, span, self.window(), bounds).map_err(|error| of_mvcc(error, self.read))?;
         let (mut blockers, mut own, mut written) = (Vec::new(), Own::new(), 0);
@@ -178,15 +178,15 @@ impl Evaluation<'_> {
     }
 
     /// The locks of a key that is to be locked.
-    fn meet(&self, key: &Key, strength: Strength) -> Result<Met, Failed> {
+    fn meet(&self, key: &Key, strength: Strength) -> Result<Met, EvalError> {
         let found = self.locked.of_key(key)?;
         let (me, shares) = (Some(self.header.meta.id), strength == Strength::Shared);
-        let blockers = found.iter().filter_map(|lock| conflicts::of_lock(key, lock, me, shares)).collect();
+        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, shares)).collect();
         Ok(Met { own: self.own(&found), blockers })
     }
 
     /// The newest version, which must not be newer than the snapshot.
-    fn newest_within(&self, key: &Key) -> Result<Option<Version>, Failed> {
+    fn newest_within(&self, key: &Key) -> Result<Option<Version>, EvalError> {
         let newest = mvcc::newest(self.reader, key)?;
         match &newest {
             Some(version) if version.timestamp > self.read => {
@@ -197,7 +197,7 @@ impl Evaluation<'_> {
         }
     }
 
-    fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, Failed> {
+    fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
         let met = self.meet(key, strength)?;
         if !met.blockers.is_empty() {
             return Ok(Evaluated::Blocked(met.blockers));
@@ -206,12 +206,12 @@ impl Evaluation<'_> {
         let row = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest));
         let answer = TxnOpResult::Row(row);
         match met.own {
-            Some(own) if own.strength >= strength => Ok(Evaluated::Answer(self.reply(answer, Some(own.ts)))),
+            Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(answer, Some(own.ts)))),
             _ if self.header.is_serializable() && !self.header.durable && !self.locked.unreplicated.is_full() => {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
                 let (txn, laid) = (self.header.meta.clone(), self.now);
                 let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value: None, history };
-                Ok(Evaluated::Remember(Box::new((key.clone(), lock)), self.reply(answer, Some(ts))))
+                Ok(Evaluated::UnreplicatedLock(Box::new((key.clone(), lock)), self.reply(answer, Some(ts))))
             }
             own => {
                 let (edits, ts) = self.lay(key, own, strength, None, self.read)?;
@@ -228,7 +228,7 @@ impl Evaluation<'_> {
         strength: Strength,
         value: Option<Bytes>,
         at: Timestamp,
-    ) -> Result<(Vec<Edit>, Timestamp), Failed> {
+    ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
         let mut edits = Vec::new();
         let ts = at.max(own.as_ref().map_or(Timestamp::ZERO, |own| own.ts));
         let mut history = Vec::new();
@@ -245,12 +245,12 @@ impl Evaluation<'_> {
                     "{key} was written {} times, with {bytes} bytes, while earlier values are still needed: release savepoints",
                     history.len()
                 );
-                return Err(Failed::Answer(RangeError::Invalid { message: what }));
+                return Err(EvalError::Rejected(RangeError::Invalid { message: what }));
             }
         }
         let (txn, laid, seq) = (self.header.meta.clone(), self.now, self.header.seq);
         let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value, history };
-        edits.push(Edit::lay(key, &lock));
+        edits.push(Edit::put_lock(key, &lock));
         Ok((edits, ts))
     }
 
@@ -265,7 +265,7 @@ impl Evaluation<'_> {
 
     /// Whether a write with this number was done: then the lock's timestamp. The first try may have moved the snapshot above a newer
     /// version; whoever repeats it looks for that again, and moves it as far.
-    fn written_before(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Timestamp>, Failed> {
+    fn written_before(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Timestamp>, EvalError> {
         let Some(own) = own else { return Ok(None) };
         let seq = self.header.seq;
         if own.seq == seq || own.history.iter().any(|(at, ..)| *at == seq) {
@@ -275,19 +275,19 @@ impl Evaluation<'_> {
     }
 
     /// A client's earlier try of the same intention may have written the key.
-    fn check_done(&self, key: &Key) -> Result<(), Failed> {
+    fn check_done(&self, key: &Key) -> Result<(), EvalError> {
         let meta = &self.header.meta;
         if !meta.is_one_shot() {
             return Ok(());
         }
-        match earlier_try(self.reader, key, meta.commit_id, self.now)? {
+        match earlier_attempt(self.reader, key, meta.commit_id, self.now)? {
             Some(at) => refuse(TxnRejection::AlreadyCommitted { at, succeeded: None }),
             None => Ok(()),
         }
     }
 
     /// Writes that look at nothing, unless the keys were read before.
-    fn write(&self, writes: &[(Key, Option<Bytes>)], were_read: bool) -> Result<Evaluated, Failed> {
+    fn write(&self, writes: &[(Key, Option<Bytes>)], were_read: bool) -> Result<Evaluated, EvalError> {
         let (mut met, mut blockers) = (Vec::with_capacity(writes.len()), Vec::new());
         for (key, _) in writes {
             let found = self.meet(key, Strength::Intent)?;
@@ -318,10 +318,10 @@ impl Evaluation<'_> {
     }
 
     /// Whether a write is there. The caller sees to it that a missing one cannot come any more.
-    fn prove(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, Failed> {
+    fn prove(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, EvalError> {
         let own = self.own(&self.locked.of_key(key)?);
         let there = own.is_some_and(|own| proves(&own, seq, at));
-        Ok(Evaluated::Answer(self.reply(TxnOpResult::IntentFound(there), None)))
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::IntentFound(there), None)))
     }
 
     fn intend(
@@ -330,14 +330,14 @@ impl Evaluation<'_> {
         own: Option<LockRecord>,
         newest: Option<&Version>,
         value: Option<Bytes>,
-    ) -> Result<(Vec<Edit>, Timestamp), Failed> {
+    ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
         let above = newest.map_or(Timestamp::ZERO, |version| version.timestamp.next());
         let at = self.header.write.max(self.read).max(self.floor).max(above);
         self.lay(key, own, Strength::Intent, value, at)
     }
 
     /// Reads a key that is about to be written: the value as the transaction sees it, unless the write was done before.
-    fn compare_and_set(&self, key: &Key, expected: Option<&Bytes>, new: Option<Bytes>) -> Result<Evaluated, Failed> {
+    fn compare_and_set(&self, key: &Key, expected: Option<&Bytes>, new: Option<Bytes>) -> Result<Evaluated, EvalError> {
         let met = self.meet(key, Strength::Intent)?;
         if !met.blockers.is_empty() {
             return Ok(Evaluated::Blocked(met.blockers));
@@ -345,7 +345,7 @@ impl Evaluation<'_> {
         let swapped = TxnOpResult::Compared { swapped: true, actual: None };
         if let Some(ts) = self.written_before(key, met.own.as_ref())? {
             self.newest_within(key)?;
-            return Ok(Evaluated::Answer(self.reply(swapped, Some(ts))));
+            return Ok(Evaluated::Respond(self.reply(swapped, Some(ts))));
         }
         self.check_done(key)?;
         let newest = self.newest_within(key)?;
@@ -353,13 +353,13 @@ impl Evaluation<'_> {
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
             let answer = TxnOpResult::Compared { swapped: false, actual };
-            return Ok(Evaluated::Answer(self.reply(answer, met.own.map(|own| own.ts))));
+            return Ok(Evaluated::Respond(self.reply(answer, met.own.map(|own| own.ts))));
         }
         let (edits, ts) = self.intend(key, met.own, newest.as_ref(), new)?;
         Ok(Evaluated::edit(edits, self.reply(swapped, Some(ts))))
     }
 
-    fn increment(&self, Increment { key, by }: &Increment) -> Result<Evaluated, Failed> {
+    fn increment(&self, Increment { key, by }: &Increment) -> Result<Evaluated, EvalError> {
         let met = self.meet(key, Strength::Intent)?;
         if !met.blockers.is_empty() {
             return Ok(Evaluated::Blocked(met.blockers));
@@ -368,14 +368,14 @@ impl Evaluation<'_> {
             self.newest_within(key)?;
             let written = met.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
             let value = if let Some(OwnValue::Value(value)) = written { value } else { None };
-            return Ok(Evaluated::Answer(self.reply(TxnOpResult::Number(number(key, value.as_ref())?), Some(ts))));
+            return Ok(Evaluated::Respond(self.reply(TxnOpResult::Number(number(key, value.as_ref())?), Some(ts))));
         }
         self.check_done(key)?;
         let newest = self.newest_within(key)?;
         let row = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
         let sum = match number(key, row.map(|row| row.value).as_ref()).and_then(|value| sum(key, value, *by)) {
             // To be refused is to read, and a refusal does not say when: the transaction moves there first.
-            Err(Failed::Answer(_)) if self.read != self.header.read => {
+            Err(EvalError::Rejected(_)) if self.read != self.header.read => {
                 return refuse(TxnRejection::WriteTooOld { key: key.clone(), existing: self.read, other: None });
             }
             sum => sum?,
@@ -385,11 +385,11 @@ impl Evaluation<'_> {
         Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Number(sum), Some(ts))))
     }
 
-    fn delete_range(&self, span: &KeySpan, keys_max: u64) -> Result<Evaluated, Failed> {
+    fn delete_range(&self, span: &KeySpan, keys_max: u64) -> Result<Evaluated, EvalError> {
         let bounds = ScanBounds { reverse: false, rows_max: keys_max.clamp(1, PIECE_KEYS), bytes_max: PIECE_BYTES };
         let me = Some(self.header.meta.id);
         let (blockers, mut rows, own) =
-            self.piece(span, bounds, |key, lock| conflicts::of_lock(key, lock, me, false))?;
+            self.piece(span, bounds, |key, lock| conflicts::blocking_lock(key, lock, me, false))?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
@@ -418,7 +418,7 @@ impl Evaluation<'_> {
     }
 
     /// Whether nobody else has written, or is about to write, what was read.
-    fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, Failed> {
+    fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, EvalError> {
         let mut seen = match mvcc::changed_in(self.reader, span, from, to)? {
             Changed::First(key, version) => {
                 return refuse(TxnRejection::RefreshFailed { key, other: writer(&version) });
@@ -430,7 +430,7 @@ impl Evaluation<'_> {
         if let Some(first) = blockers.into_iter().next() {
             return refuse(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
         }
-        Ok(Evaluated::Answer(self.reply(TxnOpResult::Refreshed { resume: seen.resume }, None)))
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Refreshed { resume: seen.resume }, None)))
     }
 }
 
@@ -455,7 +455,7 @@ mod tests {
     use flotilla_types::{Isolation, Priority, RequestId, TxnMeta};
 
     use super::*;
-    use crate::eval::txn::locked::{Aborted, Unreplicated};
+    use crate::eval::txn::lock_view::{AbortedTxns, UnreplicatedLocks};
 
     /// Locks, some thousand more than two pieces look at.
     const MANY: u32 = 10_000;
@@ -479,9 +479,9 @@ mod tests {
     struct Case {
         engine: MemoryEngine,
         header: TxnHeader,
-        passes: Passes,
-        unreplicated: Unreplicated,
-        aborted: Aborted,
+        pushed_txns: PushedTxns,
+        unreplicated: UnreplicatedLocks,
+        aborted: AbortedTxns,
     }
 
     impl Case {
@@ -489,20 +489,20 @@ mod tests {
             let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
             for n in 0..MANY {
                 mvcc::write(&mut batch, &key(n), Timestamp::from_wall(5), Some(b"old"), None);
-                Edit::lay(&key(n), &lock(n)).apply(&mut batch);
+                Edit::put_lock(&key(n), &lock(n)).apply(&mut batch);
             }
             engine.write(&batch).unwrap();
             let at = Timestamp::from_wall(9);
             let header = TxnHeader::new(txn(1), at, Seq(2));
-            let (passes, unreplicated, aborted) = Default::default();
-            Self { engine, header, passes, unreplicated, aborted }
+            let (pushed_txns, unreplicated, aborted) = Default::default();
+            Self { engine, header, pushed_txns, unreplicated, aborted }
         }
 
         fn evaluation(&self) -> Evaluation<'_> {
-            let Self { engine, header, passes, unreplicated, aborted } = self;
-            let locked = Locked { reader: engine, replicated: true, unreplicated, aborted };
+            let Self { engine, header, pushed_txns, unreplicated, aborted } = self;
+            let locked = LockView { reader: engine, replicated: true, unreplicated, aborted };
             let (read, now, floor) = (header.read, header.read, Timestamp::ZERO);
-            Evaluation { reader: engine, header, read, now, floor, passes, locked }
+            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locked }
         }
 
         /// Scans everything: the rows, the number of pieces, and the locked key at which it ended, if there was one in the way.
@@ -512,7 +512,7 @@ mod tests {
             loop {
                 pieces += 1;
                 let reply = match self.evaluation().scan(&rest, bounds).unwrap() {
-                    Evaluated::Answer(RangeReply { reply, .. }) => reply,
+                    Evaluated::Respond(RangeReply { reply, .. }) => reply,
                     Evaluated::Blocked(blockers) => return (rows, pieces, Some(blockers[0].key.clone())),
                     other => panic!("{other:?}"),
                 };
@@ -558,7 +558,7 @@ mod tests {
         }
         // One that only the leader remembers, among own rows that are as many as are asked for, and right behind them.
         let remembered = LockRecord { strength: Strength::Exclusive, ..intent(txn(2), None) };
-        case.unreplicated.lay(&key(7), remembered);
+        case.unreplicated.insert(&key(7), remembered);
         for (keys_max, is_met) in [(7, false), (8, true)] {
             let deleted = case.evaluation().delete_range(&KeySpan::ALL, keys_max).unwrap();
             assert_eq!(matches!(deleted, Evaluated::Blocked(_)), is_met, "of {keys_max} keys");

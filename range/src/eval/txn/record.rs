@@ -17,7 +17,7 @@ use flotilla_types::{
 use super::ops::proves;
 use super::resolve;
 use crate::codec::edit::Edit;
-use crate::eval::{Evaluated, Failed};
+use crate::eval::{EvalError, Evaluated};
 
 /// A coordinator that was not heard of for so long is taken for dead. Decides nothing about a commit: a living one learns of
 /// it from its record.
@@ -35,13 +35,13 @@ struct Known {
 
 /// What a decision rests on besides the state.
 #[derive(Debug)]
-pub(crate) struct Rules {
+pub(crate) struct RecordContext {
     pub(crate) range: RangeId,
     pub(crate) now: Timestamp,
     /// Records that ended at or below may be forgotten (ms since 1970).
     pub(crate) floor_ms: u64,
     /// The transaction commits above.
-    pub(crate) marker: Timestamp,
+    pub(crate) min_commit_ts: Timestamp,
 }
 
 /// What a record decides.
@@ -50,21 +50,21 @@ pub(crate) struct Rules {
 pub(crate) enum Decision {
     /// As for any operation.
     Evaluated(Evaluated),
-    /// A reader may pass: the transaction must commit above `marker` from now on. An answer that is a promise up to `upto`.
-    Pass { marker: Timestamp, upto: Timestamp },
+    /// A reader may pass: the transaction must commit above `min_commit_ts` from now on. An answer that is a promise up to `up_to`.
+    Pass { min_commit_ts: Timestamp, up_to: Timestamp },
     /// The pusher has to wait on.
     Wait,
 }
 
-impl Rules {
+impl RecordContext {
     fn floor(&self) -> Timestamp {
         Timestamp::from_wall(self.floor_ms.saturating_mul(1_000_000))
     }
 
-    fn load(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<Known, Failed> {
+    fn load(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<Known, EvalError> {
         let open = reader.get(&keys::txn_record(&meta.anchor, meta.id))?;
         let open = open.map(|bytes| TxnRecord::decode(&bytes)).transpose()?;
-        let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, Failed> {
+        let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, EvalError> {
             let bytes = reader.get(&keys::finished(&meta.anchor, id))?;
             Ok(bytes
                 .filter(|bytes| TxnDedupRecord::has_version_tag(bytes))
@@ -85,15 +85,15 @@ impl Rules {
         RangeReply { timestamp: self.now, reply }
     }
 
-    fn answer(&self, reply: Reply) -> Result<Decision, Failed> {
-        Ok(Decision::Evaluated(Evaluated::Answer(self.reply(reply))))
+    fn answer(&self, reply: Reply) -> Result<Decision, EvalError> {
+        Ok(Decision::Evaluated(Evaluated::Respond(self.reply(reply))))
     }
 
-    fn propose(&self, edits: Vec<Edit>, reply: Reply) -> Result<Decision, Failed> {
+    fn propose(&self, edits: Vec<Edit>, reply: Reply) -> Result<Decision, EvalError> {
         Ok(Decision::Evaluated(Evaluated::edit(edits, self.reply(reply))))
     }
 
-    pub(crate) fn decide(&self, reader: &dyn Reader, op: &RecordOp) -> Result<Decision, Failed> {
+    pub(crate) fn decide(&self, reader: &dyn Reader, op: &RecordOp) -> Result<Decision, EvalError> {
         let known = self.load(reader, op.meta())?;
         match op {
             RecordOp::End(end) => self.end(reader, end, known),
@@ -172,7 +172,7 @@ impl Rules {
         drop.into_iter().chain([finish]).collect()
     }
 
-    fn end(&self, reader: &dyn Reader, end: &EndTxn, known: Known) -> Result<Decision, Failed> {
+    fn end(&self, reader: &dyn Reader, end: &EndTxn, known: Known) -> Result<Decision, EvalError> {
         let meta = &end.meta;
         if let Some((outcome, ..)) = self.ended(meta, &known) {
             return self.answer(Reply::Ended(outcome));
@@ -182,7 +182,7 @@ impl Rules {
             EndKind::Commit(at) | EndKind::Stage(Staged { at, .. }) => *at,
             // It may have been committed, and forgotten.
             EndKind::Abort if !creatable => {
-                return Err(Failed::Answer(RangeError::TooOld { range: self.range, floor: self.floor() }));
+                return Err(EvalError::Rejected(RangeError::TooOld { range: self.range, floor: self.floor() }));
             }
             EndKind::Abort => {
                 let mut edits = resolve::keys(reader, meta.id, Outcome::Aborted, &[], &end.local)?;
@@ -191,20 +191,20 @@ impl Rules {
             }
         };
         if let Some(refusal) = Self::done_by_another(meta, &known) {
-            return Err(Failed::Answer(RangeError::Txn(refusal)));
+            return Err(EvalError::Rejected(RangeError::Txn(refusal)));
         }
         let intention_known = !meta.is_one_shot() || meta.commit_id.issued_ms() > self.floor_ms;
         if !creatable || !intention_known {
-            return Err(Failed::Answer(RangeError::TooOld { range: self.range, floor: self.floor() }));
+            return Err(EvalError::Rejected(RangeError::TooOld { range: self.range, floor: self.floor() }));
         }
         let staged = known.open.as_ref().and_then(|open| staged(open)).map(|staged| staged.at);
         // What was staged has passed the marker, and nobody who met it since went below.
-        if commit_at <= self.marker && staged != Some(commit_at) {
+        if commit_at <= self.min_commit_ts && staged != Some(commit_at) {
             if meta.isolation == Isolation::Serializable || matches!(end.kind, EndKind::Stage(_)) {
-                return Err(Failed::Answer(RangeError::Txn(TxnRejection::Pushed { above: self.marker })));
+                return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Pushed { above: self.min_commit_ts })));
             }
             // It needs no refresh up there; and if it had to come again, the marker might have risen by then, each time.
-            commit_at = self.marker.next();
+            commit_at = self.min_commit_ts.next();
         }
         for claim in &end.unverified_writes {
             let there = locks::of_key(reader, &claim.key)?
@@ -212,7 +212,7 @@ impl Rules {
                 .any(|lock| lock.txn.id == meta.id && proves(&lock, claim.seq, commit_at));
             if !there {
                 let key = claim.key.clone();
-                return Err(Failed::Answer(RangeError::Txn(TxnRejection::IntentMissing { key })));
+                return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::IntentMissing { key })));
             }
         }
         match &end.kind {
@@ -233,7 +233,7 @@ impl Rules {
         Edit::Record { anchor: meta.anchor.clone(), txn: meta.id, record: record.encode() }
     }
 
-    fn commit(&self, reader: &dyn Reader, end: &EndTxn, known: &Known, at: Timestamp) -> Result<Decision, Failed> {
+    fn commit(&self, reader: &dyn Reader, end: &EndTxn, known: &Known, at: Timestamp) -> Result<Decision, EvalError> {
         let (meta, outcome) = (&end.meta, Outcome::Committed { at });
         let mut edits = resolve::keys(reader, meta.id, outcome, &end.ignored, &end.local)?;
         let all_local = !end.local.is_empty() || end.lock_spans.is_empty();
@@ -250,7 +250,7 @@ impl Rules {
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    fn heartbeat(&self, meta: &TxnMeta, lock_spans: &[KeySpan], known: Known) -> Result<Decision, Failed> {
+    fn heartbeat(&self, meta: &TxnMeta, lock_spans: &[KeySpan], known: Known) -> Result<Decision, EvalError> {
         if let Some((outcome, ..)) = self.ended(meta, &known) {
             return self.answer(Reply::Ended(outcome));
         }
@@ -265,7 +265,7 @@ impl Rules {
         self.propose(vec![record], Reply::Alive)
     }
 
-    fn push(&self, push: &PushTxn, known: Known) -> Result<Decision, Failed> {
+    fn push(&self, push: &PushTxn, known: Known) -> Result<Decision, EvalError> {
         let pushee = &push.pushee;
         let says = |outcome, ignored, lock_spans| Reply::Pushed(PushResult::Final { outcome, ignored, lock_spans });
         if let Some((outcome, ignored, spans)) = self.ended(pushee, &known) {
@@ -286,10 +286,10 @@ impl Rules {
             return match push.kind {
                 _ if expired || wins => self.answer(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
                 PushKind::Timestamp { above, limit } if staged.at > limit.max(above) => {
-                    Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit.max(above) })
+                    Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit.max(above) })
                 }
                 PushKind::Uncertainty { limit } if staged.at > limit => {
-                    Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit })
+                    Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit })
                 }
                 _ => Ok(Decision::Wait),
             };
@@ -299,16 +299,16 @@ impl Rules {
             PushKind::End if push.victim => self.abort_for(push, AbortCause::Deadlock, known),
             PushKind::End if wins => self.abort_for(push, AbortCause::Priority, known),
             // It has to commit above already, or gives way.
-            PushKind::Timestamp { above, limit } if gives_way || above <= self.marker => {
-                Ok(Decision::Pass { marker: above, upto: above.max(limit) })
+            PushKind::Timestamp { above, limit } if gives_way || above <= self.min_commit_ts => {
+                Ok(Decision::Pass { min_commit_ts: above, up_to: above.max(limit) })
             }
             // It has not ended: nothing of it was acknowledged before the asking read began.
-            PushKind::Uncertainty { limit } => Ok(Decision::Pass { marker: Timestamp::ZERO, upto: limit }),
+            PushKind::Uncertainty { limit } => Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit }),
             PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait),
         }
     }
 
-    fn abort_for(&self, push: &PushTxn, cause: AbortCause, known: Known) -> Result<Decision, Failed> {
+    fn abort_for(&self, push: &PushTxn, cause: AbortCause, known: Known) -> Result<Decision, EvalError> {
         let by = AbortedBy { cause, other: push.pusher.as_ref().map(|pusher| pusher.id) };
         let edits = self.abort(&push.pushee, &known, Some(by));
         let lock_spans = known.open.map(|record| record.lock_spans).unwrap_or_default();
@@ -317,7 +317,7 @@ impl Rules {
     }
 
     /// Somebody has looked at the writes of a staged transaction.
-    fn recover(&self, meta: &TxnMeta, at: Timestamp, proven: bool, known: Known) -> Result<Decision, Failed> {
+    fn recover(&self, meta: &TxnMeta, at: Timestamp, proven: bool, known: Known) -> Result<Decision, EvalError> {
         if let Some((outcome, ..)) = self.ended(meta, &known) {
             return self.answer(Reply::Ended(outcome));
         }
@@ -341,7 +341,7 @@ impl Rules {
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    fn collect(&self, meta: &TxnMeta, known: Known) -> Result<Decision, Failed> {
+    fn collect(&self, meta: &TxnMeta, known: Known) -> Result<Decision, EvalError> {
         let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = known.open else {
             return self.answer(Reply::Collected);
         };
@@ -360,7 +360,7 @@ fn staged(record: &TxnRecord) -> Option<&Staged> {
 /// Lower bounds of commit timestamps, by transaction, at the leader of their anchor. What is forgotten is forgotten upwards, as
 /// in the timestamp cache; a new lease begins above all promises of earlier ones.
 #[derive(Debug, Default)]
-pub(crate) struct Markers {
+pub(crate) struct MinCommitTs {
     low: Timestamp,
     by_txn: std::collections::BTreeMap<TxnId, Timestamp>,
 }
@@ -368,10 +368,10 @@ pub(crate) struct Markers {
 /// Markers that a range remembers.
 const MARKERS_MAX: usize = 16 << 10;
 
-impl Markers {
+impl MinCommitTs {
     pub(crate) const NONE: Self = Self { low: Timestamp::ZERO, by_txn: std::collections::BTreeMap::new() };
 
-    pub(crate) fn of(&self, txn: TxnId) -> Timestamp {
+    pub(crate) fn get(&self, txn: TxnId) -> Timestamp {
         self.by_txn.get(&txn).copied().unwrap_or_default().max(self.low)
     }
 
@@ -385,17 +385,17 @@ impl Markers {
                 self.low = self.low.max(forgotten);
             }
         }
-        let marker = self.by_txn.entry(txn).or_default();
-        *marker = to.max(*marker);
+        let min_commit_ts = self.by_txn.entry(txn).or_default();
+        *min_commit_ts = to.max(*min_commit_ts);
     }
 
     /// Nothing commits at or below.
-    pub(crate) fn raise_low(&mut self, to: Timestamp) {
+    pub(crate) fn raise_low_water(&mut self, to: Timestamp) {
         self.low = self.low.max(to);
     }
 
     /// The transaction has ended.
-    pub(crate) fn forget(&mut self, txn: TxnId) {
+    pub(crate) fn remove(&mut self, txn: TxnId) {
         self.by_txn.remove(&txn);
     }
 }

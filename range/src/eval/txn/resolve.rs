@@ -8,7 +8,7 @@ use flotilla_types::{
 };
 
 use crate::codec::edit::Edit;
-use crate::eval::{Evaluated, Failed};
+use crate::eval::{EvalError, Evaluated};
 
 /// Locks that one command resolves.
 pub(crate) const BATCH: usize = 512;
@@ -36,7 +36,7 @@ pub(crate) fn keys<'a>(
     outcome: Outcome,
     ignored: &[SeqRange],
     keys: impl IntoIterator<Item = &'a Key>,
-) -> Result<Vec<Edit>, Failed> {
+) -> Result<Vec<Edit>, EvalError> {
     let mut edits = Vec::new();
     keys.into_iter().try_for_each(|key| of_key(reader, txn, outcome, ignored, key, &mut edits))?;
     Ok(edits)
@@ -49,7 +49,7 @@ fn of_key(
     ignored: &[SeqRange],
     key: &Key,
     edits: &mut Vec<Edit>,
-) -> Result<(), Failed> {
+) -> Result<(), EvalError> {
     for found in locks::of_key(reader, key)?.iter().filter(|found| found.txn.id == txn) {
         lock(key, found, outcome, ignored, edits);
     }
@@ -59,14 +59,14 @@ fn of_key(
 /// About how many bytes locks and versions take in a command.
 pub(super) fn weight(edits: &[Edit]) -> usize {
     let content = |edit: &Edit| match edit {
-        Edit::Lay { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
+        Edit::PutLock { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
         _ => 0,
     };
     edits.iter().map(|edit| edit.key().as_bytes().len() + content(edit)).sum()
 }
 
 /// Evaluates a resolution: at most `BATCH` locks at a time.
-pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -> Result<Evaluated, Failed> {
+pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -> Result<Evaluated, EvalError> {
     let reply = |resume| RangeReply { timestamp: now, reply: Reply::Resolved { resume } };
     let (edits, resume) = match &resolve.target {
         ResolveTarget::Keys(keys) => {
@@ -87,7 +87,7 @@ pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -
     Ok(Evaluated::edit(edits, reply(resume)))
 }
 
-fn in_span(reader: &dyn Reader, resolve: &Resolve, span: &KeySpan) -> Result<(Vec<Edit>, Option<Key>), Failed> {
+fn in_span(reader: &dyn Reader, resolve: &Resolve, span: &KeySpan) -> Result<(Vec<Edit>, Option<Key>), EvalError> {
     let (mut edits, mut resolved, mut looked, mut bytes) = (Vec::new(), 0, 0, 0);
     let resume = locks::each(reader, span, |key, record| {
         looked += 1;
@@ -132,9 +132,9 @@ mod tests {
         let (hot, behind) = (Key::new(b"a".to_vec()), Key::new(b"z".to_vec()));
         let ours = shared(&behind, LOOKS_MAX + 10);
         for n in 0..=LOOKS_MAX {
-            Edit::lay(&hot, &shared(&hot, n)).apply(&mut batch);
+            Edit::put_lock(&hot, &shared(&hot, n)).apply(&mut batch);
         }
-        Edit::lay(&behind, &ours).apply(&mut batch);
+        Edit::put_lock(&behind, &ours).apply(&mut batch);
         engine.write(&batch).unwrap();
         let resolve = Resolve {
             meta: ours.txn.clone(),

@@ -66,7 +66,7 @@ fn who_voted_for_a_leader_that_dies_before_it_speaks_elects_another() {
         net.turn(to);
     }
     net.cut = [1].into();
-    let voted = |store| (net.group(store).hard().term, net.group(store).promise());
+    let voted = |store| (net.group(store).hard().term, net.group(store).lead_support());
     assert_eq!([2, 3].map(voted), [(Term(7), None); 2]);
     net.leave(2, 1);
     net.leave(3, 1);

@@ -12,7 +12,7 @@ fn post(net: &mut Net, from: u64, to: u64, kind: MessageType, term: u64, set: im
     (message.from, message.to, message.term) = (from, to, term);
     set(&mut message);
     let message = wire::write(message);
-    let envelope = Envelope { range: RANGE, from: ReplicaId(from), to: ReplicaId(to), promised: 0, message };
+    let envelope = Envelope { range: RANGE, from: ReplicaId(from), to: ReplicaId(to), lead_epoch: 0, message };
     net.with(to, |group, ctx| group.receive(ctx, StoreId(from), &envelope));
 }
 
@@ -21,7 +21,7 @@ fn led() -> Net {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
-    assert_eq!(net.group(2).promise().unwrap().term, Term(6));
+    assert_eq!(net.group(2).lead_support().unwrap().term, Term(6));
     net
 }
 
@@ -47,7 +47,7 @@ fn f1_without_a_promise_the_leader_is_forgotten_and_the_vote_given() {
     let mut net = led();
     net.leave(2, 1);
     assert!(votes(&mut net, 3, 2, 7, |_| ()));
-    assert_eq!(net.group(2).promise(), None, "a granted vote clears the promise");
+    assert_eq!(net.group(2).lead_support(), None, "a granted vote clears the promise");
 }
 
 #[test]
@@ -64,7 +64,7 @@ fn f1_an_uninitialised_replica_votes_only_for_who_holds_entries() {
     // Once in a term, as everybody.
     let _ = votes(&mut net, 2, 4, 8, holds);
     assert_eq!(net.group(4).hard().vote, ReplicaId(3));
-    assert_eq!(net.group(4).promise(), None);
+    assert_eq!(net.group(4).lead_support(), None);
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn f1_a_leader_keeps_its_own_lease() {
 #[test]
 fn x1_the_promised_leader_itself_may_ask() {
     let mut net = led();
-    assert!(!votes(&mut net, 1, 2, 6, |_| ()) || net.group(2).promise().is_some());
+    assert!(!votes(&mut net, 1, 2, 6, |_| ()) || net.group(2).lead_support().is_some());
     assert!(votes(&mut net, 1, 2, 7, |_| ()));
 }
 
@@ -149,8 +149,8 @@ fn f4_requests_from_remote_are_dropped() {
 fn f5_a_heartbeat_beyond_the_log_loses_the_replica_and_not_the_node() {
     let mut net = led();
     post(&mut net, 1, 2, MessageType::MsgHeartbeat, 6, |m| m.commit = 999);
-    let lost = net.group(2).lost().cloned();
-    assert!(matches!(lost, Some(LossReason::LostTail { commit: LogIndex(999), .. })), "{lost:?}");
+    let lost = net.group(2).quarantine_reason().cloned();
+    assert!(matches!(lost, Some(QuarantineReason::LostTail { commit: LogIndex(999), .. })), "{lost:?}");
     assert!(!votes(&mut net, 3, 2, 7, |_| ()), "a lost replica helps nobody");
 }
 
@@ -158,7 +158,7 @@ fn f5_a_heartbeat_beyond_the_log_loses_the_replica_and_not_the_node() {
 fn a_panic_of_the_library_loses_the_replica() {
     let mut net = led();
     net.with(2, |group, ctx| group.guard(ctx, |_| -> () { panic!("as the library does when it cannot go on") }));
-    assert!(matches!(net.group(2).lost(), Some(LossReason::Panic(_))));
+    assert!(matches!(net.group(2).quarantine_reason(), Some(QuarantineReason::Panic(_))));
     assert!(net.with(2, |group, ctx| group.ready(ctx)).is_none());
 }
 
@@ -170,7 +170,7 @@ fn another_incarnation_is_not_meant() {
     message.set_msg_type(MessageType::MsgHeartbeat);
     (message.from, message.to, message.term) = (1, 9, 40);
     let message = wire::write(message);
-    let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(9), promised: 0, message };
+    let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(9), lead_epoch: 0, message };
     net.with(2, |group, ctx| group.receive(ctx, StoreId(1), &envelope));
     assert_eq!(net.group(2).role(), before);
 }

@@ -23,7 +23,7 @@ fn a_single_voter_elects_itself_and_commits() {
     net.put(1, "x").unwrap();
     net.settle();
     assert_eq!(net.nodes[&1].done, ["x"]);
-    assert!(net.group(1).at_rest());
+    assert!(net.group(1).is_quiescent());
     assert_eq!(net.until(1), 60_000 * MS, "its own bound is its lease");
 }
 
@@ -52,7 +52,7 @@ fn three_groups_elect_replicate_and_apply_everywhere() {
         assert_eq!(node.done, ["a", "b", "c"]);
     }
     let follower = net.nodes.keys().copied().find(|store| *store != leader).unwrap();
-    assert_eq!(net.put(follower, "d"), Err(Refused::NotLeader));
+    assert_eq!(net.put(follower, "d"), Err(ProposeError::NotLeader));
     assert_eq!(net.nodes[&follower].lease, net.nodes[&leader].lease);
 }
 
@@ -282,14 +282,14 @@ fn membership_changes_are_checked_before_they_are_proposed() {
     let ask =
         |net: &mut Net, cc: &ConfChangeV2| net.with(1, |group, ctx| group.propose_conf_change(ctx, cc, Bytes::new()));
     let remove_self = change(&[(ConfChangeType::RemoveNode, 1)]);
-    assert_eq!(ask(&mut net, &remove_self), Err(Refused::BadConf));
-    assert_eq!(ask(&mut net, &change(&[])), Err(Refused::BadConf), "not joint: nothing to leave");
+    assert_eq!(ask(&mut net, &remove_self), Err(ProposeError::BadConf));
+    assert_eq!(ask(&mut net, &change(&[])), Err(ProposeError::BadConf), "not joint: nothing to leave");
     let swap = change(&[(ConfChangeType::AddNode, 4), (ConfChangeType::RemoveNode, 3)]);
     ask(&mut net, &swap).unwrap();
-    assert_eq!(ask(&mut net, &swap), Err(Refused::PendingConf));
+    assert_eq!(ask(&mut net, &swap), Err(ProposeError::PendingConf));
     net.settle();
     assert_eq!(net.group(1).conf().voters_outgoing.len(), 3);
-    assert_eq!(ask(&mut net, &swap), Err(Refused::BadConf), "leave first");
+    assert_eq!(ask(&mut net, &swap), Err(ProposeError::BadConf), "leave first");
     ask(&mut net, &change(&[])).unwrap();
     net.settle();
     assert!(net.group(1).conf().voters_outgoing.is_empty());
@@ -307,7 +307,7 @@ fn t19_a_change_needs_support_that_covers_the_lease() {
     }
     let remove = change(&[(ConfChangeType::RemoveNode, 3)]);
     let asked = net.with(1, |group, ctx| group.propose_conf_change(ctx, &remove, Bytes::new()));
-    assert_eq!(asked, Err(Refused::Unsupported));
+    assert_eq!(asked, Err(ProposeError::Unsupported));
 }
 
 #[test]
@@ -353,7 +353,7 @@ fn t17_a_snapshot_leaves_the_promise_alone() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
-    let promise = net.group(2).promise();
+    let promise = net.group(2).lead_support();
     assert!(promise.is_some());
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
@@ -362,7 +362,7 @@ fn t17_a_snapshot_leaves_the_promise_alone() {
     (metadata.index, metadata.term) = (40, 6);
     metadata.set_conf_state(net.group(1).conf().clone());
     let message = wire::write(message);
-    let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message };
+    let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message };
     net.post.push_back((1, 2, Post::Raft(envelope)));
     net.cut = [3].into();
     let post = net.post.pop_front().unwrap();
@@ -370,5 +370,5 @@ fn t17_a_snapshot_leaves_the_promise_alone() {
     net.turn(2);
     assert_eq!(net.group(2).applied().index, LogIndex(40));
     net.restart(2);
-    assert_eq!(net.group(2).promise(), promise, "durable, and not part of the snapshot");
+    assert_eq!(net.group(2).lead_support(), promise, "durable, and not part of the snapshot");
 }

@@ -37,9 +37,9 @@ fn a_promise_is_not_told_before_it_is_durable() {
 #[test]
 fn t16_a_durable_promise_outlives_a_crash() {
     let mut net = led();
-    let before = net.group(2).promise();
+    let before = net.group(2).lead_support();
     net.restart(2);
-    assert_eq!(net.group(2).promise(), before);
+    assert_eq!(net.group(2).lead_support(), before);
     let blocked = net.pass(Duration::from_secs(8), |net| net.group(2).role().role != Role::Follower);
     assert!(!blocked, "it does not campaign against its promise");
 }
@@ -55,8 +55,8 @@ fn t18_a_grant_of_an_older_term_does_not_count() {
         term,
         commit: LogIndex(0),
         applied: LogIndex(0),
-        sum: 0,
-        promised: 1 << 32,
+        checksum: 0,
+        lead_epoch: 1 << 32,
         asleep: false,
     };
     net.end(1, AfterEnd::SelfTransfer).unwrap();
@@ -65,7 +65,7 @@ fn t18_a_grant_of_an_older_term_does_not_count() {
     net.cut.clear();
     net.pass(Duration::from_secs(5), |net| net.usable() == Some(1));
     net.nodes.get_mut(&1).unwrap().group.tenure.fortified.clear();
-    net.with(1, |group, ctx| group.receive_beat_reply(ctx, StoreId(2), &reply));
+    net.with(1, |group, ctx| group.receive_heartbeat_response(ctx, StoreId(2), &reply));
     assert!(!net.group(1).is_fortified(ReplicaId(2)));
 }
 
@@ -91,7 +91,7 @@ fn t13_a_transfer_hands_over_by_the_log() {
     let floor = net.until(1);
     net.end(1, AfterEnd::Transfer(ReplicaId(2))).unwrap();
     assert!(!net.group(1).usable(), "nothing is served after EndLease was appended");
-    assert_eq!(net.put(1, "late"), Err(Refused::NotUsable));
+    assert_eq!(net.put(1, "late"), Err(ProposeError::NotUsable));
     net.settle();
     assert_eq!(net.usable(), Some(2));
     assert!(net.nodes[&2].lease.start > Timestamp::from_wall(floor), "the successor starts above all that was served");
@@ -118,7 +118,7 @@ fn t13_a_timeout_now_delayed_past_the_next_term_does_nothing() {
     message.set_msg_type(MessageType::MsgTimeoutNow);
     (message.from, message.to, message.term) = (1, 2, 6);
     let message = wire::write(message);
-    let late = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), promised: 0, message };
+    let late = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message };
     net.with(2, |group, ctx| group.receive(ctx, StoreId(1), &late));
     assert_eq!(net.group(2).role().role, Role::Follower);
     assert_eq!(net.group(2).role().term, Term(7));
@@ -128,9 +128,9 @@ fn t13_a_timeout_now_delayed_past_the_next_term_does_nothing() {
 fn t13_an_unfit_target_is_refused_and_the_term_goes_on() {
     let mut net = led();
     let gone = ReplicaId(9);
-    assert_eq!(net.end(1, AfterEnd::Transfer(gone)), Err(Refused::UnfitTarget));
+    assert_eq!(net.end(1, AfterEnd::Transfer(gone)), Err(ProposeError::IneligibleTransferee));
     net.world.borrow_mut().given.insert((1, 2), (2 << 32, false, 0));
-    assert_eq!(net.end(1, AfterEnd::Transfer(ReplicaId(2))), Err(Refused::UnfitTarget));
+    assert_eq!(net.end(1, AfterEnd::Transfer(ReplicaId(2))), Err(ProposeError::IneligibleTransferee));
     assert!(net.group(1).usable());
 }
 
@@ -173,7 +173,7 @@ fn a_stuck_leader_gives_up_after_its_lease_ran_out() {
 #[test]
 fn a_lost_leader_releases_its_followers() {
     let mut net = led();
-    net.with(1, |group, ctx| group.lose(ctx, LossReason::Contradiction("test".to_owned())));
+    net.with(1, |group, ctx| group.quarantine(ctx, QuarantineReason::Contradiction("test".to_owned())));
     assert_eq!(net.group(1).hold().unwrap().1.wall, 60_000 * MS, "U is the bound of the store at that moment");
     net.nodes.get_mut(&1).unwrap().clock = 60_000 * MS;
     assert!(net.pass(Duration::from_secs(8), |net| net.usable().is_some_and(|leader| leader != 1)));

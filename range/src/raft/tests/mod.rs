@@ -43,10 +43,10 @@ struct View<'a> {
 }
 
 impl Support for View<'_> {
-    fn given(&self, peer: StoreId) -> Option<Given> {
+    fn given(&self, peer: StoreId) -> Option<GivenSupport> {
         let world = self.world.borrow();
         let (epoch, active, until) = *world.given.get(&(self.store, peer.0))?;
-        Some(Given { epoch, active, until: Timestamp::from_wall(until) })
+        Some(GivenSupport { epoch, active, until: Timestamp::from_wall(until) })
     }
     fn received_until(&self, peer: StoreId, epoch: u64) -> Timestamp {
         let world = self.world.borrow();
@@ -60,10 +60,10 @@ impl Support for View<'_> {
     fn own_bound(&self) -> Timestamp {
         Timestamp::from_wall(self.world.borrow().bound[&self.store])
     }
-    fn hinted_free(&self, witness: StoreId, of: StoreId, _epoch: u64) -> bool {
+    fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, _epoch: u64) -> bool {
         self.world.borrow().free.contains(&(witness.0, of.0))
     }
-    fn full(&self) -> &BTreeSet<StoreId> {
+    fn full_disks(&self) -> &BTreeSet<StoreId> {
         static NONE: BTreeSet<StoreId> = BTreeSet::new();
         &NONE
     }
@@ -255,12 +255,12 @@ impl Net {
         &self.nodes[&store].group
     }
 
-    fn send(&mut self, from: u64, sends: Sends) {
+    fn send(&mut self, from: u64, sends: Outbox) {
         let node = self.nodes.get_mut(&from).unwrap();
         node.snapshots_wanted.extend(sends.wants_snapshot.iter().map(|(replica, _)| *replica));
         let raft = sends.messages.into_iter().map(|(to, m)| (to, Post::Raft(m)));
-        let beats = sends.beats.into_iter().map(|(to, m)| (to, Post::RaftHeartbeat(m)));
-        let replies = sends.beat_replies.into_iter().map(|(to, m)| (to, Post::Reply(m)));
+        let beats = sends.heartbeats.into_iter().map(|(to, m)| (to, Post::RaftHeartbeat(m)));
+        let replies = sends.heartbeat_responses.into_iter().map(|(to, m)| (to, Post::Reply(m)));
         for (to, post) in raft.chain(beats).chain(replies) {
             self.post.push_back((from, to.0, post));
         }
@@ -300,7 +300,7 @@ impl Net {
             self.sync(store);
         }
         self.sync(store);
-        if self.group(store).has_news() {
+        if self.group(store).has_output() {
             self.turn(store);
         }
     }
@@ -315,9 +315,9 @@ impl Net {
     fn sync_next(&mut self, store: u64) {
         let written = self.nodes.get_mut(&store).unwrap().writing.pop_front().unwrap();
         self.nodes[&store].disk.write(&written.log_ops);
-        self.send(store, Sends { messages: written.acks, ..Sends::default() });
+        self.send(store, Outbox { messages: written.acks, ..Outbox::default() });
         if let Some(number) = written.number
-            && !self.with(store, |group, _| group.notes_persisted(number))
+            && !self.with(store, |group, _| group.try_defer_persisted(number))
         {
             let sends = self.with(store, |group, ctx| group.persisted(ctx, number));
             self.send(store, sends);
@@ -392,8 +392,8 @@ impl Net {
                 group.receive(ctx, StoreId(from), m);
                 group.receive_snapshot(ctx, StoreId(from), m);
             }
-            Post::RaftHeartbeat(m) => group.receive_beat(ctx, StoreId(from), m),
-            Post::Reply(m) => group.receive_beat_reply(ctx, StoreId(from), m),
+            Post::RaftHeartbeat(m) => group.receive_heartbeat(ctx, StoreId(from), m),
+            Post::Reply(m) => group.receive_heartbeat_response(ctx, StoreId(from), m),
             Post::Release(replica, term) => group.receive_release(ctx, *replica, *term),
         });
     }
@@ -430,7 +430,7 @@ impl Net {
     }
 
     fn until(&mut self, store: u64) -> u64 {
-        self.with(store, |group, ctx| group.lease_until(ctx)).wall
+        self.with(store, |group, ctx| group.lead_support_until(ctx)).wall
     }
 
     /// `giver` durably leaves its support of `of`.
@@ -446,19 +446,19 @@ impl Net {
                 row.2 = row.2.max(until + 20_000 * MS);
             }
         }
-        self.with(giver, |group, ctx| group.support_left(ctx, StoreId(of), epoch));
+        self.with(giver, |group, ctx| group.support_withdrawn(ctx, StoreId(of), epoch));
         for store in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.with(store, |group, ctx| group.support_changed(ctx));
         }
     }
 
-    fn put(&mut self, store: u64, text: &'static str) -> Result<LogPos, Refused> {
+    fn put(&mut self, store: u64, text: &'static str) -> Result<LogPos, ProposeError> {
         let at = self.with(store, |group, ctx| group.propose(ctx, Bytes::from_static(text.as_bytes())))?;
         self.nodes.get_mut(&store).unwrap().proposed.insert(at.index, Bytes::from_static(text.as_bytes()));
         Ok(at)
     }
 
-    fn end(&mut self, store: u64, then: AfterEnd) -> Result<LogPos, Refused> {
+    fn end(&mut self, store: u64, then: AfterEnd) -> Result<LogPos, ProposeError> {
         let floor = self.until(store);
         self.with(store, |group, ctx| {
             let data = format!("end {} {floor}", group.term().0);

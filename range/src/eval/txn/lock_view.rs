@@ -17,13 +17,13 @@ const ABORTED_MAX: usize = 4096;
 
 /// Locks that only the leader knows. They have no values.
 #[derive(Debug, Default)]
-pub(crate) struct Unreplicated {
+pub(crate) struct UnreplicatedLocks {
     by_key: BTreeMap<Key, Vec<LockRecord>>,
     /// Ids begin with their birth: the oldest first.
     by_txn: BTreeSet<(TxnId, Key)>,
 }
 
-impl Unreplicated {
+impl UnreplicatedLocks {
     pub(crate) const NONE: Self = Self { by_key: BTreeMap::new(), by_txn: BTreeSet::new() };
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -35,7 +35,7 @@ impl Unreplicated {
     }
 
     /// A transaction has one lock on a key: the last one.
-    pub(crate) fn lay(&mut self, key: &Key, lock: LockRecord) {
+    pub(crate) fn insert(&mut self, key: &Key, lock: LockRecord) {
         let there = self.by_key.entry(key.clone()).or_default();
         there.retain(|other| other.txn.id != lock.txn.id);
         self.by_txn.insert((lock.txn.id, key.clone()));
@@ -57,19 +57,19 @@ impl Unreplicated {
     }
 
     /// The keys of a span that a transaction has locked.
-    pub(crate) fn of(&self, txn: TxnId, span: &KeySpan) -> Vec<Key> {
+    pub(crate) fn keys_of(&self, txn: TxnId, span: &KeySpan) -> Vec<Key> {
         let mine = self.by_txn.range((txn, span.start.clone())..);
         mine.take_while(|(id, key)| *id == txn && *key < span.end).map(|(_, key)| key.clone()).collect()
     }
 
     /// The range has only this span from now on.
-    pub(crate) fn cut_to(&mut self, span: &KeySpan) {
+    pub(crate) fn retain_span(&mut self, span: &KeySpan) {
         self.by_key.retain(|key, _| span.contains(key));
         self.by_txn.retain(|(_, key)| span.contains(key));
     }
 
     /// The oldest transactions whose locks were laid before a time, and some of their keys.
-    pub(crate) fn laid_before(&self, time: Timestamp, max: usize) -> BTreeMap<TxnId, (TxnMeta, Vec<Key>)> {
+    pub(crate) fn acquired_before(&self, time: Timestamp, max: usize) -> BTreeMap<TxnId, (TxnMeta, Vec<Key>)> {
         let mut old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)> = BTreeMap::new();
         for (txn, key) in self.by_txn.iter().take(max) {
             let lock = self.by_key.get(key).and_then(|locks| locks.iter().find(|lock| lock.txn.id == *txn));
@@ -84,9 +84,9 @@ impl Unreplicated {
 /// Transactions whose locks are cleared here because they were aborted: the last ones. Who is forgotten learns of it from its
 /// next heartbeat.
 #[derive(Debug, Default)]
-pub(crate) struct Aborted(BTreeSet<TxnId>);
+pub(crate) struct AbortedTxns(BTreeSet<TxnId>);
 
-impl Aborted {
+impl AbortedTxns {
     pub(crate) const NONE: Self = Self(BTreeSet::new());
 
     pub(crate) fn insert(&mut self, txn: TxnId) {
@@ -104,15 +104,15 @@ impl Aborted {
 
 /// All locks, as one request meets them.
 #[derive(Clone, Copy)]
-pub(crate) struct Locked<'a> {
+pub(crate) struct LockView<'a> {
     pub(crate) reader: &'a dyn Reader,
     /// Whether there may be any in the state.
     pub(crate) replicated: bool,
-    pub(crate) unreplicated: &'a Unreplicated,
-    pub(crate) aborted: &'a Aborted,
+    pub(crate) unreplicated: &'a UnreplicatedLocks,
+    pub(crate) aborted: &'a AbortedTxns,
 }
 
-impl Locked<'_> {
+impl LockView<'_> {
     /// Whether a read has to mind a lock. One of an aborted transaction will never be a version, and large ones take seconds to
     /// clear; who writes waits for that, since a key has one intent.
     pub(crate) fn minds(&self, lock: &LockRecord) -> bool {
