@@ -1,36 +1,37 @@
-//! Counters that only rise.
+//! Checker for increment-only counters.
 //!
-//! A counter cannot tell whose additions it holds, so its values are judged by what they must lie between: everything that
-//! was acknowledged before an operation began, and everything that had begun before it ended. Between two operations that
-//! follow each other it must not fall, and no two additions end at one value.
+//! A counter's value does not reveal which increments it includes, so each observed value is checked against two
+//! bounds. The lower bound is the sum of the increments acknowledged before the operation began. The upper bound is the
+//! sum of the increments that began before the operation ended. In addition, the value must not decrease between
+//! non-overlapping operations, and no two increments may return the same value.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-use crate::Outcome;
+use crate::register::Outcome;
 
-/// What an operation did.
+/// A counter operation and its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Seen {
-    /// It read this.
+    /// A read that returned this value.
     Read(i64),
-    /// It added something.
+    /// An increment.
     Added {
-        /// How much: more than nothing.
+        /// The amount added. Must be positive.
         by: i64,
-        /// What the counter held then; `None` if the client was not told.
+        /// The value after the increment, or `None` if the client did not receive it.
         to: Option<i64>,
     },
 }
 
-/// One operation. (An addition that certainly did nothing is not part of a history.)
+/// One operation of a counter history. Increments that certainly had no effect are omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Operation {
-    /// When it was sent.
+    /// The time at which the client sent the request.
     pub began: u64,
-    /// When it ended.
+    /// The completion time, if the outcome is known.
     pub ended: Outcome,
-    /// What it did.
+    /// The operation and its result.
     pub seen: Seen,
 }
 
@@ -39,7 +40,7 @@ impl Operation {
         if let Seen::Added { by, .. } = self.seen { by } else { 0 }
     }
 
-    /// What it showed.
+    /// Returns the counter value that the operation observed, if any.
     const fn value(&self) -> Option<i64> {
         match self.seen {
             Seen::Read(value) => Some(value),
@@ -48,42 +49,44 @@ impl Operation {
     }
 
     fn ended_before(&self, other: &Self) -> bool {
-        matches!(self.ended, Outcome::Answered(at) if at < other.began)
+        matches!(self.ended, Outcome::Completed(at) if at < other.began)
     }
 }
 
-/// What a counter must not show. Operations are named by their place in the history.
+/// A violation of counter semantics. Operations are identified by their index in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wrong {
-    /// The operation shows less than this, which had been added before it began: something was lost.
+pub enum Anomaly {
+    /// The operation observed less than this lower bound: an acknowledged increment was lost.
     TooLow(usize, i64),
-    /// The operation shows more than this, which is all that anybody had begun to add: something came twice.
+    /// The operation observed more than this upper bound: an increment was applied twice.
     TooHigh(usize, i64),
-    /// The second operation shows less than the first, which had ended before it began.
-    Fell(usize, usize),
-    /// Two additions made the same value: one of them is lost.
-    Same(usize, usize),
+    /// The first operation ended before the second began, but the second does not reflect the first one's value.
+    Decreased(usize, usize),
+    /// Two increments returned the same value, so one of them was lost.
+    DuplicateValue(usize, usize),
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLow(operation, least) => {
-                write!(f, "operation {operation} shows less than {least}, which had been added before it began")
+                write!(f, "operation {operation} observed less than {least}, the sum acknowledged before it began")
             }
             Self::TooHigh(operation, most) => {
-                write!(f, "operation {operation} shows more than {most}, which is all that anybody had begun to add")
+                write!(f, "operation {operation} observed more than {most}, the sum of all increments begun")
             }
-            Self::Fell(earlier, later) => write!(f, "operation {later} shows less than {earlier}, which came before"),
-            Self::Same(one, other) => write!(f, "the additions {one} and {other} made the same value"),
+            Self::Decreased(earlier, later) => {
+                write!(f, "the counter decreased between operations {earlier} and {later}")
+            }
+            Self::DuplicateValue(one, other) => write!(f, "increments {one} and {other} returned the same value"),
         }
     }
 }
 
-/// Everything wrong that the history of one counter shows, which held nothing at first.
+/// Returns all anomalies in the history of one counter that starts at zero. Takes quadratic time.
 #[must_use]
-pub fn violations(history: &[Operation]) -> Vec<Wrong> {
-    let (mut wrong, mut made) = (Vec::new(), BTreeMap::new());
+pub fn violations(history: &[Operation]) -> Vec<Anomaly> {
+    let (mut anomalies, mut results) = (Vec::new(), BTreeMap::new());
     for (at, operation) in history.iter().enumerate() {
         let Some(value) = operation.value() else { continue };
         let others = || history.iter().enumerate().filter(|(other, _)| *other != at);
@@ -94,21 +97,21 @@ pub fn violations(history: &[Operation]) -> Vec<Wrong> {
         let least = sum(&|other| other.ended_before(operation));
         let most = sum(&|other| !operation.ended_before(other));
         if value < least {
-            wrong.push(Wrong::TooLow(at, least));
+            anomalies.push(Anomaly::TooLow(at, least));
         }
         if value > most {
-            wrong.push(Wrong::TooHigh(at, most));
+            anomalies.push(Anomaly::TooHigh(at, most));
         }
         let higher = others().find(|(_, other)| {
             other.ended_before(operation) && other.value().is_some_and(|before| before + operation.by() > value)
         });
-        wrong.extend(higher.map(|(earlier, _)| Wrong::Fell(earlier, at)));
+        anomalies.extend(higher.map(|(earlier, _)| Anomaly::Decreased(earlier, at)));
         if operation.by() > 0
-            && let Some(one) = made.insert(value, at)
+            && let Some(one) = results.insert(value, at)
         {
-            wrong.push(Wrong::Same(one, at));
+            anomalies.push(Anomaly::DuplicateValue(one, at));
         }
     }
-    wrong.sort_unstable();
-    wrong
+    anomalies.sort_unstable();
+    anomalies
 }

@@ -1,73 +1,79 @@
-//! Sets that only grow: every element is added once and never removed.
+//! Checker for grow-only sets, in which each element is added once and never removed.
 //!
-//! Of such a set much follows from single reads: what was acknowledged or seen before a read began is in it, and of any two
-//! reads one holds the other. Two reads that each miss something of the other are a long fork: no order of the additions
-//! explains both, although each of them may be as old as it likes. A group of keys that are written once each, by nobody
-//! twice, is such a set, too.
+//! A reading must contain every element that was acknowledged or observed before the reading began. Of any two
+//! readings, one must be a subset of the other. Two readings that each lack an element of the other form a long fork:
+//! no order of additions explains both, even if stale reads are allowed.
+//!
+//! A group of keys that are each written exactly once can be checked as such a set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use crate::Outcome;
+use crate::register::Outcome;
 
-/// An element was put into the set. (An addition that certainly did nothing is not part of a history.)
+/// The addition of one element. Additions that certainly had no effect are omitted from the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Addition {
-    /// What was added, by this addition alone.
+    /// The element. No other addition may use it.
     pub element: u64,
-    /// When it was sent.
+    /// The time at which the client sent the request.
     pub began: u64,
-    /// When it ended.
+    /// The completion time, if the outcome is known.
     pub ended: Outcome,
 }
 
-/// All elements were read, at one moment.
+/// An atomic read of the whole set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reading {
-    /// When it was sent.
+    /// The time at which the client sent the request.
     pub began: u64,
-    /// When it was answered.
+    /// The time at which the client received the response.
     pub ended: u64,
-    /// What was there.
+    /// The elements returned.
     pub elements: BTreeSet<u64>,
 }
 
-/// What a set must not show. Readings are named by their place in the history.
+/// A violation of set semantics. Readings are identified by their index in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Wrong {
-    /// The element was in the reading, and nobody had begun to add it.
+pub enum Anomaly {
+    /// The reading contains an element whose addition had not begun when the reading ended.
     Phantom(u64, usize),
-    /// The element had been added before the reading began, which lacks it.
+    /// The reading lacks an element whose addition was acknowledged before the reading began.
     Lost(u64, usize),
-    /// The element had been read before the reading began, which lacks it.
+    /// The reading lacks an element that an earlier reading had returned.
     Vanished(u64, usize),
-    /// Each of the two readings lacks something that the other has.
+    /// Each of the two readings lacks an element of the other.
     Forked(usize, usize),
 }
 
-impl fmt::Display for Wrong {
+impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Phantom(element, reading) => write!(f, "reading {reading} shows {element}, which nobody added"),
-            Self::Lost(element, reading) => write!(f, "{element} was added before reading {reading}, which lacks it"),
-            Self::Vanished(element, reading) => {
-                write!(f, "{element} was read before reading {reading}, which lacks it")
+            Self::Phantom(element, reading) => {
+                write!(f, "reading {reading} contains {element}, which had not been added")
             }
-            Self::Forked(one, other) => write!(f, "the readings {one} and {other} each lack something of the other"),
+            Self::Lost(element, reading) => {
+                write!(f, "reading {reading} lacks {element}, which was acknowledged before it began")
+            }
+            Self::Vanished(element, reading) => {
+                write!(f, "reading {reading} lacks {element}, which an earlier reading returned")
+            }
+            Self::Forked(one, other) => write!(f, "readings {one} and {other} each lack an element of the other"),
         }
     }
 }
 
-/// Since when an element must be seen, and by what that is known.
+/// The earliest time at which an element is known to be in the set, and whether a reading or an acknowledgement proves
+/// it.
 #[derive(Clone, Copy)]
 struct Known {
     since: u64,
     read: bool,
 }
 
-/// Everything wrong that a history shows.
+/// Returns all anomalies in the history of one set that starts empty.
 #[must_use]
-pub fn violations(additions: &[Addition], readings: &[Reading]) -> Vec<Wrong> {
+pub fn violations(additions: &[Addition], readings: &[Reading]) -> Vec<Anomaly> {
     let began: BTreeMap<u64, u64> = additions.iter().map(|addition| (addition.element, addition.began)).collect();
     let mut known: BTreeMap<u64, Known> = BTreeMap::new();
     let mut learn = |element: u64, since: u64, read: bool| {
@@ -77,32 +83,30 @@ pub fn violations(additions: &[Addition], readings: &[Reading]) -> Vec<Wrong> {
         }
     };
     for addition in additions {
-        if let Outcome::Answered(at) = addition.ended {
+        if let Outcome::Completed(at) = addition.ended {
             learn(addition.element, at, false);
         }
     }
     for reading in readings {
         reading.elements.iter().for_each(|element| learn(*element, reading.ended, true));
     }
-    let mut wrong = Vec::new();
+    let mut anomalies = Vec::new();
     for (at, reading) in readings.iter().enumerate() {
         let comes_later = |element: &&u64| began.get(*element).is_none_or(|began| *began > reading.ended);
         let phantoms = reading.elements.iter().filter(comes_later);
-        wrong.extend(phantoms.map(|element| Wrong::Phantom(*element, at)));
+        anomalies.extend(phantoms.map(|element| Anomaly::Phantom(*element, at)));
         let missing = known.iter().filter(|(element, known)| {
             known.since < reading.began && !reading.elements.contains(element) && began.contains_key(element)
         });
-        wrong.extend(missing.map(
-            |(element, known)| {
-                if known.read { Wrong::Vanished(*element, at) } else { Wrong::Lost(*element, at) }
-            },
-        ));
+        anomalies.extend(missing.map(|(element, known)| {
+            if known.read { Anomaly::Vanished(*element, at) } else { Anomaly::Lost(*element, at) }
+        }));
     }
-    // In the order of their sizes each holds the one before, or they are no chain.
+    // The readings form a chain under inclusion exactly if, sorted by size, each contains its predecessor.
     let mut by_size: Vec<usize> = (0..readings.len()).collect();
     by_size.sort_by_key(|at| readings[*at].elements.len());
     let forked = by_size.windows(2).filter(|pair| !readings[pair[0]].elements.is_subset(&readings[pair[1]].elements));
-    wrong.extend(forked.map(|pair| Wrong::Forked(pair[0], pair[1])));
-    wrong.sort_unstable();
-    wrong
+    anomalies.extend(forked.map(|pair| Anomaly::Forked(pair[0], pair[1])));
+    anomalies.sort_unstable();
+    anomalies
 }

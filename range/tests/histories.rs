@@ -142,7 +142,7 @@ fn run(seed: u64) -> Run {
         for token in ended {
             let tried = open.remove(&token).unwrap();
             let Some((seen, known)) = seen(&tried.what, world.answers.get(&token)) else { continue };
-            let ended = if known { Outcome::Answered(now.as_nanos() as u64) } else { Outcome::Unknown };
+            let ended = if known { Outcome::Completed(now.as_nanos() as u64) } else { Outcome::Unknown };
             run.answered += usize::from(known);
             run.unknown += usize::from(!known);
             let operation = Operation { client: token.0, began: tried.began, ended, seen };

@@ -134,8 +134,8 @@ impl Session {
 /// When a transaction began and ended. Where clocks differ by more than the bound, real time orders nothing.
 fn times(record: &Record, timeless: bool) -> (u64, Outcome) {
     match record.fate {
-        _ if timeless => (0, Outcome::Answered(u64::MAX)),
-        Fate::Committed(_) => (nanoseconds(record.began), Outcome::Answered(nanoseconds(record.told))),
+        _ if timeless => (0, Outcome::Completed(u64::MAX)),
+        Fate::Committed(_) => (nanoseconds(record.began), Outcome::Completed(nanoseconds(record.told))),
         Fate::Open | Fate::Unknown | Fate::Aborted => (nanoseconds(record.began), Outcome::Unknown),
     }
 }
@@ -156,7 +156,7 @@ pub(crate) fn judge(log: &[Record], timeless: bool) -> Vec<String> {
         }
         // Under READ COMMITTED each step has a moment of its own.
         let looks = matches!(record.fate, Fate::Committed(_)) && record.isolation != Isolation::ReadCommitted;
-        let Outcome::Answered(ended) = ended else { continue };
+        let Outcome::Completed(ended) = ended else { continue };
         if !looks {
             continue;
         }

@@ -404,7 +404,7 @@ impl Run {
         let client = ended.client;
         if let Told::Keys(keys) = ended.told {
             self.operations += u64::from(ended.known);
-            let outcome = if ended.known { Outcome::Answered(nanoseconds(ended.at)) } else { Outcome::Unknown };
+            let outcome = if ended.known { Outcome::Completed(nanoseconds(ended.at)) } else { Outcome::Unknown };
             // Beyond the bound on offsets scans over several ranges promise nothing (leases 1, HAZARD offset).
             let judged = !(self.profile.wild_clocks && matches!(open.op, Op::Scan(..)));
             for (key, seen) in keys.into_iter().filter(|_| judged) {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_check::transactions::{Act, Ended, Level, Transaction, violation_of_levels};
+use flotilla_check::transactions::{Ended, Level, Transaction, TxnOp, violation_of_levels};
 use flotilla_kv::{KvError, Past, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_types::{
     ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
@@ -68,7 +68,7 @@ pub(crate) struct Record {
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
     /// What it added to counters.
     pub(crate) added: BTreeMap<Key, Added>,
-    pub(crate) acts: Vec<Act>,
+    pub(crate) acts: Vec<TxnOp>,
     pub(crate) wrong: Option<String>,
     /// If it was known as a whole: its id, and what it was.
     pub(crate) whole: Option<(RequestId, ConditionalTxn)>,
@@ -189,14 +189,14 @@ impl Session {
             return Ok(());
         }
         let mut list = value.unwrap_or_default().to_vec();
-        self.record.acts.push(Act::Read { key: name, list: elements(&list), by_predicate: false });
+        self.record.acts.push(TxnOp::Read { key: name, list: elements(&list), by_predicate: false });
         // Now and then in two steps, the second of which overwrites the first.
         let times = if appends { 1 + u32::from(self.random.random_bool(0.5)) } else { 0 };
         for _ in 0..times {
             let element = self.next_element();
             list.extend(element.to_be_bytes());
             self.write(&key, list.clone().into(), wait).await?;
-            self.record.acts.push(Act::Append { key: name, element });
+            self.record.acts.push(TxnOp::Append { key: name, element });
         }
         Ok(())
     }
@@ -504,14 +504,14 @@ fn outcomes(log: &[Record]) -> Vec<String> {
         record
             .acts
             .iter()
-            .filter_map(|act| if let Act::Append { element, .. } = act { Some(*element) } else { None })
+            .filter_map(|act| if let TxnOp::Append { element, .. } = act { Some(*element) } else { None })
             .collect()
     };
     let aborted: BTreeSet<u64> = log.iter().filter(|record| record.fate == Fate::Aborted).flat_map(appended).collect();
     let seen = log.iter().filter(|record| matches!(record.fate, Fate::Committed(_))).flat_map(|record| &record.acts);
     seen.filter_map(|act| match act {
-        Act::Read { list, .. } => list.iter().find(|element| aborted.contains(element)),
-        Act::Append { .. } => None,
+        TxnOp::Read { list, .. } => list.iter().find(|element| aborted.contains(element)),
+        TxnOp::Append { .. } => None,
     })
     .map(|element| format!("the element {element} of an aborted transaction was read"))
     .take(3)
@@ -535,5 +535,5 @@ fn told(record: &Record) -> Transaction {
         Fate::Aborted => Ended::Aborted,
         Fate::Open | Fate::Unknown => Ended::Unknown,
     };
-    Transaction { client: record.client, began: nanoseconds(record.began), ended, acts: record.acts.clone() }
+    Transaction { client: record.client, began: nanoseconds(record.began), ended, ops: record.acts.clone() }
 }

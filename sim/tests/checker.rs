@@ -21,7 +21,7 @@ fn is_answered(operation: &Op) -> bool {
 
 fn ended(operation: &Op) -> u64 {
     match operation.ended {
-        Outcome::Answered(at) => at,
+        Outcome::Completed(at) => at,
         Outcome::Unknown => u64::MAX,
     }
 }
@@ -86,7 +86,7 @@ fn a_lost_write_is_rejected() {
             return false;
         }
         let last = operations.iter().filter(|op| is_answered(op)).map(ended).max().unwrap_or(0);
-        let op = |began, seen| Operation { client: 99, began, ended: Outcome::Answered(began + 1), seen };
+        let op = |began, seen| Operation { client: 99, began, ended: Outcome::Completed(began + 1), seen };
         operations.push(op(last + 1, Seen::Wrote(Some(Bytes::from_static(b"acknowledged")))));
         operations.push(op(last + 3, Seen::Read(None)));
         true
@@ -100,7 +100,7 @@ fn an_effect_that_comes_twice_is_rejected() {
         let Some((_, stale)) = read_after_two_writes(operations) else { return false };
         let last = operations.iter().filter(|op| is_answered(op)).map(ended).max().unwrap_or(0);
         let began = last + 1;
-        operations.push(Operation { client: 99, began, ended: Outcome::Answered(began + 1), seen: Seen::Read(stale) });
+        operations.push(Operation { client: 99, began, ended: Outcome::Completed(began + 1), seen: Seen::Read(stale) });
         true
     });
 }
@@ -123,7 +123,7 @@ fn a_swap_that_happened_twice_is_rejected() {
         // Right behind the first, before anybody can have removed the value.
         let (began, client) = (ended(&swap), 99);
         let quiet = operations.iter().all(|op| op.began > began + 2 || ended(op) < began || *op == swap);
-        operations.push(Operation { client, began: began + 1, ended: Outcome::Answered(began + 2), ..swap });
+        operations.push(Operation { client, began: began + 1, ended: Outcome::Completed(began + 2), ..swap });
         quiet
     });
 }

@@ -100,7 +100,7 @@ fn acts(entries: &[Entry]) -> impl Iterator<Item = (usize, &Entry, &Act)> {
 }
 
 const fn ended(entry: &Entry) -> Outcome {
-    if matches!(entry.fate, Fate::Committed) { Outcome::Answered(entry.ended) } else { Outcome::Unknown }
+    if matches!(entry.fate, Fate::Committed) { Outcome::Completed(entry.ended) } else { Outcome::Unknown }
 }
 
 /// A list or a set, which only grow.
@@ -126,10 +126,10 @@ fn judge_growth(
     }
     for wrong in set::violations(&additions, &readings) {
         let shown = match wrong {
-            set::Wrong::Phantom(_, reading) | set::Wrong::Lost(_, reading) | set::Wrong::Vanished(_, reading) => {
+            set::Anomaly::Phantom(_, reading) | set::Anomaly::Lost(_, reading) | set::Anomaly::Vanished(_, reading) => {
                 vec![readers[reading]]
             }
-            set::Wrong::Forked(one, other) => vec![readers[one], readers[other]],
+            set::Anomaly::Forked(one, other) => vec![readers[one], readers[other]],
         };
         judged.wrong(format!("{name}: {wrong}"), shown);
     }
@@ -167,8 +167,10 @@ fn judge_counter(judged: &mut Judged, counter: u8, entries: &[Entry]) {
     }
     for wrong in counter::violations(&operations) {
         let shown = match wrong {
-            counter::Wrong::TooLow(operation, _) | counter::Wrong::TooHigh(operation, _) => vec![places[operation]],
-            counter::Wrong::Fell(one, other) | counter::Wrong::Same(one, other) => vec![places[one], places[other]],
+            counter::Anomaly::TooLow(operation, _) | counter::Anomaly::TooHigh(operation, _) => vec![places[operation]],
+            counter::Anomaly::Decreased(one, other) | counter::Anomaly::DuplicateValue(one, other) => {
+                vec![places[one], places[other]]
+            }
         };
         judged.wrong(format!("counter {counter}: {wrong}"), shown);
     }
@@ -225,12 +227,12 @@ impl Versions {
         };
         let acts = entry.acts.iter().filter(|act| entry.fate == Fate::Committed || act.writes());
         let acts = acts.flat_map(|act| self.acts(act)).collect();
-        Transaction { client: entry.client.into(), began: entry.began, ended, acts }
+        Transaction { client: entry.client.into(), began: entry.began, ended, ops: acts }
     }
 
-    fn acts(&self, act: &Act) -> Vec<transactions::Act> {
-        let append = |key, element| vec![transactions::Act::Append { key, element }];
-        let read = |key, list| vec![transactions::Act::Read { key, list, by_predicate: false }];
+    fn acts(&self, act: &Act) -> Vec<transactions::TxnOp> {
+        let append = |key, element| vec![transactions::TxnOp::Append { key, element }];
+        let read = |key, list| vec![transactions::TxnOp::Read { key, list, by_predicate: false }];
         match act {
             Act::Append { list, element } => append((*list).into(), *element),
             Act::ReadList { list, elements } => read((*list).into(), elements.clone()),
@@ -247,7 +249,7 @@ impl Versions {
                 let all: BTreeSet<u64> = known.chain(elements.iter().copied()).collect();
                 let list = |element| if elements.contains(&element) { vec![element] } else { Vec::new() };
                 all.into_iter()
-                    .map(|element| transactions::Act::Read { key: element, list: list(element), by_predicate: true })
+                    .map(|element| transactions::TxnOp::Read { key: element, list: list(element), by_predicate: true })
                     .collect()
             }
             Act::Increment { .. } | Act::ReadCounter { .. } => Vec::new(),

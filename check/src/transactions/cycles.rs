@@ -1,84 +1,94 @@
-//! Cycles, named by the kinds of their edges.
+//! Finds dependency cycles and classifies them by the types of their edges.
 //!
-//! A transaction that lies on a cycle lies in a strongly connected component with more than one member, so only those are
-//! searched, each kind of cycle in the components of the edges that it may walk on. Of each kind the shortest cycle through
-//! some edge is given: people read them.
+//! Every cycle lies within a strongly connected component. For each phenomenon, the search computes the components of
+//! the subgraph with the permitted edge types and looks only inside them. It reports the shortest cycle of each
+//! component, because a person has to read the report.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 use petgraph::algo::{is_cyclic_directed, tarjan_scc};
 use petgraph::graphmap::DiGraphMap;
 
-use super::graph::{Graph, Why};
-use super::{Finding, Phenomenon};
+use super::graph::{Dependency, Graph};
+use super::model::{Finding, Phenomenon};
 
-/// What a search may walk on, beyond its first edge.
+/// The shape of the cycles that constitute one phenomenon.
 struct Search {
     phenomenon: Phenomenon,
-    /// The cycle's first edge, which gives it its name.
-    first: fn(Why) -> bool,
-    /// All others.
-    rest: fn(Why) -> bool,
-    /// No anti-dependency may follow another.
-    apart: bool,
+    /// Matches the cycle's first edge, which determines the phenomenon.
+    first: fn(Dependency) -> bool,
+    /// Matches the remaining edges.
+    rest: fn(Dependency) -> bool,
+    /// Whether the cycle must not contain two adjacent anti-dependencies.
+    nonadjacent: bool,
 }
 
-const fn writes_or_reads(why: Why) -> bool {
-    matches!(why, Why::Overwritten | Why::Read)
+const fn writes_or_reads(edge: Dependency) -> bool {
+    matches!(edge, Dependency::WriteWrite | Dependency::WriteRead)
 }
 
-const fn misses(why: Why) -> bool {
-    matches!(why, Why::Missed | Why::MissedByPredicate)
+const fn is_anti_dependency(edge: Dependency) -> bool {
+    matches!(edge, Dependency::ReadWrite | Dependency::PredicateReadWrite)
 }
 
-/// From the narrowest to the widest. A cycle that a narrower search would have found gets no wider name.
+/// Ordered from most to least specific. A cycle is reported only under the first search that finds it.
 const SEARCHES: [Search; 7] = [
     Search {
         phenomenon: Phenomenon::DirtyWrite,
-        first: |why| matches!(why, Why::Overwritten),
-        rest: |why| matches!(why, Why::Overwritten),
-        apart: false,
+        first: |edge| matches!(edge, Dependency::WriteWrite),
+        rest: |edge| matches!(edge, Dependency::WriteWrite),
+        nonadjacent: false,
     },
     Search {
         phenomenon: Phenomenon::Circular,
-        first: |why| matches!(why, Why::Read),
+        first: |edge| matches!(edge, Dependency::WriteRead),
         rest: writes_or_reads,
-        apart: false,
+        nonadjacent: false,
     },
-    Search { phenomenon: Phenomenon::ReadSkew, first: misses, rest: writes_or_reads, apart: true },
-    Search { phenomenon: Phenomenon::LongFork, first: misses, rest: |why| !matches!(why, Why::Earlier), apart: true },
+    Search { phenomenon: Phenomenon::ReadSkew, first: is_anti_dependency, rest: writes_or_reads, nonadjacent: true },
+    Search {
+        phenomenon: Phenomenon::LongFork,
+        first: is_anti_dependency,
+        rest: |edge| !matches!(edge, Dependency::RealTime),
+        nonadjacent: true,
+    },
     Search {
         phenomenon: Phenomenon::WriteSkew,
-        first: |why| matches!(why, Why::Missed),
-        rest: |why| !matches!(why, Why::Earlier | Why::MissedByPredicate),
-        apart: false,
+        first: |edge| matches!(edge, Dependency::ReadWrite),
+        rest: |edge| !matches!(edge, Dependency::RealTime | Dependency::PredicateReadWrite),
+        nonadjacent: false,
     },
     Search {
         phenomenon: Phenomenon::PredicateSkew,
-        first: |why| matches!(why, Why::MissedByPredicate),
-        rest: |why| !matches!(why, Why::Earlier),
-        apart: false,
+        first: |edge| matches!(edge, Dependency::PredicateReadWrite),
+        rest: |edge| !matches!(edge, Dependency::RealTime),
+        nonadjacent: false,
     },
-    Search { phenomenon: Phenomenon::RealTime, first: |why| matches!(why, Why::Earlier), rest: |_| true, apart: false },
+    Search {
+        phenomenon: Phenomenon::RealTime,
+        first: |edge| matches!(edge, Dependency::RealTime),
+        rest: |_| true,
+        nonadjacent: false,
+    },
 ];
 
-/// Of each wanted kind of cycle that there is, the shortest that was found; of the wider kinds only what is not explained by a
-/// narrower one between the same transactions.
+/// Returns the shortest cycle per component for each wanted phenomenon. Skips a cycle if the same set of transactions
+/// was already reported under a more specific phenomenon.
 pub(super) fn cycles(graph: &Graph, wanted: impl Fn(Phenomenon) -> bool) -> Vec<Finding> {
     let mut findings: Vec<Finding> = Vec::new();
-    let mut told: Vec<HashSet<usize>> = Vec::new();
+    let mut reported: Vec<HashSet<usize>> = Vec::new();
     for search in SEARCHES.iter().filter(|search| wanted(search.phenomenon)) {
         for component in components(graph, search) {
             let members: HashSet<usize> = component.iter().copied().collect();
-            if search.apart && !tears_snapshots(graph, &members) {
+            if search.nonadjacent && !violates_snapshot_isolation(graph, &members) {
                 continue;
             }
-            let Some(cycle) = shortest(graph, &component, &members, search, &told) else { continue };
-            told.push(cycle.iter().map(|(index, _)| *index).collect());
+            let Some(cycle) = shortest(graph, &component, &members, search, &reported) else { continue };
+            reported.push(cycle.iter().map(|(index, _)| *index).collect());
             findings.push(Finding {
                 phenomenon: search.phenomenon,
                 transactions: cycle.iter().map(|(index, _)| *index).collect(),
-                because: graph.tell(&cycle),
+                explanation: graph.describe(&cycle),
             });
         }
     }
@@ -87,9 +97,10 @@ pub(super) fn cycles(graph: &Graph, wanted: impl Fn(Phenomenon) -> bool) -> Vec<
 
 fn components(graph: &Graph, search: &Search) -> Vec<Vec<usize>> {
     let mut edges = DiGraphMap::<usize, ()>::new();
-    for (from, after) in graph.after.iter().enumerate() {
-        let walked = |whys: &BTreeSet<Why>| whys.iter().any(|why| (search.first)(*why) || (search.rest)(*why));
-        for (to, _) in after.iter().filter(|(_, whys)| walked(whys)) {
+    for (from, successors) in graph.successors.iter().enumerate() {
+        let walked =
+            |kinds: &BTreeSet<Dependency>| kinds.iter().any(|edge| (search.first)(*edge) || (search.rest)(*edge));
+        for (to, _) in successors.iter().filter(|(_, kinds)| walked(kinds)) {
             edges.add_edge(from, *to, ());
         }
     }
@@ -99,47 +110,48 @@ fn components(graph: &Graph, search: &Search) -> Vec<Vec<usize>> {
     components
 }
 
-/// Whether there is any cycle in which no two anti-dependencies follow each other. A store that reads from snapshots shows none,
-/// but many of the other cycles, and to search each of those would take long. So steps are joined: a dependency, and with it
-/// an anti-dependency behind it. Such a cycle is one of joined steps, too (Cerone and Gotsman, "Analysing Snapshot Isolation",
-/// 2016).
-fn tears_snapshots(graph: &Graph, members: &HashSet<usize>) -> bool {
-    let steps = |from: usize, walks: fn(Why) -> bool| {
-        let after = graph.after[from].iter().filter(move |(_, whys)| whys.iter().any(|why| walks(*why)));
-        after.map(|(to, _)| *to).filter(|to| members.contains(to))
+/// Returns whether `members` contain a cycle without adjacent anti-dependencies, which snapshot isolation forbids.
+///
+/// This is a fast filter before the search for the shortest cycle: valid snapshot histories contain many other cycles.
+/// It composes each dependency with an optional following anti-dependency, and tests that relation for cycles (Cerone
+/// and Gotsman, "Analysing Snapshot Isolation", 2016).
+fn violates_snapshot_isolation(graph: &Graph, members: &HashSet<usize>) -> bool {
+    let steps = |from: usize, walks: fn(Dependency) -> bool| {
+        let successors = graph.successors[from].iter().filter(move |(_, kinds)| kinds.iter().any(|edge| walks(*edge)));
+        successors.map(|(to, _)| *to).filter(|to| members.contains(to))
     };
     let mut joined = DiGraphMap::<usize, ()>::new();
     for from in members.iter().copied() {
         for to in steps(from, writes_or_reads) {
             joined.add_edge(from, to, ());
-            for missed in steps(to, misses) {
-                joined.add_edge(from, missed, ());
+            for anti_dependency in steps(to, is_anti_dependency) {
+                joined.add_edge(from, anti_dependency, ());
             }
         }
     }
     is_cyclic_directed(&joined)
 }
 
-/// The shortest cycle that begins with an edge of the search's kind and has not been told under a narrower name.
+/// Returns the shortest cycle that matches `search` and whose set of transactions is not in `reported`.
 fn shortest(
     graph: &Graph,
     component: &[usize],
     members: &HashSet<usize>,
     search: &Search,
-    told: &[HashSet<usize>],
-) -> Option<Vec<(usize, Why)>> {
-    let mut best: Option<Vec<(usize, Why)>> = None;
+    reported: &[HashSet<usize>],
+) -> Option<Vec<(usize, Dependency)>> {
+    let mut best: Option<Vec<(usize, Dependency)>> = None;
     for from in component {
-        for (to, whys) in &graph.after[*from] {
-            let Some(why) = whys.iter().copied().find(|why| members.contains(to) && (search.first)(*why)) else {
+        for (to, kinds) in &graph.successors[*from] {
+            let Some(edge) = kinds.iter().copied().find(|edge| members.contains(to) && (search.first)(*edge)) else {
                 continue;
             };
-            let Some(back) = path(graph, members, *to, *from, search, misses(why)) else { continue };
-            let cycle: Vec<_> = [(*from, why)].into_iter().chain(back).collect();
+            let Some(back) = path(graph, members, *to, *from, search, is_anti_dependency(edge)) else { continue };
+            let cycle: Vec<_> = [(*from, edge)].into_iter().chain(back).collect();
             let same = |names: &HashSet<usize>| {
                 names.len() == cycle.len() && cycle.iter().all(|(index, _)| names.contains(index))
             };
-            if !told.iter().any(same) && best.as_ref().is_none_or(|best| cycle.len() < best.len()) {
+            if !reported.iter().any(same) && best.as_ref().is_none_or(|best| cycle.len() < best.len()) {
                 best = Some(cycle);
             }
         }
@@ -147,37 +159,37 @@ fn shortest(
     best
 }
 
-/// A transaction, and whether it was reached by an anti-dependency.
+/// A search state: a transaction, and whether the path reached it through an anti-dependency.
 type State = (usize, bool);
 
-/// The shortest way, breadth first.
+/// Finds the shortest path from `from` to `to` by breadth-first search.
 fn path(
     graph: &Graph,
     members: &HashSet<usize>,
     from: usize,
     to: usize,
     search: &Search,
-    after_miss: bool,
-) -> Option<Vec<(usize, Why)>> {
-    let mut came: HashMap<State, (State, Why)> = HashMap::new();
-    let start = (from, search.apart && after_miss);
+    starts_with_anti_dependency: bool,
+) -> Option<Vec<(usize, Dependency)>> {
+    let mut parents: HashMap<State, (State, Dependency)> = HashMap::new();
+    let start = (from, search.nonadjacent && starts_with_anti_dependency);
     let mut queue = VecDeque::from([start]);
     let mut visited = HashSet::from([start]);
     while let Some(state) = queue.pop_front() {
-        for (next, whys) in &graph.after[state.0] {
-            for why in whys.iter().copied().filter(|why| members.contains(next) && (search.rest)(*why)) {
-                let missed = search.apart && misses(why);
-                // The cycle closes into its first edge: that one may be an anti-dependency, too.
-                if missed && (state.1 || (*next == to && after_miss)) {
+        for (next, kinds) in &graph.successors[state.0] {
+            for edge in kinds.iter().copied().filter(|edge| members.contains(next) && (search.rest)(*edge)) {
+                let anti_dependency = search.nonadjacent && is_anti_dependency(edge);
+                // The last edge is adjacent to the cycle's first edge, which may also be an anti-dependency.
+                if anti_dependency && (state.1 || (*next == to && starts_with_anti_dependency)) {
                     continue;
                 }
-                let reached = (*next, missed);
+                let reached = (*next, anti_dependency);
                 if !visited.insert(reached) {
                     continue;
                 }
-                came.insert(reached, (state, why));
+                parents.insert(reached, (state, edge));
                 if *next == to {
-                    return Some(walk_back(&came, start, reached));
+                    return Some(walk_back(&parents, start, reached));
                 }
                 queue.push_back(reached);
             }
@@ -186,12 +198,12 @@ fn path(
     None
 }
 
-fn walk_back(came: &HashMap<State, (State, Why)>, start: State, end: State) -> Vec<(usize, Why)> {
+fn walk_back(parents: &HashMap<State, (State, Dependency)>, start: State, end: State) -> Vec<(usize, Dependency)> {
     let mut steps = Vec::new();
     let mut state = end;
     while state != start {
-        let Some((before, why)) = came.get(&state) else { break };
-        steps.push((before.0, *why));
+        let Some((before, edge)) = parents.get(&state) else { break };
+        steps.push((before.0, *edge));
         state = *before;
     }
     steps.reverse();

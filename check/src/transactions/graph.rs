@@ -1,52 +1,53 @@
-//! Who depends on whom.
+//! The dependency graph of a history (Adya's direct serialization graph), optionally with real-time edges.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::model::{Ended, Transaction, TxnOp};
 use super::versions::{Versions, appends, name};
-use super::{Act, Ended, Transaction};
 
-/// Why one transaction comes before another.
+/// The reason why transaction A must precede transaction B.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Why {
-    /// ww: it wrote the version before.
-    Overwritten,
-    /// wr: it wrote what the other read.
-    Read,
-    /// rw: it read the version before the one that the other wrote.
-    Missed,
-    /// rw, found by a predicate.
-    MissedByPredicate,
-    /// It ended before the other began.
-    Earlier,
+pub(super) enum Dependency {
+    /// ww: B overwrote a version that A wrote.
+    WriteWrite,
+    /// wr: B read a version that A wrote.
+    WriteRead,
+    /// rw (anti-dependency): B overwrote a version that A read.
+    ReadWrite,
+    /// rw, where A's read was a predicate read.
+    PredicateReadWrite,
+    /// A committed before B began.
+    RealTime,
 }
 
-/// The dependencies of those that count as committed.
+/// The dependencies between the transactions that count as committed.
 pub(super) struct Graph {
-    /// From each transaction to those that come after it.
-    pub(super) after: Vec<BTreeMap<usize, BTreeSet<Why>>>,
+    /// Adjacency list: for each transaction, its successors and the types of the edges to them.
+    pub(super) successors: Vec<BTreeMap<usize, BTreeSet<Dependency>>>,
 }
 
 impl Graph {
-    /// `real_time`: with the order of those that followed each other.
+    /// Builds the graph. Adds real-time edges if `real_time` is set.
     pub(super) fn of(history: &[Transaction], versions: &Versions, real_time: bool) -> Self {
-        let mut graph = Self { after: vec![BTreeMap::new(); history.len()] };
+        let mut graph = Self { successors: vec![BTreeMap::new(); history.len()] };
         for (key, list) in &versions.order {
             for pair in list.windows(2) {
                 if let (Some(earlier), Some(later)) = (versions.writer.get(&pair[0]), versions.writer.get(&pair[1])) {
-                    graph.add(versions, *earlier, *later, Why::Overwritten);
+                    graph.add(versions, *earlier, *later, Dependency::WriteWrite);
                 }
             }
             if let Some(last) = list.last().and_then(|element| versions.writer.get(element)) {
                 for unseen in versions.unseen.get(key).into_iter().flatten() {
-                    graph.add(versions, *last, versions.writer[unseen], Why::Overwritten);
+                    graph.add(versions, *last, versions.writer[unseen], Dependency::WriteWrite);
                 }
             }
         }
         for (reader, transaction) in history.iter().enumerate() {
-            for act in &transaction.acts {
-                if let Act::Read { key, list, by_predicate } = act {
-                    let missed = if *by_predicate { Why::MissedByPredicate } else { Why::Missed };
-                    graph.read(history, versions, reader, *key, list, missed);
+            for op in &transaction.ops {
+                if let TxnOp::Read { key, list, by_predicate } = op {
+                    let anti_dependency =
+                        if *by_predicate { Dependency::PredicateReadWrite } else { Dependency::ReadWrite };
+                    graph.read(history, versions, reader, *key, list, anti_dependency);
                 }
             }
         }
@@ -56,9 +57,9 @@ impl Graph {
         graph
     }
 
-    fn add(&mut self, versions: &Versions, earlier: usize, later: usize, why: Why) {
+    fn add(&mut self, versions: &Versions, earlier: usize, later: usize, edge: Dependency) {
         if earlier != later && versions.committed[earlier] && versions.committed[later] {
-            self.after[earlier].entry(later).or_default().insert(why);
+            self.successors[earlier].entry(later).or_default().insert(edge);
         }
     }
 
@@ -69,41 +70,45 @@ impl Graph {
         reader: usize,
         key: u64,
         list: &[u64],
-        missed: Why,
+        anti_dependency: Dependency,
     ) {
-        // What it put there itself says nothing about others.
+        // The reader's own appends create no dependencies.
         let own = list.iter().rev().take_while(|element| versions.writer.get(element) == Some(&reader)).count();
         let foreign = &list[..list.len() - own];
         if let Some(writer) = foreign.last().and_then(|element| versions.writer.get(element)) {
-            self.add(versions, *writer, reader, Why::Read);
+            self.add(versions, *writer, reader, Dependency::WriteRead);
         }
         let order = versions.order.get(&key).map_or(&[][..], Vec::as_slice);
         let next = order[foreign.len().min(order.len())..]
             .iter()
             .find(|element| versions.writer.get(element) != Some(&reader));
         match next.and_then(|element| versions.writer.get(element)) {
-            Some(writer) => self.add(versions, reader, *writer, missed),
+            Some(writer) => self.add(versions, reader, *writer, anti_dependency),
             None => {
                 for unseen in versions.unseen.get(&key).into_iter().flatten() {
-                    debug_assert!(appends(&history[versions.writer[unseen]]).any(|append| append == (key, *unseen)));
-                    self.add(versions, reader, versions.writer[unseen], missed);
+                    let writer = versions.writer[unseen];
+                    assert!(
+                        appends(&history[writer]).any(|append| append == (key, *unseen)),
+                        "transaction {writer} did not append {unseen} to key {key}"
+                    );
+                    self.add(versions, reader, writer, anti_dependency);
                 }
             }
         }
     }
 
-    /// Edges from each that ended to each that began later, but for those that follow from others.
+    /// Adds an edge from each committed transaction to those that began later, omitting edges implied by transitivity.
     fn real_time(&mut self, history: &[Transaction], versions: &Versions) {
         let mut moments = Vec::new();
         for (index, transaction) in history.iter().enumerate().filter(|(index, _)| versions.committed[*index]) {
-            // What ends and what begins at one time are concurrent, so beginnings come first.
+            // A start and an end at the same time are concurrent, so starts (`false`) sort first.
             moments.push((transaction.began, false, index));
             if let Ended::Committed(at) = transaction.ended {
                 moments.push((at, true, index));
             }
         }
         moments.sort_unstable();
-        // Those that ended and that no transaction has both begun after and ended since.
+        // The ended transactions that do not precede another ended transaction in real time.
         let mut frontier: BTreeSet<usize> = BTreeSet::new();
         let mut at_begin: BTreeMap<usize, BTreeSet<usize>> = BTreeMap::new();
         for (_, ends, index) in moments {
@@ -114,23 +119,23 @@ impl Graph {
                 frontier.insert(index);
             } else {
                 for earlier in &frontier {
-                    self.add(versions, *earlier, index, Why::Earlier);
+                    self.add(versions, *earlier, index, Dependency::RealTime);
                 }
                 at_begin.insert(index, frontier.clone());
             }
         }
     }
 
-    /// A cycle in words.
-    pub(super) fn tell(&self, cycle: &[(usize, Why)]) -> String {
-        let steps = cycle.iter().enumerate().map(|(at, (from, why))| {
+    /// Formats a cycle for a report.
+    pub(super) fn describe(&self, cycle: &[(usize, Dependency)]) -> String {
+        let steps = cycle.iter().enumerate().map(|(at, (from, edge))| {
             let to = cycle[(at + 1) % cycle.len()].0;
-            let verb = match why {
-                Why::Overwritten => "was overwritten by",
-                Why::Read => "was read by",
-                Why::Missed => "did not see the write of",
-                Why::MissedByPredicate => "did not find the write of",
-                Why::Earlier => "ended before the beginning of",
+            let verb = match edge {
+                Dependency::WriteWrite => "was overwritten by",
+                Dependency::WriteRead => "was read by",
+                Dependency::ReadWrite => "did not see the write of",
+                Dependency::PredicateReadWrite => "scanned without seeing the write of",
+                Dependency::RealTime => "committed before the start of",
             };
             format!("{} {verb} {}", name(*from), name(to))
         });

@@ -1,16 +1,18 @@
-//! Transactions of several levels in one history.
+//! Checks histories that mix isolation levels (Adya, 1999, section 5.5).
 //!
-//! Each level is judged by what the transactions that were promised it have read, those of stronger levels among them
-//! (Adya, 1999, section 5.5). What weaker ones wrote is there for all to see; what they read is not this level's matter.
+//! Each level is checked separately. The check includes the writes of all transactions, but only the reads of
+//! transactions that ran at that level or a stronger one.
 
-use super::{Act, Ended, Finding, Level, Malformed, Transaction, violation};
+use super::model::{Ended, Finding, Level, Malformed, Transaction, TxnOp};
+use super::search::violation;
 
-/// The first thing that some transaction saw against the promise of its level.
+/// Returns the first finding that violates the isolation level of the transactions involved, or `None`.
 ///
-/// What aborted transactions read is left out: who loses its locks may miss its own writes before it learns of it.
+/// Reads of aborted transactions are ignored: a transaction that has lost its locks may miss its own writes before it
+/// learns of the abort.
 ///
 /// # Errors
-/// If the history is none.
+/// Returns [`Malformed`] if the history is invalid.
 pub fn violation_of_levels(history: &[(Level, Transaction)]) -> Result<Option<Finding>, Malformed> {
     for level in [Level::ReadCommitted, Level::Snapshot, Level::Serializable, Level::Strict] {
         if history.iter().any(|(own, _)| *own == level) {
@@ -23,16 +25,16 @@ pub fn violation_of_levels(history: &[(Level, Transaction)]) -> Result<Option<Fi
     Ok(None)
 }
 
-/// A transaction of the level `own` in the eyes of another level.
+/// Reduces a transaction that ran at level `own` to the parts that matter when checking `level`.
 fn as_seen_at(level: Level, own: Level, transaction: &Transaction) -> Transaction {
     let reads_count = own >= level && transaction.ended != Ended::Aborted;
-    let counts = |act: &&Act| reads_count || matches!(act, Act::Append { .. });
-    let acts = transaction.acts.iter().filter(counts).cloned().collect();
-    // Only strict ones have an order in real time: the others are as if they had lasted all the time.
+    let counts = |op: &&TxnOp| reads_count || matches!(op, TxnOp::Append { .. });
+    let ops = transaction.ops.iter().filter(counts).cloned().collect();
+    // Only strict transactions are ordered in real time. All others are made to span the whole history.
     let (began, ended) = match transaction.ended {
         ended if own == Level::Strict => (transaction.began, ended),
         Ended::Committed(_) => (0, Ended::Committed(u64::MAX)),
         ended => (0, ended),
     };
-    Transaction { client: transaction.client, began, ended, acts }
+    Transaction { client: transaction.client, began, ended, ops }
 }

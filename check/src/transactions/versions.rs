@@ -1,31 +1,31 @@
-//! The order of appends to each key, as the reads tell it, and what is wrong without any cycle.
+//! Infers the version order of each key from the reads, and finds the anomalies that need no cycle search.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
-use super::{Act, Ended, Finding, Malformed, Phenomenon, Transaction};
+use super::model::{Ended, Finding, Malformed, Phenomenon, Transaction, TxnOp};
 
-/// One key.
+/// The inferred version order of all keys.
 #[derive(Default)]
 pub(super) struct Versions {
-    /// Of each key the longest list that was read.
+    /// The longest list read from each key.
     pub(super) order: BTreeMap<u64, Vec<u64>>,
-    /// Who appended an element.
+    /// The index of the transaction that appended each element.
     pub(super) writer: HashMap<u64, usize>,
-    /// Of each key the elements of transactions that count as committed and that no read showed: they come after all
-    /// that were shown, in an order nobody knows.
+    /// For each key, the committed elements that no read returned. They follow all elements of `order`, in an unknown
+    /// order.
     pub(super) unseen: BTreeMap<u64, Vec<u64>>,
-    /// Which transactions count as committed.
+    /// Whether each transaction counts as committed, by index.
     pub(super) committed: Vec<bool>,
 }
 
 impl Versions {
-    /// Orders the appends of a history; gives what is wrong about single reads, too.
+    /// Infers the version order. Also returns the anomalies that individual reads show.
     pub(super) fn of(history: &[Transaction]) -> Result<(Self, Vec<Finding>), Malformed> {
         let mut versions = Self::default();
         let mut appended: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for (index, transaction) in history.iter().enumerate() {
-            for act in &transaction.acts {
-                let Act::Append { key, element } = act else { continue };
+            for op in &transaction.ops {
+                let TxnOp::Append { key, element } = op else { continue };
                 if versions.writer.insert(*element, index).is_some() {
                     return Err(Malformed::ElementUsedTwice(*element));
                 }
@@ -33,7 +33,7 @@ impl Versions {
             }
         }
         let mut findings = Vec::new();
-        // That it saw its own writes does not tell that it committed.
+        // A transaction that read its own writes has not necessarily committed, so only other readers count.
         let foreign = |(reader, _, list): (usize, u64, &[u64])| {
             let writer = &versions.writer;
             list.iter().filter(|element| writer.get(element) != Some(&reader)).copied().collect::<Vec<_>>()
@@ -47,7 +47,7 @@ impl Versions {
             })
             .collect();
         for (reader, key, list) in reads(history) {
-            findings.extend(versions.wrong_read(history, reader, key, list));
+            findings.extend(versions.check_read(history, reader, key, list));
             let own = |element: &&u64| versions.writer.get(element) == Some(&reader);
             let uncommitted = if versions.committed[reader] { 0 } else { list.iter().rev().take_while(own).count() };
             let list = &list[..list.len() - uncommitted];
@@ -55,9 +55,9 @@ impl Versions {
             let shared = longest.len().min(list.len());
             if longest[..shared] != list[..shared] {
                 findings.push(Finding {
-                    phenomenon: Phenomenon::TwoOrders,
+                    phenomenon: Phenomenon::IncompatibleOrder,
                     transactions: vec![reader],
-                    because: format!("{} read key {key} as {list:?}, others as {longest:?}", name(reader)),
+                    explanation: format!("{} read key {key} as {list:?}, others as {longest:?}", name(reader)),
                 });
             } else if list.len() > longest.len() {
                 list.clone_into(longest);
@@ -75,28 +75,34 @@ impl Versions {
         Ok((versions, findings))
     }
 
-    /// What a single read shows that no store should.
-    fn wrong_read(&self, history: &[Transaction], reader: usize, key: u64, list: &[u64]) -> Vec<Finding> {
+    /// Returns the anomalies that one read shows by itself.
+    fn check_read(&self, history: &[Transaction], reader: usize, key: u64, list: &[u64]) -> Vec<Finding> {
         let mut findings = Vec::new();
-        let mut found = |phenomenon, other: Option<usize>, because: String| {
+        let mut found = |phenomenon, other: Option<usize>, explanation: String| {
             let transactions = [reader].into_iter().chain(other).collect();
-            findings.push(Finding { phenomenon, transactions, because });
+            findings.push(Finding { phenomenon, transactions, explanation });
         };
         let mut seen = HashSet::new();
         for element in list {
             if !seen.insert(element) {
-                found(Phenomenon::Twice, None, format!("{} read {element} twice in key {key}", name(reader)));
+                found(
+                    Phenomenon::DuplicateElement,
+                    None,
+                    format!("{} read {element} twice in key {key}", name(reader)),
+                );
             }
             match self.writer.get(element) {
                 Some(writer) if appends(&history[*writer]).any(|append| append == (key, *element)) => {
                     if history[*writer].ended == Ended::Aborted && *writer != reader {
-                        let because = format!("{} read {element} of {}, which aborted", name(reader), name(*writer));
-                        found(Phenomenon::AbortedRead, Some(*writer), because);
+                        let explanation =
+                            format!("{} read {element} of {}, which aborted", name(reader), name(*writer));
+                        found(Phenomenon::AbortedRead, Some(*writer), explanation);
                     }
                 }
                 _ => {
-                    let because = format!("{} read {element} in key {key}, where nobody put it", name(reader));
-                    found(Phenomenon::Phantom, None, because);
+                    let explanation =
+                        format!("{} read {element} in key {key}, but it was never appended there", name(reader));
+                    found(Phenomenon::Phantom, None, explanation);
                 }
             }
         }
@@ -106,94 +112,100 @@ impl Versions {
             let shown = list.iter().filter(|element| self.writer.get(element) == Some(&writer));
             let put = appends(&history[writer]).filter(|append| append.0 == key).map(|append| append.1);
             if !shown.copied().zip(put).all(|(shown, put)| shown == put) {
-                let because = format!("{} read {list:?}, not in the order of {}", name(reader), name(writer));
-                found(Phenomenon::TwoOrders, Some(writer), because);
+                let explanation =
+                    format!("{} read {list:?}, which reorders the appends of {}", name(reader), name(writer));
+                found(Phenomenon::IncompatibleOrder, Some(writer), explanation);
             }
         }
-        // Only the last element can be in between: what lies before it was overwritten, in whatever order.
+        // Only the last element can be an intermediate version: all earlier ones were overwritten.
         let last = list.last().and_then(|element| Some((*element, *self.writer.get(element)?)));
         if let Some((element, writer)) = last.filter(|(_, writer)| *writer != reader) {
             let final_one = appends(&history[writer]).filter(|append| append.0 == key).last();
             if final_one.is_some_and(|append| append.1 != element) {
-                let because =
-                    format!("{} read key {key} up to {element}, in the midst of {}", name(reader), name(writer));
-                found(Phenomenon::IntermediateRead, Some(writer), because);
+                let explanation = format!(
+                    "{} read key {key} up to {element}, an intermediate write of {}",
+                    name(reader),
+                    name(writer)
+                );
+                found(Phenomenon::IntermediateRead, Some(writer), explanation);
             }
         }
         findings
     }
 
-    /// Committed transactions that read one version of a key before they wrote the next.
+    /// Finds groups of committed transactions that read the same version of a key and then wrote the key.
     pub(super) fn lost_updates(&self, history: &[Transaction]) -> Vec<Finding> {
-        let mut rested: BTreeMap<(u64, usize), BTreeSet<usize>> = BTreeMap::new();
+        let mut writers_by_version: BTreeMap<(u64, usize), BTreeSet<usize>> = BTreeMap::new();
         for (index, transaction) in history.iter().enumerate().filter(|(index, _)| self.committed[*index]) {
             let mut first_read: BTreeMap<u64, usize> = BTreeMap::new();
             let mut wrote = BTreeSet::new();
-            for act in &transaction.acts {
-                match act {
-                    Act::Read { key, list, .. } if !wrote.contains(key) => {
+            for op in &transaction.ops {
+                match op {
+                    TxnOp::Read { key, list, .. } if !wrote.contains(key) => {
                         first_read.entry(*key).or_insert(list.len());
                     }
-                    Act::Read { .. } => {}
-                    Act::Append { key, .. } => {
+                    TxnOp::Read { .. } => {}
+                    TxnOp::Append { key, .. } => {
                         if let Some(length) = first_read.get(key).filter(|_| wrote.insert(*key)) {
-                            rested.entry((*key, *length)).or_default().insert(index);
+                            writers_by_version.entry((*key, *length)).or_default().insert(index);
                         }
                     }
                 }
             }
         }
-        let lost = rested.into_iter().filter(|(_, writers)| writers.len() > 1);
+        let lost = writers_by_version.into_iter().filter(|(_, writers)| writers.len() > 1);
         lost.map(|((key, length), writers)| {
             let names: Vec<_> = writers.iter().map(|index| name(*index)).collect();
             Finding {
                 phenomenon: Phenomenon::LostUpdate,
                 transactions: writers.into_iter().collect(),
-                because: format!("{} read key {key} with {length} elements and wrote it", names.join(", ")),
+                explanation: format!("{} read key {key} with {length} elements and wrote it", names.join(", ")),
             }
         })
         .collect()
     }
 }
 
-/// A transaction's name in reports.
+/// Returns the name of a transaction in reports.
 pub(super) fn name(index: usize) -> String {
     format!("T{index}")
 }
 
-/// Its appends, in order.
+/// Returns a transaction's appends as `(key, element)`, in execution order.
 pub(super) fn appends(transaction: &Transaction) -> impl Iterator<Item = (u64, u64)> {
-    transaction.acts.iter().filter_map(|act| match act {
-        Act::Append { key, element } => Some((*key, *element)),
-        Act::Read { .. } => None,
+    transaction.ops.iter().filter_map(|op| match op {
+        TxnOp::Append { key, element } => Some((*key, *element)),
+        TxnOp::Read { .. } => None,
     })
 }
 
-/// All reads that count: those of transactions that committed, and those of unknown outcome, whose answers were given all
-/// the same. What an aborted transaction read is not promised by every level.
+/// Returns `(transaction, key, list)` for the reads of all transactions that are not known to have aborted. Some levels
+/// guarantee nothing about the reads of an aborted transaction.
 fn reads(history: &[Transaction]) -> impl Iterator<Item = (usize, u64, &[u64])> {
-    let answered = history.iter().enumerate().filter(|(_, transaction)| transaction.ended != Ended::Aborted);
-    answered.flat_map(|(index, transaction)| {
-        transaction.acts.iter().filter_map(move |act| match act {
-            Act::Read { key, list, .. } => Some((index, *key, list.as_slice())),
-            Act::Append { .. } => None,
+    let not_aborted = history.iter().enumerate().filter(|(_, transaction)| transaction.ended != Ended::Aborted);
+    not_aborted.flat_map(|(index, transaction)| {
+        transaction.ops.iter().filter_map(move |op| match op {
+            TxnOp::Read { key, list, .. } => Some((index, *key, list.as_slice())),
+            TxnOp::Append { .. } => None,
         })
     })
 }
 
-/// A transaction sees what it wrote itself so far, at the end of what was there, and nothing of what it writes later.
+/// Checks internal consistency: each read must end with the transaction's earlier appends to that key, and must contain
+/// none of its later ones.
 fn internal(index: usize, transaction: &Transaction) -> Option<Finding> {
     let ever: HashSet<u64> = appends(transaction).map(|(_, element)| element).collect();
     let mut own: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
-    for act in &transaction.acts {
-        match act {
-            Act::Append { key, element } => own.entry(*key).or_default().push(*element),
-            Act::Read { key, list, .. } => {
+    for op in &transaction.ops {
+        match op {
+            TxnOp::Append { key, element } => own.entry(*key).or_default().push(*element),
+            TxnOp::Read { key, list, .. } => {
                 let expected = own.get(key).map_or(&[][..], Vec::as_slice);
                 let foreign = list.len().saturating_sub(expected.len());
                 if !list.ends_with(expected) || list[..foreign].iter().any(|element| ever.contains(element)) {
-                    let because = format!("{} read key {key} as {list:?} after it appended {expected:?}", name(index));
-                    return Some(Finding { phenomenon: Phenomenon::Internal, transactions: vec![index], because });
+                    let explanation =
+                        format!("{} read key {key} as {list:?} after it appended {expected:?}", name(index));
+                    return Some(Finding { phenomenon: Phenomenon::Internal, transactions: vec![index], explanation });
                 }
             }
         }
