@@ -62,7 +62,7 @@ fn main() -> ExitCode {
         Command::Microbench(_) => true,
         _ => false,
     };
-    let turns = if takes_turns { scheduling::take_turns() } else { Ok(()) };
+    let turns = if takes_turns { scheduling::use_batch_policy() } else { Ok(()) };
     let runtime = match runtime() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("start the runtime: {error}"), 1),

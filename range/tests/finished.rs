@@ -18,12 +18,12 @@ fn delete(world: &World, n: u32, start: &str, end: &str) -> Command {
 
 /// Finished records in a store's engine.
 fn records(world: &World, store: StoreId) -> usize {
-    let (start, end) = physical::finished_span(&KeySpan::ALL);
+    let (start, end) = physical::dedup_record_span(&KeySpan::ALL);
     let engine = &world.disk(store).0;
     let mut cursor = engine.cursor(&start, &end);
     let (mut there, mut count) = (cursor.seek(&start).unwrap(), 0);
     while there {
-        physical::decode_finished(cursor.key()).unwrap();
+        physical::decode_dedup_record(cursor.key()).unwrap();
         count += 1;
         there = cursor.next().unwrap();
     }

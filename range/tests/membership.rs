@@ -395,7 +395,8 @@ fn a_replica_that_lost_its_log_does_not_begin_anew_under_its_old_id() {
     world.kill(hurt);
     let head = world.disk(hurt).1.heads().into_iter().find(|(range, _)| *range == USER).unwrap().1;
     let log = &world.disk(hurt).1;
-    let cut = LogOp::Create { range: USER, replica: head.replica, birth: None, trunc: head.trunc, hard: head.hard };
+    let cut =
+        LogOp::Create { range: USER, replica: head.replica, split_origin: None, trunc: head.trunc, hard: head.hard };
     log.write(&LogBatch { ops: vec![cut] }).unwrap();
     world.may_lose = Some(hurt);
     world.restart(hurt);

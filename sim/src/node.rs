@@ -183,7 +183,7 @@ impl Host {
         let boot = self.disk.boot;
         let (engine, log) = (&self.disk.engine, &self.disk.log);
         engine.discard_ssts("").map_err(|why| why.to_string())?;
-        for (range, _) in log.heads().iter().filter(|(_, head)| head.birth.is_some()) {
+        for (range, _) in log.heads().iter().filter(|(_, head)| head.split_origin.is_some()) {
             let record = keys::range_record(*range, keys::RangeRecord::Descriptor);
             if engine.get(&record).is_ok_and(|found| found.is_none()) {
                 env.wants.push(Want::Count("births replayed", 1));
@@ -396,7 +396,7 @@ impl Host {
                 let at = env.time + Duration::from_millis(env.random.random_range(0..3000));
                 env.later(at, Work::Compact);
             }
-            Effect::WithdrawGc { span } => engine.gc().forget(&span),
+            Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
             Effect::Discard { files } => {
                 let discarded: Result<Vec<()>, _> = files.iter().map(|file| engine.discard_ssts(file)).collect();
                 debug_assert!(discarded.is_ok());

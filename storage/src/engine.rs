@@ -23,7 +23,7 @@ use crate::keys::PhysicalSpan;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EngineError {
     /// The disk reported an I/O error, or the engine rejects writes after an earlier one.
-    #[error("{action}: {cause}")]
+    #[error("failed to {action}: {cause}")]
     Io {
         /// The operation that failed, as a verb phrase such as "write a batch".
         action: &'static str,
@@ -234,7 +234,7 @@ pub trait Engine: Reader + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on an I/O error or a full disk. A failure affects only performance.
-    fn at_leisure(&self, leisure: bool) -> Result<(), EngineError>;
+    fn set_low_write_load(&self, low: bool) -> Result<(), EngineError>;
     /// Returns the size of the engine's data in bytes, for replica placement and admission control.
     fn used_bytes(&self) -> u64;
     /// Returns the engine's current memory usage.

@@ -37,11 +37,11 @@ pub fn flushed(engine: &dyn Engine, boot: u32) -> Result<u64, EngineError> {
         record.end()?;
         Ok(found)
     };
-    let (of, count) = read().map_err(|error: flotilla_types::RecordError| EngineError::Corrupt {
+    let (mark_boot, count) = read().map_err(|error: flotilla_types::RecordError| EngineError::Corrupt {
         action: "read the flush mark",
         cause: error.to_string(),
     })?;
-    Ok(if of == boot { count } else { 0 })
+    Ok(if mark_boot == boot { count } else { 0 })
 }
 
 #[cfg(test)]
@@ -50,7 +50,7 @@ mod tests {
     use crate::memory::MemoryEngine;
 
     #[test]
-    fn a_mark_counts_once_it_is_flushed_and_only_in_its_own_boot() {
+    fn mark_counts_only_when_flushed_and_from_the_same_boot() {
         let engine = MemoryEngine::new();
         assert_eq!(flushed(&engine, 1), Ok(0));
         put(&engine, 1, 7).unwrap();
@@ -58,6 +58,6 @@ mod tests {
         engine.flush().unwrap();
         put(&engine, 1, 9).unwrap();
         assert_eq!(flushed(&engine, 1), Ok(7));
-        assert_eq!(flushed(&engine, 2), Ok(0), "the count of another boot says nothing");
+        assert_eq!(flushed(&engine, 2), Ok(0), "a mark from another boot is ignored");
     }
 }

@@ -47,7 +47,7 @@ struct State {
     incoming: Thresholds,
     epoch: u64,
     /// The number of open engine snapshots, by the epoch in which they were taken.
-    views: BTreeMap<u64, usize>,
+    snapshots: BTreeMap<u64, usize>,
 }
 
 impl GcThresholds {
@@ -63,23 +63,23 @@ impl GcThresholds {
     }
 
     /// Withdraws all thresholds published for `span`. Compactions that are already running still use them.
-    pub fn forget(&self, span: &KeySpan) {
+    pub fn withdraw(&self, span: &KeySpan) {
         let span = keys::version_span(span);
         let mut state = self.state();
-        Arc::make_mut(&mut state.active).cut(&span);
-        state.incoming.cut(&span);
+        Arc::make_mut(&mut state.active).remove_span(&span);
+        state.incoming.remove_span(&span);
         if let Some((_, sealed)) = &mut state.sealed {
-            sealed.cut(&span);
+            sealed.remove_span(&span);
         }
     }
 
     /// Registers an engine snapshot. Call this before taking the snapshot, and keep the guard as long as the snapshot.
     #[must_use]
-    pub fn view(self: &Arc<Self>) -> ViewGuard {
+    pub fn register_snapshot(self: &Arc<Self>) -> SnapshotGuard {
         let mut state = self.state();
         let epoch = state.epoch;
-        *state.views.entry(epoch).or_default() += 1;
-        ViewGuard { thresholds: Arc::clone(self), epoch }
+        *state.snapshots.entry(epoch).or_default() += 1;
+        SnapshotGuard { thresholds: Arc::clone(self), epoch }
     }
 
     /// Creates the filter for one compaction. `full` means that the compaction includes all of the engine's SSTs.
@@ -87,7 +87,7 @@ impl GcThresholds {
     pub fn collector(self: &Arc<Self>, full: bool) -> Collector {
         let active = Arc::clone(&self.state().active);
         let (thresholds, current) = (Arc::clone(self), Vec::new());
-        Collector { thresholds, active, full, current, threshold: None, settled: false, versions: 0, bytes: 0 }
+        Collector { thresholds, active, full, current, threshold: None, seen_newest: false, versions: 0, bytes: 0 }
     }
 
     /// Returns the active threshold for `key`, if there is one.
@@ -127,7 +127,7 @@ impl State {
                 self.epoch += 1;
                 self.sealed = Some((self.epoch, std::mem::take(&mut self.incoming)));
             }
-            let oldest = self.views.first_key_value().map_or(u64::MAX, |(epoch, _)| *epoch);
+            let oldest = self.snapshots.first_key_value().map_or(u64::MAX, |(epoch, _)| *epoch);
             let Some((_, sealed)) = self.sealed.take_if(|(epoch, _)| oldest >= *epoch) else { return };
             let active = Arc::make_mut(&mut self.active);
             for (start, (end, threshold)) in sealed.by_start {
@@ -139,18 +139,18 @@ impl State {
 
 /// A guard for one open engine snapshot. Thresholds published after its creation stay inactive until it is dropped.
 #[derive(Debug)]
-pub struct ViewGuard {
+pub struct SnapshotGuard {
     thresholds: Arc<GcThresholds>,
     epoch: u64,
 }
 
-impl Drop for ViewGuard {
+impl Drop for SnapshotGuard {
     fn drop(&mut self) {
         let mut state = self.thresholds.state();
-        if let Some(open) = state.views.get_mut(&self.epoch) {
+        if let Some(open) = state.snapshots.get_mut(&self.epoch) {
             *open -= 1;
             if *open == 0 {
-                state.views.remove(&self.epoch);
+                state.snapshots.remove(&self.epoch);
             }
         }
         state.advance();
@@ -171,7 +171,7 @@ impl Thresholds {
     }
 
     fn raise(&mut self, (start, end): keys::PhysicalSpan, threshold: Timestamp) {
-        let before = self.cut(&(start.clone(), end.clone()));
+        let before = self.remove_span(&(start.clone(), end.clone()));
         let mut at = start;
         for (piece, until, known) in before {
             self.add(at, piece.clone(), threshold);
@@ -195,7 +195,7 @@ impl Thresholds {
     }
 
     /// Removes the parts of the map that lie within the given span, and returns them in key order.
-    fn cut(&mut self, (start, end): &keys::PhysicalSpan) -> Vec<(Vec<u8>, Vec<u8>, Timestamp)> {
+    fn remove_span(&mut self, (start, end): &keys::PhysicalSpan) -> Vec<(Vec<u8>, Vec<u8>, Timestamp)> {
         let mut inside = Vec::new();
         while let Some((piece, (until, threshold))) = self.by_start.range::<Vec<u8>, _>(..end).next_back()
             && until > start
@@ -238,7 +238,7 @@ pub struct Collector {
     current: Vec<u8>,
     threshold: Option<Timestamp>,
     /// Whether the current key's newest version at or below the threshold has been seen.
-    settled: bool,
+    seen_newest: bool,
     versions: u64,
     bytes: u64,
 }
@@ -254,18 +254,18 @@ impl Collector {
             self.current.clear();
             self.current.extend_from_slice(prefix);
             self.threshold = self.active.of(prefix);
-            self.settled = false;
+            self.seen_newest = false;
         }
         if self.threshold.is_none_or(|threshold| timestamp > threshold) {
             return false;
         }
-        let goes = if self.settled { true } else { self.full && mvcc::is_deletion(value).unwrap_or(false) };
-        self.settled = true;
-        if goes {
+        let is_garbage = if self.seen_newest { true } else { self.full && mvcc::is_deletion(value).unwrap_or(false) };
+        self.seen_newest = true;
+        if is_garbage {
             self.versions += 1;
             self.bytes += (key.len() + value.len()) as u64;
         }
-        goes
+        is_garbage
     }
 }
 
@@ -297,22 +297,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_key_has_the_highest_threshold_that_was_published_for_it(
+        fn each_key_has_its_highest_published_threshold(
             steps in prop::collection::vec((0u8..12, 1u8..12, 1u64..6, any::<bool>()), 1..24)
         ) {
             let thresholds = Arc::new(GcThresholds::default());
-            let mut twin = [None; 24];
-            for (start, length, threshold, forgets) in steps {
+            let mut model = [None; 24];
+            for (start, length, threshold, withdraws) in steps {
                 let span = span(start, start + length);
-                let covered = &mut twin[usize::from(start)..usize::from(start + length)];
-                if forgets && threshold == 1 {
-                    thresholds.forget(&span);
+                let covered = &mut model[usize::from(start)..usize::from(start + length)];
+                if withdraws && threshold == 1 {
+                    thresholds.withdraw(&span);
                     covered.fill(None);
                 } else {
                     thresholds.publish(&span, at(threshold));
                     covered.iter_mut().for_each(|known| *known = (*known).max(Some(at(threshold))));
                 }
-                for (n, known) in (0..).zip(twin) {
+                for (n, known) in (0..).zip(model) {
                     prop_assert_eq!(thresholds.active_for(&key(n)), known);
                 }
             }
@@ -320,49 +320,53 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_waits_for_the_views_that_were_open_and_not_for_later_ones() {
+    fn threshold_waits_only_for_older_snapshots() {
         let thresholds = Arc::new(GcThresholds::default());
-        let in_force = |n| thresholds.active_for(&key(n));
-        let first = thresholds.view();
+        let active_threshold = |n| thresholds.active_for(&key(n));
+        let first = thresholds.register_snapshot();
         thresholds.publish(&span(0, 9), at(1));
-        assert_eq!(in_force(1), None);
-        let second = thresholds.view();
+        assert_eq!(active_threshold(1), None);
+        let second = thresholds.register_snapshot();
         thresholds.publish(&span(0, 9), at(2));
         drop(first);
-        assert_eq!(in_force(1), Some(at(1)), "the second view was opened after it");
-        let third = thresholds.view();
+        assert_eq!(active_threshold(1), Some(at(1)), "the second snapshot is newer than this threshold");
+        let third = thresholds.register_snapshot();
         thresholds.publish(&span(0, 5), at(3));
         drop(second);
-        assert_eq!(in_force(1), Some(at(2)));
+        assert_eq!(active_threshold(1), Some(at(2)));
         drop(third);
-        assert_eq!((in_force(1), in_force(7)), (Some(at(3)), Some(at(2))));
+        assert_eq!((active_threshold(1), active_threshold(7)), (Some(at(3)), Some(at(2))));
         assert_eq!(thresholds.oldest(), Some(at(2)));
     }
 
-    fn decided(full: bool, versions: &[(u8, u64, bool)]) -> Vec<(u8, u64)> {
+    fn dropped(full: bool, versions: &[(u8, u64, bool)]) -> Vec<(u8, u64)> {
         let thresholds = Arc::new(GcThresholds::default());
         thresholds.publish(&span(0, 4), at(10));
         let mut collector = thresholds.collector(full);
-        let goes = |(n, wall, deleted): &&(u8, u64, bool)| {
+        let is_garbage = |(n, wall, deleted): &&(u8, u64, bool)| {
             collector.drops(&keys::version(&key(*n), at(*wall)), &[u8::from(*deleted)])
         };
-        versions.iter().filter(goes).map(|(n, wall, _)| (*n, *wall)).collect()
+        versions.iter().filter(is_garbage).map(|(n, wall, _)| (*n, *wall)).collect()
     }
 
     #[test]
-    fn only_what_a_newer_version_at_the_threshold_hides_goes() {
-        let met = [(1, 12, false), (1, 11, false), (1, 10, false), (1, 9, false), (1, 8, true), (2, 9, false)];
-        assert_eq!(decided(false, &met), [(1, 9), (1, 8)]);
-        assert_eq!(decided(true, &met), [(1, 9), (1, 8)]);
-        assert_eq!(decided(true, &[(7, 9, false), (7, 8, false)]), [], "no threshold there");
-        assert_eq!(decided(true, &[(1, 9, false), (2, 8, false), (1, 7, false)]), [], "met by others only");
+    fn only_shadowed_versions_below_the_threshold_are_dropped() {
+        let input = [(1, 12, false), (1, 11, false), (1, 10, false), (1, 9, false), (1, 8, true), (2, 9, false)];
+        assert_eq!(dropped(false, &input), [(1, 9), (1, 8)]);
+        assert_eq!(dropped(true, &input), [(1, 9), (1, 8)]);
+        assert_eq!(dropped(true, &[(7, 9, false), (7, 8, false)]), [], "the key has no threshold");
+        assert_eq!(
+            dropped(true, &[(1, 9, false), (2, 8, false), (1, 7, false)]),
+            [],
+            "the versions of key 1 are not adjacent"
+        );
     }
 
     #[test]
-    fn a_delete_marker_goes_only_if_nothing_older_can_be_elsewhere() {
-        let met = [(1, 11, true), (1, 10, true), (1, 9, false), (2, 3, true), (3, 3, false)];
-        assert_eq!(decided(false, &met), [(1, 9)]);
-        assert_eq!(decided(true, &met), [(1, 10), (1, 9), (2, 3)]);
+    fn newest_tombstone_is_dropped_only_by_a_full_compaction() {
+        let input = [(1, 11, true), (1, 10, true), (1, 9, false), (2, 3, true), (3, 3, false)];
+        assert_eq!(dropped(false, &input), [(1, 9)]);
+        assert_eq!(dropped(true, &input), [(1, 10), (1, 9), (2, 3)]);
     }
 
     #[test]
@@ -375,6 +379,6 @@ mod tests {
             physical[0] = region;
             assert_eq!(collector.drops(&physical, &[1]), region == 5, "region {region}");
         }
-        assert!(!collector.drops(&[5], &[1]) && !collector.drops(&[], &[]), "no key of a version");
+        assert!(!collector.drops(&[5], &[1]) && !collector.drops(&[], &[]), "malformed keys are kept");
     }
 }

@@ -37,7 +37,7 @@ pub type PhysicalSpan = (Vec<u8>, Vec<u8>);
 
 /// A physical key that does not have the expected layout.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("not a physical key of {expected}: {key:02x?}")]
+#[error("physical key {key:02x?} is not the key of {expected}")]
 pub struct KeyError {
     expected: &'static str,
     key: Vec<u8>,
@@ -97,12 +97,12 @@ pub fn range_record(range: RangeId, record: RangeRecord) -> Vec<u8> {
 /// # Errors
 /// Fails if `key` is not a range record key.
 pub fn decode_range_record(key: &[u8]) -> Result<(RangeId, RangeRecord), KeyError> {
-    let refused = || KeyError { expected: "a range's record", key: key.to_vec() };
-    let (region, rest) = key.split_first().ok_or_else(refused)?;
-    let (id, suffix) = rest.split_first_chunk::<8>().ok_or_else(refused)?;
-    let record = RangeRecord::ALL.into_iter().find(|record| record.suffix() == suffix).ok_or_else(refused)?;
+    let invalid = || KeyError { expected: "a range record", key: key.to_vec() };
+    let (region, rest) = key.split_first().ok_or_else(invalid)?;
+    let (id, suffix) = rest.split_first_chunk::<8>().ok_or_else(invalid)?;
+    let record = RangeRecord::ALL.into_iter().find(|record| record.suffix() == suffix).ok_or_else(invalid)?;
     if *region != RANGE {
-        return Err(refused());
+        return Err(invalid());
     }
     Ok((RangeId(u64::from_be_bytes(*id)), record))
 }
@@ -121,13 +121,13 @@ pub fn all_range_records() -> PhysicalSpan {
 
 /// Returns the key of a range's replica tombstone.
 #[must_use]
-pub fn tombstone(range: RangeId) -> Vec<u8> {
+pub fn replica_tombstone(range: RangeId) -> Vec<u8> {
     range_prefix(TOMBSTONE, range)
 }
 
 /// Returns the key of a dedup record, which stores the result of a multi-key request for its retries.
 #[must_use]
-pub fn finished(anchor: &Key, id: RequestId) -> Vec<u8> {
+pub fn dedup_record(anchor: &Key, id: RequestId) -> Vec<u8> {
     let mut key = encoded(ANCHOR, anchor);
     key.push(b'f');
     key.extend_from_slice(&id.0);
@@ -178,19 +178,19 @@ pub fn lock_span(span: &KeySpan) -> PhysicalSpan {
 /// # Errors
 /// Fails if `physical` is not a lock key.
 pub fn decode_lock(physical: &[u8]) -> Result<(Key, TxnId), KeyError> {
-    let refused = || KeyError { expected: "a lock", key: physical.to_vec() };
-    let body = physical.strip_prefix(&[LOCK]).ok_or_else(refused)?;
-    let (body, id) = body.split_last_chunk::<16>().ok_or_else(refused)?;
-    let (kind, body) = body.split_last().ok_or_else(refused)?;
+    let invalid = || KeyError { expected: "a lock", key: physical.to_vec() };
+    let body = physical.strip_prefix(&[LOCK]).ok_or_else(invalid)?;
+    let (body, id) = body.split_last_chunk::<16>().ok_or_else(invalid)?;
+    let (kind, body) = body.split_last().ok_or_else(invalid)?;
     if !matches!(*kind, LOCK_EXCLUSIVE | LOCK_SHARED) {
-        return Err(refused());
+        return Err(invalid());
     }
-    Ok((decode_escaped(body).ok_or_else(refused)?, TxnId(*id)))
+    Ok((decode_escaped(body).ok_or_else(invalid)?, TxnId(*id)))
 }
 
 /// Returns the physical span that contains all dedup records and transaction records anchored in `span`.
 #[must_use]
-pub fn finished_span(span: &KeySpan) -> PhysicalSpan {
+pub fn dedup_record_span(span: &KeySpan) -> PhysicalSpan {
     (encoded(ANCHOR, &span.start), encoded(ANCHOR, &span.end))
 }
 
@@ -198,11 +198,11 @@ pub fn finished_span(span: &KeySpan) -> PhysicalSpan {
 ///
 /// # Errors
 /// Fails if `physical` is not a dedup record key, for example because it is a transaction record key.
-pub fn decode_finished(physical: &[u8]) -> Result<(Key, RequestId), KeyError> {
-    let refused = || KeyError { expected: "a finished record", key: physical.to_vec() };
-    let body = physical.strip_prefix(&[ANCHOR]).ok_or_else(refused)?;
-    let (body, id) = body.split_last_chunk::<16>().ok_or_else(refused)?;
-    let key = body.strip_suffix(b"f").and_then(decode_escaped).ok_or_else(refused)?;
+pub fn decode_dedup_record(physical: &[u8]) -> Result<(Key, RequestId), KeyError> {
+    let invalid = || KeyError { expected: "a dedup record", key: physical.to_vec() };
+    let body = physical.strip_prefix(&[ANCHOR]).ok_or_else(invalid)?;
+    let (body, id) = body.split_last_chunk::<16>().ok_or_else(invalid)?;
+    let key = body.strip_suffix(b"f").and_then(decode_escaped).ok_or_else(invalid)?;
     Ok((key, RequestId(*id)))
 }
 
@@ -346,7 +346,7 @@ mod tests {
         }
 
         #[test]
-        fn a_version_key_says_what_it_was_made_of(key in any_key(), timestamp in any_timestamp()) {
+        fn version_key_round_trips(key in any_key(), timestamp in any_timestamp()) {
             let physical = version(&key, timestamp);
             prop_assert_eq!(decode_version(&physical), Ok((key.clone(), timestamp)));
             prop_assert_eq!(filter_prefix(&physical), &version_prefix(&key)[..]);
@@ -354,7 +354,7 @@ mod tests {
         }
 
         #[test]
-        fn no_prefix_is_the_start_of_another(a in any_key(), b in any_key()) {
+        fn key_encoding_is_prefix_free(a in any_key(), b in any_key()) {
             prop_assume!(a != b);
             prop_assert!(!version_prefix(&b).starts_with(&version_prefix(&a)));
         }
@@ -369,16 +369,16 @@ mod tests {
         }
 
         #[test]
-        fn a_lock_key_says_what_it_was_made_of(key in any_key(), id in any::<[u8; 16]>(), shared in any::<bool>()) {
+        fn lock_key_round_trips(key in any_key(), id in any::<[u8; 16]>(), shared in any::<bool>()) {
             let strength = if shared { Strength::Shared } else { Strength::Intent };
             let physical = lock(&key, strength, TxnId(id));
             prop_assert_eq!(decode_lock(&physical), Ok((key.clone(), TxnId(id))));
             prop_assert_eq!(filter_prefix(&physical), &lock_prefix(&key)[..]);
-            prop_assert!(decode_finished(&txn_record(&key, TxnId(id))).is_err());
+            prop_assert!(decode_dedup_record(&txn_record(&key, TxnId(id))).is_err());
         }
 
         #[test]
-        fn bytes_that_are_no_key_are_refused_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..24)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..24)) {
             if let Ok((key, timestamp)) = decode_version(&bytes) {
                 prop_assert_eq!(version(&key, timestamp), bytes);
             }

@@ -27,7 +27,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod doctor;
 pub mod engine;
 pub mod exit;
 pub mod flush_mark;
@@ -35,16 +34,17 @@ pub mod gc;
 pub mod keys;
 pub mod locks;
 pub mod log;
-mod mark;
 pub mod memory;
 pub mod memory_log;
 pub mod mvcc;
+mod preflight;
 pub mod raft_log;
 pub mod reserve;
 pub mod rocks;
 pub mod scheduling;
 mod sst;
 pub mod state;
+mod sync_mark;
 pub mod writer;
 
 pub use sst::SstFile;

@@ -4,7 +4,7 @@ use flotilla_types::{Key, KeySpan, LockRecord, Strength};
 
 use crate::engine::{EngineError, Reader};
 use crate::keys;
-use crate::mvcc::STEP_BYTES;
+use crate::mvcc::STEP_COST_BYTES;
 
 /// Returns all locks on `key`: one exclusive lock, or any number of shared locks.
 ///
@@ -19,10 +19,10 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
         return Ok(vec![first]);
     }
     let mut cursor = reader.cursor(&seek, &upper);
-    let (mut locks, mut there) = (Vec::new(), cursor.seek(&seek)?);
-    while there {
+    let (mut locks, mut valid) = (Vec::new(), cursor.seek(&seek)?);
+    while valid {
         locks.push(decode(cursor.value())?);
-        there = cursor.next()?;
+        valid = cursor.next()?;
     }
     Ok(locks)
 }
@@ -37,14 +37,14 @@ pub fn of_key(reader: &dyn Reader, key: &Key) -> Result<Vec<LockRecord>, EngineE
 pub fn each(
     reader: &dyn Reader,
     span: &KeySpan,
-    look: impl FnMut(Key, LockRecord) -> bool,
+    visit: impl FnMut(Key, LockRecord) -> bool,
 ) -> Result<Option<Key>, EngineError> {
-    walk(reader, span, false, usize::MAX, look)
+    walk(reader, span, false, usize::MAX, visit)
 }
 
 /// Visits locks like [`each`], but in either direction, and also stops once the scan has cost `budget_bytes`.
 ///
-/// Each lock costs its size plus [`STEP_BYTES`]. Returns the resume key, or `None` if all locks were visited. The
+/// Each lock costs its size plus [`STEP_COST_BYTES`]. Returns the resume key, or `None` if all locks were visited. The
 /// resume key is the start of the remaining span, or its exclusive end if `reverse` is set.
 ///
 /// # Errors
@@ -53,27 +53,27 @@ pub fn walk(
     reader: &dyn Reader,
     span: &KeySpan,
     reverse: bool,
-    passed_max: usize,
-    mut look: impl FnMut(Key, LockRecord) -> bool,
+    budget_bytes: usize,
+    mut visit: impl FnMut(Key, LockRecord) -> bool,
 ) -> Result<Option<Key>, EngineError> {
     let (lower, upper) = keys::lock_span(span);
     if lower >= upper {
         return Ok(None);
     }
     let mut cursor = reader.cursor(&lower, &upper);
-    let mut there = if reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
-    let (mut last, mut passed, mut enough) = (None, 0, false);
-    while there {
+    let mut valid = if reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
+    let (mut last, mut cost, mut stop) = (None, 0, false);
+    while valid {
         let (key, _) = keys::decode_lock(cursor.key()).map_err(|error| corrupt(error.to_string()))?;
-        if enough && last.as_ref() != Some(&key) {
+        if stop && last.as_ref() != Some(&key) {
             return Ok(Some(if reverse { key.next() } else { key }));
         }
         let value = cursor.value();
-        passed += STEP_BYTES + cursor.key().len() + value.len();
+        cost += STEP_COST_BYTES + cursor.key().len() + value.len();
         let lock = decode(value)?;
         last = Some(key.clone());
-        enough |= !look(key, lock) || passed >= passed_max;
-        there = if reverse { cursor.prev()? } else { cursor.next()? };
+        stop |= !visit(key, lock) || cost >= budget_bytes;
+        valid = if reverse { cursor.prev()? } else { cursor.next()? };
     }
     Ok(None)
 }

@@ -64,13 +64,13 @@ pub struct LogHead {
     /// The replica that owns the log. A range that returns to a store gets a new replica id.
     pub replica: ReplicaId,
     /// The split that created this replica. Cleared once that split is flushed in the KV engine.
-    pub birth: Option<SplitOrigin>,
+    pub split_origin: Option<SplitOrigin>,
     /// Raft's term, vote and commit index.
     pub hard: HardState,
     /// The position of the last entry when `hard` was written. A log that ends before it has lost data.
     pub hard_last: LogPos,
     /// The last recorded lead support. It may have expired since.
-    pub promise: Option<LeadSupport>,
+    pub lead_support: Option<LeadSupport>,
     /// The truncation point. Entries at or below it were truncated or never existed here.
     pub trunc: LogPos,
     /// The position of the last entry, or `trunc` if the log is empty.
@@ -106,7 +106,7 @@ pub enum MetaKey {
     /// The boot counter, which each start of the store increments.
     Boot,
     /// The store's HLC upper bound and support duration (docs/design/leases.md, 2.3).
-    Bound,
+    HlcUpperBound,
     /// The store liveness support that this store has granted to the given peer.
     Support(StoreId),
 }
@@ -121,7 +121,7 @@ pub enum LogOp {
         /// The id of the new replica.
         replica: ReplicaId,
         /// Set if the replica is created by a split.
-        birth: Option<SplitOrigin>,
+        split_origin: Option<SplitOrigin>,
         /// The position after which the log starts: the fixed initial position for the child of a split, or zero for an
         /// uninitialised replica.
         trunc: LogPos,
@@ -154,7 +154,7 @@ pub enum LogOp {
         /// The range whose lead support is written.
         range: RangeId,
         /// The new lead support, or `None` to clear it.
-        promise: Option<LeadSupport>,
+        lead_support: Option<LeadSupport>,
     },
     /// Empties the log after a Raft snapshot. The replica id, split origin and lead support are kept.
     Reset {
@@ -166,7 +166,7 @@ pub enum LogOp {
         hard: HardState,
     },
     /// Clears the split origin. Allowed only after the split is flushed in the KV engine.
-    DropBirth {
+    ClearSplitOrigin {
         /// The range that the split created.
         range: RangeId,
     },
@@ -199,10 +199,10 @@ pub struct LogSeq(pub u64);
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReadLogError {
     /// The requested entries were truncated. Holds the first index after the truncation point.
-    #[error("the log begins at {0}")]
-    Gone(LogIndex),
+    #[error("the Raft log is truncated and starts at {0}")]
+    Truncated(LogIndex),
     /// The entries should exist but cannot be read. The replica must be quarantined.
-    #[error("the log is damaged: {0}")]
+    #[error("cannot read Raft log entries: {0}")]
     Damaged(String),
 }
 
@@ -210,13 +210,13 @@ pub enum ReadLogError {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LogFatal {
     /// An I/O operation, such as a write or an fsync, failed.
-    #[error("the raft log cannot be written: {0}")]
+    #[error("Raft log I/O error: {0}")]
     Io(String),
     /// The disk is full.
-    #[error("the disk of the raft log is full")]
+    #[error("the disk that holds the Raft log is full")]
     DiskFull,
     /// The log's files are corrupt or incomplete.
-    #[error("the raft log is damaged: {0}")]
+    #[error("the Raft log is damaged: {0}")]
     Damaged(String),
 }
 
@@ -258,9 +258,9 @@ pub trait LogStore: Send + Sync + 'static {
 
 /// The record stored under [`MetaKey::HlcUpperBound`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoreBound {
+pub struct HlcUpperBound {
     /// An upper bound on every HLC timestamp that the store has ever exposed.
     pub bound: Timestamp,
     /// How long one grant of store liveness support lasts, as configured on this store.
-    pub support: Duration,
+    pub support_duration: Duration,
 }

@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use crate::SstFile;
 use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
-use crate::gc::{GcThresholds, ViewGuard};
+use crate::gc::{GcThresholds, SnapshotGuard};
 use crate::keys::{self, PhysicalSpan};
 
 type Image = BTreeMap<Vec<u8>, Bytes>;
@@ -27,6 +27,7 @@ struct Inner {
     files: HashMap<String, SstFile>,
     /// The simulated duration of one read of the live image.
     read_time: Duration,
+    /// The total simulated duration of all reads so far.
     spent: Duration,
 }
 
@@ -63,22 +64,22 @@ impl MemoryEngine {
     }
 
     /// Simulates a partial compaction whose input is the physical keys for which `includes` returns true.
-    pub fn compact_part(&self, takes: &mut dyn FnMut(&[u8]) -> bool) {
-        self.compact(false, takes);
+    pub fn compact_part(&self, includes: &mut dyn FnMut(&[u8]) -> bool) {
+        self.compact(false, includes);
     }
 
-    fn compact(&self, full: bool, takes: &mut dyn FnMut(&[u8]) -> bool) {
+    fn compact(&self, full: bool, includes: &mut dyn FnMut(&[u8]) -> bool) {
         let mut collector = self.gc.collector(full);
         let mut inner = self.lock();
-        let goes = |(key, value): &(&Vec<u8>, &Bytes)| takes(key) && collector.drops(key, value);
-        let doomed: Vec<_> = inner.flushed.iter().filter(goes).map(|(key, _)| key.clone()).collect();
-        if doomed.is_empty() {
+        let is_garbage = |(key, value): &(&Vec<u8>, &Bytes)| includes(key) && collector.drops(key, value);
+        let removed: Vec<_> = inner.flushed.iter().filter(is_garbage).map(|(key, _)| key.clone()).collect();
+        if removed.is_empty() {
             return;
         }
         let Inner { live, flushed, .. } = &mut *inner;
         for image in [live, flushed] {
             let image = Arc::make_mut(image);
-            doomed.iter().for_each(|key| drop(image.remove(key)));
+            removed.iter().for_each(|key| drop(image.remove(key)));
         }
     }
 
@@ -123,7 +124,7 @@ impl Reader for MemoryView {
 /// An engine snapshot. It delays GC thresholds that are published after it was taken.
 struct MemorySnapshot {
     view: MemoryView,
-    _held: ViewGuard,
+    _guard: SnapshotGuard,
 }
 
 impl Reader for MemorySnapshot {
@@ -160,8 +161,8 @@ impl Reader for MemoryEngine {
 
 impl Engine for MemoryEngine {
     fn snapshot(&self) -> Box<dyn Reader + Send> {
-        let held = self.gc.view();
-        Box::new(MemorySnapshot { view: self.image(), _held: held })
+        let guard = self.gc.register_snapshot();
+        Box::new(MemorySnapshot { view: self.image(), _guard: guard })
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
@@ -195,11 +196,11 @@ impl Engine for MemoryEngine {
 
     fn approximate_bytes(&self, spans: &[PhysicalSpan]) -> Vec<u64> {
         let live = Arc::clone(&self.lock().live);
-        let weigh = |(start, end): &PhysicalSpan| {
+        let span_bytes = |(start, end): &PhysicalSpan| {
             let pairs = live.range(start.clone()..end.clone());
             pairs.map(|(key, value)| (key.len() + value.len()) as u64).sum()
         };
-        spans.iter().map(weigh).collect()
+        spans.iter().map(span_bytes).collect()
     }
 
     fn begin_sst(&self, name: &str) -> Result<Box<dyn SstBuilder>, EngineError> {
@@ -210,7 +211,7 @@ impl Engine for MemoryEngine {
         let mut inner = self.lock();
         let mut files = Vec::new();
         for name in names {
-            let missing = || EngineError::Io { action: "ingest a sorted file", cause: format!("{name} is not there") };
+            let missing = || EngineError::Io { action: "ingest an SST", cause: format!("{name} does not exist") };
             files.push(inner.files.get(name).ok_or_else(missing)?.clone());
         }
         let Inner { live, flushed, .. } = &mut *inner;
@@ -235,7 +236,7 @@ impl Engine for MemoryEngine {
         0
     }
 
-    fn at_leisure(&self, _: bool) -> Result<(), EngineError> {
+    fn set_low_write_load(&self, _: bool) -> Result<(), EngineError> {
         Ok(())
     }
 
@@ -265,8 +266,8 @@ impl SstBuilder for MemorySst {
         let ascending = pairs.windows(2).all(|pair| pair[0].0 < pair[1].0);
         let inside = pairs.iter().all(|(key, _)| start <= &key[..] && &key[..] < end);
         if !ascending || !inside {
-            let cause = "its keys are not ascending inside its span".to_owned();
-            return Err(EngineError::Corrupt { action: "build a sorted file", cause });
+            let cause = "keys are out of order or outside the file's span".to_owned();
+            return Err(EngineError::Corrupt { action: "write an SST", cause });
         }
         engine.lock().files.insert(name, SstFile { start: start.to_vec(), end: end.to_vec(), pairs });
         Ok(())
@@ -282,8 +283,8 @@ fn apply(image: &mut Image, change: &Change) {
             image.remove(key);
         }
         Change::DeleteRange(start, end) if start < end => {
-            let doomed: Vec<_> = image.range(start.clone()..end.clone()).map(|(key, _)| key.clone()).collect();
-            for key in doomed {
+            let removed: Vec<_> = image.range(start.clone()..end.clone()).map(|(key, _)| key.clone()).collect();
+            for key in removed {
                 image.remove(&key);
             }
         }
@@ -310,17 +311,17 @@ struct MemoryCursor {
     image: Arc<Image>,
     lower: Vec<u8>,
     upper: Vec<u8>,
-    here: Option<(Vec<u8>, Bytes)>,
+    current: Option<(Vec<u8>, Bytes)>,
 }
 
 impl MemoryCursor {
     fn new(image: Arc<Image>, lower: &[u8], upper: &[u8]) -> Self {
-        Self { image, lower: lower.to_vec(), upper: upper.to_vec(), here: None }
+        Self { image, lower: lower.to_vec(), upper: upper.to_vec(), current: None }
     }
 
-    fn stand(&mut self, at: Option<(Vec<u8>, Bytes)>) -> bool {
-        self.here = at;
-        self.here.is_some()
+    fn move_to(&mut self, at: Option<(Vec<u8>, Bytes)>) -> bool {
+        self.current = at;
+        self.current.is_some()
     }
 }
 
@@ -331,30 +332,30 @@ fn owned((key, value): (&Vec<u8>, &Bytes)) -> (Vec<u8>, Bytes) {
 impl Cursor for MemoryCursor {
     fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let found = first(&self.image, key.max(&self.lower), &self.upper).map(owned);
-        Ok(self.stand(found))
+        Ok(self.move_to(found))
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         let found = last(&self.image, &self.lower, key.min(&self.upper)).map(owned);
-        Ok(self.stand(found))
+        Ok(self.move_to(found))
     }
 
     fn next(&mut self) -> Result<bool, EngineError> {
-        let Some((mut key, _)) = self.here.take() else { return Ok(false) };
+        let Some((mut key, _)) = self.current.take() else { return Ok(false) };
         key.push(0);
         self.seek(&key)
     }
 
     fn prev(&mut self) -> Result<bool, EngineError> {
-        let Some((key, _)) = self.here.take() else { return Ok(false) };
+        let Some((key, _)) = self.current.take() else { return Ok(false) };
         self.seek_before(&key)
     }
 
     fn key(&self) -> &[u8] {
-        self.here.as_ref().map_or(&[], |(key, _)| key)
+        self.current.as_ref().map_or(&[], |(key, _)| key)
     }
 
     fn value(&self) -> &[u8] {
-        self.here.as_ref().map_or(&[], |(_, value)| value)
+        self.current.as_ref().map_or(&[], |(_, value)| value)
     }
 }

@@ -62,16 +62,23 @@ impl MemoryLog {
 
 impl Inner {
     fn range(&mut self, range: RangeId) -> Result<&mut RangeLog, LogFatal> {
-        let missing = || LogFatal::Damaged(format!("{range} has no log here: create it first"));
+        let missing = || LogFatal::Damaged(format!("{range} has no log on this store: LogOp::Create must come first"));
         self.ranges.get_mut(&range).ok_or_else(missing)
     }
 
     fn apply(&mut self, op: &LogOp) -> Result<(), LogFatal> {
         match op {
-            LogOp::Create { range, replica, birth, trunc, hard } => {
-                let (replica, birth, hard) = (*replica, *birth, *hard);
-                let head =
-                    LogHead { replica, birth, hard, hard_last: *trunc, promise: None, trunc: *trunc, last: *trunc };
+            LogOp::Create { range, replica, split_origin, trunc, hard } => {
+                let (replica, split_origin, hard) = (*replica, *split_origin, *hard);
+                let head = LogHead {
+                    replica,
+                    split_origin,
+                    hard,
+                    hard_last: *trunc,
+                    lead_support: None,
+                    trunc: *trunc,
+                    last: *trunc,
+                };
                 self.ranges.insert(*range, RangeLog { head, entries: BTreeMap::new(), damaged: None });
             }
             LogOp::Append { range, entries } => return self.range(*range)?.append(*range, entries),
@@ -80,13 +87,13 @@ impl Inner {
                 (head.hard, head.hard_last) = (*hard, head.last);
             }
             LogOp::Truncate { range, through } => self.range(*range)?.truncate(*through),
-            LogOp::LeadSupport { range, promise } => self.range(*range)?.head.promise = *promise,
+            LogOp::LeadSupport { range, lead_support } => self.range(*range)?.head.lead_support = *lead_support,
             LogOp::Reset { range, at, hard } => {
                 let log = self.range(*range)?;
                 log.entries.clear();
                 log.head = LogHead { hard: *hard, hard_last: *at, trunc: *at, last: *at, ..log.head };
             }
-            LogOp::DropBirth { range } => self.range(*range)?.head.birth = None,
+            LogOp::ClearSplitOrigin { range } => self.range(*range)?.head.split_origin = None,
             LogOp::Remove { range } => {
                 self.ranges.remove(range);
             }
@@ -104,7 +111,7 @@ impl RangeLog {
         let (trunc, end) = (self.head.trunc.index, self.head.last.index);
         if first.pos.index <= trunc || first.pos.index > end.next() {
             return Err(LogFatal::Damaged(format!(
-                "{range}: append at {} to a log of ({trunc}, {end}]",
+                "{range}: cannot append at {} to a log that covers ({trunc}, {end}]",
                 first.pos.index
             )));
         }
@@ -137,14 +144,14 @@ impl LogStore for MemoryLog {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, ReadLogError> {
         let inner = self.lock();
-        let missing = || ReadLogError::Damaged(format!("{range} has no log here"));
+        let missing = || ReadLogError::Damaged(format!("{range} has no log on this store"));
         let log = inner.ranges.get(&range).ok_or_else(missing)?;
         if from <= log.head.trunc.index {
-            return Err(ReadLogError::Gone(log.head.trunc.index.next()));
+            return Err(ReadLogError::Truncated(log.head.trunc.index.next()));
         }
         if to > log.head.last.index.next() {
             return Err(ReadLogError::Damaged(format!(
-                "{range}: entries up to {to} of a log that ends at {}",
+                "{range}: cannot read entries up to {to}: the log ends at {}",
                 log.head.last.index
             )));
         }

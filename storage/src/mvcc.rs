@@ -20,19 +20,19 @@ const FLAG_REQUEST: u8 = 2;
 
 /// Maximum number of keys that one scan or change check examines without returning them. Each key takes a few
 /// microseconds on the raftstore thread, which serves all ranges of the store.
-const LOOKS_MAX: usize = 4096;
+const SCAN_BUDGET_KEYS: usize = 4096;
 /// Maximum bytes of keys and values that one scan on the raftstore thread skips before it returns a resume key. Values
 /// count because the engine reads a value even to step over its key.
-pub const PASSED_MAX: usize = 4 << 20;
+pub const SCAN_BUDGET_BYTES: usize = 4 << 20;
 /// The fixed cost of one cursor step, in bytes charged against a scan's budget.
-pub const STEP_BYTES: usize = 1 << 10;
+pub const STEP_COST_BYTES: usize = 1 << 10;
 
 /// An error from an MVCC read.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum MvccError {
     /// A version exists in the uncertainty interval (read timestamp, uncertainty limit], so it may have been written
     /// before the read began.
-    #[error("a version of {key} at {existing} may be older than the read")]
+    #[error("the version of {key} at {existing} is within the read's uncertainty interval")]
     Uncertain {
         /// The key that was read.
         key: Key,
@@ -77,6 +77,11 @@ impl ReadWindow {
     #[must_use]
     pub const fn exactly(at: Timestamp) -> Self {
         Self { at, limit: at }
+    }
+
+    /// Panics if the limit is below the read timestamp. Reads seek to the limit and would miss visible versions.
+    fn assert_valid(self) {
+        assert!(self.at <= self.limit, "uncertainty limit {} is below the read timestamp {}", self.limit, self.at);
     }
 }
 
@@ -123,6 +128,7 @@ pub fn newest_at(reader: &dyn Reader, key: &Key, at: Timestamp) -> Result<Option
 /// # Errors
 /// Returns [`MvccError::Uncertain`] if the key has a version in the uncertainty interval, or an engine error.
 pub fn get(reader: &dyn Reader, key: &Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
+    window.assert_valid();
     match newest_at(reader, key, window.limit)? {
         Some(version) if version.timestamp > window.at => {
             Err(MvccError::Uncertain { key: key.clone(), existing: version.timestamp })
@@ -137,14 +143,14 @@ pub enum Search {
     /// The request wrote this version.
     Found(Version),
     /// The request wrote none of the versions in question.
-    Nothing,
+    NotFound,
     /// The search ran out of budget, so the result is unknown.
-    GivenUp,
+    BudgetExceeded,
 }
 
 /// Searches the versions of `key` above `issued_after`, newest first, for one that `request` wrote.
 ///
-/// Each version costs its size plus [`STEP_BYTES`]. The search stops when the total reaches `budget_bytes`.
+/// Each version costs its size plus [`STEP_COST_BYTES`]. The search stops when the total reaches `budget_bytes`.
 ///
 /// # Errors
 /// Fails on a read error or a corrupt version.
@@ -152,30 +158,30 @@ pub fn find_request(
     reader: &dyn Reader,
     key: &Key,
     request: RequestId,
-    born_after: Timestamp,
-    passed_max: usize,
+    issued_after: Timestamp,
+    budget_bytes: usize,
 ) -> Result<Search, EngineError> {
     let prefix = keys::version_prefix(key);
     let upper = keys::prefix_end(&prefix);
     let mut cursor = reader.cursor(&prefix, &upper);
-    let (mut there, mut passed) = (cursor.seek(&prefix)?, 0);
-    while there {
+    let (mut valid, mut skipped_bytes) = (cursor.seek(&prefix)?, 0);
+    while valid {
         let (physical, value) = (cursor.key(), cursor.value());
         // Values can be large, so copy only the one that matches.
         let version = decode(physical, value, |_| Bytes::new())?;
-        if version.timestamp <= born_after {
+        if version.timestamp <= issued_after {
             break;
         }
         if version.request == Some(request) {
             return decode(physical, value, Bytes::copy_from_slice).map(Search::Found);
         }
-        passed += STEP_BYTES + physical.len() + value.len();
-        if passed >= passed_max {
-            return Ok(Search::GivenUp);
+        skipped_bytes += STEP_COST_BYTES + physical.len() + value.len();
+        if skipped_bytes >= budget_bytes {
+            return Ok(Search::BudgetExceeded);
         }
-        there = cursor.next()?;
+        valid = cursor.next()?;
     }
-    Ok(Search::Nothing)
+    Ok(Search::NotFound)
 }
 
 /// The result of [`changed_in`].
@@ -209,16 +215,16 @@ pub fn changed_in(
     }
     let (lower, upper) = keys::version_span(span);
     let mut cursor = reader.cursor(&lower, &upper);
-    let (mut there, mut looked, mut passed) = (cursor.seek(&lower)?, 0, 0);
-    while there {
+    let (mut valid, mut examined, mut skipped_bytes) = (cursor.seek(&lower)?, 0, 0);
+    while valid {
         let (key, timestamp) = decode_key(cursor.key())?;
         // Never stop at the span's first key, or a resumed check would make no progress past a large version.
-        if (looked >= LOOKS_MAX || passed >= PASSED_MAX) && key != span.start {
+        if (examined >= SCAN_BUDGET_KEYS || skipped_bytes >= SCAN_BUDGET_BYTES) && key != span.start {
             return Ok(Changed::Nothing { resume: Some(key) });
         }
-        looked += 1;
-        passed += size(cursor.as_ref());
-        there = if timestamp > upto {
+        examined += 1;
+        skipped_bytes += size(cursor.as_ref());
+        valid = if timestamp > upto {
             cursor.seek(&keys::version(&key, upto))?
         } else if timestamp > after {
             return Ok(Changed::First(key, decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?));
@@ -253,26 +259,27 @@ pub fn scan(
     window: ReadWindow,
     bounds: ScanBounds,
 ) -> Result<ScanResult, MvccError> {
+    window.assert_valid();
     let (lower, upper) = keys::version_span(span);
     let mut cursor = reader.cursor(&lower, &upper);
     let mut result = ScanResult::default();
-    let (mut bytes, mut skipped, mut passed) = (0, 0, 0);
-    let mut there = if bounds.reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
-    while there {
-        let (key, met) = decode_key(cursor.key())?;
+    let (mut bytes, mut skipped, mut skipped_bytes) = (0, 0, 0);
+    let mut valid = if bounds.reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
+    while valid {
+        let (key, timestamp) = decode_key(cursor.key())?;
         let full = bytes >= bounds.bytes_max || (bounds.rows_max > 0 && result.rows.len() as u64 >= bounds.rows_max);
-        if skipped == LOOKS_MAX || passed >= PASSED_MAX || (full && !result.rows.is_empty()) {
+        if skipped == SCAN_BUDGET_KEYS || skipped_bytes >= SCAN_BUDGET_BYTES || (full && !result.rows.is_empty()) {
             // A reverse scan resumes with an exclusive end, so return the successor of this key.
             result.resume = Some(if bounds.reverse { key.next() } else { key });
             break;
         }
         let prefix = keys::version_prefix(&key);
         // A forward scan arrives at the newest version, which is usually the visible one and saves a seek.
-        let seen = (!bounds.reverse && met <= window.limit) || {
-            passed += size(cursor.as_ref());
+        let visible = (!bounds.reverse && timestamp <= window.limit) || {
+            skipped_bytes += size(cursor.as_ref());
             cursor.seek(&keys::version(&key, window.limit))? && cursor.key().starts_with(&prefix)
         };
-        let row = if seen { see(cursor.as_ref(), key, window)? } else { None };
+        let row = if visible { visible_row(cursor.as_ref(), key, window)? } else { None };
         if let Some(row) = row {
             bytes += row.size_bytes();
             result.rows.push(row);
@@ -280,7 +287,7 @@ pub fn scan(
             skipped += 1;
         }
         // Seek instead of stepping: a step could land on an older version with a large value.
-        there = if bounds.reverse { cursor.seek_before(&prefix)? } else { cursor.seek(&keys::prefix_end(&prefix))? };
+        valid = if bounds.reverse { cursor.seek_before(&prefix)? } else { cursor.seek(&keys::prefix_end(&prefix))? };
     }
     Ok(result)
 }
@@ -292,7 +299,7 @@ fn size(cursor: &dyn Cursor) -> usize {
 
 /// Returns the row that the read sees. The cursor must be on the key's newest version at or below the uncertainty
 /// limit.
-fn see(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
+fn visible_row(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
     let version = decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?;
     if version.timestamp > window.at {
         return Err(MvccError::Uncertain { key, existing: version.timestamp });
@@ -305,7 +312,7 @@ fn see(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>,
 /// # Errors
 /// Fails if the value is empty and so lacks the flags byte.
 pub fn is_deletion(value: &[u8]) -> Result<bool, EngineError> {
-    let corrupt = || EngineError::Corrupt { action: "read a version", cause: "it is empty".to_owned() };
+    let corrupt = || EngineError::Corrupt { action: "read a version", cause: "the value is empty".to_owned() };
     value.first().map(|flags| flags & FLAG_DELETE != 0).ok_or_else(corrupt)
 }
 
@@ -319,15 +326,15 @@ fn corrupt(cause: &str) -> EngineError {
 
 /// Decodes a version. `own` converts the payload, a slice of `value`, into owned bytes.
 fn decode(physical: &[u8], value: &[u8], own: impl FnOnce(&[u8]) -> Bytes) -> Result<Version, EngineError> {
-    let (_, timestamp) = keys::split_version(physical).ok_or_else(|| corrupt("its key is none"))?;
-    let (flags, rest) = value.split_first().ok_or_else(|| corrupt("it is empty"))?;
+    let (_, timestamp) = keys::split_version(physical).ok_or_else(|| corrupt("the key is not a version key"))?;
+    let (flags, rest) = value.split_first().ok_or_else(|| corrupt("the value is empty"))?;
     if flags & !(FLAG_DELETE | FLAG_REQUEST) != 0 {
-        return Err(corrupt("it has flags of another version"));
+        return Err(corrupt("the value has unknown flags"));
     }
     let (request, payload) = if flags & FLAG_REQUEST == 0 {
         (None, rest)
     } else {
-        let (id, payload) = rest.split_first_chunk::<16>().ok_or_else(|| corrupt("its request id is cut short"))?;
+        let (id, payload) = rest.split_first_chunk::<16>().ok_or_else(|| corrupt("the request id is truncated"))?;
         (Some(RequestId(*id)), payload)
     };
     let value = (flags & FLAG_DELETE == 0).then(|| own(payload));

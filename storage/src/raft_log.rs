@@ -35,24 +35,24 @@ use crate::log::{
     HardState, LeadSupport, LogBatch, LogEntry, LogFatal, LogHead, LogOp, LogPos, LogSeq, LogStore, MetaKey,
     ReadLogError, SplitOrigin,
 };
-use crate::{doctor, mark};
+use crate::{preflight, sync_mark};
 
 const STORE_GROUP: u64 = 0;
 const SEQ: &[u8] = b"seq";
 /// The first group id that holds heads. Range ids are always lower.
-const HEADS: u64 = 1 << 63;
+const FIRST_HEAD_GROUP: u64 = 1 << 63;
 /// Number of groups that hold heads. A whole group is rewritten when one of its heads is removed and when old files are
 /// purged, so each group should be small.
 const HEAD_GROUPS: u64 = 256;
 const HEAD_VERSION: u8 = 1;
 const HEAD_BYTES: usize = 66;
-const BIRTH_BYTES: usize = 24;
-const PROMISE_BYTES: usize = 32;
+const SPLIT_ORIGIN_BYTES: usize = 24;
+const LEAD_SUPPORT_BYTES: usize = 32;
 /// raft-engine 0.4.2 sometimes misses a file that a purge is rewriting (its pull requests 370 and 382). A retry finds
 /// the entry.
 const READ_ATTEMPTS: usize = 3;
 /// Maximum number of groups that one batch cleans again after a purge. This adds little to the cost of a batch.
-const AGAIN: usize = 256;
+const RECLEAN_PER_BATCH: usize = 256;
 const SIZES: Sizes = Sizes { file: 64 << 20, purge: 2 << 30, cleaned: 500_000 };
 
 #[derive(Debug, Clone, Copy)]
@@ -80,7 +80,7 @@ impl MessageExt for Entries {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
     /// No loss is detectable from this disk alone.
-    Whole,
+    Intact,
     /// The log ends before a batch that was synced. The store may have forgotten votes and must be fenced.
     Lost {
         /// The last batch that recovery found.
@@ -114,9 +114,9 @@ impl Memory {
 /// for each cleaned group. So their number is limited, and the groups are cleaned again afterwards.
 #[derive(Debug, Default)]
 struct Cleaned {
-    times: usize,
+    count: usize,
     /// Groups that existed after the last purge. The empty ones still have to be cleaned again.
-    again: Vec<u64>,
+    to_reclean: Vec<u64>,
 }
 
 type Engine = raft_engine::Engine<Files>;
@@ -128,9 +128,9 @@ pub struct EngineLog {
     /// Held during a purge, and while writing a batch that resets a log or overwrites entries. A purge copies old
     /// entries to another file, and raft-engine 0.4.2 panics in `MemTable::rewrite` if lower indexes were written in
     /// the meantime.
-    clearing: Mutex<()>,
+    purge_lock: Mutex<()>,
     memory: Mutex<Memory>,
-    mark: Mutex<mark::SyncMark>,
+    mark: Mutex<sync_mark::SyncMark>,
     cleaned_max: usize,
 }
 
@@ -147,15 +147,16 @@ impl EngineLog {
     fn open_with(dir: &Path, store: StoreUuid, sizes: Sizes) -> Result<(Self, Tail), LogFatal> {
         let io = |error: std::io::Error| LogFatal::Io(error.to_string());
         std::fs::create_dir_all(dir).map_err(io)?;
-        doctor::examine(dir)?;
-        let engine = guarded("open the log", || Engine::open_with_file_system(config(dir, sizes), Arc::new(Files)))?;
+        preflight::check(dir)?;
+        let engine =
+            catch_fatal("open the log", || Engine::open_with_file_system(config(dir, sizes), Arc::new(Files)))?;
         let memory = recover(&engine)?;
-        let (mark, synced) = mark::SyncMark::open(&dir.join("sync.mark"), store).map_err(io)?;
+        let (mark, synced) = sync_mark::SyncMark::open(&dir.join("sync.mark"), store).map_err(io)?;
         let found = memory.seq;
-        let tail = if found < synced { Tail::Lost { found, synced } } else { Tail::Whole };
+        let tail = if found < synced { Tail::Lost { found, synced } } else { Tail::Intact };
         let (memory, mark) = (Mutex::new(memory), Mutex::new(mark));
-        let (cleaned, clearing) = Default::default();
-        Ok((Self { engine, cleaned, clearing, memory, mark, cleaned_max: sizes.cleaned }, tail))
+        let (cleaned, purge_lock) = Default::default();
+        Ok((Self { engine, cleaned, purge_lock, memory, mark, cleaned_max: sizes.cleaned }, tail))
     }
 
     /// Locks the in-memory state. Updates replace whole values, so a poisoned lock is safe to use.
@@ -169,20 +170,20 @@ impl EngineLog {
 
     /// Cleans some of the empty groups that the last purge recreated, skipping ranges that this batch changes. This
     /// must run on the writer thread, because only there can no append happen concurrently.
-    fn clean_again(&self, staged: &StagedHeads, out: &mut EngineBatch) -> Result<(), Error> {
+    fn reclean(&self, staged: &StagedHeads, out: &mut EngineBatch) -> Result<(), Error> {
         let mut cleaned = self.cleaned();
-        let from = cleaned.again.len().saturating_sub(AGAIN);
-        let groups = cleaned.again.split_off(from);
+        let from = cleaned.to_reclean.len().saturating_sub(RECLEAN_PER_BATCH);
+        let groups = cleaned.to_reclean.split_off(from);
         for range in groups.into_iter().map(RangeId).filter(|range| !staged.contains_key(range)) {
             let head = self.memory().head(range);
             // Keep entries that were unreadable at startup (see `recover`): they may still be intact on disk.
             let is_empty = head.is_none_or(|head| head.is_empty() && head.last.index >= head.hard_last.index);
-            if cleaned.times < self.cleaned_max && is_empty {
-                cleaned.times += 1;
+            if cleaned.count < self.cleaned_max && is_empty {
+                cleaned.count += 1;
                 out.add_command(range.0, Command::Clean);
                 if let Some(head) = head {
                     // Format v1 stored the head in the group that is being cleaned, so write it in the current format.
-                    out.put(heads_of(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
+                    out.put(head_group(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
                 }
             }
         }
@@ -195,20 +196,20 @@ impl EngineLog {
     /// (see the TODO in its `engine.rs`), and the deleted head would then reappear.
     fn remove_heads(&self, staged: &StagedHeads, out: &mut EngineBatch) -> Result<(), Error> {
         let removed = staged.iter().filter(|(_, head)| head.is_none());
-        let groups: BTreeSet<u64> = removed.map(|(range, _)| heads_of(*range)).collect();
+        let groups: BTreeSet<u64> = removed.map(|(range, _)| head_group(*range)).collect();
         for group in groups {
             out.add_command(group, Command::Clean);
-            let mut stay = Vec::new();
+            let mut remaining = Vec::new();
             self.engine.scan_raw_messages(group, None, None, false, |key, head| {
-                stay.push((key.to_vec(), head.to_vec()));
+                remaining.push((key.to_vec(), head.to_vec()));
                 true
             })?;
-            stay.retain(|(key, _)| !staged.contains_key(&range_of(key)));
-            let changed = staged.iter().filter(|(range, _)| heads_of(**range) == group);
-            stay.extend(
+            remaining.retain(|(key, _)| !staged.contains_key(&range_of(key)));
+            let changed = staged.iter().filter(|(range, _)| head_group(**range) == group);
+            remaining.extend(
                 changed.filter_map(|(range, head)| Some((range.0.to_be_bytes().to_vec(), encode_head(head.as_ref()?)))),
             );
-            for (key, head) in stay {
+            for (key, head) in remaining {
                 out.put(group, key, head)?;
             }
         }
@@ -223,7 +224,7 @@ impl EngineLog {
         match fetched {
             Ok(Ok(_)) => Ok(found.into_iter().map(entry_from_raft).collect()),
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err("the log engine panicked".to_owned()),
+            Err(_) => Err("raft-engine panicked".to_owned()),
         }
     }
 }
@@ -242,15 +243,15 @@ fn config(dir: &Path, sizes: Sizes) -> Config {
 }
 
 /// Calls into raft-engine and converts both errors and panics to [`LogFatal`]. raft-engine panics on some I/O errors.
-fn guarded<T>(action: &str, call: impl FnOnce() -> Result<T, Error>) -> Result<T, LogFatal> {
+fn catch_fatal<T>(action: &str, call: impl FnOnce() -> Result<T, Error>) -> Result<T, LogFatal> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(Ok(value)) => Ok(value),
-        Ok(Err(error)) => Err(sort(action, &error)),
-        Err(_) => Err(LogFatal::Io(format!("{action}: the log engine panicked"))),
+        Ok(Err(error)) => Err(to_fatal(action, &error)),
+        Err(_) => Err(LogFatal::Io(format!("{action}: raft-engine panicked"))),
     }
 }
 
-fn sort(action: &str, error: &Error) -> LogFatal {
+fn to_fatal(action: &str, error: &Error) -> LogFatal {
     match error {
         Error::Io(io) if io.kind() == std::io::ErrorKind::StorageFull => LogFatal::DiskFull,
         Error::Io(_) => LogFatal::Io(format!("{action}: {error}")),
@@ -261,22 +262,22 @@ fn sort(action: &str, error: &Error) -> LogFatal {
 }
 
 fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
-    let damaged = |range: RangeId, what: &str| LogFatal::Damaged(format!("the log of {range}: {what}"));
-    let unread = |error| sort("read the store's facts", &error);
+    let damaged = |range: RangeId, message: &str| LogFatal::Damaged(format!("the log of {range}: {message}"));
+    let read_error = |error| to_fatal("read log heads and store metadata", &error);
     let mut memory = Memory::default();
     let groups = engine.raft_groups();
-    for group in groups.iter().filter(|group| **group >= HEADS) {
-        let mut refused = None;
+    for group in groups.iter().filter(|group| **group >= FIRST_HEAD_GROUP) {
+        let mut failure = None;
         let scanned = engine.scan_raw_messages(*group, None, None, false, |key, value| {
             let range = range_of(key);
             match decode_head(value) {
                 Ok(head) => drop(memory.heads.insert(range, Box::new(head))),
-                Err(error) => refused = Some(damaged(range, &error.to_string())),
+                Err(error) => failure = Some(damaged(range, &error.to_string())),
             }
-            refused.is_none()
+            failure.is_none()
         });
-        scanned.map_err(unread)?;
-        refused.map_or(Ok(()), Err)?;
+        scanned.map_err(read_error)?;
+        failure.map_or(Ok(()), Err)?;
     }
     for range in groups.into_iter().filter(is_range).map(RangeId) {
         if let Entry::Vacant(missing) = memory.heads.entry(range) {
@@ -296,7 +297,7 @@ fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
             // With an empty log, the replica would vote for candidates that lack entries it has acknowledged. Raising
             // `hard_last` marks the log as incomplete, so that the replica is quarantined at boot and replaced.
             Err(error) => {
-                tracing::error!(%range, %error, "the end of a log cannot be read");
+                tracing::error!(%range, %error, "cannot read the last Raft log entry; the replica will be quarantined");
                 head.hard_last.index = LogIndex(last);
             }
         }
@@ -309,30 +310,30 @@ fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
         }
         true
     });
-    scanned.map_err(unread)?;
+    scanned.map_err(read_error)?;
     Ok(memory)
 }
 
 impl LogStore for EngineLog {
     fn write(&self, batch: &LogBatch) -> Result<LogSeq, LogFatal> {
         let mut out = EngineBatch::with_capacity(batch.ops.len() + 1);
-        let (mut heads, mut metas, mut replaces) = (BTreeMap::new(), BTreeMap::new(), false);
-        let refused = |error| sort("stage a log batch", &error);
+        let (mut heads, mut metas, mut overwrites) = (BTreeMap::new(), BTreeMap::new(), false);
+        let failure = |error| to_fatal("stage a log batch", &error);
         for op in &batch.ops {
             let mut staged =
-                Staged { log: self, heads: &mut heads, metas: &mut metas, replaces: &mut replaces, out: &mut out };
-            staged.stage(op).map_err(refused)?;
+                Staged { log: self, heads: &mut heads, metas: &mut metas, overwrites: &mut overwrites, out: &mut out };
+            staged.stage(op).map_err(failure)?;
         }
-        self.remove_heads(&heads, &mut out).map_err(refused)?;
-        self.clean_again(&heads, &mut out).map_err(refused)?;
+        self.remove_heads(&heads, &mut out).map_err(failure)?;
+        self.reclean(&heads, &mut out).map_err(failure)?;
         let seq = LogSeq(self.memory().seq.0 + 1);
-        out.put(STORE_GROUP, SEQ.to_vec(), seq.0.to_be_bytes().to_vec()).map_err(refused)?;
+        out.put(STORE_GROUP, SEQ.to_vec(), seq.0.to_be_bytes().to_vec()).map_err(failure)?;
         {
-            let _alone = replaces.then(|| self.clearing.lock().unwrap_or_else(PoisonError::into_inner));
-            guarded("write and sync the log", || self.engine.write(&mut out, true))?;
+            let _no_purge = overwrites.then(|| self.purge_lock.lock().unwrap_or_else(PoisonError::into_inner));
+            catch_fatal("write and sync the log", || self.engine.write(&mut out, true))?;
         }
-        let marked = self.mark.lock().unwrap_or_else(PoisonError::into_inner).note(seq);
-        marked.map_err(|error| LogFatal::Io(format!("write the log's mark: {error}")))?;
+        let marked = self.mark.lock().unwrap_or_else(PoisonError::into_inner).record(seq);
+        marked.map_err(|error| LogFatal::Io(format!("write the sync mark: {error}")))?;
         let mut memory = self.memory();
         memory.seq = seq;
         memory.metas.append(&mut metas);
@@ -353,18 +354,18 @@ impl LogStore for EngineLog {
         bytes_max: usize,
     ) -> Result<Vec<LogEntry>, ReadLogError> {
         let head = self.memory().head(range);
-        let head = head.ok_or_else(|| ReadLogError::Damaged(format!("{range} has no log here")))?;
+        let head = head.ok_or_else(|| ReadLogError::Damaged(format!("{range} has no log on this store")))?;
         if from <= head.trunc.index {
-            return Err(ReadLogError::Gone(head.trunc.index.next()));
+            return Err(ReadLogError::Truncated(head.trunc.index.next()));
         }
-        let mut refused = String::new();
+        let mut failure = String::new();
         for _ in 0..READ_ATTEMPTS {
             match self.fetch(range, from, to, bytes_max) {
                 Ok(entries) => return Ok(entries),
-                Err(error) => refused = error,
+                Err(error) => failure = error,
             }
         }
-        Err(ReadLogError::Damaged(refused))
+        Err(ReadLogError::Damaged(failure))
     }
 
     fn heads(&self) -> Vec<(RangeId, LogHead)> {
@@ -387,13 +388,13 @@ impl LogStore for EngineLog {
 
     fn purge(&self) -> Result<Vec<RangeId>, LogFatal> {
         let oldest = || self.engine.file_span(LogQueue::Append).0;
-        let _alone = self.clearing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _no_purge = self.purge_lock.lock().unwrap_or_else(PoisonError::into_inner);
         let before = oldest();
-        let pinning = guarded("purge the log", || self.engine.purge_expired_files())?;
+        let pinning = catch_fatal("purge the log", || self.engine.purge_expired_files())?;
         if oldest() != before {
-            let mut again = self.engine.raft_groups();
-            again.retain(is_range);
-            *self.cleaned() = Cleaned { times: 0, again };
+            let mut to_reclean = self.engine.raft_groups();
+            to_reclean.retain(is_range);
+            *self.cleaned() = Cleaned { count: 0, to_reclean };
         }
         Ok(pinning.into_iter().filter(is_range).map(RangeId).collect())
     }
@@ -409,22 +410,25 @@ struct Staged<'a> {
     heads: &'a mut StagedHeads,
     metas: &'a mut BTreeMap<MetaKey, Bytes>,
     /// Set if the batch may write entries at indexes that were used before. Such a batch must not overlap with a purge.
-    replaces: &'a mut bool,
+    overwrites: &'a mut bool,
     out: &'a mut EngineBatch,
 }
 
 impl Staged<'_> {
     fn stage(&mut self, op: &LogOp) -> Result<(), Error> {
         match op {
-            LogOp::Create { range, replica, birth, trunc, hard } => {
+            LogOp::Create { range, replica, split_origin, trunc, hard } => {
                 self.out.add_command(range.0, Command::Clean);
-                let (replica, birth, hard, trunc) = (*replica, *birth, *hard, *trunc);
-                self.put(*range, LogHead { replica, birth, hard, hard_last: trunc, promise: None, trunc, last: trunc })
+                let (replica, split_origin, hard, trunc) = (*replica, *split_origin, *hard, *trunc);
+                self.put(
+                    *range,
+                    LogHead { replica, split_origin, hard, hard_last: trunc, lead_support: None, trunc, last: trunc },
+                )
             }
             // Every log that restarts passes through here, so `Create` need not set `overwrites`: the child of a split
             // never had a log on this store, and all other replicas start with a snapshot.
             LogOp::Reset { range, at, hard } => {
-                *self.replaces = true;
+                *self.overwrites = true;
                 self.out.add_command(range.0, Command::Clean);
                 let head = self.head(*range)?;
                 self.put(*range, LogHead { hard: *hard, hard_last: *at, trunc: *at, last: *at, ..head })
@@ -437,19 +441,19 @@ impl Staged<'_> {
             LogOp::Truncate { range, through } => {
                 let head = self.head(*range)?;
                 let mut cleaned = self.log.cleaned();
-                let empties = through.index >= head.last.index && cleaned.times < self.log.cleaned_max;
-                cleaned.times += usize::from(empties);
+                let empties = through.index >= head.last.index && cleaned.count < self.log.cleaned_max;
+                cleaned.count += usize::from(empties);
                 let compact = Command::Compact { index: through.index.0 + 1 };
                 self.out.add_command(range.0, if empties { Command::Clean } else { compact });
                 self.put(*range, LogHead { trunc: *through, last: head.last.max(*through), ..head })
             }
-            LogOp::LeadSupport { range, promise } => {
+            LogOp::LeadSupport { range, lead_support } => {
                 let head = self.head(*range)?;
-                self.put(*range, LogHead { promise: *promise, ..head })
+                self.put(*range, LogHead { lead_support: *lead_support, ..head })
             }
-            LogOp::DropBirth { range } => {
+            LogOp::ClearSplitOrigin { range } => {
                 let head = self.head(*range)?;
-                self.put(*range, LogHead { birth: None, ..head })
+                self.put(*range, LogHead { split_origin: None, ..head })
             }
             LogOp::Remove { range } => {
                 self.out.add_command(range.0, Command::Clean);
@@ -469,19 +473,19 @@ impl Staged<'_> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(()) };
         let gap = first.pos.index <= head.trunc.index || first.pos.index > head.last.index.next();
         if gap {
-            let what = format!(
-                "{range}: append at {} to a log of ({}, {}]",
+            let message = format!(
+                "{range}: cannot append at {} to a log that covers ({}, {}]",
                 first.pos.index, head.trunc.index, head.last.index
             );
-            return Err(Error::InvalidArgument(what));
+            return Err(Error::InvalidArgument(message));
         }
         // Entries that raft-engine resurrected in an empty log (see `recover`) would conflict with the append.
         if head.is_empty() && self.log.engine.last_index(range.0).is_some() {
-            *self.replaces = true;
+            *self.overwrites = true;
             self.out.add_command(range.0, Command::Clean);
             self.put(range, head)?;
         }
-        *self.replaces |= first.pos.index <= head.last.index;
+        *self.overwrites |= first.pos.index <= head.last.index;
         let entries: Vec<_> = entries.iter().map(entry_to_raft).collect();
         self.out.add_entries::<Entries>(range.0, &entries)?;
         // The stored head does not include the last position, so only the in-memory head changes.
@@ -492,11 +496,13 @@ impl Staged<'_> {
     fn head(&self, range: RangeId) -> Result<LogHead, Error> {
         let staged = self.heads.get(&range).map(|head| head.as_deref().copied());
         let head = staged.unwrap_or_else(|| self.log.memory().head(range));
-        head.ok_or_else(|| Error::InvalidArgument(format!("{range} has no log here: create it first")))
+        head.ok_or_else(|| {
+            Error::InvalidArgument(format!("{range} has no log on this store: LogOp::Create must come first"))
+        })
     }
 
     fn put(&mut self, range: RangeId, head: LogHead) -> Result<(), Error> {
-        self.out.put(heads_of(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
+        self.out.put(head_group(range), range.0.to_be_bytes().to_vec(), encode_head(&head))?;
         self.heads.insert(range, Some(Box::new(head)));
         Ok(())
     }
@@ -504,12 +510,12 @@ impl Staged<'_> {
 
 /// Returns whether `group` holds a range's entries, as opposed to heads or metadata.
 const fn is_range(group: &u64) -> bool {
-    *group != STORE_GROUP && *group < HEADS
+    *group != STORE_GROUP && *group < FIRST_HEAD_GROUP
 }
 
 /// Returns the group that holds the head of `range`.
-const fn heads_of(range: RangeId) -> u64 {
-    HEADS + range.0 % HEAD_GROUPS
+const fn head_group(range: RangeId) -> u64 {
+    FIRST_HEAD_GROUP + range.0 % HEAD_GROUPS
 }
 
 /// Decodes the key of a head record into its range id.
@@ -540,20 +546,24 @@ fn entry_from_raft(raft: eraftpb::Entry) -> LogEntry {
 }
 
 fn encode_head(head: &LogHead) -> Vec<u8> {
-    let LogHead { replica, birth, hard, hard_last, promise, trunc, last: _ } = head;
+    let LogHead { replica, split_origin, hard, hard_last, lead_support, trunc, last: _ } = head;
     // Allocate the exact size, because raft-engine keeps this buffer in memory.
-    let room =
-        HEAD_BYTES + if birth.is_some() { BIRTH_BYTES } else { 0 } + if promise.is_some() { PROMISE_BYTES } else { 0 };
-    let mut record = RecordWriter::with_capacity(HEAD_VERSION, room).u64(replica.0);
+    let capacity = HEAD_BYTES
+        + if split_origin.is_some() { SPLIT_ORIGIN_BYTES } else { 0 }
+        + if lead_support.is_some() { LEAD_SUPPORT_BYTES } else { 0 };
+    let mut record = RecordWriter::with_capacity(HEAD_VERSION, capacity).u64(replica.0);
     record = record.u64(trunc.index.0).u64(trunc.term.0).u64(hard.term.0).u64(hard.vote.0).u64(hard.commit.0);
-    record =
-        record.u64(hard_last.index.0).u64(hard_last.term.0).u8(birth.is_some().into()).u8(promise.is_some().into());
-    if let Some(birth) = birth {
-        record = record.u64(birth.parent.0).u64(birth.parent_replica.0).u64(birth.at.0);
+    record = record
+        .u64(hard_last.index.0)
+        .u64(hard_last.term.0)
+        .u8(split_origin.is_some().into())
+        .u8(lead_support.is_some().into());
+    if let Some(split_origin) = split_origin {
+        record = record.u64(split_origin.parent.0).u64(split_origin.parent_replica.0).u64(split_origin.at.0);
     }
-    if let Some(promise) = promise {
-        record = record.u64(promise.term.0).u64(promise.leader_replica.0);
-        record = record.u64(promise.leader_store.0).u64(promise.epoch);
+    if let Some(lead_support) = lead_support {
+        record = record.u64(lead_support.term.0).u64(lead_support.leader_replica.0);
+        record = record.u64(lead_support.leader_store.0).u64(lead_support.epoch);
     }
     record.finish()
 }
@@ -565,19 +575,19 @@ fn decode_head(bytes: &[u8]) -> Result<LogHead, RecordError> {
     let trunc = LogPos { index: LogIndex(record.u64()?), term: Term(record.u64()?) };
     let hard = HardState { term: Term(record.u64()?), vote: ReplicaId(record.u64()?), commit: LogIndex(record.u64()?) };
     let hard_last = LogPos { index: LogIndex(record.u64()?), term: Term(record.u64()?) };
-    let (is_born, is_promised) = (record.flag()?, record.flag()?);
-    let birth = if is_born { Some(read_birth(&mut record)?) } else { None };
-    let promise = if is_promised { Some(read_promise(&mut record)?) } else { None };
+    let (has_split_origin, has_lead_support) = (record.flag()?, record.flag()?);
+    let split_origin = if has_split_origin { Some(read_split_origin(&mut record)?) } else { None };
+    let lead_support = if has_lead_support { Some(read_lead_support(&mut record)?) } else { None };
     record.end()?;
-    Ok(LogHead { replica, birth, hard, hard_last, promise, trunc, last: trunc })
+    Ok(LogHead { replica, split_origin, hard, hard_last, lead_support, trunc, last: trunc })
 }
 
-fn read_birth(record: &mut RecordReader<'_>) -> Result<SplitOrigin, RecordError> {
+fn read_split_origin(record: &mut RecordReader<'_>) -> Result<SplitOrigin, RecordError> {
     let (parent, parent_replica) = (RangeId(record.u64()?), ReplicaId(record.u64()?));
     Ok(SplitOrigin { parent, parent_replica, at: LogIndex(record.u64()?) })
 }
 
-fn read_promise(record: &mut RecordReader<'_>) -> Result<LeadSupport, RecordError> {
+fn read_lead_support(record: &mut RecordReader<'_>) -> Result<LeadSupport, RecordError> {
     let (term, leader_replica) = (Term(record.u64()?), ReplicaId(record.u64()?));
     Ok(LeadSupport { term, leader_replica, leader_store: StoreId(record.u64()?), epoch: record.u64()? })
 }
@@ -586,7 +596,7 @@ fn encode_meta(key: MetaKey) -> Vec<u8> {
     match key {
         MetaKey::Identity => b"identity".to_vec(),
         MetaKey::Boot => b"boot".to_vec(),
-        MetaKey::Bound => b"bound".to_vec(),
+        MetaKey::HlcUpperBound => b"bound".to_vec(),
         MetaKey::Support(store) => [&b"S"[..], &store.0.to_be_bytes()].concat(),
     }
 }
@@ -595,7 +605,7 @@ fn decode_meta(key: &[u8]) -> Option<MetaKey> {
     match key {
         b"identity" => Some(MetaKey::Identity),
         b"boot" => Some(MetaKey::Boot),
-        b"bound" => Some(MetaKey::Bound),
+        b"bound" => Some(MetaKey::HlcUpperBound),
         [b'S', store @ ..] => Some(MetaKey::Support(StoreId(u64::from_be_bytes(store.try_into().ok()?)))),
         _ => None,
     }

@@ -75,15 +75,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reserve_takes_room_and_gives_it_back() {
+    fn reserve_is_allocated_and_released() {
         let dir = tempfile::tempdir().unwrap();
         let reserve = Reserve::new(dir.path().join("reserve"), 1 << 20);
         assert!(reserve.hold().unwrap() && reserve.is_held());
-        assert!(reserve.hold().unwrap(), "again");
+        assert!(reserve.hold().unwrap(), "hold is idempotent");
         reserve.release().unwrap();
         reserve.release().unwrap();
         assert!(!reserve.is_held());
         let absurd = Reserve::new(dir.path().join("absurd"), u64::MAX / 4);
-        assert!(!absurd.hold().unwrap(), "it never takes the last room");
+        assert!(!absurd.hold().unwrap(), "the reserve must not use up the free space");
     }
 }

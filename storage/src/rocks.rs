@@ -5,7 +5,7 @@
 //! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
 //! needed because unflushed writes are replayed from the Raft log.
 
-mod finder;
+mod point_reader;
 
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
@@ -24,35 +24,35 @@ use rustix::process::{Resource, getrlimit};
 use self_cell::self_cell;
 
 use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
-use crate::gc::{Collector, GcThresholds, ViewGuard};
+use crate::gc::{Collector, GcThresholds, SnapshotGuard};
 use crate::keys;
 use crate::keys::PhysicalSpan;
 
-pub use finder::PointReader;
-use finder::Stopwatch;
+pub use point_reader::PointReader;
+use point_reader::Stopwatch;
 
 const MIB: usize = 1 << 20;
 /// The thresholds at which RocksDB starts to stall writes: the number of L0 files, the number of memtables (the stall
 /// begins at one less), and the estimated pending compaction bytes. The last is very high because RocksDB derives the
 /// estimate from the target level sizes, so that a Raft snapshot ingested into an upper level counts about 15 times.
-const FILES_SLOW: u16 = 36;
+const L0_SLOWDOWN_FILES: u16 = 36;
 const MEMTABLES_MAX: u16 = 24;
-const COMPACTION_SLOW: u64 = 4 << 40;
+const PENDING_COMPACTION_SLOWDOWN_BYTES: u64 = 4 << 40;
 /// Size of one memtable. Inserts get slower as the skip list outgrows the CPU caches, so memtables are kept small.
 const MEMTABLE_BYTES: usize = 16 * MIB;
 /// Number of memtables that are merged into one L0 file by a flush.
-const MEMTABLES_MERGED: u16 = 4;
+const MEMTABLES_PER_FLUSH: u16 = 4;
 /// Number of L0 files that triggers a compaction. Each L0 compaction rewrites the overlapping part of the base level,
 /// so a higher value reduces write amplification, but every read has to check all L0 files.
-const FILES_MERGED: u16 = 12;
+const L0_COMPACTION_FILES: u16 = 12;
 /// Number of L0 files that triggers a compaction under low write load.
-const FILES_MERGED_AT_LEISURE: u16 = 4;
+const L0_COMPACTION_FILES_LOW_LOAD: u16 = 4;
 /// The name of the RocksDB option that sets the L0 compaction trigger.
-const MERGES_AT: &str = "level0_file_num_compaction_trigger";
+const L0_TRIGGER_OPTION: &str = "level0_file_num_compaction_trigger";
 /// File descriptor limit from which RocksDB keeps all SSTs open. This many 64 MiB files hold 4 TiB.
-const MANY_FILES: u64 = 65_536;
+const AMPLE_OPEN_FILES: u64 = 65_536;
 /// Upper bound on RocksDB's encoding overhead in bytes, per change and once per write batch.
-const CHANGE_BYTES: usize = 12;
+const CHANGE_OVERHEAD_BYTES: usize = 12;
 
 /// Options for [`RocksEngine::open`].
 #[derive(Debug, Clone, Copy)]
@@ -73,7 +73,7 @@ pub struct RocksEngine {
     /// Options for writing those SSTs.
     options: Arc<Options>,
     /// Whether the L0 compaction trigger is currently set to its value for low write load.
-    merges_soon: AtomicBool,
+    compacts_early: AtomicBool,
 }
 
 impl RocksEngine {
@@ -81,26 +81,24 @@ impl RocksEngine {
     ///
     /// # Errors
     /// Fails on an I/O error or corrupt data.
-    pub fn open(dir: &Path, wanted: RocksOptions) -> Result<Self, EngineError> {
+    pub fn open(dir: &Path, config: RocksOptions) -> Result<Self, EngineError> {
         let gc = Arc::new(GcThresholds::default());
-        let mut table = table(wanted.cache_bytes);
-        let mut options = options(wanted, &table, Arc::clone(&gc))?;
+        let mut table = table(config.cache_bytes);
+        let mut options = options(config, &table, Arc::clone(&gc))?;
         let files = dir.join("snap");
-        std::fs::create_dir_all(&files).map_err(|error| EngineError::Io {
-            action: "make the directory for sorted files",
-            cause: error.to_string(),
-        })?;
-        let db = DB::open(&options, dir).map_err(|error| failed("open the engine", &error))?;
+        std::fs::create_dir_all(&files)
+            .map_err(|error| EngineError::Io { action: "create the SST directory", cause: error.to_string() })?;
+        let db = DB::open(&options, dir).map_err(|error| engine_error("open the engine", &error))?;
         // Ingested SSTs can be large. Partition their indexes and filters, which RocksDB would otherwise load whole.
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
-        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), merges_soon: AtomicBool::new(false) })
+        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), compacts_early: AtomicBool::new(false) })
     }
 
     /// Creates a reader of the live state for a thread that performs many point lookups.
     #[must_use]
-    pub fn finder(self: &Arc<Self>) -> PointReader {
+    pub fn point_reader(self: &Arc<Self>) -> PointReader {
         PointReader::new(Arc::clone(self))
     }
 
@@ -109,9 +107,9 @@ impl RocksEngine {
     }
 
     /// Returns the number of L0 files. RocksDB exposes this property only as a string.
-    fn new_files(&self) -> u64 {
-        let told = self.db.property_value("rocksdb.num-files-at-level0").ok().flatten();
-        told.and_then(|files| files.parse().ok()).unwrap_or(0)
+    fn l0_files(&self) -> u64 {
+        let text = self.db.property_value("rocksdb.num-files-at-level0").ok().flatten();
+        text.and_then(|files| files.parse().ok()).unwrap_or(0)
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -142,17 +140,17 @@ fn table(cache_bytes: usize) -> BlockBasedOptions {
 ///
 /// By default RocksDB writes as fast as it produces data. On a slow disk, every Raft log fsync and every read would
 /// then queue behind whole SSTs.
-fn in_step_with_the_disk() -> Result<Options, EngineError> {
+fn paced_writeback_options() -> Result<Options, EngineError> {
     // The rocksdb crate has no setter for this option. It must be set first, because the options returned by
     // `get_options_from_string` do not keep a previously configured block cache alive.
     let strict = Options::default().get_options_from_string("strict_bytes_per_sync=true");
-    let mut options = strict.map_err(|error| failed("set up the engine", &error))?;
+    let mut options = strict.map_err(|error| engine_error("configure the engine", &error))?;
     options.set_bytes_per_sync(MIB as u64);
     Ok(options)
 }
 
-fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
-    let mut options = in_step_with_the_disk()?;
+fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds>) -> Result<Options, EngineError> {
+    let mut options = paced_writeback_options()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
     options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
@@ -163,11 +161,11 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // An idle node's memtables are nearly empty, so they should not allocate 1 MiB arena blocks.
     options.set_arena_block_size(128 << 10);
     options.set_max_write_buffer_number(i32::from(MEMTABLES_MAX));
-    options.set_min_write_buffer_number_to_merge(i32::from(MEMTABLES_MERGED));
+    options.set_min_write_buffer_number_to_merge(i32::from(MEMTABLES_PER_FLUSH));
     options.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(384 * MIB, false));
-    options.set_level_zero_file_num_compaction_trigger(i32::from(FILES_MERGED));
-    options.set_level_zero_slowdown_writes_trigger(i32::from(FILES_SLOW));
-    options.set_soft_pending_compaction_bytes_limit(COMPACTION_SLOW as usize);
+    options.set_level_zero_file_num_compaction_trigger(i32::from(L0_COMPACTION_FILES));
+    options.set_level_zero_slowdown_writes_trigger(i32::from(L0_SLOWDOWN_FILES));
+    options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN_BYTES as usize);
     // Pending compaction bytes alone never stop writes.
     options.set_hard_pending_compaction_bytes_limit(0);
     options.set_level_zero_stop_writes_trigger(48);
@@ -185,10 +183,10 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     options.set_paranoid_checks(true);
     options.set_write_dbid_to_manifest(true);
     options.set_periodic_compaction_seconds(7 * 24 * 3600);
-    options.set_max_background_jobs(wanted.background_jobs.max(2));
+    options.set_max_background_jobs(config.background_jobs.max(2));
     options.set_keep_log_file_num(4);
     options.set_max_log_file_size(32 * MIB);
-    options.set_compaction_filter_factory(Filters(gc));
+    options.set_compaction_filter_factory(GcFilterFactory(gc));
     // Each subcompaction has its own compaction filter, and their boundary could fall between two versions of a key.
     options.set_max_subcompactions(1);
     Ok(options)
@@ -198,7 +196,7 @@ fn options(wanted: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
 /// that limit. Connections and the Raft log need the other half.
 fn open_files() -> i32 {
     match getrlimit(Resource::Nofile).current {
-        Some(allowed) if allowed < MANY_FILES => i32::try_from(allowed / 2).unwrap_or(-1),
+        Some(allowed) if allowed < AMPLE_OPEN_FILES => i32::try_from(allowed / 2).unwrap_or(-1),
         _ => -1,
     }
 }
@@ -207,9 +205,9 @@ fn open_files() -> i32 {
 ///
 /// HAZARD: the rocksdb crate passes `&mut self` to concurrent compactions, so any mutable state here must be behind a
 /// lock.
-struct Filters(Arc<GcThresholds>);
+struct GcFilterFactory(Arc<GcThresholds>);
 
-impl CompactionFilterFactory for Filters {
+impl CompactionFilterFactory for GcFilterFactory {
     type Filter = Filter;
 
     fn create(&mut self, context: CompactionFilterContext) -> Filter {
@@ -235,7 +233,7 @@ impl CompactionFilter for Filter {
 }
 
 /// Converts a RocksDB error into an [`EngineError`].
-fn failed(action: &'static str, error: &rocksdb::Error) -> EngineError {
+fn engine_error(action: &'static str, error: &rocksdb::Error) -> EngineError {
     let cause = error.to_string();
     if cause.contains("No space left") {
         EngineError::DiskFull
@@ -247,7 +245,7 @@ fn failed(action: &'static str, error: &rocksdb::Error) -> EngineError {
 }
 
 /// Returns read options for iterating over [lower, upper) across key prefixes.
-fn walk(lower: &[u8], upper: &[u8]) -> ReadOptions {
+fn range_options(lower: &[u8], upper: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(lower);
     options.set_iterate_upper_bound(upper);
@@ -256,43 +254,43 @@ fn walk(lower: &[u8], upper: &[u8]) -> ReadOptions {
 }
 
 /// Returns read options for a seek within one key prefix, which can use the bloom filters.
-fn within_prefix(upper: &[u8]) -> ReadOptions {
+fn prefix_options(upper: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(upper);
     options.set_prefix_same_as_start(true);
     options
 }
 
-fn first_of(found: &mut DBRawIterator<'_>, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+fn seek_first(found: &mut DBRawIterator<'_>, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
     found.seek(seek);
-    found.status().map_err(|error| failed("read a version", &error))?;
+    found.status().map_err(|error| engine_error("read a version", &error))?;
     Ok(found.item().map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))))
 }
 
 impl Reader for RocksEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let found = self.db.get(key).map_err(|error| failed("read a key", &error))?;
+        let found = self.db.get(key).map_err(|error| engine_error("read a key", &error))?;
         Ok(found.map(Bytes::from))
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(walk(lower, upper)), _stopwatch: None })
+        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(range_options(lower, upper)), _stopwatch: None })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        first_of(&mut self.db.raw_iterator_opt(within_prefix(upper)), seek)
+        seek_first(&mut self.db.raw_iterator_opt(prefix_options(upper)), seek)
     }
 }
 
 impl Engine for RocksEngine {
     fn snapshot(&self) -> Box<dyn Reader + Send> {
-        let held = self.gc.view();
-        Box::new(RocksSnapshot(SnapshotCell::new(Arc::clone(&self.db), |db| db.snapshot()), held))
+        let guard = self.gc.register_snapshot();
+        Box::new(RocksSnapshot(SnapshotCell::new(Arc::clone(&self.db), |db| db.snapshot()), guard))
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
-        let room = batch.bytes + CHANGE_BYTES * (batch.changes.len() + 1);
-        let mut changes = RocksBatch::with_capacity_bytes(room);
+        let capacity = batch.bytes + CHANGE_OVERHEAD_BYTES * (batch.changes.len() + 1);
+        let mut changes = RocksBatch::with_capacity_bytes(capacity);
         for change in &batch.changes {
             match change {
                 Change::Put(key, value) => changes.put(key, value),
@@ -303,19 +301,19 @@ impl Engine for RocksEngine {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(changes, &options).map_err(|error| failed("write a batch", &error))
+        self.db.write_opt(changes, &options).map_err(|error| engine_error("write a batch", &error))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
         let mut options = FlushOptions::default();
         options.set_wait(true);
-        self.db.flush_opt(&options).map_err(|error| failed("flush", &error))
+        self.db.flush_opt(&options).map_err(|error| engine_error("flush the memtables", &error))
     }
 
     fn get_flushed(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let mut options = ReadOptions::default();
         options.set_read_tier(ReadTier::Persisted);
-        let found = self.db.get_opt(key, &options).map_err(|error| failed("read a flushed key", &error))?;
+        let found = self.db.get_opt(key, &options).map_err(|error| engine_error("read a flushed key", &error))?;
         Ok(found.map(Bytes::from))
     }
 
@@ -349,7 +347,7 @@ impl Engine for RocksEngine {
             let writer = SstFileWriter::create(options);
             writer.open(self.path(name)).map(|()| writer)
         });
-        Ok(Box::new(RocksSst(writer.map_err(|error| failed("begin a sorted file", &error))?)))
+        Ok(Box::new(RocksSst(writer.map_err(|error| engine_error("create an SST", &error))?)))
     }
 
     fn ingest(&self, names: &[String]) -> Result<(), EngineError> {
@@ -361,11 +359,11 @@ impl Engine for RocksEngine {
         options.set_allow_blocking_flush(true);
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
         let ingested = self.db.ingest_external_file_opts(&options, paths);
-        ingested.map_err(|error| failed("ingest sorted files", &error))
+        ingested.map_err(|error| engine_error("ingest SSTs", &error))
     }
 
     fn discard_ssts(&self, prefix: &str) -> Result<(), EngineError> {
-        let io = |error: std::io::Error| EngineError::Io { action: "delete sorted files", cause: error.to_string() };
+        let io = |error: std::io::Error| EngineError::Io { action: "delete SSTs", cause: error.to_string() };
         for entry in std::fs::read_dir(&self.files).map_err(io)? {
             let entry = entry.map_err(io)?;
             if entry.file_name().to_string_lossy().starts_with(prefix) {
@@ -376,20 +374,23 @@ impl Engine for RocksEngine {
     }
 
     fn backlog(&self) -> u8 {
-        let share = |has: u64, slow: u64| has.saturating_mul(100) / slow;
-        let files = share(self.new_files(), FILES_SLOW.into());
-        let memtables = share(self.property("rocksdb.num-immutable-mem-table"), u64::from(MEMTABLES_MAX) - 1);
-        let bytes = share(self.property("rocksdb.estimate-pending-compaction-bytes"), COMPACTION_SLOW);
+        let percent = |value: u64, limit: u64| value.saturating_mul(100) / limit;
+        let files = percent(self.l0_files(), L0_SLOWDOWN_FILES.into());
+        let memtables = percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(MEMTABLES_MAX) - 1);
+        let bytes =
+            percent(self.property("rocksdb.estimate-pending-compaction-bytes"), PENDING_COMPACTION_SLOWDOWN_BYTES);
         u8::try_from(files.max(memtables).max(bytes)).unwrap_or(u8::MAX)
     }
 
-    fn at_leisure(&self, leisure: bool) -> Result<(), EngineError> {
-        let merge = leisure && self.new_files() >= FILES_MERGED_AT_LEISURE.into();
-        if self.merges_soon.swap(merge, Ordering::Relaxed) == merge {
+    fn set_low_write_load(&self, low: bool) -> Result<(), EngineError> {
+        let early = low && self.l0_files() >= L0_COMPACTION_FILES_LOW_LOAD.into();
+        if self.compacts_early.swap(early, Ordering::Relaxed) == early {
             return Ok(());
         }
-        let files = if merge { FILES_MERGED_AT_LEISURE } else { FILES_MERGED }.to_string();
-        self.db.set_options(&[(MERGES_AT, &files)]).map_err(|error| failed("set when files are merged", &error))
+        let files = if early { L0_COMPACTION_FILES_LOW_LOAD } else { L0_COMPACTION_FILES }.to_string();
+        self.db
+            .set_options(&[(L0_TRIGGER_OPTION, &files)])
+            .map_err(|error| engine_error("set the L0 compaction trigger", &error))
     }
 
     fn used_bytes(&self) -> u64 {
@@ -418,14 +419,14 @@ impl SstBuilder for RocksSst {
     fn add(&mut self, pairs: &[(Vec<u8>, Bytes)]) -> Result<(), EngineError> {
         let added =
             self.0.with_dependent_mut(|_, writer| pairs.iter().try_for_each(|(key, value)| writer.put(key, value)));
-        added.map_err(|error| failed("build a sorted file", &error))
+        added.map_err(|error| engine_error("write an SST", &error))
     }
 
     fn finish(mut self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
         // The range deletion has the same sequence number as the file's keys, so it hides only older data.
         let finished =
             self.0.with_dependent_mut(|_, writer| writer.delete_range(start, end).and_then(|()| writer.finish()));
-        finished.map_err(|error| failed("build a sorted file", &error))
+        finished.map_err(|error| engine_error("write an SST", &error))
     }
 }
 
@@ -438,23 +439,23 @@ self_cell!(
 );
 
 /// An engine snapshot. It keeps the database open and delays GC thresholds that are published after it was taken.
-struct RocksSnapshot(SnapshotCell, #[allow(dead_code, reason = "held, not read")] ViewGuard);
+struct RocksSnapshot(SnapshotCell, #[allow(dead_code, reason = "the guard only needs to be kept alive")] SnapshotGuard);
 
 impl Reader for RocksSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let found = self.0.with_dependent(|_, snapshot| snapshot.get(key));
-        Ok(found.map_err(|error| failed("read a key", &error))?.map(Bytes::from))
+        Ok(found.map_err(|error| engine_error("read a key", &error))?.map(Bytes::from))
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        let options = walk(lower, upper);
+        let options = range_options(lower, upper);
         self.0.with_dependent(|_, snapshot| -> Box<dyn Cursor + 'a> {
             Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options), _stopwatch: None })
         })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        self.0.with_dependent(|_, snapshot| first_of(&mut snapshot.raw_iterator_opt(within_prefix(upper)), seek))
+        self.0.with_dependent(|_, snapshot| seek_first(&mut snapshot.raw_iterator_opt(prefix_options(upper)), seek))
     }
 }
 
@@ -468,11 +469,11 @@ struct RocksCursor<'a> {
 impl RocksCursor<'_> {
     /// Returns whether the iterator is on a key. An iterator also becomes invalid when it hits a corrupt block, and
     /// only its status distinguishes that from the end of the data.
-    fn stands(&self) -> Result<bool, EngineError> {
+    fn is_valid(&self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             return Ok(true);
         }
-        self.iterator.status().map_err(|error| failed("walk over keys", &error))?;
+        self.iterator.status().map_err(|error| engine_error("iterate over keys", &error))?;
         Ok(false)
     }
 }
@@ -480,7 +481,7 @@ impl RocksCursor<'_> {
 impl Cursor for RocksCursor<'_> {
     fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError> {
         self.iterator.seek(key);
-        self.stands()
+        self.is_valid()
     }
 
     fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
@@ -489,21 +490,21 @@ impl Cursor for RocksCursor<'_> {
         if self.iterator.valid() && self.iterator.key() == Some(key) {
             self.iterator.prev();
         }
-        self.stands()
+        self.is_valid()
     }
 
     fn next(&mut self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             self.iterator.next();
         }
-        self.stands()
+        self.is_valid()
     }
 
     fn prev(&mut self) -> Result<bool, EngineError> {
         if self.iterator.valid() {
             self.iterator.prev();
         }
-        self.stands()
+        self.is_valid()
     }
 
     fn key(&self) -> &[u8] {

@@ -11,17 +11,17 @@ use std::io;
 ///
 /// # Errors
 /// Fails if the system does not permit the change. A failure affects only performance.
-pub fn take_turns() -> io::Result<()> {
+pub fn use_batch_policy() -> io::Result<()> {
     change(libc::SCHED_OTHER, libc::SCHED_BATCH)
 }
 
 /// Switches the calling thread from `SCHED_BATCH` back to the default policy. Meant for latency-critical threads.
-pub(crate) fn interrupt_others() -> io::Result<()> {
+pub(crate) fn use_normal_policy() -> io::Result<()> {
     change(libc::SCHED_BATCH, libc::SCHED_OTHER)
 }
 
 /// Sets the calling thread's policy to `to` if it is currently `from`.
-#[expect(unsafe_code, reason = "rustix has no such calls yet")]
+#[expect(unsafe_code, reason = "rustix does not wrap sched_setscheduler")]
 fn change(from: libc::c_int, to: libc::c_int) -> io::Result<()> {
     let normal = libc::sched_param { sched_priority: 0 };
     // SAFETY: pid 0 means the calling thread. `sched_setscheduler` only reads `normal` and does not retain the pointer.
@@ -36,18 +36,18 @@ mod tests {
 
     /// Returns the calling thread's scheduling policy.
     fn policy() -> libc::c_int {
-        let stat = std::fs::read_to_string("/proc/thread-self/stat").unwrap();
-        let (_, behind) = stat.rsplit_once(')').unwrap();
-        behind.split_whitespace().nth(38).unwrap().parse().unwrap()
+        let thread_id = rustix::thread::gettid().as_raw_nonzero().get();
+        let thread = procfs::process::Process::myself().unwrap().task_from_tid(thread_id).unwrap();
+        thread.stat().unwrap().policy.unwrap().try_into().unwrap()
     }
 
     #[test]
-    fn threads_inherit_it_and_one_can_leave_it() {
+    fn child_thread_inherits_batch_policy_and_can_opt_out() {
         let started = std::thread::spawn(|| {
-            take_turns().unwrap();
+            use_batch_policy().unwrap();
             let child = std::thread::spawn(|| {
                 let inherited = policy();
-                interrupt_others().unwrap();
+                use_normal_policy().unwrap();
                 (inherited, policy())
             });
             (policy(), child.join().unwrap())

@@ -17,7 +17,7 @@ pub struct Applied {
     /// below it.
     pub closed: Timestamp,
     /// Running checksum of all applied commands.
-    pub sum: u64,
+    pub checksum: u64,
     /// Whether this state was installed by a Raft snapshot, whose log reset may not be durable yet. Consistency checks
     /// ignore this flag.
     pub via_snapshot: bool,
@@ -28,7 +28,7 @@ impl Applied {
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = RecordWriter::with_capacity(VERSION, APPLIED_BYTES).u64(self.pos.index.0).u64(self.pos.term.0);
-        record.timestamp(self.closed).u64(self.sum).u8(u8::from(self.via_snapshot)).finish().into()
+        record.timestamp(self.closed).u64(self.checksum).u8(u8::from(self.via_snapshot)).finish().into()
     }
 
     /// Decodes the record.
@@ -38,7 +38,7 @@ impl Applied {
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("applied", VERSION, bytes)?;
         let pos = LogPos { index: LogIndex(record.u64()?), term: Term(record.u64()?) };
-        let state = Self { pos, closed: record.timestamp()?, sum: record.u64()?, via_snapshot: record.flag()? };
+        let state = Self { pos, closed: record.timestamp()?, checksum: record.u64()?, via_snapshot: record.flag()? };
         record.end()?;
         Ok(state)
     }
@@ -152,9 +152,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_read_back_as_written(n in any::<[u64; 4]>(), t in timestamp(), u in timestamp(), flag in any::<bool>()) {
+        fn records_round_trip(n in any::<[u64; 4]>(), t in timestamp(), u in timestamp(), flag in any::<bool>()) {
             let pos = LogPos { index: LogIndex(n[0]), term: Term(n[1]) };
-            let applied = Applied { pos, closed: t, sum: n[2], via_snapshot: flag };
+            let applied = Applied { pos, closed: t, checksum: n[2], via_snapshot: flag };
             prop_assert_eq!(Applied::decode(&applied.encode()), Ok(applied));
             let lease = LeaseState { term: Term(n[0]), replica: ReplicaId(n[1]), store: StoreId(n[2]), start: t, ended: flag, read_floor: u, seq: n[3] };
             prop_assert_eq!(LeaseState::decode(&lease.encode()), Ok(lease));
@@ -163,7 +163,7 @@ mod tests {
         }
 
         #[test]
-        fn damaged_records_are_refused_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
             if let Ok(descriptor) = RangeDescriptor::decode(&bytes) {
                 prop_assert_eq!(&descriptor.encode()[..], &bytes[..]);
             }
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_descriptor_reads_back_and_a_cut_one_is_refused() {
+    fn descriptor_round_trips_and_truncation_is_rejected() {
         let replica = |n, kind| ReplicaDescriptor { replica: ReplicaId(n), store: StoreId(n + 10), kind };
         let descriptor = RangeDescriptor {
             range: RangeId(42),

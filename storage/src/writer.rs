@@ -18,7 +18,7 @@ use crate::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore};
 use crate::scheduling;
 
 /// Capacity of each submission queue. The raftstore submits once per iteration, so only a stalled disk fills it.
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Target size of a batch in bytes. Batches are limited because reading one entry later reads its whole block.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -37,7 +37,7 @@ pub enum SubmitError {
     #[error("the log writer's queue is full")]
     Full,
     /// The writer has stopped, after a fatal error or a shutdown.
-    #[error("the log writer has ended")]
+    #[error("the log writer has stopped")]
     Ended,
 }
 
@@ -58,7 +58,7 @@ const RAISED_NICE: i32 = -15;
 /// Receives notifications about each batch. All methods are called on the writer thread.
 pub trait LogObserver: Send + 'static {
     /// Called before a batch is written.
-    fn begins(&mut self, _started: Instant) {}
+    fn write_started(&mut self, _started: Instant) {}
     /// Called after a batch has been synced, before the callbacks of its submissions.
     fn synced(&mut self, submissions: usize, started: Instant);
     /// Called when the log can no longer be written. No further submission completes, and the process must exit.
@@ -78,14 +78,14 @@ impl LogWriter {
     /// # Errors
     /// Fails if the thread cannot be spawned.
     pub fn spawn(log: Arc<dyn LogStore>, priority: LogPriority, observer: impl LogObserver) -> std::io::Result<Self> {
-        let ((queue, submissions), (urgent, urgent_ones)) = (bounded(QUEUE), bounded(QUEUE));
+        let ((queue, submissions), (urgent, urgent_submissions)) = (bounded(QUEUE_CAPACITY), bounded(QUEUE_CAPACITY));
         let run = move || {
             // A failure here only adds some write latency.
-            let _ = scheduling::interrupt_others();
+            let _ = scheduling::use_normal_policy();
             if priority == LogPriority::Raised {
                 raise_priority();
             }
-            run(log.as_ref(), &urgent_ones, &submissions, observer);
+            run(log.as_ref(), &urgent_submissions, &submissions, observer);
         };
         let thread = std::thread::Builder::new().name("log-writer".to_owned()).spawn(run)?;
         Ok(Self { queue: Some(queue), urgent: Some(urgent), thread: Some(thread) })
@@ -133,8 +133,8 @@ fn raise_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, RAISED_NICE) {
         tracing::warn!(
             %error,
-            "the log writer runs at normal priority, so that writes wait longer on busy cores: allow it to raise its \
-             priority (CAP_SYS_NICE, or LimitNICE={RAISED_NICE} in the unit), or say --raft-log-priority normal"
+            "cannot raise the log writer's priority, so writes may be slower when CPUs are busy: grant \
+             CAP_SYS_NICE, set LimitNICE={RAISED_NICE} in the systemd unit, or pass --raft-log-priority normal"
         );
     }
 }
@@ -148,17 +148,17 @@ fn run(
     let mut left_over = None;
     while let Some(first) = left_over.take().or_else(|| wait(urgent, submissions)) {
         let (batch, done);
-        (batch, done, left_over) = gather(first, urgent, submissions);
+        (batch, done, left_over) = build_batch(first, urgent, submissions);
         let started = Instant::now();
-        observer.begins(started);
-        let told = guarded(|| log.write(&batch)).and_then(|seq| {
+        observer.write_started(started);
+        let result = catch_fatal(|| log.write(&batch)).and_then(|seq| {
             observer.synced(done.len(), started);
-            guarded(|| {
+            catch_fatal(|| {
                 done.into_iter().for_each(|done| done(seq));
                 Ok(())
             })
         });
-        if let Err(error) = told {
+        if let Err(error) = result {
             return observer.failed(error);
         }
     }
@@ -173,28 +173,29 @@ fn wait(urgent: &Receiver<Submission>, submissions: &Receiver<Submission>) -> Op
 }
 
 /// Converts a panic into a fatal error. Otherwise the thread would die silently and the store would run without a log.
-fn guarded<T>(work: impl FnOnce() -> Result<T, LogFatal>) -> Result<T, LogFatal> {
-    catch_unwind(AssertUnwindSafe(work))
-        .unwrap_or_else(|panic| Err(LogFatal::Io(format!("a bug, please report it: {}", panic_message(&*panic)))))
+fn catch_fatal<T>(work: impl FnOnce() -> Result<T, LogFatal>) -> Result<T, LogFatal> {
+    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+        Err(LogFatal::Io(format!("log writer panicked (please report this bug): {}", panic_message(&*panic))))
+    })
 }
 
 /// Extracts the message from a panic payload.
 #[must_use]
 pub fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| panic.downcast_ref().copied()).unwrap_or("it said nothing")
+    text.or_else(|| panic.downcast_ref().copied()).unwrap_or("no panic message")
 }
 
-type Done = Vec<Box<dyn FnOnce(LogSeq) + Send>>;
+type Callbacks = Vec<Box<dyn FnOnce(LogSeq) + Send>>;
 
 /// Merges `first`, all urgent submissions and queued regular submissions into one batch. Returns the batch, its
 /// callbacks, and the submission that would have exceeded `BATCH_BYTES`, if any.
-fn gather(
+fn build_batch(
     first: Submission,
     urgent: &Receiver<Submission>,
     submissions: &Receiver<Submission>,
-) -> (LogBatch, Done, Option<Submission>) {
-    let mut bytes = weight(&first.ops);
+) -> (LogBatch, Callbacks, Option<Submission>) {
+    let mut bytes = estimated_bytes(&first.ops);
     let mut batch = LogBatch { ops: first.ops };
     let mut done = vec![first.done];
     for next in urgent.try_iter() {
@@ -202,7 +203,7 @@ fn gather(
         done.push(next.done);
     }
     while let Ok(next) = submissions.try_recv() {
-        bytes += weight(&next.ops);
+        bytes += estimated_bytes(&next.ops);
         if bytes > BATCH_BYTES {
             return (batch, done, Some(next));
         }
@@ -212,7 +213,7 @@ fn gather(
     (batch, done, None)
 }
 
-fn weight(ops: &[LogOp]) -> usize {
+fn estimated_bytes(ops: &[LogOp]) -> usize {
     let of_entries = |op: &LogOp| match op {
         LogOp::Append { entries, .. } => entries.iter().map(|entry| entry.data.len() + entry.context.len() + 32).sum(),
         _ => 64,

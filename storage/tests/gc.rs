@@ -41,12 +41,12 @@ fn get(reader: &dyn Reader, n: u8, wall: u64) -> Option<String> {
 fn versions(reader: &dyn Reader, n: u8) -> String {
     let prefix = keys::version_prefix(&key(n));
     let mut cursor = reader.cursor(&prefix, &keys::prefix_end(&prefix));
-    let (mut there, mut found) = (cursor.seek(&prefix).unwrap(), Vec::new());
-    while there {
+    let (mut valid, mut found) = (cursor.seek(&prefix).unwrap(), Vec::new());
+    while valid {
         let (_, timestamp) = keys::decode_version(cursor.key()).unwrap();
         let deleted = mvcc::is_deletion(cursor.value()).unwrap();
         found.push(format!("{}{}", timestamp.wall, if deleted { "x" } else { "" }));
-        there = cursor.next().unwrap();
+        valid = cursor.next().unwrap();
     }
     found.join(" ")
 }
@@ -69,16 +69,16 @@ enum Step {
         to: u8,
     },
     /// Runs a partial compaction whose input is derived from this seed.
-    Part(u64),
-    Full,
-    View,
-    Close,
+    PartialCompaction(u64),
+    FullCompaction,
+    Snapshot,
+    CloseSnapshots,
     /// Replaces all data by ingesting an SST, like a Raft snapshot from a store that has collected different garbage.
     Reinstall {
         destroys: bool,
     },
     /// Deletes MVCC tombstones at or below the threshold, together with the versions that they hide.
-    Sweep,
+    TombstoneGc,
 }
 
 fn steps() -> impl Strategy<Value = Vec<Step>> {
@@ -88,11 +88,11 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => (0u64..20, 0..KEYS, 1..=KEYS).prop_map(|(behind, from, length)| {
             Step::Publish { behind, from, to: KEYS.min(from + length) }
         }),
-        3 => any::<u64>().prop_map(Step::Part),
-        1 => Just(Step::Full),
-        1 => Just(Step::View),
-        1 => Just(Step::Close),
-        1 => Just(Step::Sweep),
+        3 => any::<u64>().prop_map(Step::PartialCompaction),
+        1 => Just(Step::FullCompaction),
+        1 => Just(Step::Snapshot),
+        1 => Just(Step::CloseSnapshots),
+        1 => Just(Step::TombstoneGc),
         1 => any::<bool>().prop_map(|destroys| Step::Reinstall { destroys }),
     ];
     prop::collection::vec(step, 1..120)
@@ -113,11 +113,11 @@ impl Model {
     }
 
     /// Asserts that every read above its key's threshold returns the same result as the model.
-    fn compare(&self, reader: &dyn Reader, thresholds: &BTreeMap<u8, u64>, upto: u64, what: &str) {
+    fn compare(&self, reader: &dyn Reader, thresholds: &BTreeMap<u8, u64>, upto: u64, context: &str) {
         for n in 0..KEYS {
             let from = thresholds.get(&n).copied().unwrap_or_default();
             for wall in from + 1..=upto {
-                assert_eq!(get(reader, n, wall), self.get(n, wall), "{what}: key {n} at {wall}, threshold {from}");
+                assert_eq!(get(reader, n, wall), self.get(n, wall), "{context}: key {n} at {wall}, threshold {from}");
             }
         }
         let from = thresholds.values().copied().max().unwrap_or_default();
@@ -125,13 +125,13 @@ impl Model {
             let bounds = ScanBounds { reverse, rows_max: 0, bytes_max: u64::MAX };
             let found = mvcc::scan(reader, &KeySpan::ALL, ReadWindow::exactly(at(wall)), bounds).unwrap();
             let expected = (0..KEYS).filter(|n| self.get(*n, wall).is_some()).count();
-            assert_eq!(found.rows.len(), expected, "{what}: a scan at {wall}");
+            assert_eq!(found.rows.len(), expected, "{context}: a scan at {wall}");
         }
     }
 }
 
 /// Performs the raftstore's tombstone GC (`range/src/raftstore/tombstone_gc.rs`) in a single batch.
-fn sweep(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
+fn tombstone_gc(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
     let mut batch = WriteBatch::default();
     for (n, threshold) in thresholds {
         let newest = mvcc::newest_at(engine, &key(*n), at(*threshold)).unwrap();
@@ -140,10 +140,10 @@ fn sweep(engine: &dyn Engine, thresholds: &BTreeMap<u8, u64>) {
         }
         let prefix = keys::version_prefix(&key(*n));
         let mut cursor = engine.cursor(&prefix, &keys::prefix_end(&prefix));
-        let mut there = cursor.seek(&keys::version(&key(*n), at(*threshold))).unwrap();
-        while there {
+        let mut valid = cursor.seek(&keys::version(&key(*n), at(*threshold))).unwrap();
+        while valid {
             batch.delete(cursor.key().to_vec());
-            there = cursor.next().unwrap();
+            valid = cursor.next().unwrap();
         }
     }
     engine.write(&batch).unwrap();
@@ -155,10 +155,10 @@ fn reinstall(engines: &[&dyn Engine], from: &dyn Reader, destroys: bool) {
     let mut pairs = Vec::new();
     {
         let mut cursor = from.cursor(&start, &end);
-        let mut there = cursor.seek(&start).unwrap();
-        while there {
+        let mut valid = cursor.seek(&start).unwrap();
+        while valid {
             pairs.push((cursor.key().to_vec(), Bytes::copy_from_slice(cursor.value())));
-            there = cursor.next().unwrap();
+            valid = cursor.next().unwrap();
         }
     }
     let file = SstFile { start, end, pairs };
@@ -175,8 +175,8 @@ fn reinstall(engines: &[&dyn Engine], from: &dyn Reader, destroys: bool) {
 }
 
 /// Decides pseudo-randomly from `seed` whether a partial compaction includes `key`.
-fn takes(dice: u64, key: &[u8]) -> bool {
-    let mixed = key.iter().fold(dice, |mixed, byte| mixed.wrapping_mul(0x100_0000_01b3) ^ u64::from(*byte));
+fn includes(seed: u64, key: &[u8]) -> bool {
+    let mixed = key.iter().fold(seed, |mixed, byte| mixed.wrapping_mul(0x100_0000_01b3) ^ u64::from(*byte));
     mixed.count_ones() % 2 == 0
 }
 
@@ -184,12 +184,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
     #[test]
-    fn reads_above_the_threshold_never_notice(steps in steps()) {
+    fn gc_does_not_affect_reads_above_the_threshold(steps in steps()) {
         let dir = tempfile::tempdir().unwrap();
         let disk = RocksEngine::open(dir.path(), OPTIONS).unwrap();
         let memory = MemoryEngine::new();
         let engines = [&disk as &dyn Engine, &memory];
-        let (mut model, mut views) = (Model::default(), Vec::new());
+        let (mut model, mut snapshots) = (Model::default(), Vec::new());
         for step in steps {
             match step {
                 Step::Write { n, deletes } => {
@@ -211,29 +211,29 @@ proptest! {
                         *known = threshold.max(*known);
                     }
                 }
-                Step::Part(dice) => {
-                    memory.compact_part(&mut |key| takes(dice, key));
-                    let first = (dice % u64::from(KEYS)) as u8;
+                Step::PartialCompaction(seed) => {
+                    memory.compact_part(&mut |key| includes(seed, key));
+                    let first = (seed % u64::from(KEYS)) as u8;
                     disk.collect(&keys::version_span(&KeySpan { start: key(first), end: key(first + 2) }));
                 }
-                Step::Full => {
+                Step::FullCompaction => {
                     memory.compact_all();
                     disk.collect(&all());
                 }
-                Step::View => {
+                Step::Snapshot => {
                     let thresholds = model.thresholds.clone();
-                    views.push((engines.map(|engine| engine.snapshot()), thresholds, model.clock));
+                    snapshots.push((engines.map(|engine| engine.snapshot()), thresholds, model.clock));
                 }
-                Step::Close => views.clear(),
-                Step::Sweep => engines.iter().for_each(|engine| sweep(*engine, &model.thresholds)),
+                Step::CloseSnapshots => snapshots.clear(),
+                Step::TombstoneGc => engines.iter().for_each(|engine| tombstone_gc(*engine, &model.thresholds)),
                 Step::Reinstall { destroys } => reinstall(&engines, &memory, destroys),
             }
             for engine in engines {
                 model.compare(engine, &model.thresholds, model.clock + 1, "live");
             }
-            for (both, thresholds, clock) in &views {
-                for view in both {
-                    model.compare(view.as_ref(), thresholds, *clock, "a view");
+            for (both, thresholds, clock) in &snapshots {
+                for snapshot in both {
+                    model.compare(snapshot.as_ref(), thresholds, *clock, "snapshot");
                 }
             }
         }
@@ -241,7 +241,7 @@ proptest! {
 }
 
 #[test]
-fn a_delete_marker_outlives_partial_compactions_and_goes_with_a_full_one() {
+fn tombstone_survives_partial_compactions_but_not_a_full_one() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let memory = MemoryEngine::new();
@@ -273,7 +273,7 @@ fn a_delete_marker_outlives_partial_compactions_and_goes_with_a_full_one() {
 }
 
 #[test]
-fn what_was_overwritten_goes_and_the_newest_at_the_threshold_stays() {
+fn compaction_keeps_the_newest_version_at_the_threshold() {
     let dir = tempfile::tempdir().unwrap();
     let disk = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let memory = MemoryEngine::new();
@@ -282,15 +282,19 @@ fn what_was_overwritten_goes_and_the_newest_at_the_threshold_stays() {
         engine.flush().unwrap();
         engine.collect(&all());
         assert_eq!(versions(engine, 1), "9 8 7 6 5 4 3 2 1", "nothing was published");
-        let view = engine.snapshot();
+        let snapshot = engine.snapshot();
         engine.gc().publish(&KeySpan::ALL, at(6));
         engine.collect(&all());
-        assert_eq!(versions(view.as_ref(), 1), "9 8 7 6 5 4 3 2 1", "by a cursor that was opened later");
+        assert_eq!(
+            versions(snapshot.as_ref(), 1),
+            "9 8 7 6 5 4 3 2 1",
+            "the snapshot's cursor is opened after the compaction"
+        );
         assert_eq!(versions(engine, 1), "9 8 7 6 5 4 3 2 1");
-        drop(view);
+        drop(snapshot);
         engine.collect(&all());
         assert_eq!(versions(engine, 1), "9 8 7 6");
-        engine.gc().forget(&KeySpan::ALL);
+        engine.gc().withdraw(&KeySpan::ALL);
         engine.gc().publish(&KeySpan { start: key(2), end: Key::MAX }, at(9));
         engine.collect(&all());
         assert_eq!(versions(engine, 1), "9 8 7 6", "another span's threshold");
@@ -298,7 +302,7 @@ fn what_was_overwritten_goes_and_the_newest_at_the_threshold_stays() {
 }
 
 #[test]
-fn nothing_is_published_after_a_start() {
+fn crash_discards_published_thresholds() {
     let memory = MemoryEngine::new();
     (1..=3).for_each(|wall| write(&memory, 1, wall, Some("v")));
     memory.flush().unwrap();

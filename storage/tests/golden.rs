@@ -73,16 +73,16 @@ fn engine_content(batch: &mut WriteBatch, applied: Applied) {
     let thresholds = Thresholds { gc: Timestamp::from_wall(1_780_000_000_000_000_000), dedup_floor_ms: 1_789_999 };
     batch.put(record(RangeRecord::Thresholds), thresholds.encode());
     batch.put(record(RangeRecord::ReplicaId), encode_replica_id(ReplicaId(1)));
-    batch.put(keys::tombstone(RangeId(9)), encode_replica_id(ReplicaId(4)));
+    batch.put(keys::replica_tombstone(RangeId(9)), encode_replica_id(ReplicaId(4)));
     let id = RequestId::new(1_790_000_000_123, 42, 7);
     let at = |wall: u64| Timestamp { wall: 1_790_000_000_000_000_000 + wall, logical: 1 };
     mvcc::write(batch, &logical::user(b"a"), at(1), Some(b"old"), Some(id));
     mvcc::write(batch, &logical::user(b"a"), at(2), Some(b"new"), None);
     mvcc::write(batch, &logical::user(b"nul\0key"), at(3), None, Some(id));
-    batch.put(keys::finished(&logical::user(b"a"), id), Bytes::from_static(b"an answer"));
+    batch.put(keys::dedup_record(&logical::user(b"a"), id), Bytes::from_static(b"an answer"));
 }
 
-fn log_content(log: &EngineLog, birth: bool) {
+fn log_content(log: &EngineLog, split_origin: bool) {
     let range = RangeId(5);
     let entry = |index: u64, kind| LogEntry {
         pos: pos(index, 6),
@@ -90,10 +90,10 @@ fn log_content(log: &EngineLog, birth: bool) {
         data: Bytes::from(format!("entry {index}")),
         context: Bytes::from_static(b"context"),
     };
-    let create = |range, birth| LogOp::Create {
+    let create = |range, split_origin| LogOp::Create {
         range: RangeId(range),
         replica: ReplicaId(1),
-        birth,
+        split_origin,
         trunc: pos(10, 5),
         hard: hard(5, 0, 10),
     };
@@ -103,7 +103,7 @@ fn log_content(log: &EngineLog, birth: bool) {
     write(vec![
         LogOp::Meta { key: MetaKey::Identity, value: Bytes::from_static(b"who") },
         LogOp::Meta { key: MetaKey::Boot, value: Bytes::from_static(b"3") },
-        LogOp::Meta { key: MetaKey::Bound, value: Bytes::from_static(b"until") },
+        LogOp::Meta { key: MetaKey::HlcUpperBound, value: Bytes::from_static(b"until") },
         LogOp::Meta { key: MetaKey::Support(StoreId(2)), value: Bytes::from_static(b"row") },
         create(5, None),
     ]);
@@ -112,24 +112,24 @@ fn log_content(log: &EngineLog, birth: bool) {
         LogOp::Hard { range, hard: hard(6, 1, 12) },
     ]);
     let (term, leader) = (Term(6), ReplicaId(2));
-    let promise = LeadSupport { term, leader_replica: leader, leader_store: StoreId(2), epoch: 1 << 32 | 5 };
-    write(vec![LogOp::LeadSupport { range, promise: Some(promise) }]);
-    if birth {
-        let birth = SplitOrigin { parent: range, parent_replica: ReplicaId(1), at: LogIndex(13) };
-        write(vec![create(7, Some(birth)), LogOp::Hard { range: RangeId(7), hard: hard(6, 1, 10) }]);
+    let lead_support = LeadSupport { term, leader_replica: leader, leader_store: StoreId(2), epoch: 1 << 32 | 5 };
+    write(vec![LogOp::LeadSupport { range, lead_support: Some(lead_support) }]);
+    if split_origin {
+        let split_origin = SplitOrigin { parent: range, parent_replica: ReplicaId(1), at: LogIndex(13) };
+        write(vec![create(7, Some(split_origin)), LogOp::Hard { range: RangeId(7), hard: hard(6, 1, 10) }]);
     }
 }
 
 /// Opens the store in `dir` and dumps its contents as text.
-fn tell(dir: &Path) -> String {
-    let mut told = String::new();
+fn dump(dir: &Path) -> String {
+    let mut text = String::new();
     let engine = RocksEngine::open(&dir.join("kv"), OPTIONS).unwrap();
     let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let mut cursor = engine.cursor(&[], &[0xff]);
-    let mut there = cursor.seek(&[]).unwrap();
-    while there {
-        writeln!(told, "kv {} = {}", hex(cursor.key()), hex(cursor.value())).unwrap();
-        there = cursor.next().unwrap();
+    let mut valid = cursor.seek(&[]).unwrap();
+    while valid {
+        writeln!(text, "kv {} = {}", hex(cursor.key()), hex(cursor.value())).unwrap();
+        valid = cursor.next().unwrap();
     }
     let range_record = |record| engine.get(&keys::range_record(RangeId(5), record)).unwrap().unwrap();
     let applied = Applied::decode(&range_record(RangeRecord::Applied)).unwrap();
@@ -137,39 +137,43 @@ fn tell(dir: &Path) -> String {
     let thresholds = Thresholds::decode(&range_record(RangeRecord::Thresholds)).unwrap();
     let descriptor = RangeDescriptor::decode(&range_record(RangeRecord::Descriptor)).unwrap();
     writeln!(
-        told,
+        text,
         "applied {} {} sum {} via snapshot {}",
-        applied.pos.index, applied.pos.term, applied.sum, applied.via_snapshot
+        applied.pos.index, applied.pos.term, applied.checksum, applied.via_snapshot
     )
     .unwrap();
-    writeln!(told, "lease {} start {} ended {} floor {}", lease.term, lease.start, lease.ended, lease.read_floor)
+    writeln!(text, "lease {} start {} ended {} floor {}", lease.term, lease.start, lease.ended, lease.read_floor)
         .unwrap();
-    writeln!(told, "gc {} floor {}", thresholds.gc, thresholds.dedup_floor_ms).unwrap();
-    writeln!(told, "descriptor {} {} {} replicas", descriptor.range, descriptor.span, descriptor.replicas.len())
+    writeln!(text, "gc {} floor {}", thresholds.gc, thresholds.dedup_floor_ms).unwrap();
+    writeln!(text, "descriptor {} {} {} replicas", descriptor.range, descriptor.span, descriptor.replicas.len())
         .unwrap();
     let newest = mvcc::newest(&engine, &logical::user(b"a")).unwrap().unwrap();
-    writeln!(told, "newest of a: {:?} at {}", newest.value.unwrap(), newest.timestamp).unwrap();
+    writeln!(text, "newest of a: {:?} at {}", newest.value.unwrap(), newest.timestamp).unwrap();
 
     let (log, tail) = EngineLog::open(&dir.join("log"), STORE).unwrap();
-    writeln!(told, "log {} batches, tail whole {}", log.seq().0, tail == Tail::Whole).unwrap();
+    writeln!(text, "log {} batches, tail whole {}", log.seq().0, tail == Tail::Intact).unwrap();
     for (range, head) in log.heads() {
-        let birth = head.birth.map(|birth| format!("{} {} {}", birth.parent, birth.parent_replica, birth.at));
-        let promise = head.promise.map(|p| format!("{} {} {} {}", p.term, p.leader_replica, p.leader_store, p.epoch));
+        let split_origin = head
+            .split_origin
+            .map(|split_origin| format!("{} {} {}", split_origin.parent, split_origin.parent_replica, split_origin.at));
+        let lead_support =
+            head.lead_support.map(|p| format!("{} {} {} {}", p.term, p.leader_replica, p.leader_store, p.epoch));
         writeln!(
-            told,
-            "head {range} {} from {} to {} hard {} {} {} birth {birth:?} promise {promise:?}",
+            text,
+            "head {range} {} from {} to {} hard {} {} {} birth {split_origin:?} promise {lead_support:?}",
             head.replica, head.trunc.index, head.last.index, head.hard.term, head.hard.vote, head.hard.commit
         )
         .unwrap();
         let entries = log.entries(range, head.trunc.index.next(), head.last.index.next(), usize::MAX).unwrap();
         for entry in entries {
-            writeln!(told, "  {} {} kind {} {:?}", entry.pos.index, entry.pos.term, entry.kind, entry.data).unwrap();
+            writeln!(text, "  {} {} kind {} {:?}", entry.pos.index, entry.pos.term, entry.kind, entry.data).unwrap();
         }
     }
     for (key, value) in log.metas() {
-        writeln!(told, "meta {key:?} = {value:?}").unwrap();
+        let label = if key == MetaKey::HlcUpperBound { "Bound".to_owned() } else { format!("{key:?}") };
+        writeln!(text, "meta {label} = {value:?}").unwrap();
     }
-    told
+    text
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -186,14 +190,14 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn stores_of_former_versions_are_read() {
+fn stores_of_earlier_versions_can_be_opened() {
     let mut read = 0;
     for version in fs::read_dir(golden("")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()) {
         for case in fs::read_dir(&version).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir()) {
             let dir = tempfile::tempdir().unwrap();
             copy(&case, dir.path());
             let expected = fs::read_to_string(case.with_extension("txt")).unwrap();
-            assert_eq!(tell(dir.path()), expected, "{}", case.display());
+            assert_eq!(dump(dir.path()), expected, "{}", case.display());
             read += 1;
         }
     }
@@ -204,7 +208,7 @@ fn stores_of_former_versions_are_read() {
 #[ignore = "writes the stores of a new version"]
 fn write_golden() {
     let version = golden(VERSION);
-    assert!(!version.exists(), "{} is there: former stores are never changed", version.display());
+    assert!(!version.exists(), "{} already exists: golden stores must never be overwritten", version.display());
     for case in CASES {
         let dir = version.join(case);
         fs::create_dir_all(&dir).unwrap();
@@ -213,7 +217,7 @@ fn write_golden() {
         // While a snapshot is being applied, the applied state is ahead of the log, which has not been reset yet.
         let at = if via_snapshot { pos(40, 6) } else { pos(12, 6) };
         let mut batch = WriteBatch::default();
-        let applied = Applied { pos: at, closed: Timestamp::ZERO, sum: 77, via_snapshot };
+        let applied = Applied { pos: at, closed: Timestamp::ZERO, checksum: 77, via_snapshot };
         engine_content(&mut batch, applied);
         engine.write(&batch).unwrap();
         flush_mark::put(&engine, 3, 9).unwrap();
@@ -233,15 +237,15 @@ fn write_golden() {
             bytes.extend_from_slice(b"\0\0\0\0\0\0\x40\x01half of a ba");
             fs::write(newest, bytes).unwrap();
         }
-        for litter in fs::read_dir(dir.join("kv")).unwrap().map(|entry| entry.unwrap().path()) {
-            let name = litter.file_name().unwrap().to_string_lossy().into_owned();
+        for file in fs::read_dir(dir.join("kv")).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = file.file_name().unwrap().to_string_lossy().into_owned();
             if name.starts_with("LOG") || name == "LOCK" || name.starts_with("OPTIONS") {
-                fs::remove_file(litter).unwrap();
+                fs::remove_file(file).unwrap();
             }
         }
-        let told = dir.with_extension("txt");
+        let text = dir.with_extension("txt");
         let scratch = tempfile::tempdir().unwrap();
         copy(&dir, scratch.path());
-        fs::write(told, tell(scratch.path())).unwrap();
+        fs::write(text, dump(scratch.path())).unwrap();
     }
 }

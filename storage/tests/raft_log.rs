@@ -21,7 +21,7 @@ const STORE: StoreUuid = StoreUuid([7; 16]);
 
 fn open(dir: &Path) -> EngineLog {
     let (log, tail) = EngineLog::open(dir, STORE).unwrap();
-    assert_eq!(tail, Tail::Whole);
+    assert_eq!(tail, Tail::Intact);
     log
 }
 
@@ -44,7 +44,7 @@ fn hard(term: u64, commit: u64) -> HardState {
 
 fn create(range: u64) -> LogOp {
     let trunc = pos(10, 5);
-    LogOp::Create { range: RangeId(range), replica: ReplicaId(range), birth: None, trunc, hard: hard(5, 10) }
+    LogOp::Create { range: RangeId(range), replica: ReplicaId(range), split_origin: None, trunc, hard: hard(5, 10) }
 }
 
 fn batch(ops: Vec<LogOp>) -> LogBatch {
@@ -74,7 +74,7 @@ fn written(dir: &Path, batches: u64) -> Vec<usize> {
 }
 
 #[test]
-fn a_synced_tail_that_is_gone_is_noticed() {
+fn lost_synced_tail_is_detected() {
     let dir = tempfile::tempdir().unwrap();
     let ends = written(dir.path(), 5);
     let file = newest_file(dir.path());
@@ -88,7 +88,7 @@ fn a_synced_tail_that_is_gone_is_noticed() {
 }
 
 #[test]
-fn a_write_that_was_cut_off_is_not_there_whichever_sector_it_lacks() {
+fn torn_write_is_discarded_whichever_sector_is_missing() {
     const SECTOR: usize = 512;
     let dir = tempfile::tempdir().unwrap();
     let before = *written(dir.path(), 3).last().unwrap();
@@ -111,7 +111,7 @@ fn a_write_that_was_cut_off_is_not_there_whichever_sector_it_lacks() {
 }
 
 #[test]
-fn a_file_missing_between_others_is_refused() {
+fn gap_in_log_files_fails_open() {
     let dir = tempfile::tempdir().unwrap();
     written(dir.path(), 1);
     let file = newest_file(dir.path());
@@ -120,7 +120,7 @@ fn a_file_missing_between_others_is_refused() {
 }
 
 #[test]
-fn an_entry_that_is_damaged_is_reported_not_returned() {
+fn corrupt_entry_is_reported_as_an_error() {
     let dir = tempfile::tempdir().unwrap();
     written(dir.path(), 3);
     let file = newest_file(dir.path());
@@ -129,27 +129,27 @@ fn an_entry_that_is_damaged_is_reported_not_returned() {
     bytes[at] ^= 1;
     fs::write(&file, bytes).unwrap();
     let (log, tail) = EngineLog::open(dir.path(), STORE).unwrap();
-    assert_eq!(tail, Tail::Whole);
+    assert_eq!(tail, Tail::Intact);
     let read = log.entries(RangeId(1), LogIndex(11), LogIndex(12), usize::MAX);
     assert!(matches!(read, Err(ReadLogError::Damaged(_))), "{read:?}");
 }
 
 #[test]
-fn an_append_that_would_leave_a_gap_is_refused() {
+fn append_that_leaves_a_gap_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let logs: [Box<dyn LogStore>; 2] = [Box::new(open(dir.path())), Box::new(MemoryLog::new())];
     for log in logs {
         log.write(&batch(vec![create(1)])).unwrap();
         let gap = batch(vec![LogOp::Append { range: RangeId(1), entries: vec![entry(13, 5, b"")] }]);
         assert!(log.write(&gap).is_err());
-        let nowhere = batch(vec![LogOp::Hard { range: RangeId(2), hard: hard(5, 10) }]);
-        assert!(log.write(&nowhere).is_err());
+        let unknown_range = batch(vec![LogOp::Hard { range: RangeId(2), hard: hard(5, 10) }]);
+        assert!(log.write(&unknown_range).is_err());
     }
 }
 
 /// A log store whose writes block until the test releases them.
 #[derive(Default)]
-struct Gate {
+struct BlockingLog {
     log: MemoryLog,
     open: Mutex<bool>,
     opened: Condvar,
@@ -158,19 +158,19 @@ struct Gate {
     batches: Mutex<Vec<usize>>,
 }
 
-impl Gate {
+impl BlockingLog {
     fn wait_until_writing(&self) {
         let waiting = self.waiting.lock().unwrap();
         drop(self.entered.wait_while(waiting, |waiting| *waiting == 0).unwrap());
     }
 
-    fn let_through(&self) {
+    fn release(&self) {
         *self.open.lock().unwrap() = true;
         self.opened.notify_all();
     }
 }
 
-impl LogStore for Gate {
+impl LogStore for BlockingLog {
     fn write(&self, batch: &LogBatch) -> Result<LogSeq, LogFatal> {
         *self.waiting.lock().unwrap() += 1;
         self.entered.notify_all();
@@ -210,9 +210,9 @@ impl LogStore for Gate {
 }
 
 #[derive(Clone, Default)]
-struct Heard(Arc<Mutex<Vec<String>>>);
+struct Recorder(Arc<Mutex<Vec<String>>>);
 
-impl LogObserver for Heard {
+impl LogObserver for Recorder {
     fn synced(&mut self, submissions: usize, _: Instant) {
         self.0.lock().unwrap().push(format!("synced {submissions}"));
     }
@@ -228,56 +228,57 @@ fn submission(op: LogOp, done: &Arc<Mutex<Vec<LogSeq>>>) -> Submission {
 }
 
 #[test]
-fn what_waits_during_a_sync_is_written_in_one_batch() {
-    let (gate, heard, done) = (Arc::new(Gate::default()), Heard::default(), Arc::default());
-    let writer = LogWriter::spawn(Arc::clone(&gate) as Arc<dyn LogStore>, LogPriority::Raised, heard.clone()).unwrap();
+fn submissions_during_a_sync_share_one_batch() {
+    let (blocking, recorder, done) = (Arc::new(BlockingLog::default()), Recorder::default(), Arc::default());
+    let writer =
+        LogWriter::spawn(Arc::clone(&blocking) as Arc<dyn LogStore>, LogPriority::Raised, recorder.clone()).unwrap();
     writer.submit(submission(create(1), &done)).unwrap();
-    gate.wait_until_writing();
+    blocking.wait_until_writing();
     for range in 2..6 {
         writer.submit(submission(create(range), &done)).unwrap();
     }
-    assert!(done.lock().unwrap().is_empty(), "nothing is told before it is durable");
-    gate.let_through();
+    assert!(done.lock().unwrap().is_empty(), "no callback runs before the sync");
+    blocking.release();
     drop(writer);
-    assert_eq!(*gate.batches.lock().unwrap(), [1, 4]);
+    assert_eq!(*blocking.batches.lock().unwrap(), [1, 4]);
     assert_eq!(*done.lock().unwrap(), [1, 2, 2, 2, 2].map(LogSeq));
-    assert_eq!(*heard.0.lock().unwrap(), ["synced 1", "synced 4"]);
+    assert_eq!(*recorder.0.lock().unwrap(), ["synced 1", "synced 4"]);
 }
 
 #[test]
-fn what_is_urgent_is_durable_with_the_next_batch_however_much_waits() {
-    let (gate, done, urgent) = (Arc::new(Gate::default()), Arc::default(), Arc::default());
-    let log = Arc::clone(&gate) as Arc<dyn LogStore>;
-    let writer = LogWriter::spawn(log, LogPriority::Normal, Heard::default()).unwrap();
+fn urgent_submission_joins_the_next_batch() {
+    let (blocking, done, urgent) = (Arc::new(BlockingLog::default()), Arc::default(), Arc::default());
+    let log = Arc::clone(&blocking) as Arc<dyn LogStore>;
+    let writer = LogWriter::spawn(log, LogPriority::Normal, Recorder::default()).unwrap();
     writer.submit(submission(create(1), &done)).unwrap();
-    gate.wait_until_writing();
+    blocking.wait_until_writing();
     for index in 11..111 {
         let entries = vec![entry(index, 5, &[0; 200 << 10])];
         writer.submit(submission(LogOp::Append { range: RangeId(1), entries }, &done)).unwrap();
     }
-    let bound = LogOp::Meta { key: MetaKey::Bound, value: Bytes::new() };
+    let bound = LogOp::Meta { key: MetaKey::HlcUpperBound, value: Bytes::new() };
     writer.submit_urgent(submission(bound, &urgent)).unwrap();
-    gate.let_through();
+    blocking.release();
     drop(writer);
     assert_eq!(*urgent.lock().unwrap(), [LogSeq(2)]);
     assert_eq!(done.lock().unwrap().len(), 101);
 }
 
 #[test]
-fn who_panics_when_it_is_told_fails_the_writer_instead_of_ending_it_without_a_word() {
-    let (log, heard) = (Arc::new(MemoryLog::new()), Heard::default());
-    let writer = LogWriter::spawn(log, LogPriority::Normal, heard.clone()).unwrap();
+fn panic_in_a_callback_is_reported_as_a_failure() {
+    let (log, recorder) = (Arc::new(MemoryLog::new()), Recorder::default());
+    let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
     writer.submit(Submission { ops: vec![create(1)], done: Box::new(|_| panic!("on purpose")) }).unwrap();
     drop(writer);
-    assert!(heard.0.lock().unwrap()[1].contains("on purpose"));
+    assert!(recorder.0.lock().unwrap()[1].contains("on purpose"));
 }
 
 #[test]
-fn after_a_failed_write_nothing_is_told_durable() {
-    let (log, heard, done) = (Arc::new(MemoryLog::new()), Heard::default(), Arc::default());
-    let writer = LogWriter::spawn(log, LogPriority::Normal, heard.clone()).unwrap();
-    writer.submit(submission(LogOp::DropBirth { range: RangeId(1) }, &done)).unwrap();
+fn failed_write_runs_no_callbacks() {
+    let (log, recorder, done) = (Arc::new(MemoryLog::new()), Recorder::default(), Arc::default());
+    let writer = LogWriter::spawn(log, LogPriority::Normal, recorder.clone()).unwrap();
+    writer.submit(submission(LogOp::ClearSplitOrigin { range: RangeId(1) }, &done)).unwrap();
     drop(writer);
     assert!(done.lock().unwrap().is_empty());
-    assert_eq!(heard.0.lock().unwrap().len(), 1);
+    assert_eq!(recorder.0.lock().unwrap().len(), 1);
 }

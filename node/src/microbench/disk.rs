@@ -91,7 +91,7 @@ impl Log {
         let create = |range| LogOp::Create {
             range: RangeId(range),
             replica: ReplicaId(1),
-            birth: None,
+            split_origin: None,
             trunc: LogPos::default(),
             hard: HardState::default(),
         };

@@ -94,17 +94,17 @@ impl Default for OnFailure {
             // Nothing that goes wrong with the message may keep the process alive, nor may whoever does not read it.
             let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
                 std::thread::sleep(MESSAGE_TIME);
-                exit::at_once(code)
+                exit::immediately(code)
             });
             if watchdog.is_err() {
-                exit::at_once(code);
+                exit::immediately(code);
             }
             let _ = catch_unwind(AssertUnwindSafe(|| {
                 tracing::error!(%failure, "the store stops");
                 // Whoever keeps no log, or only a part of it, has to hear of this, too.
                 let _ = writeln!(std::io::stderr(), "error: the store stops: {failure}");
             }));
-            exit::at_once(code)
+            exit::immediately(code)
         })
     }
 }

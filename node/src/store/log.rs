@@ -35,7 +35,7 @@ pub(crate) struct Observer {
 }
 
 impl LogObserver for Observer {
-    fn begins(&mut self, started: Instant) {
+    fn write_started(&mut self, started: Instant) {
         *lock(&self.writing.0) = Some(started);
     }
 
@@ -83,7 +83,7 @@ mod tests {
             Err(self.0.clone())
         }
         fn entries(&self, _: RangeId, from: LogIndex, _: LogIndex, _: usize) -> Result<Vec<LogEntry>, ReadLogError> {
-            Err(ReadLogError::Gone(from))
+            Err(ReadLogError::Truncated(from))
         }
         fn heads(&self) -> Vec<(RangeId, LogHead)> {
             Vec::new()

@@ -136,7 +136,7 @@ impl Store {
             hashes,
             on_failure: on_failure.clone(),
         };
-        let fleet = wiring.fleet_loop(fleet, booted.finder, Arc::clone(&writer), background, flush);
+        let fleet = wiring.fleet_loop(fleet, booted.point_reader, Arc::clone(&writer), background, flush);
         store.fleet = Some(threads::spawn("fleet", &on_failure, move || fleet.run(first))?);
         let liveness = wiring.liveness_loop(liveness, writer);
         store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);

@@ -145,7 +145,7 @@ impl Wiring {
     pub(crate) fn fleet_loop(
         &self,
         fleet: RaftStore,
-        finder: PointReader,
+        point_reader: PointReader,
         log: Arc<LogWriter>,
         background: Background,
         flush: FlushRequests,
@@ -154,7 +154,7 @@ impl Wiring {
             store: self.identity.store,
             fleet,
             engine: Arc::clone(&self.engine),
-            finder,
+            point_reader,
             inbox: Arc::clone(&self.inbox),
             clock: Arc::clone(&self.ports.clock),
             view: Arc::clone(&self.view),

@@ -110,7 +110,7 @@ impl Edit {
             }
             Self::Record { anchor, txn, record } => batch.put(keys::txn_record(&anchor, txn), record),
             Self::DropRecord { anchor, txn } => batch.delete(keys::txn_record(&anchor, txn)),
-            Self::Finish { anchor, id, record } => batch.put(keys::finished(&anchor, id), record),
+            Self::Finish { anchor, id, record } => batch.put(keys::dedup_record(&anchor, id), record),
         }
     }
 

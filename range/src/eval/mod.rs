@@ -310,11 +310,11 @@ fn look(reader: &dyn Reader, key: &Key, id: RequestId, now: Timestamp, before: W
     }
     // So late nobody should ask again, and the key may have got millions of versions meanwhile.
     let oldest = now.minus(RETRY_WINDOW);
-    let passed_max = if birth(id) < oldest { mvcc::PASSED_MAX } else { usize::MAX };
+    let passed_max = if birth(id) < oldest { mvcc::SCAN_BUDGET_BYTES } else { usize::MAX };
     match mvcc::find_request(reader, key, id, attempts_lower_bound(id), passed_max)? {
         Search::Found(version) => Ok(Looked::Done(version)),
-        Search::Nothing => Ok(Looked::Newest(newest)),
-        Search::GivenUp => Err(EvalError::TooOld(oldest)),
+        Search::NotFound => Ok(Looked::Newest(newest)),
+        Search::BudgetExceeded => Err(EvalError::TooOld(oldest)),
     }
 }
 

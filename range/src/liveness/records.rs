@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_storage::log::StoreBound;
+use flotilla_storage::log::HlcUpperBound;
 use flotilla_types::{RecordError, RecordReader, RecordWriter, nanoseconds};
 
 use super::state::SupportRecord;
 
 const VERSION: u8 = 1;
 
-/// Writes `MetaKey::Bound`.
+/// Writes `MetaKey::HlcUpperBound`.
 #[must_use]
-pub fn encode_bound(bound: &StoreBound) -> Bytes {
-    RecordWriter::new(VERSION).timestamp(bound.bound).u64(nanoseconds(bound.support)).finish().into()
+pub fn encode_bound(bound: &HlcUpperBound) -> Bytes {
+    RecordWriter::new(VERSION).timestamp(bound.bound).u64(nanoseconds(bound.support_duration)).finish().into()
 }
 
-/// Reads `MetaKey::Bound`.
+/// Reads `MetaKey::HlcUpperBound`.
 ///
 /// # Errors
 /// It is damaged or of another version.
-pub fn decode_bound(bytes: &[u8]) -> Result<StoreBound, RecordError> {
+pub fn decode_bound(bytes: &[u8]) -> Result<HlcUpperBound, RecordError> {
     let mut record = RecordReader::new("clock bound", VERSION, bytes)?;
-    let bound = StoreBound { bound: record.timestamp()?, support: Duration::from_nanos(record.u64()?) };
+    let bound = HlcUpperBound { bound: record.timestamp()?, support_duration: Duration::from_nanos(record.u64()?) };
     record.end()?;
     Ok(bound)
 }

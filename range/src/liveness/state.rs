@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_storage::log::{LogOp, MetaKey, StoreBound};
+use flotilla_storage::log::{HlcUpperBound, LogOp, MetaKey};
 use flotilla_types::{RecordError, StoreId, Timestamp};
 use thiserror::Error;
 
@@ -232,7 +232,7 @@ impl Liveness {
         for (key, value) in metas {
             let failed = |source| RestoreError { key: *key, source };
             match key {
-                MetaKey::Bound => bound = decode_bound(value).map_err(failed)?.bound,
+                MetaKey::HlcUpperBound => bound = decode_bound(value).map_err(failed)?.bound,
                 MetaKey::Support(peer) => {
                     let row = decode_support(value).map_err(failed)?;
                     giving.insert(*peer, Giving { row, until: Timestamp::ZERO, change: None });
@@ -361,8 +361,8 @@ impl Liveness {
             return;
         }
         let bound = now.hlc.plus(self.config.support).max(self.bound);
-        let record = encode_bound(&StoreBound { bound, support: self.config.support });
-        let ticket = self.write(MetaKey::Bound, record, effects);
+        let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.support });
+        let ticket = self.write(MetaKey::HlcUpperBound, record, effects);
         self.bound_write = Some((ticket, bound));
         self.next_bound_at = now.mono + self.config.interval;
     }

@@ -300,7 +300,7 @@ impl Group {
             lost: None,
             initialised: boot.descriptor.is_some(),
             stores: Stores::default(),
-            promise: head.promise,
+            promise: head.lead_support,
             promise_dirty: false,
             promise_durable: true,
             lease: LeaseSeen::of(&boot.lease),

@@ -151,7 +151,7 @@ impl LogView {
                 Ok(entries.into_iter().map(from_log).collect())
             }
             Ok(_) => Err(Error::Store(StorageError::Unavailable)),
-            Err(ReadLogError::Gone(_)) => Err(Error::Store(StorageError::Compacted)),
+            Err(ReadLogError::Truncated(_)) => Err(Error::Store(StorageError::Compacted)),
             Err(ReadLogError::Damaged(_)) => Err(Error::Store(StorageError::Unavailable)),
         }
     }

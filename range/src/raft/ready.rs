@@ -93,7 +93,7 @@ impl Group {
             self.written = hard;
         }
         if std::mem::take(&mut self.promise_dirty) {
-            out.log_ops.push(LogOp::LeadSupport { range, promise: self.promise });
+            out.log_ops.push(LogOp::LeadSupport { range, lead_support: self.promise });
         }
         if self.acks_itself(&out.log_ops, &waiting) {
             out.acks = self.sends(std::mem::take(&mut waiting)).messages;

@@ -79,7 +79,13 @@ pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) 
         batch.put(record(RangeRecord::Lease), LeaseState::default().encode());
         batch.put(record(RangeRecord::ReplicaId), encode_replica_id(me.replica));
         let hard = HardState { term: INITIAL.term, vote: ReplicaId(0), commit: INITIAL.index };
-        ops.push(LogOp::Create { range: descriptor.range, replica: me.replica, birth: None, trunc: INITIAL, hard });
+        ops.push(LogOp::Create {
+            range: descriptor.range,
+            replica: me.replica,
+            split_origin: None,
+            trunc: INITIAL,
+            hard,
+        });
     }
     (batch, ops)
 }
@@ -107,7 +113,7 @@ pub(crate) fn find(
     }
     // A log without entries and without state is of a replica that exists by name only.
     // One with a birth waits for the replay of its parent.
-    let is_explained = |head: &LogHead| head.birth.is_some() || head.last == LogPos::default();
+    let is_explained = |head: &LogHead| head.split_origin.is_some() || head.last == LogPos::default();
     let unexplained = |(range, head): &(&RangeId, &LogHead)| {
         !found.contains_key(range) && !is_explained(head) && !is_gone(engine, **range, head.replica)
     };
@@ -127,7 +133,7 @@ pub(crate) fn find(
 
 /// Whether a replica was destroyed here, and its log is merely left over.
 pub(crate) fn is_gone(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> bool {
-    let tombstone = engine.get(&keys::tombstone(range)).ok().flatten();
+    let tombstone = engine.get(&keys::replica_tombstone(range)).ok().flatten();
     tombstone.is_some_and(|next| decode_replica_id(&next).is_ok_and(|next| replica < next))
 }
 
@@ -168,9 +174,9 @@ fn start_child(range: RangeId, me: ReplicaId, uninit: Option<&LogHead>) -> (LogH
     let voted = uninit.map(|head| head.hard).filter(|hard| hard.term >= INITIAL.term);
     let (term, vote) = voted.map_or((INITIAL.term, ReplicaId(0)), |hard| (hard.term, hard.vote));
     let hard = HardState { term, vote, commit: INITIAL.index };
-    let (trunc, birth) = (INITIAL, None);
-    let head = LogHead { replica: me, birth, hard, hard_last: trunc, promise: None, trunc, last: trunc };
-    (head, LogOp::Create { range, replica: me, birth, trunc, hard })
+    let (trunc, split_origin) = (INITIAL, None);
+    let head = LogHead { replica: me, split_origin, hard, hard_last: trunc, lead_support: None, trunc, last: trunc };
+    (head, LogOp::Create { range, replica: me, split_origin, trunc, hard })
 }
 
 /// Whether a log does not reach a snapshot's position, or holds something else there.
@@ -245,7 +251,7 @@ pub(crate) mod tests {
             _: LogIndex,
             _: usize,
         ) -> Result<Vec<flotilla_storage::log::LogEntry>, flotilla_storage::log::ReadLogError> {
-            Err(flotilla_storage::log::ReadLogError::Gone(from))
+            Err(flotilla_storage::log::ReadLogError::Truncated(from))
         }
     }
 
@@ -278,10 +284,10 @@ pub(crate) mod tests {
         let at = |index| LogPos { index: LogIndex(index), term: Term(5) };
         let head = |trunc, last| LogHead {
             replica: ReplicaId(1),
-            birth: None,
+            split_origin: None,
             hard: HardState::default(),
             hard_last: at(trunc),
-            promise: None,
+            lead_support: None,
             trunc: at(trunc),
             last: at(last),
         };

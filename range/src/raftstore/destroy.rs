@@ -61,7 +61,7 @@ impl RaftStore {
         for (start, end) in keys::spans(range, &descriptor.span) {
             turn.batch.delete_range(start, end);
         }
-        turn.batch.put(keys::tombstone(range), encode_replica_id(next));
+        turn.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
         turn.acts.push(PostFlushAction::RemoveLog { range });
         turn.effects.push(Effect::WithdrawGc { span: descriptor.span.clone() });
         turn.effects.push(Effect::Flush);
@@ -88,7 +88,7 @@ impl RaftStore {
         } else if self.uninit.get(&range).is_some_and(|uninit| uninit.me < next) && !self.incoming.is_receiving(range) {
             // It holds nothing and has promised nothing.
             self.uninit.remove(&range);
-            turn.batch.put(keys::tombstone(range), encode_replica_id(next));
+            turn.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
             turn.acts.push(PostFlushAction::RemoveLog { range });
             turn.effects.push(Effect::Flush);
             self.closing.insert(range, None);

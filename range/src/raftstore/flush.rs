@@ -32,7 +32,7 @@ pub(crate) enum PostFlushAction {
         raised: Raised,
     },
     /// The split that made the range is durable.
-    DropBirth {
+    ClearSplitOrigin {
         /// The child.
         range: RangeId,
     },
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn an_act_waits_for_every_change_before_it() {
-        let act = |n| PostFlushAction::DropBirth { range: RangeId(n) };
+        let act = |n| PostFlushAction::ClearSplitOrigin { range: RangeId(n) };
         let mut queue = AfterFlush::default();
         queue.count();
         queue.wait(vec![act(1)]);

@@ -201,7 +201,7 @@ impl RaftStore {
         for (range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
             if boot::is_gone(engine, *range, head.replica) {
                 repairs.push(LogOp::Remove { range: *range });
-            } else if head.birth.is_some() {
+            } else if head.split_origin.is_some() {
                 fleet.unborn.insert(*range, *head);
             } else {
                 fleet.start_uninit(*range, *head, mono);
@@ -221,9 +221,9 @@ impl RaftStore {
                     commit_at_least: fleet.proven(range, found.me),
                     mono,
                 };
-                if head.birth.is_some() {
+                if head.split_origin.is_some() {
                     // What a restart finds is what was flushed, the split included.
-                    repairs.push(LogOp::DropBirth { range });
+                    repairs.push(LogOp::ClearSplitOrigin { range });
                 }
                 Group::start(&boot, &fleet.config.group, Arc::clone(&log)).map_err(|why| why.to_string())
             });
@@ -414,7 +414,7 @@ impl RaftStore {
         match act {
             PostFlushAction::MayTruncate { range } => self.flushed(ctx, range, through, turn),
             PostFlushAction::RemoveLog { range } => self.remove_log(range, turn),
-            PostFlushAction::DropBirth { range } => self.drop_birth(range, turn),
+            PostFlushAction::ClearSplitOrigin { range } => self.drop_birth(range, turn),
             PostFlushAction::PublishGc { range, raised: Raised { threshold, garbage, sweep } } => {
                 // Of the keys that it still has: what was cut off meanwhile waits for its own next threshold. A merge, once
                 // there are some, must not widen it: the other half's threshold may not be flushed.
@@ -541,7 +541,7 @@ impl RaftStore {
         // A replica that has just applied its own removal has nothing left to be compared by.
         let applied = self.replicas.get(&range).map(|replica| replica.state.applied).unwrap_or_default();
         for (_, reply) in &mut sends.heartbeat_responses {
-            (reply.applied, reply.checksum) = (applied.pos.index, applied.sum);
+            (reply.applied, reply.checksum) = (applied.pos.index, applied.checksum);
         }
         self.tell_sleep(ctx, range, &mut sends);
         if !(sends.heartbeats.is_empty() && sends.heartbeat_responses.is_empty()) {

@@ -48,9 +48,9 @@ impl RaftStore {
             return;
         }
         write_records(&born.state, me, &mut turn.batch);
-        let birth = SplitOrigin { parent, parent_replica, at: born.at };
-        let head = self.head_of_child(range, me, birth, turn);
-        turn.acts.push(PostFlushAction::DropBirth { range });
+        let split_origin = SplitOrigin { parent, parent_replica, at: born.at };
+        let head = self.head_of_child(range, me, split_origin, turn);
+        turn.acts.push(PostFlushAction::ClearSplitOrigin { range });
         let boot = GroupBoot {
             range,
             me,
@@ -89,8 +89,12 @@ impl RaftStore {
     pub(super) fn replay_births(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, turn: &mut IterationOutput) {
         loop {
             // Grandchildren have their turn once their parents are here.
-            let births = self.unborn.values().filter_map(|head| head.birth).filter(|birth| self.replays(birth));
-            let parents: BTreeSet<_> = births.map(|birth| birth.parent).collect();
+            let births = self
+                .unborn
+                .values()
+                .filter_map(|head| head.split_origin)
+                .filter(|split_origin| self.replays(split_origin));
+            let parents: BTreeSet<_> = births.map(|split_origin| split_origin.parent).collect();
             let applied = |fleet: &Self| -> Vec<_> {
                 parents.iter().map(|parent| fleet.replicas.get(parent).map(|of| of.state.applied.pos)).collect()
             };
@@ -109,7 +113,7 @@ impl RaftStore {
     fn has_newer(&self, range: RangeId, me: ReplicaId, engine: &dyn Reader) -> bool {
         let uninit = self.uninit.get(&range).is_some_and(|uninit| uninit.me > me);
         let here = self.replicas.contains_key(&range) || self.lost.contains_key(&range);
-        let buried = match engine.get(&keys::tombstone(range)) {
+        let buried = match engine.get(&keys::replica_tombstone(range)) {
             Ok(Some(next)) => decode_replica_id(&next).is_ok_and(|next| next > me),
             _ => false,
         };
@@ -121,7 +125,7 @@ impl RaftStore {
         &mut self,
         range: RangeId,
         me: ReplicaId,
-        birth: SplitOrigin,
+        split_origin: SplitOrigin,
         turn: &mut IterationOutput,
     ) -> LogHead {
         if let Some(head) = self.unborn.remove(&range).filter(|head| head.replica == me) {
@@ -135,22 +139,30 @@ impl RaftStore {
         let fresh = HardState { term: INITIAL.term, vote: ReplicaId(0), commit: INITIAL.index };
         let hard = before.map_or(fresh, |hard| HardState { commit: INITIAL.index, ..hard });
         self.forget_numbers(range, turn);
-        turn.log_ops.push(LogOp::Create { range, replica: me, birth: Some(birth), trunc: INITIAL, hard });
-        let birth = Some(birth);
-        LogHead { replica: me, birth, hard, hard_last: INITIAL, promise: None, trunc: INITIAL, last: INITIAL }
+        turn.log_ops.push(LogOp::Create { range, replica: me, split_origin: Some(split_origin), trunc: INITIAL, hard });
+        let split_origin = Some(split_origin);
+        LogHead {
+            replica: me,
+            split_origin,
+            hard,
+            hard_last: INITIAL,
+            lead_support: None,
+            trunc: INITIAL,
+            last: INITIAL,
+        }
     }
 
     /// The births that wait for this replica prove that its log is committed up to here.
     pub(super) fn proven(&self, range: RangeId, me: ReplicaId) -> LogIndex {
-        let births = self.unborn.values().filter_map(|head| head.birth);
-        let own = births.filter(|birth| birth.parent == range && birth.parent_replica == me);
-        own.map(|birth| birth.at).max().unwrap_or_default()
+        let births = self.unborn.values().filter_map(|head| head.split_origin);
+        let own = births.filter(|split_origin| split_origin.parent == range && split_origin.parent_replica == me);
+        own.map(|split_origin| split_origin.at).max().unwrap_or_default()
     }
 
     /// The split that made the range is durable in the engine.
     pub(super) fn drop_birth(&self, range: RangeId, turn: &mut IterationOutput) {
         if self.replicas.contains_key(&range) {
-            turn.log_ops.push(LogOp::DropBirth { range });
+            turn.log_ops.push(LogOp::ClearSplitOrigin { range });
         }
     }
 
@@ -158,7 +170,7 @@ impl RaftStore {
     pub(super) fn forget_unborn(&mut self, range: RangeId, next: ReplicaId, turn: &mut IterationOutput) {
         if self.unborn.get(&range).is_some_and(|head| head.replica < next && !self.is_expected(head)) {
             self.unborn.remove(&range);
-            turn.batch.put(keys::tombstone(range), encode_replica_id(next));
+            turn.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
             turn.acts.push(PostFlushAction::RemoveLog { range });
             turn.effects.push(Effect::Flush);
             self.closing.insert(range, None);
@@ -167,7 +179,10 @@ impl RaftStore {
 
     /// A parent is lost or gone: what it should have made again will never be, and waits to be replaced like it.
     pub(super) fn lose_unborn_of(&self, parent: RangeId, turn: &mut IterationOutput) {
-        let children = self.unborn.iter().filter(|(_, head)| head.birth.is_some_and(|birth| birth.parent == parent));
+        let children = self
+            .unborn
+            .iter()
+            .filter(|(_, head)| head.split_origin.is_some_and(|split_origin| split_origin.parent == parent));
         for (range, _) in children.filter(|(_, head)| !self.is_expected(head)) {
             let why = "its log is here, and the split that made it cannot be replayed any more".to_owned();
             turn.effects.push(Effect::Quarantined { range: *range, reason: why });
@@ -176,16 +191,18 @@ impl RaftStore {
 
     /// Whether the parent's replay will come to the birth.
     pub(super) fn is_expected(&self, head: &LogHead) -> bool {
-        let Some(birth) = head.birth else { return false };
-        let unborn = self.unborn.get(&birth.parent).filter(|parent| parent.replica == birth.parent_replica);
-        self.replays(&birth) || unborn.is_some_and(|parent| self.is_expected(parent))
+        let Some(split_origin) = head.split_origin else { return false };
+        let unborn =
+            self.unborn.get(&split_origin.parent).filter(|parent| parent.replica == split_origin.parent_replica);
+        self.replays(&split_origin) || unborn.is_some_and(|parent| self.is_expected(parent))
     }
 
     /// Whether the parent is here, and its log still has to come to the birth.
-    fn replays(&self, birth: &SplitOrigin) -> bool {
-        let parent = self.replicas.get(&birth.parent).filter(|parent| parent.id() == birth.parent_replica);
+    fn replays(&self, split_origin: &SplitOrigin) -> bool {
+        let parent =
+            self.replicas.get(&split_origin.parent).filter(|parent| parent.id() == split_origin.parent_replica);
         parent.is_some_and(|parent| {
-            parent.group.quarantine_reason().is_none() && parent.state.applied.pos.index < birth.at
+            parent.group.quarantine_reason().is_none() && parent.state.applied.pos.index < split_origin.at
         })
     }
 }

@@ -46,7 +46,7 @@ impl RangeStatus {
             leads: replica.group.usable(),
             term: replica.group.role().term,
             applied: replica.state.applied.pos.index,
-            checksum: replica.state.applied.sum,
+            checksum: replica.state.applied.checksum,
             diverged: replica.sums.diverged(),
             leader: replica.leader_store(),
             committed: replica.group.committed(),

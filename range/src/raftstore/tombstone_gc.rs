@@ -79,7 +79,7 @@ impl Sweep {
         let (mut seen, mut passed) = (0, 0);
         while there {
             let Some((prefix, at)) = keys::split_version(cursor.key()) else { break };
-            let full = seen >= PAGE || passed >= mvcc::PASSED_MAX;
+            let full = seen >= PAGE || passed >= mvcc::SCAN_BUDGET_BYTES;
             if prefix != current {
                 if full {
                     self.cursor = Some(cursor.key().to_vec());

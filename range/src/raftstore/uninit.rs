@@ -39,17 +39,18 @@ impl RaftStore {
             return;
         }
         // Unreadable is as good as gone: nothing is lost by waiting.
-        let Ok(tombstone) = engine.get(&keys::tombstone(range)) else { return };
+        let Ok(tombstone) = engine.get(&keys::replica_tombstone(range)) else { return };
         let next = tombstone.map(|bytes| decode_replica_id(&bytes));
         if next.is_some_and(|next| !next.is_ok_and(|next| next <= to)) {
             return;
         }
         self.forget_numbers(range, turn);
         let (trunc, hard) = (LogPos::default(), HardState::default());
-        let head = LogHead { replica: to, birth: None, hard, hard_last: trunc, promise: None, trunc, last: trunc };
+        let head =
+            LogHead { replica: to, split_origin: None, hard, hard_last: trunc, lead_support: None, trunc, last: trunc };
         if self.start_uninit(range, head, ctx.mono) {
             // Its first answer waits for its first term, which is written behind this.
-            turn.log_ops.push(LogOp::Create { range, replica: to, birth: None, trunc, hard });
+            turn.log_ops.push(LogOp::Create { range, replica: to, split_origin: None, trunc, hard });
         }
     }
 

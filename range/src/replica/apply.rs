@@ -160,7 +160,7 @@ impl State {
     }
 
     fn add_to_sum(&mut self, sum: u32) {
-        self.applied.sum = self.applied.sum.rotate_left(7) ^ u64::from(sum);
+        self.applied.checksum = self.applied.checksum.rotate_left(7) ^ u64::from(sum);
     }
 
     /// Leases 3.5: a command of another term than the lease's is a no-op, and so is one outside the bounds.
@@ -205,7 +205,7 @@ impl State {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
                 }
                 if let Some((anchor, answer)) = versions.dedup_record {
-                    batch.put(keys::finished(&anchor, request), answer);
+                    batch.put(keys::dedup_record(&anchor, request), answer);
                 }
             }
             Command::Edit(edits) => {
@@ -231,7 +231,7 @@ impl State {
             }
             Command::DedupGc { floor_ms, records } => {
                 for (anchor, id) in records {
-                    batch.delete(keys::finished(&anchor, id));
+                    batch.delete(keys::dedup_record(&anchor, id));
                 }
                 self.thresholds.dedup_floor_ms = self.thresholds.dedup_floor_ms.max(floor_ms);
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);

@@ -30,7 +30,7 @@ impl ApplyChecksums {
         if self.lately.len() == KEPT {
             self.lately.pop_front();
         }
-        self.lately.push_back((applied.pos.index, applied.sum));
+        self.lately.push_back((applied.pos.index, applied.checksum));
     }
 
     /// Forgets what was applied, and keeps little room. The last one the replica's state knows.
@@ -40,7 +40,7 @@ impl ApplyChecksums {
 
     /// Whether a follower differs from the replica here, whose state is `now`.
     pub(crate) fn differs(&self, now: &Applied, reply: &RaftHeartbeatResponse) -> bool {
-        let now = (now.pos.index, now.sum);
+        let now = (now.pos.index, now.checksum);
         let here = self.lately.iter().chain([&now]).find(|(index, _)| *index == reply.applied);
         here.is_some_and(|(_, sum)| *sum != reply.checksum)
     }
@@ -68,7 +68,7 @@ mod tests {
         let mut sums = ApplyChecksums::NEW;
         let at = |index| {
             let pos = LogPos { index: LogIndex(index), term: Term(5) };
-            Applied { pos, sum: index * 7, ..Applied::default() }
+            Applied { pos, checksum: index * 7, ..Applied::default() }
         };
         (1..=40).for_each(|index| sums.applied(&at(index)));
         let reply = |applied, sum| RaftHeartbeatResponse {

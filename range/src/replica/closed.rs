@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
-use flotilla_storage::mvcc::{PASSED_MAX, ReadWindow};
+use flotilla_storage::mvcc::{ReadWindow, SCAN_BUDGET_BYTES};
 use flotilla_types::{
     CLOSED_TIMESTAMP_LAG, Command as RangeCommand, KeySpan, RangeReply, RangeRequest, Strength, Timestamp,
 };
@@ -166,7 +166,7 @@ impl Replica {
     ) -> Result<Timestamp, EvalError> {
         let mut resolved = self.state.applied.closed;
         if self.may_be_locked(ctx, engine)? {
-            let rest = locks::walk(engine, span, false, PASSED_MAX, |_, lock| {
+            let rest = locks::walk(engine, span, false, SCAN_BUDGET_BYTES, |_, lock| {
                 if lock.strength == Strength::Intent && lock.ts <= resolved {
                     resolved = lock.ts.minus(Duration::from_nanos(1));
                 }

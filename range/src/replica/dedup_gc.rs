@@ -130,7 +130,7 @@ impl DedupGc {
         born_below_ms: u64,
         heard_below: Timestamp,
     ) -> Result<Page, EngineError> {
-        let (start, end) = keys::finished_span(span);
+        let (start, end) = keys::dedup_record_span(span);
         let mut cursor = engine.cursor(&start, &end);
         let from = self.cursor.take().unwrap_or(start);
         let mut there = cursor.seek(&from)?;
@@ -139,7 +139,7 @@ impl DedupGc {
             if !there {
                 return Ok(page);
             }
-            if let Ok((anchor, id)) = keys::decode_finished(cursor.key()) {
+            if let Ok((anchor, id)) = keys::decode_dedup_record(cursor.key()) {
                 if id.issued_ms() < born_below_ms && ended_below(cursor.value(), born_below_ms) {
                     page.old.push((anchor, id));
                 } else {

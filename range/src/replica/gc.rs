@@ -137,7 +137,7 @@ impl Look {
             }
             there = cursor.next()?;
             passed += bytes;
-            if passed >= mvcc::PASSED_MAX as u64 {
+            if passed >= mvcc::SCAN_BUDGET_BYTES as u64 {
                 break;
             }
         }
@@ -164,7 +164,7 @@ impl<'a> Hiding<'a> {
 
     /// What it cost to look at all that, in bytes.
     pub(super) fn looked(&self) -> usize {
-        (self.found.get() + self.walked.get()) as usize + self.steps.get() * mvcc::STEP_BYTES
+        (self.found.get() + self.walked.get()) as usize + self.steps.get() * mvcc::STEP_COST_BYTES
     }
 
     /// About how many bytes these versions hide, their own delete markers included, and how many markers they are. What was found

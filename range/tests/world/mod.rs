@@ -402,7 +402,7 @@ impl World {
                         node.events.push(Event::Ingested(id));
                     }
                     Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
-                    Effect::WithdrawGc { span } => engine.gc().forget(&span),
+                    Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::Flush => self.flushes.push(store),
                     Effect::LookupDescriptor { range, .. } => self.confirms.push((store, range)),
@@ -699,7 +699,7 @@ fn cut(batch: &mut WriteBatch, ops: &mut Vec<LogOp>, stores: &[StoreId], here: S
         batch.put(record(RangeRecord::Lease), LeaseState::default().encode());
         batch.put(record(RangeRecord::ReplicaId), encode_replica_id(me));
         if n > 0 {
-            ops.push(LogOp::Create { range, replica: me, birth: None, trunc, hard });
+            ops.push(LogOp::Create { range, replica: me, split_origin: None, trunc, hard });
         }
     }
 }

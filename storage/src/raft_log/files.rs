@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_log_goes_on_where_it_was_and_zeros_follow() {
+    fn allocation_fills_zeros_and_keeps_the_write_position() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("1.raftlog");
         let handle = Arc::new(Files.create(&path).unwrap());

@@ -17,7 +17,7 @@ const RANGES: [RangeId; 4] = [RangeId(1), RangeId(1 + HEAD_GROUPS), RangeId(1 + 
 fn open(dir: &Path, cleaned: usize) -> EngineLog {
     let sizes = Sizes { file: 4 << 10, purge: 16 << 10, cleaned };
     let (log, tail) = EngineLog::open_with(dir, StoreUuid([7; 16]), sizes).unwrap();
-    assert_eq!(tail, Tail::Whole);
+    assert_eq!(tail, Tail::Intact);
     log
 }
 
@@ -40,10 +40,10 @@ fn random_ops(
 ) -> Vec<LogOp> {
     let head = log.heads().into_iter().find(|(other, _)| *other == range).map(|(_, head)| head);
     let Some(head) = head else {
-        let birth = SplitOrigin { parent: RangeId(99), parent_replica: ReplicaId(4), at: LogIndex(12) };
-        let birth = random.random::<bool>().then_some(birth);
+        let split_origin = SplitOrigin { parent: RangeId(99), parent_replica: ReplicaId(4), at: LogIndex(12) };
+        let split_origin = random.random::<bool>().then_some(split_origin);
         let (trunc, hard) = (pos(10, 5), hard(term, 10));
-        let mut ops = vec![LogOp::Create { range, replica: ReplicaId(term), birth, trunc, hard }];
+        let mut ops = vec![LogOp::Create { range, replica: ReplicaId(term), split_origin, trunc, hard }];
         // A replica that returns to a store always starts with a snapshot.
         ops.extend((!known.insert(range)).then_some(LogOp::Reset { range, at: trunc, hard }));
         return ops;
@@ -60,11 +60,11 @@ fn random_ops(
         2 => LogOp::Truncate { range, through: head.last },
         3 => {
             let (term, leader_store) = (Term(term), StoreId(2));
-            let promise = LeadSupport { term, leader_replica: ReplicaId(1), leader_store, epoch: 3 };
-            LogOp::LeadSupport { range, promise: random.random::<bool>().then_some(promise) }
+            let lead_support = LeadSupport { term, leader_replica: ReplicaId(1), leader_store, epoch: 3 };
+            LogOp::LeadSupport { range, lead_support: random.random::<bool>().then_some(lead_support) }
         }
         4 => LogOp::Reset { range, at: pos(last + 5, term), hard: hard(term, last + 5) },
-        5 => LogOp::DropBirth { range },
+        5 => LogOp::ClearSplitOrigin { range },
         6 => LogOp::Remove { range },
         7 => LogOp::Meta { key: MetaKey::Support(StoreId(term % 3)), value: Bytes::from(term.to_string()) },
         _ => {
@@ -90,17 +90,17 @@ fn compare(disk: &EngineLog, memory: &MemoryLog) {
         if from < to {
             assert_eq!(disk.entries(range, from, to, usize::MAX), memory.entries(range, from, to, usize::MAX));
         }
-        let gone = Err(ReadLogError::Gone(from));
+        let gone = Err(ReadLogError::Truncated(from));
         assert_eq!(disk.entries(range, head.trunc.index, to, 1), gone);
     }
 }
 
 #[test]
-fn both_logs_answer_alike_over_restarts_while_old_files_are_cleared() {
+fn disk_log_matches_memory_log_across_restarts_and_purges() {
     for seed in 0..40 {
         let mut random = StdRng::seed_from_u64(seed);
         let (dir, memory) = (tempfile::tempdir().unwrap(), MemoryLog::new());
-        let (mut term, mut cleared, mut known) = (5, false, BTreeSet::new());
+        let (mut term, mut purged, mut known) = (5, false, BTreeSet::new());
         for _ in 0..12 {
             let cleaned = [0, SIZES.cleaned][random.random_range(0..2)];
             let disk = open(dir.path(), cleaned);
@@ -123,19 +123,20 @@ fn both_logs_answer_alike_over_restarts_while_old_files_are_cleared() {
                 }
             });
             compare(&disk, &memory);
-            cleared |= !dir.path().join("0000000000000001.raftlog").exists();
+            purged |= !dir.path().join("0000000000000001.raftlog").exists();
         }
         compare(&open(dir.path(), 0), &memory);
-        assert!(cleared, "no file was ever old enough");
+        assert!(purged, "the test never purged a file");
     }
 }
 
 #[test]
-fn a_log_whose_last_entry_cannot_be_read_does_not_pass_for_an_empty_one() {
+fn unreadable_last_entry_is_not_mistaken_for_an_empty_log() {
     let (dir, range) = (tempfile::tempdir().unwrap(), RANGES[0]);
     let value = b"a value that is easily found";
     let entry = LogEntry { pos: pos(11, 5), kind: 0, data: Bytes::from_static(value), context: Bytes::new() };
-    let create = LogOp::Create { range, replica: ReplicaId(1), birth: None, trunc: pos(10, 5), hard: hard(5, 10) };
+    let create =
+        LogOp::Create { range, replica: ReplicaId(1), split_origin: None, trunc: pos(10, 5), hard: hard(5, 10) };
     let disk = open(dir.path(), 0);
     disk.write(&LogBatch { ops: vec![create, LogOp::Append { range, entries: vec![entry] }] }).unwrap();
     // Write another batch, because recovery would detect corruption in the last one and truncate it.
@@ -148,5 +149,5 @@ fn a_log_whose_last_entry_cannot_be_read_does_not_pass_for_an_empty_one() {
     std::fs::write(&path, file).unwrap();
     let heads = open(dir.path(), 0).heads();
     let head = heads.iter().find(|(other, _)| *other == range).unwrap().1;
-    assert!(head.last.index < head.hard_last.index, "nobody sees that something is missing: {head:?}");
+    assert!(head.last.index < head.hard_last.index, "the head does not reveal the lost entry: {head:?}");
 }

@@ -4,14 +4,14 @@
 
 use flotilla_types::{LogIndex, RangeId, RecordError, RecordReader, ReplicaId, Term};
 
-use super::{Engine, read_birth, read_promise};
+use super::{Engine, read_lead_support, read_split_origin};
 use crate::log::{HardState, LogHead, LogPos};
 
 const OWNER: &[u8] = b"o";
-const BIRTH: &[u8] = b"b";
+const SPLIT_ORIGIN: &[u8] = b"b";
 const TRUNCATED: &[u8] = b"t";
 const HARD: &[u8] = b"h";
-const PROMISE: &[u8] = b"p";
+const LEAD_SUPPORT: &[u8] = b"p";
 const VERSION: u8 = 1;
 
 /// Reads the head of `range`. The caller must set `last` from the last entry.
@@ -23,9 +23,13 @@ pub(super) fn head(engine: &Engine, range: RangeId) -> Result<LogHead, RecordErr
         let (term, vote, commit) = (Term(hard.u64()?), ReplicaId(hard.u64()?), LogIndex(hard.u64()?));
         Ok((HardState { term, vote, commit }, position(hard)?))
     })?;
-    let birth = raw(BIRTH).map(|birth| part("birth", Some(birth), read_birth)).transpose()?;
-    let promise = raw(PROMISE).map(|promise| part("promise", Some(promise), read_promise)).transpose()?;
-    Ok(LogHead { replica, birth, hard, hard_last, promise, trunc, last: trunc })
+    let split_origin = raw(SPLIT_ORIGIN)
+        .map(|split_origin| part("split origin", Some(split_origin), read_split_origin))
+        .transpose()?;
+    let lead_support = raw(LEAD_SUPPORT)
+        .map(|lead_support| part("lead support", Some(lead_support), read_lead_support))
+        .transpose()?;
+    Ok(LogHead { replica, split_origin, hard, hard_last, lead_support, trunc, last: trunc })
 }
 
 fn part<T>(

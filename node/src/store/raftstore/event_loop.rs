@@ -61,7 +61,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) fleet: RaftStore,
     pub(crate) engine: Arc<dyn Engine>,
     /// The engine, for what a turn reads.
-    pub(crate) finder: PointReader,
+    pub(crate) point_reader: PointReader,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
@@ -175,14 +175,14 @@ impl RaftStoreLoop {
         running.mute = reading.is_err();
         let Ok(hlc) = reading else {
             self.meters.mute_turns.increment(1);
-            self.finder.rest();
+            self.point_reader.release_if_idle();
             self.mute(batch);
             return Ok(());
         };
         let started = Instant::now();
         if running.backlog_at.elapsed() >= BACKLOG_EVERY {
             running.backlog_at = started;
-            self.finder.rest();
+            self.point_reader.release_if_idle();
             let backlog = self.engine.backlog();
             self.meters.backlog.set(f64::from(backlog));
             events.push(Event::Backlog(backlog));
@@ -202,7 +202,7 @@ impl RaftStoreLoop {
         self.meters.events.record(events.len() as f64);
         let now = Now { hlc, mono: self.clock.mono() };
         let view = self.view.load_full();
-        let effects = self.fleet.step(std::mem::take(events), now, &self.finder, view.as_ref());
+        let effects = self.fleet.step(std::mem::take(events), now, &self.point_reader, view.as_ref());
         if let Some(sample) = running.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
             sample.begun = started;
         }
@@ -289,7 +289,7 @@ impl RaftStoreLoop {
                     self.engine.gc().publish(&span, threshold);
                     self.background.reclaim.old_versions(span, garbage);
                 }
-                Effect::WithdrawGc { span } => self.engine.gc().forget(&span),
+                Effect::WithdrawGc { span } => self.engine.gc().withdraw(&span),
                 Effect::Flush => self.flush.soon(),
                 Effect::PublishDescriptor { descriptor } => self.keeper.lead(*descriptor),
                 Effect::LookupDescriptor { range, key } => self.keeper.confirm(range, key),

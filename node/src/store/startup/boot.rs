@@ -91,7 +91,7 @@ impl StartError {
 pub(crate) struct Booted {
     pub(crate) engine: Arc<dyn Engine>,
     /// For the fleet's thread.
-    pub(crate) finder: PointReader,
+    pub(crate) point_reader: PointReader,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) boot: u32,
     /// How far the log was synced before this boot.
@@ -125,7 +125,7 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     let op = LogOp::Meta { key: MetaKey::Boot, value: encode_boot(boot) };
     log.write(&LogBatch { ops: vec![op] }).map_err(sort_log)?;
     let engine = Arc::new(engine);
-    Ok(Booted { finder: engine.finder(), engine, log: Arc::new(log), boot, recovered, disk })
+    Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk })
 }
 
 fn watch(dir: &StoreDir, config: &StoreConfig) -> Result<DiskWatch, StartError> {

@@ -208,7 +208,7 @@ impl Flusher {
         }
         let busy =
             progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), wake: late }, Instant::now());
-        if let Err(error) = self.engine.at_leisure(!busy) {
+        if let Err(error) = self.engine.set_low_write_load(!busy) {
             tracing::warn!(%error, "the engine merges files later than it could");
         }
         let memory = self.engine.memory();

@@ -137,7 +137,7 @@ fn earlier(reader: &dyn Reader, id: RequestId, whole: &ConditionalTxn, now: Time
         return Ok(earlier_attempt(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
     }
     let Some(anchor) = anchor(whole) else { return Ok(None) };
-    let Some(record) = reader.get(&keys::finished(anchor, id))? else { return Ok(None) };
+    let Some(record) = reader.get(&keys::dedup_record(anchor, id))? else { return Ok(None) };
     if !TxnDedupRecord::has_version_tag(&record) {
         return Err(used_otherwise(id));
     }

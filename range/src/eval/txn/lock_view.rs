@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
-use flotilla_storage::mvcc::PASSED_MAX;
+use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, TxnMeta};
 
 /// Locks that a leader remembers in one range, some megabytes. Beyond, they are written into the state.
@@ -139,7 +139,7 @@ impl LockView<'_> {
     ) -> Result<(), EngineError> {
         let mut seen = covered(span, reverse, scan.resume.as_ref());
         if self.replicated
-            && let Some(next) = locks::walk(self.reader, &seen, reverse, PASSED_MAX, &mut look)?
+            && let Some(next) = locks::walk(self.reader, &seen, reverse, SCAN_BUDGET_BYTES, &mut look)?
         {
             scan.rows.retain(|row| (row.key < next) != reverse);
             seen = covered(span, reverse, Some(&next));

@@ -65,7 +65,7 @@ impl RecordContext {
         let open = reader.get(&keys::txn_record(&meta.anchor, meta.id))?;
         let open = open.map(|bytes| TxnRecord::decode(&bytes)).transpose()?;
         let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, EvalError> {
-            let bytes = reader.get(&keys::finished(&meta.anchor, id))?;
+            let bytes = reader.get(&keys::dedup_record(&meta.anchor, id))?;
             Ok(bytes
                 .filter(|bytes| TxnDedupRecord::has_version_tag(bytes))
                 .map(|bytes| TxnDedupRecord::decode(&bytes))

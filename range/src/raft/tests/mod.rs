@@ -89,8 +89,8 @@ impl LogRead for SharedDisk {
 impl SharedDisk {
     fn born(&self, replica: ReplicaId, at: LogPos) {
         let hard = HardState { term: at.term, vote: ReplicaId(0), commit: at.index };
-        let birth: Option<SplitOrigin> = None;
-        let head = LogHead { replica, birth, hard, hard_last: at, promise: None, trunc: at, last: at };
+        let split_origin: Option<SplitOrigin> = None;
+        let head = LogHead { replica, split_origin, hard, hard_last: at, lead_support: None, trunc: at, last: at };
         self.0.lock().unwrap().head = Some(head);
     }
     fn write(&self, ops: &[LogOp]) {
@@ -106,7 +106,7 @@ impl SharedDisk {
                     head.last = entries.last().unwrap().pos;
                 }
                 LogOp::Hard { hard, .. } => (head.hard, head.hard_last) = (*hard, head.last),
-                LogOp::LeadSupport { promise, .. } => head.promise = *promise,
+                LogOp::LeadSupport { lead_support, .. } => head.lead_support = *lead_support,
                 LogOp::Reset { at, hard, .. } => {
                     disk.entries.clear();
                     (head.trunc, head.last, head.hard, head.hard_last) = (*at, *at, *hard, *at);

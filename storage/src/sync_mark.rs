@@ -18,9 +18,9 @@ use flotilla_types::StoreUuid;
 
 use crate::log::LogSeq;
 
-const SLOT: u64 = 512;
-const USED: usize = 28;
-const SYNC_EVERY: Duration = Duration::from_secs(1);
+const SLOT_BYTES: u64 = 512;
+const RECORD_BYTES: usize = 28;
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An open sync mark file.
 pub(crate) struct SyncMark {
@@ -38,14 +38,14 @@ impl SyncMark {
     }
 
     /// Records that batch `seq` has been synced.
-    pub(crate) fn note(&mut self, seq: LogSeq) -> io::Result<()> {
-        let mut bytes = [0; USED];
+    pub(crate) fn record(&mut self, seq: LogSeq) -> io::Result<()> {
+        let mut bytes = [0; RECORD_BYTES];
         bytes[..16].copy_from_slice(&self.store.0);
         bytes[16..24].copy_from_slice(&seq.0.to_be_bytes());
         let crc = crc32c::crc32c(&bytes[..24]);
         bytes[24..].copy_from_slice(&crc.to_be_bytes());
-        self.file.write_all_at(&bytes, (seq.0 % 2) * SLOT)?;
-        if self.synced_at.elapsed() >= SYNC_EVERY {
+        self.file.write_all_at(&bytes, (seq.0 % 2) * SLOT_BYTES)?;
+        if self.synced_at.elapsed() >= SYNC_INTERVAL {
             self.file.sync_data()?;
             self.synced_at = Instant::now();
         }
@@ -55,9 +55,9 @@ impl SyncMark {
 
 /// Reads one slot. Returns `None` if the slot is torn, was never written, or belongs to another store.
 fn read_slot(file: &File, slot: u64, store: StoreUuid) -> Option<LogSeq> {
-    let mut bytes = [0; USED];
-    file.read_exact_at(&mut bytes, slot * SLOT).ok()?;
+    let mut bytes = [0; RECORD_BYTES];
+    file.read_exact_at(&mut bytes, slot * SLOT_BYTES).ok()?;
     let (body, crc) = bytes.split_at(24);
-    let good = crc32c::crc32c(body).to_be_bytes() == crc && body[..16] == store.0;
-    good.then(|| LogSeq(body[16..].iter().fold(0, |seq, byte| seq << 8 | u64::from(*byte))))
+    let valid = crc32c::crc32c(body).to_be_bytes() == crc && body[..16] == store.0;
+    valid.then(|| LogSeq(body[16..].iter().fold(0, |seq, byte| seq << 8 | u64::from(*byte))))
 }

@@ -42,10 +42,10 @@ fn walk(reader: &dyn Reader, lower: &[u8], upper: &[u8], from: &[u8]) -> Vec<Vec
     for backward in [false, true] {
         let mut cursor = reader.cursor(lower, upper);
         let mut pairs = Vec::new();
-        let mut there = if backward { cursor.seek_before(from).unwrap() } else { cursor.seek(from).unwrap() };
-        while there {
+        let mut valid = if backward { cursor.seek_before(from).unwrap() } else { cursor.seek(from).unwrap() };
+        while valid {
             pairs.push((cursor.key().to_vec(), cursor.value().to_vec()));
-            there = if backward { cursor.prev().unwrap() } else { cursor.next().unwrap() };
+            valid = if backward { cursor.prev().unwrap() } else { cursor.next().unwrap() };
         }
         walks.push(pairs);
     }
@@ -88,12 +88,12 @@ fn random_file(random: &mut StdRng) -> SstFile {
 }
 
 #[test]
-fn both_engines_answer_alike() {
+fn rocksdb_matches_the_memory_engine() {
     for seed in 0..4 {
         let mut random = StdRng::seed_from_u64(seed);
         let dir = tempfile::tempdir().unwrap();
         let mut disk = Arc::new(RocksEngine::open(dir.path(), OPTIONS).unwrap());
-        let mut finder = disk.finder();
+        let mut point_reader = disk.point_reader();
         let memory = MemoryEngine::new();
         let mut snapshots = Vec::new();
         for step in 0..600 {
@@ -118,12 +118,12 @@ fn both_engines_answer_alike() {
                     snapshots.clear();
                     disk.flush().unwrap();
                     memory.flush().unwrap();
-                    drop((disk, finder));
+                    drop((disk, point_reader));
                     disk = Arc::new(RocksEngine::open(dir.path(), OPTIONS).unwrap());
-                    finder = disk.finder();
+                    point_reader = disk.point_reader();
                     memory.crash();
                 }
-                4 => finder.rest(),
+                4 => point_reader.release_if_idle(),
                 _ => {
                     let batch = random_batch(&mut random);
                     disk.write(&batch).unwrap();
@@ -131,7 +131,7 @@ fn both_engines_answer_alike() {
                 }
             }
             compare(disk.as_ref(), &memory, &mut random);
-            compare(&finder, &memory, &mut random);
+            compare(&point_reader, &memory, &mut random);
             if let Some((a, b)) = snapshots.choose(&mut random) {
                 compare(a.as_ref(), b.as_ref(), &mut random);
             }
@@ -155,7 +155,7 @@ fn only_flushed_writes_are_seen_as_flushed() {
 }
 
 #[test]
-fn a_crash_in_memory_loses_what_was_not_flushed_but_keeps_what_was_ingested() {
+fn simulated_crash_loses_unflushed_writes_but_keeps_ingested_files() {
     let engine = MemoryEngine::new();
     let mut batch = WriteBatch::default();
     batch.put(b"lost".to_vec(), Bytes::from_static(b"1"));
@@ -170,7 +170,7 @@ fn a_crash_in_memory_loses_what_was_not_flushed_but_keeps_what_was_ingested() {
 }
 
 #[test]
-fn files_enter_beside_a_range_delete_that_begins_where_they_end() {
+fn ingest_succeeds_next_to_an_unflushed_range_deletion() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let file = SstFile { start: b"a".to_vec(), end: b"m".to_vec(), pairs: Vec::new() };
@@ -184,10 +184,10 @@ fn files_enter_beside_a_range_delete_that_begins_where_they_end() {
 }
 
 #[test]
-fn files_wait_for_each_other_until_there_is_time_to_merge_them() {
+fn l0_compaction_starts_early_under_low_write_load() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
-    engine.at_leisure(false).unwrap();
+    engine.set_low_write_load(false).unwrap();
     for value in 0..6_u8 {
         let mut batch = WriteBatch::default();
         batch.put(b"key".to_vec(), vec![value]);
@@ -195,28 +195,28 @@ fn files_wait_for_each_other_until_there_is_time_to_merge_them() {
         engine.flush().unwrap();
     }
     let before = engine.backlog();
-    assert!(before > 0, "six files wait");
+    assert!(before > 0, "L0 has six files");
     let merged = || {
-        engine.at_leisure(true).unwrap();
+        engine.set_low_write_load(true).unwrap();
         engine.backlog() < before
     };
     let began = Instant::now();
     while !merged() {
-        assert!(began.elapsed() < Duration::from_secs(60), "they still wait");
+        assert!(began.elapsed() < Duration::from_secs(60), "L0 was not compacted");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn rocksdb_has_understood_that_its_files_are_to_wait_for_the_disk() {
+fn rocksdb_applies_the_paced_writeback_options() {
     let dir = tempfile::tempdir().unwrap();
     let _engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
-    let noted = files.filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS"));
-    let noted: String = noted.map(|file| std::fs::read_to_string(file.path()).unwrap()).collect();
+    let options = files.filter(|file| file.file_name().to_string_lossy().starts_with("OPTIONS"));
+    let options: String = options.map(|file| std::fs::read_to_string(file.path()).unwrap()).collect();
     // Both settings are needed to keep log syncs from queueing behind SST writes.
     for setting in ["strict_bytes_per_sync=true", "bytes_per_sync=1048576"] {
-        assert!(noted.lines().any(|line| line.trim() == setting), "{setting} is not among {noted}");
+        assert!(options.lines().any(|line| line.trim() == setting), "{setting} is not among {options}");
     }
 }
 
@@ -306,7 +306,7 @@ fn check_resumed_scan(engine: &dyn Engine, model: &Model, random: &mut StdRng) {
 }
 
 #[test]
-fn reads_of_versions_agree_with_a_list_of_all_versions() {
+fn mvcc_reads_match_the_reference_model() {
     let dir = tempfile::tempdir().unwrap();
     let engines: [Box<dyn Engine>; 2] =
         [Box::new(RocksEngine::open(dir.path(), OPTIONS).unwrap()), Box::new(MemoryEngine::new())];
@@ -323,7 +323,7 @@ fn reads_of_versions_agree_with_a_list_of_all_versions() {
             model.entry(key.clone()).or_default().insert(timestamp, value);
             let search = |after| mvcc::find_request(engine.as_ref(), &key, request, after, usize::MAX).unwrap();
             assert!(matches!(search(Timestamp::ZERO), Search::Found(version) if version.timestamp == timestamp));
-            assert_eq!(search(timestamp), Search::Nothing);
+            assert_eq!(search(timestamp), Search::NotFound);
             check_reads(engine.as_ref(), &model, &mut random);
             check_resumed_scan(engine.as_ref(), &model, &mut random);
         }
@@ -331,7 +331,7 @@ fn reads_of_versions_agree_with_a_list_of_all_versions() {
 }
 
 #[test]
-fn one_look_at_very_many_keys_takes_in_some_thousand_and_says_where_to_go_on() {
+fn scan_returns_a_resume_key_after_skipping_many_keys() {
     let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
     let (written, later) = (Timestamp::from_wall(1), Timestamp::from_wall(2));
     for n in 0..=10_000u32 {
@@ -358,7 +358,7 @@ fn one_look_at_very_many_keys_takes_in_some_thousand_and_says_where_to_go_on() {
 }
 
 #[test]
-fn one_look_passes_over_few_large_values() {
+fn scan_returns_a_resume_key_after_skipping_large_values() {
     let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
     let (before, written) = (Timestamp::from_wall(1), Timestamp::from_wall(2));
     for n in 0..100u8 {
@@ -370,13 +370,13 @@ fn one_look_passes_over_few_large_values() {
     let scanned = mvcc::scan(&engine, &KeySpan::ALL, ReadWindow::exactly(before), bounds).unwrap();
     assert!(scanned.rows.is_empty() && few(scanned.resume));
     let Changed::Nothing { resume } = mvcc::changed_in(&engine, &KeySpan::ALL, Timestamp::ZERO, before).unwrap() else {
-        panic!("nothing was written by then")
+        panic!("no version exists in the interval")
     };
     assert!(few(resume));
 }
 
 #[test]
-fn how_much_lies_in_a_span_is_told_about_right() {
+fn span_size_estimates_are_roughly_right() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let memory = MemoryEngine::new();
@@ -403,7 +403,7 @@ fn how_much_lies_in_a_span_is_told_about_right() {
 }
 
 #[test]
-fn what_was_deleted_gives_its_room_back() {
+fn reclaim_frees_the_space_of_deleted_data() {
     let dir = tempfile::tempdir().unwrap();
     let engine = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let mut random = StdRng::seed_from_u64(3);
@@ -441,18 +441,18 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
 
 /// Covers many key lengths, because the bloom filter prefix depends on the length of the physical key.
 #[test]
-fn locks_are_found_on_both_engines_whatever_the_length_of_their_key() {
+fn locks_are_found_for_every_key_length() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = RocksEngine::open(dir.path(), OPTIONS).unwrap();
     let memory = MemoryEngine::default();
     let engines: [&dyn Engine; 2] = [&rocks, &memory];
     let key = |length: usize, first: u8| Key::new([&[first][..], &vec![b'k'; length]].concat());
-    let (mut batch, mut laid) = (WriteBatch::default(), Vec::new());
+    let (mut batch, mut expected_locks) = (WriteBatch::default(), Vec::new());
     for length in 0..48 {
-        laid.push((key(length, 1), vec![lock_on(&key(length, 1), Strength::Intent, 1)]));
-        laid.push((key(length, 2), (1..4).map(|n| lock_on(&key(length, 2), Strength::Shared, n)).collect()));
+        expected_locks.push((key(length, 1), vec![lock_on(&key(length, 1), Strength::Intent, 1)]));
+        expected_locks.push((key(length, 2), (1..4).map(|n| lock_on(&key(length, 2), Strength::Shared, n)).collect()));
     }
-    for (key, records) in &laid {
+    for (key, records) in &expected_locks {
         for record in records {
             batch.put(keys::lock(key, record.strength, record.txn.id), record.encode());
         }
@@ -463,7 +463,7 @@ fn locks_are_found_on_both_engines_whatever_the_length_of_their_key() {
             if flushed {
                 engine.flush().unwrap();
             }
-            for (key, records) in &laid {
+            for (key, records) in &expected_locks {
                 assert_eq!(locks::of_key(engine, key).unwrap(), *records, "{key} of {} bytes", key.as_bytes().len());
                 assert_eq!(locks::of_key(engine, &key.next()).unwrap(), Vec::new());
             }

@@ -12,16 +12,17 @@ use crate::log::LogFatal;
 ///
 /// # Errors
 /// Fails if a file is missing from the sequence, or on an I/O error.
-pub(crate) fn examine(dir: &Path) -> Result<(), LogFatal> {
-    let io = |error: std::io::Error| LogFatal::Io(format!("examine the log: {error}"));
+pub(crate) fn check(dir: &Path) -> Result<(), LogFatal> {
+    let io = |error: std::io::Error| LogFatal::Io(format!("check the log files: {error}"));
     let name = |entry: std::io::Result<DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
     let names: Vec<String> = fs::read_dir(dir).and_then(|entries| entries.map(name).collect()).map_err(io)?;
     let number = |name: &String| name.strip_suffix(".raftlog")?.parse::<u64>().ok();
     let mut numbers: Vec<u64> = names.iter().filter_map(number).collect();
     numbers.sort_unstable();
     if let Some(gap) = numbers.windows(2).find(|pair| pair[1] != pair[0] + 1) {
-        let what = format!("the file after {:016}.raftlog is missing; what lies in older files would be lost", gap[0]);
-        return Err(LogFatal::Damaged(what));
+        let message =
+            format!("the file after {:016}.raftlog is missing, so recovery would discard all older files", gap[0]);
+        return Err(LogFatal::Damaged(message));
     }
     // `.rewrite` files hold the old entries that purges have copied.
     for name in names.iter().filter(|name| name.ends_with(".raftlog") || name.ends_with(".rewrite")) {

@@ -8,16 +8,16 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRawIterator, ReadOptions};
 use self_cell::self_cell;
 
-use super::{RocksCursor, RocksEngine, failed, first_of, walk};
+use super::{RocksCursor, RocksEngine, engine_error, range_options, seek_first};
 use crate::engine::{Cursor, EngineError, Reader};
 
 /// A lookup that takes this long and finds nothing has probably skipped over many range tombstones.
-const SLOW: Duration = Duration::from_millis(1);
+const SLOW_LOOKUP: Duration = Duration::from_millis(1);
 /// How long lookups use bounded iterators after a slow one. Compactions eventually remove the range tombstones.
-const WARY: Duration = Duration::from_secs(1);
+const BOUNDED_FOR: Duration = Duration::from_secs(1);
 
 self_cell!(
-    struct Kept {
+    struct CachedIterator {
         owner: Arc<DB>,
         #[not_covariant]
         dependent: DBRawIterator,
@@ -34,55 +34,55 @@ self_cell!(
 /// therefore falls back to bounded iterators for a while.
 pub struct PointReader {
     engine: Arc<RocksEngine>,
-    kept: RefCell<Option<Kept>>,
+    cached: RefCell<Option<CachedIterator>>,
     /// Whether the cached iterator was used since the last call to `release_if_idle`.
     used: Cell<bool>,
     /// After a slow lookup, the time until which lookups use bounded iterators.
-    wary_until: Cell<Option<Instant>>,
+    bounded_until: Cell<Option<Instant>>,
     /// The value of `Reader::time_spent`. Only a `Stopwatch` adds to it.
     spent: Cell<Duration>,
 }
 
 /// A guard that adds its own lifetime to `spent` when it is dropped.
 pub(super) struct Stopwatch<'a> {
-    began: Instant,
+    started: Instant,
     spent: &'a Cell<Duration>,
 }
 
 impl Drop for Stopwatch<'_> {
     fn drop(&mut self) {
-        self.spent.set(self.spent.get() + self.began.elapsed());
+        self.spent.set(self.spent.get() + self.started.elapsed());
     }
 }
 
 impl PointReader {
     pub(super) const fn new(engine: Arc<RocksEngine>) -> Self {
         let spent = Cell::new(Duration::ZERO);
-        Self { engine, kept: RefCell::new(None), used: Cell::new(false), wary_until: Cell::new(None), spent }
+        Self { engine, cached: RefCell::new(None), used: Cell::new(false), bounded_until: Cell::new(None), spent }
     }
 
     fn stopwatch(&self) -> Stopwatch<'_> {
-        Stopwatch { began: Instant::now(), spent: &self.spent }
+        Stopwatch { started: Instant::now(), spent: &self.spent }
     }
 
     /// Drops the cached iterator unless it was used since the previous call. Call this periodically.
-    pub fn rest(&self) {
+    pub fn release_if_idle(&self) {
         if !self.used.replace(false) {
-            self.kept.take();
+            self.cached.take();
         }
     }
 
-    fn look(&self, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+    fn seek_cached(&self, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
         self.used.set(true);
-        let mut place = self.kept.borrow_mut();
+        let mut slot = self.cached.borrow_mut();
         // The iterator is put back only on success, so one that hit an error is not reused.
-        let mut kept = match place.take() {
-            Some(mut kept) => {
-                let renewed = kept.with_dependent_mut(|_, iterator| iterator.refresh());
-                renewed.map_err(|error| failed("renew a view", &error))?;
-                kept
+        let mut cached = match slot.take() {
+            Some(mut cached) => {
+                let refreshed = cached.with_dependent_mut(|_, iterator| iterator.refresh());
+                refreshed.map_err(|error| engine_error("refresh an iterator", &error))?;
+                cached
             }
-            None => Kept::new(Arc::clone(&self.engine.db), |db| {
+            None => CachedIterator::new(Arc::clone(&self.engine.db), |db| {
                 let mut options = ReadOptions::default();
                 options.set_prefix_same_as_start(true);
                 // Free obsolete memtables and SSTs in the background instead of on the reader's thread.
@@ -90,8 +90,8 @@ impl PointReader {
                 db.raw_iterator_opt(options)
             }),
         };
-        let found = kept.with_dependent_mut(|_, iterator| first_of(iterator, seek))?;
-        *place = Some(kept);
+        let found = cached.with_dependent_mut(|_, iterator| seek_first(iterator, seek))?;
+        *slot = Some(cached);
         Ok(found)
     }
 }
@@ -104,20 +104,23 @@ impl Reader for PointReader {
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
         let stopwatch = Some(self.stopwatch());
-        Box::new(RocksCursor { iterator: self.engine.db.raw_iterator_opt(walk(lower, upper)), _stopwatch: stopwatch })
+        Box::new(RocksCursor {
+            iterator: self.engine.db.raw_iterator_opt(range_options(lower, upper)),
+            _stopwatch: stopwatch,
+        })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
         let stopwatch = self.stopwatch();
-        let began = stopwatch.began;
-        if self.wary_until.get().is_none_or(|until| until <= began) {
-            let found = self.look(seek);
+        let started = stopwatch.started;
+        if self.bounded_until.get().is_none_or(|until| until <= started) {
+            let found = self.seek_cached(seek);
             if let Ok(Some((key, value))) = found {
                 return Ok((key[..] < *upper).then_some((key, value)));
             }
             let now = Instant::now();
-            if found.is_err() || now.duration_since(began) >= SLOW {
-                self.wary_until.set(Some(now + WARY));
+            if found.is_err() || now.duration_since(started) >= SLOW_LOOKUP {
+                self.bounded_until.set(Some(now + BOUNDED_FOR));
             }
             if found.is_ok() {
                 return Ok(None);
@@ -142,7 +145,7 @@ mod tests {
     use crate::rocks::RocksOptions;
 
     #[test]
-    fn who_is_wary_finds_the_same() {
+    fn bounded_lookups_return_the_same_results() {
         let dir = tempfile::tempdir().unwrap();
         let options = RocksOptions { cache_bytes: 1 << 20, background_jobs: 2 };
         let engine = Arc::new(RocksEngine::open(dir.path(), options).unwrap());
@@ -152,30 +155,31 @@ mod tests {
             mvcc::write(&mut batch, &key(name), Timestamp::from_wall(name.into()), Some(b"v"), None);
         }
         engine.write(&batch).unwrap();
-        let finder = engine.finder();
-        let found =
-            || [b'a', b'b', b'c'].map(|name| mvcc::newest(&finder, &key(name)).unwrap().map(|v| v.timestamp.wall));
+        let point_reader = engine.point_reader();
+        let found = || {
+            [b'a', b'b', b'c'].map(|name| mvcc::newest(&point_reader, &key(name)).unwrap().map(|v| v.timestamp.wall))
+        };
         assert_eq!(found(), [Some(97), None, Some(99)]);
-        finder.rest();
-        finder.rest();
-        assert!(finder.kept.borrow().is_none(), "nobody used it in between");
-        finder.wary_until.set(Some(Instant::now() + Duration::from_secs(3600)));
+        point_reader.release_if_idle();
+        point_reader.release_if_idle();
+        assert!(point_reader.cached.borrow().is_none(), "an idle iterator is released");
+        point_reader.bounded_until.set(Some(Instant::now() + Duration::from_secs(3600)));
         assert_eq!(found(), [Some(97), None, Some(99)]);
-        assert!(finder.kept.borrow().is_none(), "each look had an iterator of its own");
+        assert!(point_reader.cached.borrow().is_none(), "bounded lookups do not cache an iterator");
     }
 
     #[test]
     fn every_kind_of_read_adds_to_the_time_spent() {
         let dir = tempfile::tempdir().unwrap();
         let options = RocksOptions { cache_bytes: 1 << 20, background_jobs: 2 };
-        let finder = Arc::new(RocksEngine::open(dir.path(), options).unwrap()).finder();
+        let point_reader = Arc::new(RocksEngine::open(dir.path(), options).unwrap()).point_reader();
         let reads: [&dyn Fn() -> bool; 3] =
-            [&|| finder.get(b"a").is_ok(), &|| finder.cursor(b"a", b"b").seek(b"a").is_ok(), &|| {
-                mvcc::newest(&finder, &Key::new(vec![b'a'])).is_ok()
+            [&|| point_reader.get(b"a").is_ok(), &|| point_reader.cursor(b"a", b"b").seek(b"a").is_ok(), &|| {
+                mvcc::newest(&point_reader, &Key::new(vec![b'a'])).is_ok()
             }];
         for read in reads {
-            let before = finder.time_spent();
-            assert!(read() && finder.time_spent() > before);
+            let before = point_reader.time_spent();
+            assert!(read() && point_reader.time_spent() > before);
         }
     }
 }
