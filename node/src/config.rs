@@ -1,4 +1,7 @@
-//! Settings of a node: what the command line gives, and what it becomes once it was found to make sense.
+//! Node configuration.
+//!
+//! [`StartArgs`] holds the raw options of `flotilla start`; its doc comments are the `--help` text. Converting it into
+//! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -16,267 +19,274 @@ use thiserror::Error;
 use crate::peer::member::port;
 use crate::rpc::DoorConfig;
 
-/// What support must outlast beyond three heartbeats and the clocks' offset: a round trip and two slow syncs (leases,
-/// section 2).
+/// Time that support must last beyond three heartbeat intervals plus the maximum clock offset. Covers one network round
+/// trip and two slow fsyncs (docs/design/leases.md, section 2).
 const SUPPORT_MARGIN: Duration = Duration::from_millis(200);
-/// Support shorter than this costs leases at every pause; longer makes fail-over slow without need.
+/// Allowed values of `--support-duration`. With less, every short pause expires leases. With more, failover is
+/// needlessly slow.
 const SUPPORT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
-/// Readings of a clock are exact to some milliseconds, and a jump by half of the offset counts as a clock that was set (leases 1.4).
+/// Minimum of `--max-offset`. Clock readings jitter by a few milliseconds, and a change of half the maximum offset is
+/// treated as a clock jump (docs/design/leases.md, 1.4).
 const MAX_OFFSET_MIN: Duration = Duration::from_millis(10);
-/// Four times as long as a client may send a request again (docs/design/durability.md, "Requests take effect once").
+/// Minimum of `--gc-ttl`: four times the period in which a client may retry a request (docs/design/durability.md,
+/// "Requests take effect once").
 const GC_TTL_MIN: Duration = Duration::from_secs(240);
-/// The engine needs room for its indexes and one working set of blocks.
+/// Minimum of `--cache`, in bytes. RocksDB needs space for its index blocks and a working set of data blocks.
 const CACHE_MIN: u64 = 8 << 20;
 
-/// Options of `flotilla start`. Each may also be given as an environment variable FLOTILLA_<NAME>.
+/// Options of `flotilla start`. Each can also be set through the environment variable `FLOTILLA_<NAME>`.
 #[derive(Debug, Clone, Args)]
 pub struct StartArgs {
-    /// Directory of the store: an empty one, or the one that this node used before.
+    /// Data directory. Must be empty, or the directory that this node used before.
     #[arg(long, env = "FLOTILLA_STORE", value_name = "DIR")]
     pub store: PathBuf,
-    /// Where clients connect.
+    /// Address to listen on for client connections (gRPC).
     #[arg(long, env = "FLOTILLA_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:26257")]
     pub listen: String,
-    /// How clients reach this node, if not by the address it listens on.
+    /// Address that clients should use to reach this node. Default: the --listen address.
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// Where other nodes connect; loopback unless said otherwise, since nobody proves who they are until TLS is there.
+    /// Address to listen on for connections from other nodes. Peers are not authenticated, so use a private network.
     #[arg(long, env = "FLOTILLA_PEER_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:26258")]
     pub peer_listen: String,
-    /// How other nodes reach this one, if not by the address it listens on.
+    /// Address that other nodes should use to reach this node. Default: the --peer-listen address.
     #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "ADDR")]
     pub peer_advertise: Option<String>,
-    /// Where /metrics and /healthz are served.
+    /// Address of the HTTP server for /metrics and /healthz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR", default_value = "127.0.0.1:26280")]
     pub http: String,
-    /// Serve /debug/pprof/profile there too: what the process spends its CPU time on, to anybody who asks.
+    /// Serve CPU profiles at /debug/pprof/profile on the --http address. The endpoint is not authenticated.
     #[arg(long, env = "FLOTILLA_PROFILING")]
     pub profiling: bool,
-    /// Peer addresses of some nodes, comma-separated; this one may be among them. Needed at the first start, and when all nodes have moved.
+    /// Comma-separated peer addresses of one or more nodes of the cluster; may include this node. Needed to join a
+    /// cluster, and to find it again if the addresses of all nodes have changed.
     #[arg(long, env = "FLOTILLA_JOIN", value_name = "ADDRS", value_delimiter = ',')]
     pub join: Vec<String>,
-    /// Where this node stands, largest failure domain first: region=eu,dc=eu-1,rack=7.
+    /// Location of this node, largest failure domain first, for example region=eu,dc=eu-1,rack=7. Replicas are spread
+    /// across localities.
     #[arg(long, env = "FLOTILLA_LOCALITY", value_name = "TIERS", default_value = "")]
     pub locality: Locality,
-    /// Memory for the engine's blocks. Left out: an eighth of the machine's, or of what the container may have.
+    /// Size of the RocksDB block cache. Default: 1/8 of the machine's memory, or of the cgroup limit if that is lower.
     #[arg(long, env = "FLOTILLA_CACHE", value_name = "SIZE")]
     pub cache: Option<ByteSize>,
-    /// Disk space kept free for hard times. Left out: a share of the disk.
+    /// Disk space reserved so that the Raft log stays writable when the disk fills up. Default: derived from the disk
+    /// size.
     #[arg(long, env = "FLOTILLA_DISK_RESERVE", value_name = "SIZE")]
     pub disk_reserve: Option<ByteSize>,
-    /// For how long stores support each other without hearing from each other: fail-over takes about as long.
+    /// How long a store's leases stay valid after its last acknowledged heartbeat (1s to 10s). Failover takes about
+    /// this long.
     #[arg(long, env = "FLOTILLA_SUPPORT_DURATION", value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
     pub support_duration: Duration,
-    /// How often stores tell each other that they live.
+    /// Interval between liveness heartbeats from one store to another.
     #[arg(long, env = "FLOTILLA_HEARTBEAT_INTERVAL", value_name = "TIME", default_value = "800ms", value_parser = humantime::parse_duration)]
     pub heartbeat_interval: Duration,
-    /// By how much clocks of the cluster may differ; the same on all nodes.
+    /// Maximum clock offset between any two nodes. Must be the same on all nodes.
     #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME", default_value = "250ms", value_parser = humantime::parse_duration)]
     pub max_offset: Duration,
-    /// After how long without a word a node's replicas are replaced.
+    /// How long a node may be unreachable before its replicas are re-created on other nodes.
     #[arg(long, env = "FLOTILLA_DEAD_AFTER", value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
     pub dead_after: Duration,
-    /// How often the replicas of each range are compared with each other; 0s: never.
+    /// How often the replicas of each range are compared by checksum. 0s disables the checks.
     #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
     pub consistency_check_interval: Duration,
-    /// For how long a version can be read after it was overwritten or deleted; the same on all nodes.
+    /// How long an MVCC version stays readable after it is overwritten or deleted. Must be the same on all nodes.
     #[arg(long, env = "FLOTILLA_GC_TTL", value_name = "TIME", default_value = "4h", value_parser = humantime::parse_duration)]
     pub gc_ttl: Duration,
-    /// How often a range's leader looks whether there are enough old versions to let them go.
+    /// How often the leader of a range checks whether it has enough old MVCC versions to garbage-collect them.
     #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
     pub gc_interval: Duration,
-    /// Keys that one transaction may lock.
+    /// Maximum number of keys that one transaction may lock.
     #[arg(long, env = "FLOTILLA_TXN_LOCKS_MAX", value_name = "COUNT", default_value_t = TxnConfig::default().locks_max)]
     pub txn_locks_max: usize,
-    /// Keys and values that one transaction may write.
+    /// Maximum total size of the keys and values that one transaction may write.
     #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE", default_value = "64MiB")]
     pub txn_bytes_max: ByteSize,
-    /// How long one transaction may be open; never longer than half of --gc-ttl.
+    /// Maximum time that a transaction may stay open. Capped at half of --gc-ttl.
     #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
     pub txn_age_max: Duration,
-    /// Locks of large transactions that this node clears in a second after their end.
+    /// Maximum number of locks per second that this node resolves for large transactions after they end.
     #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT", default_value_t = TxnConfig::default().resolved_per_second)]
     pub txn_resolve_rate: u32,
-    /// How the threads of this node get a processor that others want, too.
+    /// Linux scheduling policy for the node's threads.
     #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum, default_value_t = SchedPolicy::Batch)]
     pub sched_policy: SchedPolicy,
-    /// Whether the log writer goes before all other threads.
+    /// CPU priority of the thread that writes the Raft log.
     #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum, default_value_t = Priority::Normal)]
     pub raft_log_priority: Priority,
-    /// Largest key of an application.
+    /// Maximum size of a key (at most 64KiB).
     #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE", default_value = "16KiB")]
     pub key_max: ByteSize,
-    /// Largest value.
+    /// Maximum size of a value (at most --request-max).
     #[arg(long, env = "FLOTILLA_VALUE_MAX", value_name = "SIZE", default_value = "8MiB")]
     pub value_max: ByteSize,
-    /// Largest request, all its keys and values together.
+    /// Maximum total size of the keys and values in one request (at most 16MiB).
     #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE", default_value = "16MiB")]
     pub request_max: ByteSize,
-    /// Requests that may be in flight on this node; past it, clients are told to come again.
+    /// Maximum number of requests in flight on this node. Further requests are rejected with a retryable error.
     #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "N", default_value_t = 4096)]
     pub requests_max: usize,
-    /// Memory that writes in flight may hold; past it, clients are told to come again.
+    /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     pub request_memory: ByteSize,
-    /// The deadline of a request that names none.
+    /// Timeout for requests that do not set a deadline.
     #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
     pub request_timeout: Duration,
-    /// Neither encrypt nor ask who connects. Must be said as long as there is no TLS.
+    /// Run without encryption or authentication. Required, because TLS is not implemented yet.
     #[arg(long, env = "FLOTILLA_INSECURE")]
     pub insecure: bool,
-    /// How the log is written.
+    /// Format of the log messages on standard error.
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     pub log_format: LogFormat,
-    /// For programs that start nodes: end when standard input closes, so that no node outlives who started it.
+    /// Exit when standard input closes, so that the node does not outlive the program that started it.
     #[arg(long, hide = true)]
     pub until_stdin_closes: bool,
-    /// For tests: lets this node's wall clock be wrong by so many milliseconds.
+    /// For tests: offset added to this node's wall clock, in milliseconds. May be negative.
     #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
     pub clock_skew_ms: i64,
 }
 
-/// `--sched_policy`.
+/// Values of `--sched-policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SchedPolicy {
-    /// They wait for their turn, and do more in it: more is done with many clients.
+    /// SCHED_BATCH: threads do not preempt others on wake-up. Favours throughput with many clients.
     Batch,
-    /// They interrupt others: few clients are answered sooner beside other busy programs.
+    /// Keep the inherited policy, usually SCHED_OTHER. Favours latency on a busy host.
     Normal,
 }
 
-/// `--log-priority`.
+/// Values of `--raft-log-priority`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Priority {
-    /// Before all other threads.
+    /// Higher than the node's other threads. Needs CAP_SYS_NICE, or LimitNICE in the systemd unit.
     Raised,
-    /// At the priority of the process.
+    /// The same as the node's other threads.
     Normal,
 }
 
-/// `--log-format`.
+/// Values of `--log-format`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Settings that make sense together.
+/// Configuration of a node. [`NodeConfig::validate`] checks that the settings are consistent.
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
-    /// Directory of the store.
+    /// Data directory of the store.
     pub store: PathBuf,
-    /// Where clients connect.
+    /// Address to listen on for clients.
     pub listen: String,
-    /// How clients reach it; `None`: where it listens.
+    /// Address advertised to clients. `None` advertises the bound `listen` address.
     pub advertise: Option<String>,
-    /// Where nodes connect.
+    /// Address to listen on for other nodes.
     pub peer_listen: String,
-    /// How nodes reach it; `None`: where it listens.
+    /// Address advertised to other nodes. `None` advertises the bound `peer_listen` address.
     pub peer_advertise: Option<String>,
-    /// Where people and Prometheus look; `None`: nowhere.
+    /// Address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<String>,
-    /// Whether CPU profiles may be taken there.
+    /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
-    /// Peer addresses of some nodes.
+    /// Peer addresses through which this node finds its cluster.
     pub join: Vec<String>,
-    /// Where it stands.
+    /// Failure domains of this node, largest first.
     pub locality: Locality,
-    /// Memory for the engine's blocks.
+    /// Size of the RocksDB block cache, in bytes.
     pub cache_bytes: u64,
-    /// Disk space kept free; `None`: a share of the disk.
+    /// Disk space reserved for the Raft log, in bytes. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
-    /// D and H.
+    /// Support duration and heartbeat interval of store liveness.
     pub liveness: LivenessConfig,
-    /// The bound on clocks.
+    /// Maximum clock offset between any two nodes.
     pub max_offset: Duration,
-    /// When a silent node's replicas are replaced.
+    /// Time after which the replicas of an unreachable node are replaced.
     pub dead_after: Duration,
-    /// How often the replicas of each range are compared; zero: never.
+    /// Interval between consistency checks of each range. Zero disables the checks.
     pub consistency_check_interval: Duration,
-    /// When old versions go.
+    /// Settings of MVCC garbage collection.
     pub gc: GcConfig,
-    /// Bounds on transactions.
+    /// Limits on the transactions that this node coordinates.
     pub txn: TxnConfig,
-    /// Of the log writer.
+    /// CPU priority of the log writer thread.
     pub raft_log_priority: LogPriority,
-    /// Sizes, room and the default deadline.
+    /// Request size limits, concurrency limits and the default timeout.
     pub door: DoorConfig,
-    /// For tests: the wall clock is wrong by so much.
+    /// For tests: offset added to the wall clock, in milliseconds.
     pub clock_skew_ms: i64,
 }
 
-/// Settings that make no sense. Exit code 2.
+/// An invalid configuration. `flotilla start` exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ConfigError {
-    /// Nobody said that it may run without TLS.
+    /// `--insecure` was not given.
     #[error(
         "there is no TLS yet: anybody who reaches the ports can read and write everything. Say --insecure if that is \
          right, and keep the peer port in a network of its own"
     )]
     Insecure,
-    /// D is out of its bounds.
+    /// The support duration is outside the allowed range.
     #[error("--support-duration {0:?} makes no sense: give {min:?} to {max:?}", min = SUPPORT_RANGE.0, max = SUPPORT_RANGE.1)]
     SupportDuration(Duration),
-    /// D is too short for H and the clocks.
+    /// The support duration is too short for the heartbeat interval and the maximum clock offset.
     #[error(
         "--support-duration {support:?} is too short: it must be at least {least:?}, three times --heartbeat-interval \
          ({interval:?}), plus --max-offset ({max_offset:?}), plus {margin:?} for the network and the disk",
         margin = SUPPORT_MARGIN
     )]
     SupportTooShort {
-        /// D.
+        /// The configured support duration.
         support: Duration,
-        /// H.
+        /// The configured heartbeat interval.
         interval: Duration,
-        /// Between clocks.
+        /// The configured maximum clock offset.
         max_offset: Duration,
-        /// What would do.
+        /// The shortest support duration that these settings allow.
         least: Duration,
     },
-    /// Clocks are not that exact.
+    /// The maximum clock offset is below the precision of clock readings.
     #[error(
         "--max-offset {0:?} is too short: give at least {least:?}, or stores take every jitter for a clock that is wrong",
         least = MAX_OFFSET_MIN
     )]
     MaxOffset(Duration),
-    /// Old versions would go too soon.
+    /// The GC TTL is too short to deduplicate retried requests.
     #[error(
         "--gc-ttl {0:?} is too short: give at least {least:?}, since a version is also the record that a request was done, \
          and requests are sent again for a minute",
         least = GC_TTL_MIN
     )]
     GcTtl(Duration),
-    /// An interval of nothing.
+    /// The named option is zero.
     #[error("--{0} must be more than nothing")]
     Zero(&'static str),
-    /// A size that does not fit.
+    /// A size is outside the allowed range.
     #[error("--{option} {given} makes no sense: {why}")]
     Size {
-        /// Which option.
+        /// Name of the option, without the leading dashes.
         option: &'static str,
-        /// What was given.
+        /// The rejected size.
         given: ByteSize,
-        /// What is wrong.
+        /// The constraint that the size violates.
         why: &'static str,
     },
-    /// An address that is none.
+    /// An address is not of the form `host:port`.
     #[error("--{option} '{given}' is not an address: write host:port, as in 127.0.0.1:26257")]
     Address {
-        /// Which option.
+        /// Name of the option, without the leading dashes.
         option: &'static str,
-        /// What was given.
+        /// The rejected address.
         given: String,
     },
-    /// An address that others cannot use.
+    /// The node would advertise a wildcard address such as `0.0.0.0`, to which other machines cannot connect.
     #[error("--{option} {given} is every address of this machine: say with --{advertise} which one others shall use")]
     Unspecified {
-        /// Which option.
+        /// Name of the option that holds the wildcard address.
         option: &'static str,
-        /// Which option says more.
+        /// Name of the option that sets the advertised address.
         advertise: &'static str,
-        /// What was given.
+        /// The wildcard address.
         given: String,
     },
 }
@@ -332,7 +342,8 @@ impl TryFrom<StartArgs> for NodeConfig {
 }
 
 impl NodeConfig {
-    /// A node on loopback with ports of the system's choice, for embedding and tests: many of them may share a disk.
+    /// Returns a configuration for tests and embedded use: ephemeral loopback ports, and a small cache and disk reserve
+    /// so that many nodes can share one machine.
     #[must_use]
     pub fn local(store: PathBuf) -> Self {
         let any = "127.0.0.1:0".to_owned();
@@ -360,10 +371,10 @@ impl NodeConfig {
         }
     }
 
-    /// Whether the settings make sense together.
+    /// Checks each setting, and the constraints between settings.
     ///
     /// # Errors
-    /// Says which does not, and what would.
+    /// Returns the first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
         let LivenessConfig { support, interval } = self.liveness;
         if interval.is_zero() {
@@ -400,7 +411,7 @@ impl NodeConfig {
             let why = "the engine needs at least 8 MiB";
             return Err(ConfigError::Size { option: "cache", given: ByteSize(self.cache_bytes), why });
         }
-        // Where a node listens, the system may choose the port.
+        // Listen addresses may use port 0, which lets the kernel choose. Advertised and join addresses may not.
         address("listen", &self.listen, 0)?;
         address("peer-listen", &self.peer_listen, 0)?;
         self.http.iter().try_for_each(|given| address("http", given, 0))?;
@@ -414,7 +425,7 @@ impl NodeConfig {
 
 fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, ConfigError> {
     let refuse = |option, given, why| Err(ConfigError::Size { option, given, why });
-    // A command of the log must fit into one message between nodes, with its envelope.
+    // A Raft entry and its framing must fit into one message between nodes.
     if request.as_u64() > 16 << 20 || request.as_u64() == 0 {
         return refuse("request-max", request, "give 1 B to 16 MiB: a larger one does not fit between nodes");
     }
@@ -427,18 +438,20 @@ fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, C
     Ok(Limits { key_bytes: bytes(key), value_bytes: bytes(value), request_bytes: bytes(request), ..Limits::default() })
 }
 
-/// An eighth of the memory that this process may use: others may live on the machine, and more than one node.
+/// Returns the default block cache size: 1/8 of the memory available to this process. The fraction is small because the
+/// machine may also run other programs, or several nodes.
 fn default_cache() -> u64 {
     let machine = rustix::system::sysinfo();
     let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    // Where there is no limit the file says "max", or an enormous number.
+    // Without a limit, the file contains "max" (cgroup v2), which does not parse, or a huge number (cgroup v1).
     let limits = limit_files(&groups).filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
     (limits.fold(machine, u64::min) / 8).max(CACHE_MIN)
 }
 
-/// The files that may limit the memory of a process in these control groups, written as in `/proc/self/cgroup` (cgroups(7)): those of its
-/// group and of all above. A container may be told its group's name on the machine and yet see that group's files at the top.
+/// Returns the files that may hold a memory limit for a process in `groups`: the file of each cgroup and of all its
+/// ancestors (cgroups(7)). The root is included because a container may see the host's path for its cgroup while that
+/// cgroup is mounted at the root.
 fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
     let of_line = |line: &str| {
         let (_, controllers_and_group) = line.split_once(':')?;

@@ -1,4 +1,26 @@
-//! The process: sockets, timers, threads, services, and the command line.
+//! A Flotilla node: the I/O layer that runs the protocol crates on real sockets, disks, clocks and threads.
+//!
+//! `flotilla-range` and `flotilla-placement` perform no I/O, and `flotilla-kv` reaches the outside only through traits.
+//! This crate connects them into the server process, and `flotilla-sim` runs the same crates in simulation.
+//!
+//! ```text
+//!  client ─► rpc ─► KV router ─► peer ─┬─► store (on this node)
+//!                                      └─► another node
+//! ```
+//!
+//! # Main types
+//! - [`run::Node`] starts and stops a node, given a [`config::NodeConfig`]. Start reading there.
+//! - [`rpc`] has the public gRPC services and admission control.
+//! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
+//! - [`peer::Peers`] holds the connections to other nodes.
+//! - [`cluster::Cluster`] handles membership, replica placement and consistency checks.
+//! - [`clock::NodeClock`] is the node's hybrid logical clock.
+//!
+//! # Invariants
+//! - A node has at most one store. Its cluster ID and store ID never change once they are assigned.
+//! - Storage I/O runs on dedicated threads, never on the tokio runtime, so a slow disk cannot stall the sockets.
+//! - A node serves data only while it trusts its clock.
+//! - An overloaded node rejects requests with a retryable error instead of queueing them without bound.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,7 +1,21 @@
-//! The `flotilla` binary: a node, the demo, and the command line of a running cluster.
+//! The `flotilla` binary: runs a node, the demo, or a client command against a running cluster.
 //!
-//! Exit status of a node: 0 done; 1 failed; 2 the command line makes no sense; 3 the store's directory is refused; 4 the log could
-//! not be written or synced; 5 the disk is full; 6 the clock is of no use. That of other commands: `flotilla_client::cli::run`.
+//! This file parses the command line and sets up the process (allocator, scheduling policy, tokio runtime, logging,
+//! signals). The node itself is [`flotilla_node::run::Node`], and the client commands are in [`flotilla_client::cli`].
+//!
+//! Exit codes of `flotilla start`:
+//!
+//! | code | meaning |
+//! |---|---|
+//! | 0 | clean shutdown |
+//! | 1 | any failure not listed below |
+//! | 2 | invalid command line |
+//! | 3 | the store directory cannot be used |
+//! | 4 | a write or fsync of the Raft log failed |
+//! | 5 | the disk is full |
+//! | 6 | the system clock is unusable |
+//!
+//! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
 
 use std::io::{Read, Write};
 use std::process::ExitCode;
@@ -19,21 +33,23 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// For the engine's allocations, too: many threads allocate what others free, and it gives memory back (docs/performance.md).
+/// jemalloc also serves RocksDB's allocations. It copes well with memory that one thread allocates and another frees,
+/// and it returns unused memory to the operating system.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
-/// How much freed memory a thread keeps for itself: four times as many pieces of each size as by default. Requests under way are some
-/// hundreds, and what one thread allocates for them others free.
+/// Makes jemalloc's thread caches four times as large as the default. A busy node has hundreds of requests in flight,
+/// and their memory is often freed by a thread other than the one that allocated it.
 #[expect(unsafe_code, reason = "the allocator looks for this name before anything runs")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_SETTINGS: &[u8; 52] = b"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000\0";
 
-/// How many tasks have their turn between two looks at sockets and clocks. On a busy node more has come by then, and is taken together.
+/// Number of tasks that tokio polls between two checks for I/O and timer events. A high value lets a busy node collect
+/// more events per check and process them as a batch.
 const TURNS_BETWEEN_LOOKS: u32 = 400;
-/// How long tasks that are left may take at the very end.
+/// Maximum time that the runtime waits for remaining tasks when the process exits.
 const LAST: Duration = Duration::from_secs(2);
 
-/// A key-value store that stays correct and reachable while machines, disks and datacenters fail.
+/// Flotilla: a sharded, replicated, transactional key-value store.
 #[derive(Debug, Parser)]
 #[command(name = "flotilla", version)]
 struct Line {
@@ -43,11 +59,11 @@ struct Line {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run a node.
+    /// Start a node.
     Start(Box<StartArgs>),
-    /// Run a whole cluster on this machine, kill one of its nodes under load, and verify that nothing is lost.
+    /// Run a cluster on this machine, kill one node under load, and verify that no acknowledged write is lost.
     Demo(DemoArgs),
-    /// For the load harness: do what parts of a node do, each alone.
+    /// Measure single components of a node in isolation. Used by flotilla-bench.
     #[command(hide = true)]
     Microbench(MicrobenchArgs),
     #[command(flatten)]
@@ -56,7 +72,7 @@ enum Command {
 
 fn main() -> ExitCode {
     let line = Line::parse();
-    // Now, since threads inherit it.
+    // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
     let takes_turns = match &line.command {
         Command::Start(args) => args.sched_policy == SchedPolicy::Batch,
         Command::Microbench(_) => true,
@@ -131,8 +147,8 @@ fn start(runtime: &Runtime, args: StartArgs, turns: std::io::Result<()>) -> Exit
     }
 }
 
-/// Lets this process open as many files as the system allows: shells allow 1,024 by default, and each file of the engine stays open, as does
-/// each client's connection.
+/// Raises the soft limit on open files to the hard limit. The usual soft limit of 1,024 is too low, because every SST
+/// and every client connection holds a file descriptor.
 fn allow_files() {
     let allowed = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed }) {
@@ -140,7 +156,7 @@ fn allow_files() {
     }
 }
 
-/// Whoever started a node by hand wants to know what to do next.
+/// Logs what the operator must do next if the node is not initialized, and logs again when it becomes a member.
 fn tell_progress(node: &Node, format: LogFormat, joins: bool) {
     let mut progress = node.progress();
     if *progress.borrow() == Progress::Fresh && format == LogFormat::Text {
@@ -164,7 +180,7 @@ fn tell_progress(node: &Node, format: LogFormat, joins: bool) {
     });
 }
 
-/// Comes back at SIGTERM or SIGINT.
+/// Waits for SIGTERM or SIGINT.
 async fn stop_asked() {
     let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
         tracing::warn!("signals cannot be heard: the node stops only when it is killed");
@@ -176,7 +192,7 @@ async fn stop_asked() {
     }
 }
 
-/// Ends this process when standard input closes: who started it is gone.
+/// Spawns a thread that exits the process when standard input closes, which means that the parent process is gone.
 fn end_with_stdin() -> std::io::Result<()> {
     let watch = || {
         let mut rest = [0; 64];
@@ -186,8 +202,9 @@ fn end_with_stdin() -> std::io::Result<()> {
     std::thread::Builder::new().name("stdin".to_owned()).spawn(watch).map(drop)
 }
 
-/// Threads for sockets: half of the cores, since the others are for the store, its log and its compactions. A single one runs all
-/// tasks in turn, so that answers which come together leave together (docs/performance.md).
+/// Builds the tokio runtime with half of the CPUs, which leaves the rest to the raftstore, the log writer and
+/// compactions. If that is a single thread, the current-thread scheduler is used: it runs tasks in FIFO order, so
+/// responses that become ready together are sent together.
 fn runtime() -> std::io::Result<Runtime> {
     let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2);
     let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };

@@ -1,4 +1,7 @@
-//! Whole nodes and their parts, with real sockets and disks. One program, since each takes minutes to compile; only `observability.rs` has a process of its own, for its metrics.
+//! Integration tests of nodes and their components, with real sockets and disks.
+//!
+//! They share one test binary because each binary takes minutes to build. Only `observability.rs` has its own, since it
+//! needs the process-wide metrics recorder.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 

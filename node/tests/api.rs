@@ -1,4 +1,5 @@
-//! The public API over a real socket, as a client sees it that is not ours: answers, limits, and refusals with reasons.
+//! Tests of the public gRPC API over a real socket, using the generated client instead of the SDK: results, limits and
+//! error reasons.
 
 use std::time::Duration;
 
@@ -150,7 +151,7 @@ async fn a_full_node_says_when_to_come_again_and_a_deadline_is_kept() {
     for n in 0..12 {
         at.kv.put(put(&format!("{n}"), &"v".repeat(900 << 10))).await.unwrap();
     }
-    // A reader that does not read holds its place: a few chunks wait for it, and no more are read.
+    // A scan that the client does not read keeps its slot, because it blocks once a few chunks are buffered.
     let held = at.kv.scan(v1::ScanRequest { chunk_bytes: 1, ..Default::default() }).await.unwrap();
     let status = at.kv.get(get("0")).await.unwrap_err();
     assert_eq!(reason(&status), Reason::Overloaded);

@@ -1,4 +1,4 @@
-//! The program as a person starts it: what is wrong is said, and the exit status tells which kind of wrong.
+//! Tests that run the `flotilla` binary and check its output and exit codes.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -55,10 +55,10 @@ fn a_port_that_is_taken_is_named() {
     refused(&flotilla(&["start", "--insecure", "--store", store, "--listen", &address]), 1, &address);
 }
 
-/// The demo is the shortest whole story: a cluster of processes, one killed, nothing lost.
+/// The demo is the shortest end-to-end test: it starts several processes, kills one, and verifies all writes.
 #[test]
 fn the_demo_loses_nothing_and_its_last_line_is_for_programs() {
-    // Another program may take one of the ports that were free when the demo looked: not each time.
+    // Retry if another process takes one of the ports that the demo picked.
     let run = |_| {
         let output = flotilla(&["demo"]);
         let taken = String::from_utf8_lossy(&output.stderr).contains("Address already in use");

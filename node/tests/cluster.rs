@@ -1,4 +1,4 @@
-//! Whole nodes in one process, over real sockets and disks, spoken to through the SDK.
+//! Tests of multi-node clusters in one process, with real sockets and disks, accessed through the SDK.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -46,7 +46,7 @@ async fn node_that_checks(dir: &Path, join: &[&Node], every: Duration) -> Node {
     Node::start(config, None).await.unwrap()
 }
 
-/// A new cluster, and where it lies.
+/// Starts a three-node cluster. Returns the data directories and the nodes.
 async fn three_nodes() -> (Vec<tempfile::TempDir>, [Node; 3]) {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
@@ -61,7 +61,7 @@ async fn client(nodes: &[&Node]) -> Client {
     Client::connect(nodes.iter().map(|node| node.client_address().to_string())).await.unwrap()
 }
 
-/// All ranges, once each has three voters. (With two of them and a learner a node could not be missed.)
+/// Returns all ranges if each has three voters. With two voters and a learner, a range could not survive losing a node.
 async fn whole(all: &Client) -> Option<Vec<RangeDescriptor>> {
     let ranges = all.ranges(&KeySpan::ALL, 0).await.ok()?;
     let descriptors: Vec<_> = ranges.into_iter().filter_map(|range| range.descriptor).collect();
@@ -133,7 +133,7 @@ async fn a_node_that_stops_rolls_back_what_its_clients_left_open() {
         };
         let _open = eventually("a lock", lock).await;
         first.stop().await.unwrap();
-        // Nobody waits for it: a lock that was left says so.
+        // Use `Wait::Error`, so that a leftover lock fails the read instead of blocking it.
         let read = || async {
             let txn = rest.begin(TxnOptions::default()).await.ok()?;
             match txn.with_wait(Wait::Error).get_for_update(Bytes::from_static(b"k")).await {
@@ -146,7 +146,7 @@ async fn a_node_that_stops_rolls_back_what_its_clients_left_open() {
                 assert_eq!(read.value, Bytes::from_static(b"v"));
                 break;
             }
-            // It takes a second for that. On a machine that stands still it may leave a lock, but not each time.
+            // Shutdown allows one second for rollbacks. A stalled machine may miss that, but not three times in a row.
             Err(locked) => assert!(stops < 3, "{locked}"),
         }
         first = node(dirs[0].path(), &[]).await;
@@ -156,7 +156,7 @@ async fn a_node_that_stops_rolls_back_what_its_clients_left_open() {
     }
 }
 
-/// It has no replica, and so no peer that supports it.
+/// The fourth node has no replicas, so it cannot learn of its clock skew from peers that support it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fourth_node_whose_clock_lags_behind_misses_no_write_and_finds_out() {
     let (_dirs, [first, second, third]) = three_nodes().await;
@@ -187,7 +187,7 @@ async fn a_fourth_node_whose_clock_lags_behind_misses_no_write_and_finds_out() {
     }
 }
 
-/// Its own replica does, without a leader anywhere.
+/// The node's own replica serves a follower read, although the range has no leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_peers_are_gone_still_answers_for_the_past() {
     let (_dirs, [first, second, third]) = three_nodes().await;
@@ -198,7 +198,7 @@ async fn a_node_whose_peers_are_gone_still_answers_for_the_past() {
     };
     let wrote = eventually("a write", || put(b"v")).await;
     eventually("three voters of every range", || whole(&all)).await;
-    // Its router learns where the key lies, and its replica that the value is closed.
+    // Let the third node's router cache the range, and its replica learn a closed timestamp above the first write.
     let long_after = wrote.wall + 5_000_000_000;
     eventually("five seconds of writes", || async { put(b"w").await.filter(|now| now.wall > long_after) }).await;
     assert_eq!(alone.get(Bytes::from_static(b"k")).await.unwrap().unwrap().value, Bytes::from_static(b"w"));
@@ -241,7 +241,7 @@ async fn replicas_are_changed_by_hand_while_another_node_hangs() {
     let both = || async { alone.nodes().await.ok()?.iter().all(|node| node.live).then_some(()) };
     is_member(&second).await;
     eventually("both nodes are up", both).await;
-    // The lanes stand, and whatever else it is asked has no answer.
+    // Existing peer connections stay up, but any new RPC to the second node hangs.
     hangs.store(true, Ordering::Relaxed);
     let change = || async { alone.change_replicas(1, vec![1], Vec::new()).await.ok() };
     eventually("a range on the first node alone", change).await;
@@ -252,7 +252,7 @@ async fn replicas_are_changed_by_hand_while_another_node_hangs() {
     door.abort();
 }
 
-/// Changes the newest version of a key in a store's directory, behind the back of everybody.
+/// Overwrites the newest version of `key` directly in a stopped store's RocksDB, bypassing Raft.
 fn flip(dir: &Path, key: &[u8], to: &[u8]) {
     let options = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
     let engine = RocksEngine::open(&dir.join("kv"), options).unwrap();
@@ -264,8 +264,8 @@ fn flip(dir: &Path, key: &[u8], to: &[u8]) {
     engine.flush().unwrap();
 }
 
-/// Three nodes that compare their replicas; the third is stopped, something is done to its disk, and it starts again: the
-/// replica that it was done to is found and replaced.
+/// Starts three nodes with consistency checks, stops the third, applies `damage` to its directory and restarts it.
+/// Asserts that the damaged replica is detected and replaced.
 async fn is_found_and_replaced(damage: impl FnOnce(&Path)) {
     let every = Duration::from_secs(4);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
@@ -286,7 +286,7 @@ async fn is_found_and_replaced(damage: impl FnOnce(&Path)) {
     damage(dirs[2].path());
     let third = node_that_checks(dirs[2].path(), &[&first, &second], every).await;
     is_member(&third).await;
-    // Every replica that is there now was there before, but for one.
+    // Exactly one replica must be new.
     let ids = |ranges: &[RangeDescriptor]| {
         let ids =
             ranges.iter().flat_map(|range| range.replicas.iter().map(|replica| (range.range_id, replica.replica_id)));

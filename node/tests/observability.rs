@@ -1,5 +1,5 @@
-//! What an operator sees of transactions: the list of those that are open, and `/metrics`. Two nodes in one process, asked through
-//! the command line's own code and through their pages.
+//! Tests what an operator can see of transactions: `flotilla txn ls` and `/metrics`. Runs two nodes in one process,
+//! separate from the other tests because the metrics recorder is global.
 
 #![allow(clippy::unwrap_used, reason = "helpers of a test may unwrap as the test may")]
 
@@ -35,7 +35,7 @@ struct Line {
     command: Command,
 }
 
-/// What `flotilla txn ls` prints.
+/// Returns the output of `flotilla txn ls`.
 async fn listed(node: &Node, options: &[&str]) -> Result<String, String> {
     let host = format!("--host={}", node.client_address());
     let words = ["flotilla", "txn", "ls", &host].into_iter().chain(options.iter().copied());
@@ -52,7 +52,8 @@ async fn open(node: &Node) -> Result<Vec<Value>, String> {
     Ok(text.lines().map(|line| serde_json::from_str(line).unwrap()).collect())
 }
 
-/// A sample on a node's page; both nodes of this process count into the same counters, each sets its gauges when it is asked.
+/// Scrapes one sample from `node`. Both nodes share this process's counters, but each sets the gauges when it is
+/// scraped.
 async fn sample(node: &Node, name: &str) -> Result<f64, String> {
     let mut stream = TcpStream::connect(node.http_address().unwrap()).await.map_err(|error| error.to_string())?;
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
@@ -73,12 +74,13 @@ async fn at_least(node: &Node, name: &str, least: f64) {
 async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_prometheus::PrometheusHandle) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
-    // Steps of transactions are asked for once: the clock must be readable although the log stands still for some seconds.
+    // Transaction steps are not retried, so the clock must stay readable even if the Raft log stalls for several
+    // seconds.
     config.liveness.support = Duration::from_secs(10);
     Node::start(config, Some(metrics)).await.unwrap()
 }
 
-/// A client of one node alone: its transactions have that node for their gateway.
+/// Returns a client that talks only to `node`, which is therefore the gateway of its transactions.
 async fn client(node: &Node) -> Client {
     let mut options = Options::default();
     options.learn_nodes = false;
@@ -101,7 +103,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
         eventually("a write", put).await;
     }
 
-    // One holds two keys, the other one key, and wants one of the first's.
+    // The holder locks two keys. The waiter locks a third, then waits for one of the holder's.
     let holder = first.begin(TxnOptions::default()).await.unwrap();
     holder.put("account/1", "held").await.unwrap();
     holder.put("account/2", "held").await.unwrap();
@@ -113,7 +115,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     });
     let (holds, waits) = eventually("a list of both, and who waits", || async {
         let mut open = open(&two).await?;
-        // By gateway: clients know the time of birth to some milliseconds, so that either may be listed first.
+        // Sort by gateway. Start times are only accurate to a few milliseconds, so either may be listed first.
         open.sort_by_key(|txn| txn["node"].as_u64());
         match &open[..] {
             [holds, waits] if waits["waits_for"].as_array().is_some_and(|waits| !waits.is_empty()) => {
@@ -140,7 +142,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     assert_eq!(sample(&one, "flotilla_txn_open").await, Ok(1.0));
     assert_eq!(sample(&one, "flotilla_txn_locks_held").await, Ok(2.0));
     assert_eq!(sample(&two, "flotilla_txn_locks_held").await, Ok(1.0));
-    // As the leader's walk over its locks meets them.
+    // These gauges are set by the leader's periodic scan of its locks.
     at_least(&one, "flotilla_locks", 3.0).await;
     at_least(&one, "flotilla_lock_age_seconds", 0.001).await;
 
@@ -162,7 +164,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     at_least(&one, "flotilla_txn_lock_wait_seconds_count", 1.0).await;
     at_least(&one, "flotilla_txn_lock_wait_seconds_sum", 0.02).await;
 
-    // What it read was written by others before it writes it.
+    // A transaction writes a key that another client changed after the transaction read it.
     let reader = first.begin(TxnOptions::default()).await.unwrap();
     reader.get("account/1").await.unwrap();
     second.put("account/1", "newer").await.unwrap();
@@ -176,7 +178,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     idle.rollback().await.unwrap();
     at_least(&one, "flotilla_txn_aborts_total{why=\"rollback\"}", 1.0).await;
 
-    // Each waits for the other: one is told to begin again.
+    // A deadlock: one of the two transactions is aborted.
     let (a, b) =
         (first.begin(TxnOptions::default()).await.unwrap(), second.begin(TxnOptions::default()).await.unwrap());
     a.put("account/1", "a").await.unwrap();
@@ -188,7 +190,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     at_least(&one, "flotilla_txn_deadlocks_total", 1.0).await;
     at_least(&one, "flotilla_txn_restarts_total{why=\"aborted\"}", 1.0).await;
 
-    // What the living node knows is shown, and who is missing is named.
+    // With one node down, the listing shows the live node's transactions and names the missing node.
     let left = first.begin(TxnOptions::default()).await.unwrap();
     left.put("account/5", "open").await.unwrap();
     two.stop().await.unwrap();

@@ -1,5 +1,5 @@
-//! Protected timestamps through the public API of a real node, long after old versions have gone elsewhere: the node starts again
-//! with a clock that is an hour ahead, and with a shorter TTL.
+//! Tests protected timestamps through the public API. To make old versions eligible for GC, the node is restarted with
+//! a shorter TTL and its clock one hour ahead.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -50,7 +50,8 @@ impl At {
         Ok(self.kv.get(get).await?.into_inner().value)
     }
 
-    /// Keeps the range awake, as its users would, until it has let go of what was there at a timestamp.
+    /// Waits until the version of `key` at `at` is below the GC threshold. Keeps writing so that the range does not
+    /// fall asleep.
     async fn until_gone(&mut self, key: &str, at: v1::Timestamp) {
         let began = Instant::now();
         while !matches!(self.get_at(key, at).await, Err(refused) if refused.code() == Code::OutOfRange) {

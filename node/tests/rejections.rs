@@ -1,4 +1,4 @@
-//! Who and what is turned away at a node's ports: with a sentence that says what to do, and nothing else happens.
+//! Tests that a node rejects invalid peers and malformed traffic with a helpful message, and keeps serving.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -90,7 +90,8 @@ async fn strangers_are_told_why_they_are_turned_away() {
     refused(present(&node, astray).await, Code::NotFound, "an address that s3 had");
     let twin = wire::Handshake { nonce: 2, ..hello(&cluster, [7; 16], 2, 5) };
     refused(present(&node, twin).await, Code::FailedPrecondition, "copies");
-    // It says how far its log is synced; a later start that holds less is of an older disk.
+    // The peer reports its synced log position. A later boot that recovered less must be running on an older disk
+    // image.
     let mut client = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
     let first = wire::HeartbeatFrame { handshake: Some(hello(&cluster, [7; 16], 2, 5)), ..Default::default() };
     let now = Some(flotilla_proto::v1::Timestamp { wall: 1, logical: 0 });
@@ -118,10 +119,10 @@ async fn garbage_on_every_port_disturbs_nobody() {
     for round in 0..20u8 {
         for port in ports {
             let mut stream = tokio::net::TcpStream::connect(port).await.unwrap();
-            // Sometimes the beginning of HTTP/2, so that the garbage comes further.
+            // Send the HTTP/2 preface in every other round, so that the garbage reaches the frame parser.
             let mut bytes = if round % 2 == 0 { b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec() } else { Vec::new() };
             bytes.extend((0..4096u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8 ^ round));
-            // The node may hang up at any byte.
+            // The node may close the connection at any point.
             let _ = stream.write_all(&bytes).await;
             let _ = tokio::time::timeout(Duration::from_millis(20), stream.read_to_end(&mut Vec::new())).await;
         }
@@ -146,7 +147,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Waits until a node reaches all that it knows, which then know of its start.
+/// Waits until `node` reaches all known peers, which have then seen its current boot counter.
 async fn reaches_all(node: &Node) {
     let (client, start) = (only(node).await, Instant::now());
     while !client.nodes().await.is_ok_and(|nodes| nodes.iter().all(|node| node.live)) {
@@ -158,7 +159,7 @@ async fn reaches_all(node: &Node) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_first_node_that_is_restored_from_an_image_of_when_it_was_alone_ends() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    // Connections come from 127.0.0.1, so that none takes its port while it is down.
+    // Listen on 127.0.0.2. Outgoing connections use 127.0.0.1, so none can take the port while the node is down.
     let mut config =
         NodeConfig { peer_listen: "127.0.0.2:0".to_owned(), ..NodeConfig::local(dirs[0].path().to_owned()) };
     let one = Node::start(config.clone(), None).await.unwrap();
@@ -191,7 +192,7 @@ async fn of_two_nodes_with_one_identity_the_later_must_end() {
     two.stop().await.unwrap();
     copy(dirs[1].path(), dirs[2].path());
     let two = Node::start(config.clone(), None).await.unwrap();
-    // The original is heard of first.
+    // Make sure that the first node sees the original before the copy.
     serves(&one).await;
     reaches_all(&one).await;
     let mut twin = Node::start(NodeConfig { store: dirs[2].path().to_owned(), ..config }, None).await.unwrap();

@@ -1,4 +1,4 @@
-//! Many operations over one stream of a real node: each answered as by the method of its name, none harmed by another.
+//! Tests of `Kv.Stream`: each operation behaves like its unary RPC and is independent of the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use tonic::Streaming;
 
 use crate::test_node::{Served, cluster, get, is_member, put, reason, text};
 
-/// Both halves of a stream.
+/// Both halves of a `Kv.Stream`.
 struct Talk {
     to: mpsc::Sender<v1::StreamRequest>,
     answers: Streaming<v1::StreamResponse>,
@@ -30,7 +30,7 @@ impl Talk {
         Self { to, answers }
     }
 
-    /// Sends operations in one message, numbered from `first`.
+    /// Sends `operations` in one message, with consecutive IDs starting at `first`.
     async fn send(&self, first: u64, operations: impl IntoIterator<Item = Operation>) {
         self.send_within(first, 0, operations).await;
     }
@@ -47,7 +47,7 @@ impl Talk {
         self.to.send(v1::StreamRequest { operations }).await.unwrap();
     }
 
-    /// The next answers, so many, by number.
+    /// Receives exactly `count` results, keyed by operation ID.
     async fn answers(&mut self, count: usize) -> BTreeMap<u64, Reply> {
         let answers = self.answers_until(|answers| answers.len() >= count).await;
         assert_eq!(answers.len(), count);
@@ -72,7 +72,7 @@ fn failure(answer: &Reply) -> (Reason, bool) {
     (reason, failure.retry_after_ms.is_some())
 }
 
-/// A transaction that has locked a key until what is returned is dropped.
+/// Begins a transaction that holds a lock on `key` until the returned stream is dropped.
 async fn lock(at: &mut Served, key: &str) -> (mpsc::Sender<v1::TxnRequest>, Streaming<v1::TxnResponse>) {
     let (to, steps) = mpsc::channel(1);
     let step = Step::Put(v1::BatchPut { key: text(key), value: text("locked") });
@@ -103,10 +103,10 @@ async fn each_operation_is_answered_and_a_bad_one_fails_alone() {
         Operation::Batch(v1::BatchRequest::default()),
     ];
     talk.send(10, operations).await;
-    // An operation of a newer version looks like none.
+    // An operation from a newer protocol version decodes as an empty one.
     let unknown = v1::StreamOperation { operation_id: 30, ..Default::default() };
     talk.to.send(v1::StreamRequest { operations: vec![unknown] }).await.unwrap();
-    // Whoever says no more is answered nevertheless.
+    // Closing the request half must not lose the outstanding results.
     drop(talk.to);
     let mut answers = BTreeMap::new();
     while let Some(message) = talk.answers.message().await.unwrap() {
@@ -133,7 +133,8 @@ async fn one_that_waits_holds_up_no_other_and_ends_at_its_own_deadline() {
     let mut talk = Talk::begin(&mut at).await;
     talk.send_within(0, 60_000, [Operation::Put(put("a", "1")), Operation::Put(put("b", "1"))]).await;
     assert!(matches!(talk.answers(1).await[&1], Reply::Put(_)));
-    // An eighth of the time is kept for the answer's way back. A machine that stands still then leaves a doubt, but not each time.
+    // An eighth of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
+    // ambiguous result, but not three times in a row.
     for number in 2.. {
         talk.send_within(number, 1_850, [Operation::Put(put("a", "2"))]).await;
         let reason = failure(&talk.answers(1).await[&number]).0;
@@ -162,8 +163,8 @@ async fn a_full_node_refuses_operations_and_not_the_stream() {
     at.node.stop().await.unwrap();
 }
 
-/// So many puts wait for a lock. A get behind them is answered all the same, and the rest once the lock is gone. A node whose threads come
-/// late has less room for a second, and may refuse what it would have taken: not each time.
+/// Blocks `puts` puts on a lock. Asserts that a later get still completes, and that all other operations succeed once
+/// the lock is released. Retries, because on a loaded machine the adaptive limit may briefly reject operations.
 async fn nothing_is_refused(at: &mut Served, puts: usize, rest: &[Operation]) {
     for tries in 1.. {
         let (to, _steps) = lock(at, "a").await;
@@ -172,7 +173,7 @@ async fn nothing_is_refused(at: &mut Served, puts: usize, rest: &[Operation]) {
         talk.send_within(5000, 60_000, [Operation::Get(get("b"))]).await;
         let mut answers = talk.answers_until(|answers| answers.contains_key(&5000)).await;
         talk.send_within(2000, 60_000, rest.iter().cloned()).await;
-        // It came over the same connection, so the node has seen what was sent before.
+        // This RPC uses the same connection, so the node has received the earlier messages when it returns.
         at.admin.status(v1::StatusRequest {}).await.unwrap();
         drop(to);
         answers.extend(talk.answers(puts + 1 + rest.len() - answers.len()).await);
@@ -185,8 +186,8 @@ async fn nothing_is_refused(at: &mut Served, puts: usize, rest: &[Operation]) {
     }
 }
 
-/// The node has room for all that one stream may have under way, for the transaction that holds them up, and for nothing else:
-/// had it read on, it would have refused.
+/// The node has slots for exactly one full stream and the blocking transaction. If it kept reading the stream, it would
+/// have to reject operations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_sends_too_much_is_held_back_and_not_refused() {
     let mut at = cluster(|config| config.door.in_flight_max = 1025).await;
@@ -206,7 +207,8 @@ async fn operations_that_wait_for_a_lock_do_not_hold_up_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_makes_no_sense_ends_the_stream_after_what_came_before_was_answered() {
     let at = cluster(|_| {}).await;
-    // Any bytes may stand in a key; as a message of the stream they are one operation and then garbage.
+    // A `BatchDelete` key has the same field number as the operations of a `StreamRequest`, so the node decodes these
+    // messages as one valid operation followed by garbage.
     let operation =
         v1::StreamOperation { operation_id: 1, timeout_ms: 0, operation: Some(Operation::Put(put("a", "1"))) };
     let first = Bytes::from(prost::Message::encode_to_vec(&operation));

@@ -1,4 +1,4 @@
-//! Transactions through the public API of a real node, over ranges of its own: as an application sees them.
+//! Tests of transactions through the public gRPC API, on a single node with several ranges.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use crate::test_node::{self, Served, reason, text};
 
-/// A cluster of one node, whose keys are cut at `c`, `e` and `g`.
+/// Starts a single-node cluster with splits at `c`, `e` and `g`.
 async fn cluster() -> Served {
     cluster_with(TxnConfig::default()).await
 }
@@ -51,7 +51,7 @@ impl Served {
     }
 }
 
-/// One transaction's stream.
+/// The client side of one `Kv.Txn` stream.
 struct Txn {
     id: Bytes,
     steps: mpsc::Sender<v1::TxnRequest>,
@@ -95,7 +95,7 @@ impl Txn {
     }
 }
 
-/// A key of a usual length: filters treat short ones differently.
+/// Pads `key` to a typical length, because RocksDB's filters treat short keys differently.
 fn name(key: &str) -> Bytes {
     format!("{key}/of a usual length").into()
 }
@@ -143,7 +143,7 @@ async fn a_client_that_leaves_is_rolled_back() {
     txn.put("e", "1").await;
     let handle = txn.handle.clone().unwrap();
     drop(txn);
-    // These wait for its locks.
+    // These puts wait for the transaction's locks.
     at.put("a", "2").await;
     at.put("e", "2").await;
     assert_eq!(at.value("a").await.as_deref(), Some("2"));
@@ -158,10 +158,10 @@ async fn one_that_is_too_old_gives_way_although_its_client_is_there() {
     let mut txn = at.txn(begin()).await;
     txn.put("a", "1").await;
     let second = txn.put("e", "1").await;
-    // These wait for its locks.
+    // These puts wait for the transaction's locks.
     at.put("a", "2").await;
     at.put("e", "2").await;
-    // On a busy machine its second put is told so.
+    // On a slow machine, the second put may already fail.
     let told = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
     assert_eq!(failed(&told), "TXN_TOO_OLD");
     assert_eq!(at.value("a").await.as_deref(), Some("2"));
@@ -199,7 +199,7 @@ async fn savepoints_take_back_what_came_after_and_keep_what_came_before() {
 async fn who_does_not_want_to_wait_for_a_lock_is_told_whose_it_is() {
     let mut at = cluster().await;
     at.put("a", "0").await;
-    // On a busy machine the range may get a new leader meanwhile.
+    // Use durable locks, because on a loaded machine the range may elect a new leader during the test.
     let durable = v1::TxnBegin { durable_locks: true, ..begin() };
     let (mut holder, mut other) = (at.txn(durable).await, at.txn(begin()).await);
     let lock = v1::TxnGet { key: name("a"), lock: v1::LockStrength::Update.into() };
@@ -215,7 +215,8 @@ async fn who_does_not_want_to_wait_for_a_lock_is_told_whose_it_is() {
     let Reply::Value(skipped) = other.ask(hurried(v1::WaitPolicy::Skip)).await else { panic!() };
     assert_eq!(skipped.value, None);
     assert_eq!(other.get("a").await.as_deref(), Some("0"), "a lock without a value stops no reader");
-    // An eighth of it is kept for the answer's way back. A machine that stands still then leaves a doubt, but not each time.
+    // An eighth of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
+    // ambiguous result, but not three times in a row.
     let short = v1::TxnRequest { timeout_ms: 1_700, ..hurried(v1::WaitPolicy::Block) };
     for tries in 1.. {
         let answer = other.ask(short.clone()).await;
@@ -291,7 +292,7 @@ async fn a_savepoint_does_not_bring_back_what_others_have_aborted() {
         assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
         txns.push(txn);
     }
-    // The one that comes through stays open until the other is told: else its lock would be free for that one.
+    // The survivor stays open until the victim has received its error. Otherwise the victim could acquire its lock.
     let waits = txns.iter_mut().zip(["e", "a"]).map(|(txn, next)| txn.put(next, "next"));
     let answers = futures::future::join_all(waits).await;
     let victim = answers.iter().position(|answer| !matches!(answer, Reply::Done(_))).expect("one is aborted");
@@ -328,7 +329,7 @@ async fn counters_and_conditional_transactions_take_effect_once() {
     let second = at.kv.transact(request).await.unwrap().into_inner();
     assert!(!second.succeeded);
     assert_eq!(second.results[0].value, Some(text("1")));
-    // A branch that names a key twice is done step by step, and found again all the same.
+    // A branch that writes a key twice is executed step by step. Its retry must still be deduplicated.
     let put = |key, value| op(Op::Put(v1::BatchPut { key: name(key), value: text(value) }));
     let id = flotilla_types::RequestId::new(now_ms(), 7, 2);
     let request = v1::TransactRequest {
@@ -456,7 +457,7 @@ async fn a_token_orders_what_comes_after_it_and_a_foreign_one_is_refused() {
     at.node.stop().await.unwrap();
 }
 
-/// Milliseconds since 1970.
+/// Returns the Unix time in milliseconds.
 fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
     u64::try_from(since.as_millis()).unwrap()
@@ -466,7 +467,7 @@ fn now_ms() -> u64 {
 async fn steps_behind_a_refused_begin_are_not_done() {
     let mut at = cluster().await;
     let (steps, requests) = mpsc::channel(4);
-    // A client that does not wait for answers.
+    // Pipeline the steps without waiting for responses.
     let unknown = Step::Begin(v1::TxnBegin { isolation: 99, ..begin() });
     let put = Step::Put(v1::BatchPut { key: name("a"), value: text("1") });
     for step in [unknown, put, Step::Commit(v1::TxnCommit::default())] {
@@ -490,7 +491,7 @@ async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_
     for _ in 0..60 {
         let (sending, mut sent) = mpsc::channel::<()>(1);
         let steps = futures::stream::iter(std::iter::repeat_n((put.clone(), sending), 1_000));
-        // Whoever pauses between them sends each in a frame of its own.
+        // Yield between steps, so that each is sent in its own HTTP/2 frame.
         let steps = steps.then(|(step, _)| async move {
             tokio::task::yield_now().await;
             step
@@ -509,7 +510,7 @@ async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
         config.door.in_flight_bytes_max = 64 << 10;
     })
     .await;
-    // There is room for one.
+    // Only one such write fits into the write memory.
     let large = "x".repeat(40 << 10);
     let put = |key: &str| {
         let put = Step::Put(v1::BatchPut { key: name(key), value: text(&large) });
@@ -520,7 +521,8 @@ async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
     let (began, other) = (Instant::now(), v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() });
     let refused = loop {
         if waiting.len() as u64 <= began.elapsed().as_secs() / 3 {
-            // It takes the room, unless one of the puts has it for too long just then.
+            // This write reserves the memory and blocks on the lock, unless one of the puts holds the memory for too
+            // long.
             let txn = at.txn(begin()).await;
             txn.steps.send(put("a")).await.unwrap();
             waiting.push(txn);
@@ -557,7 +559,7 @@ async fn a_commit_that_was_sent_before_its_client_knew_of_a_failure_commits_noth
     assert!(matches!(answers[0], Reply::Done(_)));
     assert_eq!(answers[1..].iter().map(failed).collect::<Vec<_>>(), ["TOO_LARGE", "TXN_FAILED"]);
     assert_eq!(at.value("a").await, None);
-    // Who was told goes on without that step.
+    // A client that acknowledges the failure can commit the remaining steps.
     let mut txn = at.txn(begin()).await;
     txn.put("a", "2").await;
     assert_eq!(failed(&txn.put(&too_long, "2").await), "TOO_LARGE");
@@ -584,7 +586,7 @@ async fn a_transaction_that_reads_more_than_an_answer_holds_is_refused_before_it
     at.put("a", &large).await;
     at.put("h", &large).await;
     let read = |key: &str| v1::TransactOp { op: Some(Op::Get(name(key))) };
-    // In one range, and over two.
+    // Read within one range, then across two.
     for keys in [["a"; 8], ["a", "h", "a", "h", "a", "h", "a", "h"]] {
         let request = v1::TransactRequest { success: keys.map(read).into(), ..Default::default() };
         let refused = at.kv.transact(request).await.unwrap_err();

@@ -1,9 +1,12 @@
-//! The auditor: on the node that leads the system range, and nowhere else, it has every range hashed by all its replicas now
-//! and then, compares, and says what follows (docs/design/durability.md, "Checking that replicas agree").
+//! The consistency checker: periodically has all replicas of each range hash their data, compares the hashes, and
+//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Checking that replicas agree"). It
+//! is active only on the node that leads the system range.
 //!
-//! One range after the other, so that the load does not depend on how many there are. A range that was never checked, or
-//! has another descriptor than at its last check (a split, a new replica), or has a replica on a store that started
-//! again, comes soon, and at once if it was cut off a range whose replicas differ; all others once in the interval.
+//! Ranges are checked one at a time, so the load does not depend on their number. A range is due:
+//!
+//! - immediately, if it was split off a range whose replicas differ;
+//! - within `PRIORITY_DELAY`, if it was never checked, its descriptor has changed, or one of its stores has restarted;
+//! - otherwise once per configured interval.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,48 +24,49 @@ use super::Cluster;
 use super::range_worker::RangeWorker;
 use crate::store::StoreHandle;
 
-/// How long one range's check may take: some hundred MiB at the rate at which stores hash.
+/// Timeout of one range's check. Stores can hash a few hundred MiB in this time.
 const CHECK_TIME: Duration = Duration::from_secs(120);
-/// How often the ranges are listed.
+/// Interval at which the list of ranges is refreshed.
 const LIST_EVERY: Duration = Duration::from_secs(900);
 const LIST_TIME: Duration = Duration::from_secs(20);
-/// What changed comes after so long, at most.
+/// Maximum delay before a new or changed range is due, and before a failed check is retried.
 const SOON: Duration = Duration::from_secs(600);
-/// How often it is asked whether the system range is led here now.
+/// Interval at which a node that does not lead the system range checks whether it has become the leader.
 const ELSEWHERE: Duration = Duration::from_secs(30);
-/// Between two checks, at least: so many ranges cost as little as few.
+/// Minimum pause between two checks, which bounds the load regardless of the number of ranges.
 const GAP: Duration = Duration::from_secs(2);
-/// A replica may take so much longer than another.
+/// Minimum time to wait for the remaining replicas after one has returned its hash.
 const LAGGARD: Duration = Duration::from_secs(3);
-/// How often a range that differs without a majority is looked at again, and a listing that failed is tried again.
+/// Delay before rechecking a range that has no majority, and before retrying a failed listing.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// See the module's page.
+/// The background task that schedules and evaluates consistency checks.
 pub(super) struct ConsistencyChecker {
     pub(super) cluster: Arc<Cluster>,
     pub(super) router: Router,
     pub(super) store: StoreHandle,
-    /// Tells the placement driver, which runs where this does.
+    /// Used to wake the placement driver, which runs on the same node.
     pub(super) keeper: Arc<RangeWorker>,
-    /// How often each range is checked.
+    /// Interval between checks of each range.
     pub(super) every: Duration,
 }
 
-/// What is known of a range.
+/// The check history of one range, and when its next check is due.
 struct Known {
     span: KeySpan,
     generation: Generation,
-    /// The start numbers of its replicas' stores, added up: what was found before a start is not known after it.
+    /// Sum of the boot counters of the range's stores. A change means that a store has restarted and lost the results
+    /// of earlier checks.
     starts: u64,
-    /// Its replicas differed, and were not found the same since.
+    /// A check found a mismatch, and no later check found all replicas equal.
     differs: bool,
-    /// And they had no majority.
+    /// A check found no majority, and no later check found all replicas equal.
     diverged: bool,
     due: Duration,
 }
 
 impl Known {
-    /// How long its next check can wait after what this one found; nothing if it could not be made.
+    /// Records the result of a check (`None` if it failed) and returns the delay until the next one.
     fn pause(&mut self, found: Option<&CheckOutcome>, every: Duration) -> Duration {
         match found {
             Some(CheckOutcome::Consistent) => (self.differs, self.diverged) = (false, false),
@@ -79,16 +83,17 @@ impl Known {
     }
 }
 
-/// What the auditor remembers. It begins anew where the system range is led next.
+/// The check schedule. It is not persisted: a new leader of the system range starts with an empty one.
 #[derive(Default)]
 struct Memory {
     ranges: BTreeMap<RangeId, Known>,
-    /// When they are listed next.
+    /// Monotonic time at which the ranges are listed next.
     list_at: Duration,
 }
 
 impl Memory {
-    /// Takes in which ranges there are. `start`: the start number of a store.
+    /// Replaces the set of ranges with a new listing. New and changed ranges become due at `soon`. `boot` returns the
+    /// boot counter of a store.
     fn learn(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, start: impl Fn(StoreId) -> u32) {
         let mut known = std::mem::take(&mut self.ranges);
         let disputed = known.values().filter(|known| known.differs);
@@ -101,7 +106,7 @@ impl Memory {
                 now.due = if same { before.due } else { before.due.min(soon) };
                 (now.differs, now.diverged) = (before.differs, before.diverged);
             } else if let Some((_, diverged)) = disputed.iter().find(|(span, _)| span.contains(&now.span.start)) {
-                // If it was cut off while they were hashed, no store was told anything of it.
+                // If the split happened during the parent's check, no store has been told about this range's mismatch.
                 (now.differs, now.diverged, now.due) = (true, *diverged, Duration::ZERO);
             }
             self.ranges.insert(range, now);
@@ -110,10 +115,10 @@ impl Memory {
 }
 
 impl ConsistencyChecker {
-    /// Checks, until it is dropped.
+    /// Runs checks until the task is aborted.
     pub(super) async fn run(self) {
         let mut memory = Memory::default();
-        // Tests ask for short intervals.
+        // Scale the pauses down for the short intervals that tests configure.
         let (gap, list_every) = (GAP.min(self.every / 4), LIST_EVERY.min(self.every));
         let mut pause = gap;
         loop {
@@ -129,7 +134,7 @@ impl ConsistencyChecker {
                 let listed = self.list(&mut memory).await;
                 memory.list_at = mono + if listed.is_ok() { list_every } else { AGAIN.min(list_every) };
                 if let Err(error) = listed {
-                    // The known ones are checked all the same: a record that cannot be read must not end that.
+                    // Keep checking the known ranges: an unreadable addressing record must not stop all checks.
                     tracing::debug!(%error, "the ranges could not be listed");
                 }
             }
@@ -149,7 +154,7 @@ impl ConsistencyChecker {
                 let differed = known.differs;
                 known.due = self.store.clock().mono() + known.pause(found.as_ref().ok(), self.every);
                 if known.differs && !differed {
-                    // What was cut off it meanwhile is found by a new listing.
+                    // List the ranges again, to find any that were split off during the check.
                     memory.list_at = Duration::ZERO;
                 }
             }
@@ -164,7 +169,7 @@ impl ConsistencyChecker {
         Ok(())
     }
 
-    /// One range: has it hashed, compares, and has done what follows.
+    /// Checks the range that contains `start`: proposes the check, compares the hashes, and acts on the result.
     async fn check(&self, start: &Key) -> Result<CheckOutcome, KvError> {
         let check = CheckId(rand::random());
         let deadline = self.store.clock().mono() + CHECK_TIME;
@@ -193,13 +198,14 @@ impl ConsistencyChecker {
         Ok(finding)
     }
 
-    /// What the replicas hashed. Once one has answered, the others have as long again: a store that was away, and got its
-    /// replica by a snapshot, will not answer at all.
+    /// Collects the replicas' hashes. After each hash arrives, waits for the rest only as long as the check has taken
+    /// so far, and at least `STRAGGLER_WAIT_MIN`. A replica that skipped the check's log entry by applying a snapshot
+    /// never responds.
     async fn surveys(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<ChunkedHash> {
         let asked = range.replicas.iter().map(|replica| async move {
             let survey = self.cluster.survey(replica.store, range.range, check, deadline).await;
             let survey = survey.inspect_err(|why| tracing::debug!(store = %replica.store, why, "no hash")).ok();
-            // Another member may listen where a lost one did, and must not count twice.
+            // Another node may have taken over a lost node's address. Its replica must not be counted twice.
             survey.filter(|survey| survey.hash.replica == replica.replica)
         });
         let mut asked: FuturesUnordered<_> = asked.collect();
@@ -216,7 +222,7 @@ impl ConsistencyChecker {
         surveys
     }
 
-    /// Gives up what most of the range's replicas contradict. The placement driver replaces it.
+    /// Quarantines the replicas that disagree with the majority. The placement driver then replaces them.
     async fn replace(&self, range: &RangeDescriptor, wrong: &[ReplicaId], surveys: &[ChunkedHash]) {
         let right = surveys.iter().find(|survey| !wrong.contains(&survey.hash.replica));
         let Some(right) = right else { return };
@@ -249,7 +255,7 @@ impl ConsistencyChecker {
     }
 }
 
-/// Where a difference begins, for people.
+/// Describes the engine key at which two replicas start to differ, as a suffix for a log message.
 fn at(physical: &[u8]) -> String {
     match keys::decode_version(physical) {
         Ok((key, timestamp)) => format!("; they differ at or behind {key} at {timestamp}"),
@@ -274,7 +280,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
-    /// A range on three stores, and what is known of it when all are in their first start.
+    /// Returns a range on three stores, and the schedule after a listing in which every store is in its first boot.
     fn listed() -> (RangeDescriptor, Memory) {
         let (range, mut memory) = (range_on(3), Memory::default());
         memory.learn(vec![range.clone()], SOON, |_| 1);
@@ -295,7 +301,7 @@ mod tests {
     fn a_range_without_a_majority_is_looked_at_again_and_again_until_its_replicas_are_the_same() {
         let (range, mut memory) = listed();
         let mut pause = |found: Option<CheckOutcome>| {
-            // It is listed in between.
+            // The ranges are listed again between checks.
             memory.learn(vec![range.clone()], SOON, |_| 1);
             memory.ranges.get_mut(&RangeId(7)).unwrap().pause(found.as_ref(), DAY)
         };

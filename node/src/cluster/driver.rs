@@ -1,8 +1,9 @@
-//! The placement driver: on the node that leads the system range, and nowhere else, it looks at the ranges, asks the
-//! checker what they need, and has it done. Never on the path of data.
+//! The placement driver: tracks store health, passes the stores and ranges to [`flotilla_placement::check`], and
+//! executes the resulting operators. It is active only on the node that leads the system range, and is never on the
+//! request path.
 //!
-//! A look costs a scan of the addressing records, so it happens when something moved (a descriptor, a store's state), which the
-//! stores are asked for once a minute, and else only now and then.
+//! Planning requires a scan of all addressing records. The driver therefore polls the stores once a minute, and scans
+//! only if a descriptor or a store's state has changed, or after `FULL_SCAN_INTERVAL`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,65 +23,68 @@ use super::range_worker::RangeWorker;
 use crate::peer::Peers;
 use crate::store::StoreHandle;
 
-/// How often the states of stores are looked at.
+/// Interval at which store states are updated on the leader of the system range.
 const EVERY: Duration = Duration::from_secs(1);
-/// The same where the driver does not run: a new leader should know who fell silent before. It hears of its office at once.
+/// Interval at which store states are updated on other nodes, so that a new leader already knows which stores are
+/// unreachable. A node is notified immediately when it becomes the leader.
 const ELSEWHERE: Duration = Duration::from_secs(5);
-/// How often stores are asked what moved.
+/// Interval at which stores are polled for changes.
 const ASK_EVERY: Duration = Duration::from_secs(60);
-/// How often all ranges are looked at although nothing is known to have moved.
+/// Interval at which all ranges are scanned even if no change is known.
 const FULL_EVERY: Duration = Duration::from_secs(3600);
-/// Operators at once; each moves at most one replica.
+/// Maximum number of concurrent operators. Each moves at most one replica.
 const OPERATORS_MAX: usize = 16;
-/// An operator that is not done by then is given up; the next look decides anew.
+/// Timeout of an operator. After it, the next scan plans the range again.
 const OPERATOR_TIME: Duration = Duration::from_secs(60);
 const LOOK_TIME: Duration = Duration::from_secs(20);
-/// A store that does not say by then which replicas are out of order is asked at the next look.
+/// Timeout for polling a store. A store that misses it is polled again in the next round.
 const ASK_TIME: Duration = Duration::from_secs(2);
-/// A store that was not heard of for this long gets no new replicas.
+/// Time without contact after which a store receives no new replicas.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 
-/// See the module's page.
+/// The background task that plans and executes replica moves.
 pub(super) struct Driver {
     pub(super) router: Router,
     pub(super) store: StoreHandle,
     pub(super) peers: Arc<Peers>,
     pub(super) keeper: Arc<RangeWorker>,
     pub(super) config: CheckerConfig,
-    /// A store that was not heard of for this long is dead: its replicas are replaced. At least a look longer than `SUSPECT_AFTER`.
+    /// Time without contact after which a store is dead and its replicas are replaced. The effective value is at least
+    /// `SUSPECT_AFTER + TICK`.
     pub(super) dead_after: Duration,
 }
 
-/// What the driver remembers between looks.
+/// State that the driver keeps between rounds.
 #[derive(Default)]
 struct Memory {
-    /// When each store was last heard of.
+    /// Monotonic time at which each store was last known to be alive.
     heard: BTreeMap<StoreId, Duration>,
     states: BTreeMap<StoreId, StoreState>,
     pending: BTreeMap<RangeId, ConfTarget>,
-    /// How often in a row a range's operators were given up: others go first.
+    /// Number of consecutive failed operators per range. Ranges with fewer failures are planned first.
     given_up: BTreeMap<RangeId, u32>,
     asked: Option<Duration>,
     looked: Option<Duration>,
-    /// What each store had said when the ranges were looked at.
+    /// The report of each store at the time of the last scan.
     said: BTreeMap<StoreId, Said>,
-    /// Connected, and yet they did not answer the last question, as with a hung disk or thread, or they reach too few others.
+    /// Stores that are connected but missed the last poll (for example with a hung disk or thread), or that reach too
+    /// few other stores.
     mute: BTreeSet<StoreId>,
-    /// Something is known to have moved, or the last look found work.
+    /// Whether a scan is needed, because something changed or the last scan left work undone.
     restless: bool,
 }
 
-/// What a store says of itself when it is asked.
+/// A store's response to a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Said {
-    /// How often ranges changed there.
+    /// Counter of range changes on the store.
     changes: u64,
-    /// It has no room for another replica.
+    /// Whether the store lacks the disk space for another replica.
     full: bool,
 }
 
 impl Memory {
-    /// An operator has ended.
+    /// Records that the operator for `range` has finished, successfully if `done`.
     fn ended(&mut self, range: RangeId, done: bool) {
         self.pending.remove(&range);
         if done {
@@ -90,8 +94,11 @@ impl Memory {
         }
     }
 
-    /// A store that is not reached from here is heard of through the others, if most of them reach it. That keeps its replicas, and
-    /// brings it none: nobody here hears whether it has room. If none of several others answered, it is rather this node that is away.
+    /// Keeps a store that this node cannot reach in the suspect state, rather than dead, if most other stores reach it.
+    /// The store keeps its replicas but receives no new ones, because its free space is unknown.
+    ///
+    /// `others` holds the stores reached by each responding store. If none of several stores responded, this node is
+    /// more likely the one that is partitioned, and all unreachable stores stay suspect.
     fn hear_through(&mut self, others: &[Vec<u64>], reached: &BTreeSet<StoreId>, mono: Duration) {
         let cut_off = others.is_empty() && self.heard.len() > reached.len() + 1;
         for (store, heard) in self.heard.iter_mut().filter(|(store, _)| !reached.contains(*store)) {
@@ -112,7 +119,7 @@ impl Memory {
 }
 
 impl Driver {
-    /// Looks and acts, until it is dropped.
+    /// Runs the driver until the task is aborted.
     pub(super) async fn run(self) {
         let mut memory = Memory { restless: true, ..Memory::default() };
         let mut operators = JoinSet::new();
@@ -131,10 +138,10 @@ impl Driver {
             }
             self.note_stores(&mut memory);
             let leads = self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads);
-            // A leader that was just elected is told of before it serves.
+            // The notification of a new leadership arrives before the leader can serve, so check again soon.
             pause = if leads || moved { EVERY } else { ELSEWHERE };
             if !leads {
-                // Operators under way are the range's own doing; who leads next sees how far they came.
+                // Running operators continue in their ranges. The next leader sees their progress in the descriptors.
                 memory.looked = None;
                 memory.mute.clear();
                 memory.restless = true;
@@ -162,7 +169,8 @@ impl Driver {
             let silent = mono.saturating_sub(*heard);
             let state = match silent {
                 _ if silent < SUSPECT_AFTER => StoreState::Up,
-                // Who is heard of through others is silent for `SUSPECT_AFTER`, and not dead by that.
+                // A store known only through other stores always appears silent for `SUSPECT_AFTER`. That alone must
+                // not make it dead.
                 _ if silent < self.dead_after.max(SUSPECT_AFTER + EVERY) => StoreState::Suspect,
                 _ => StoreState::Dead,
             };
@@ -177,7 +185,7 @@ impl Driver {
     async fn look(&self, memory: &mut Memory, operators: &mut JoinSet<(RangeId, bool)>) -> Result<(), KvError> {
         let mono = self.store.clock().mono();
         let over = |at: Option<Duration>, time| at.is_none_or(|at| mono.saturating_sub(at) >= time);
-        // A look that follows at once sees what the one before set off, so they are spread a little.
+        // Rate-limit the rounds, because the operators of one round immediately trigger the next.
         let restless = memory.restless && over(memory.asked, EVERY / 2);
         if !(restless || over(memory.asked, ASK_EVERY)) || operators.len() >= OPERATORS_MAX {
             return Ok(());
@@ -185,7 +193,7 @@ impl Driver {
         memory.asked = Some(mono);
         memory.restless = false;
         let (lost, said) = self.ask_stores(memory).await;
-        // Whoever answered lives.
+        // Update the states again, because a store that responded is alive.
         self.note_stores(memory);
         if !restless && lost.is_empty() && said == memory.said && !over(memory.looked, FULL_EVERY) {
             return Ok(());
@@ -196,7 +204,7 @@ impl Driver {
             ranges.iter().map(|range| (range.range, range.span.start.clone())).collect();
         let replaced: Vec<_> = ranges.iter().filter_map(|range| replacement(range, &lost, memory)).collect();
         let mut view = self.view(memory, ranges);
-        // What is out of order goes first; the checker fills up when that is done.
+        // Remove quarantined replicas first. A later round brings those ranges back to full replication.
         view.ranges.retain(|range| !replaced.iter().any(|operator| operator.range == range.descriptor.range));
         for operator in replaced.into_iter().chain(check(&view, &self.config)) {
             if operators.len() >= OPERATORS_MAX {
@@ -210,8 +218,8 @@ impl Driver {
         Ok(())
     }
 
-    /// The replicas that the stores which are connected hold for out of order, and what each says of itself: the same as
-    /// before if it does not answer.
+    /// Polls this store and all connected ones. Returns their quarantined replicas by range, and each store's report. A
+    /// store that does not respond keeps its previous report.
     async fn ask_stores(
         &self,
         memory: &mut Memory,
@@ -238,7 +246,8 @@ impl Driver {
                 others.push(answer.reached);
             }
             said.insert(store, Said { changes: answer.changes, full: answer.disk_full });
-            // No record names the first range: its newest descriptor is known where it has a replica.
+            // The first range has no addressing record, so its newest descriptor must come from the stores that host
+            // it.
             if let Some(Ok(root)) = answer.root.map(RangeDescriptor::try_from) {
                 self.peers.directory.learn_root(root);
             }
@@ -268,15 +277,15 @@ impl Driver {
     }
 }
 
-/// Whether a store that answered reaches more than half of those that are reached from here. Each node calls the others itself: one that
-/// can only be called hears what leaders say, and they never hear from it.
+/// Returns whether a responding store reaches more than half of the stores that this node reaches. Each node dials its
+/// own connections, so a store that can only accept them receives leaders' messages but can never reply.
 fn takes_part(reaches: &[u64], reached: &BTreeSet<StoreId>) -> bool {
     let common = reaches.iter().filter(|store| reached.contains(&StoreId(**store))).count();
-    // A node of an older version does not say whom it reaches.
+    // Older versions do not report which stores they reach.
     reaches.is_empty() || common * 2 > reached.len()
 }
 
-/// The operator that takes replicas which are out of order out of a range.
+/// Returns an operator that removes the range's quarantined replicas, if it has any and they can be removed now.
 fn replacement(
     descriptor: &RangeDescriptor,
     lost: &BTreeMap<RangeId, BTreeSet<ReplicaId>>,
@@ -292,7 +301,7 @@ fn replacement(
     Some(Operator { range, generation: descriptor.generation, urgency: Urgency::Replace, target })
 }
 
-/// Says whether it was done.
+/// Executes an operator. Returns its range and whether it succeeded.
 async fn carry_out(router: Router, start: Key, operator: Operator) -> (RangeId, bool) {
     let Operator { range, urgency, target, .. } = operator;
     tracing::debug!(%range, ?urgency, ?target, "an operator begins");
@@ -303,7 +312,7 @@ async fn carry_out(router: Router, start: Key, operator: Operator) -> (RangeId, 
         Err(error) => {
             tracing::info!(%range, ?urgency, %error, "an operator was given up");
             metrics::counter!("flotilla_operators_failed_total").increment(1);
-            // A range that can do nothing at this moment is not asked again at once.
+            // Back off, so that a range that cannot make progress is not retried immediately.
             tokio::time::sleep(EVERY).await;
         }
     }
@@ -317,7 +326,7 @@ mod tests {
     use super::*;
     use crate::fixture::range_on;
 
-    /// Stores 1 to 5, of which 2 is dead; a range on 1 to 3, and a learner on 4.
+    /// Returns a view of stores 1 to 5, and of one range with voters on stores 1 to 3 and a learner on store 4.
     fn with_a_learner_on_4(memory: &Memory) -> ClusterView {
         let view = |n| StoreView { store: StoreId(n), locality: Locality::default(), state: memory.state(StoreId(n)) };
         let mut descriptor = range_on(4);

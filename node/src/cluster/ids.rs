@@ -1,4 +1,5 @@
-//! Range ids, taken from the system range in blocks. A block that was not used up at a restart is lost: ids are many.
+//! Allocation of range IDs. Each node reserves blocks of IDs from a counter in the system range. A restart discards the
+//! rest of the current block, which is harmless because IDs have 64 bits.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,20 +9,20 @@ use flotilla_kv::{KvError, Router};
 use flotilla_types::{RangeId, Write, WriteResult, keys};
 use tokio::sync::Mutex;
 
-/// Ids taken at once: a split seldom waits for the system range, and a restart wastes little.
+/// Number of IDs reserved at a time: few splits wait for the system range, and a restart wastes few IDs.
 const BLOCK: u64 = 64;
-/// The first ids belong to the ranges that a cluster begins with.
+/// The first ID to allocate. Lower IDs are reserved for the ranges created at bootstrap.
 const FIRST: u64 = 16;
 
-/// The ids that this node may give.
+/// The range IDs that this node has reserved and not used yet.
 #[derive(Default)]
 pub(super) struct RangeIds {
-    /// Async, because whoever finds it empty fills it for all.
+    /// An async mutex, because the caller that finds the block empty refills it while the others wait.
     block: Mutex<Range<u64>>,
 }
 
 impl RangeIds {
-    /// An id that was never given.
+    /// Returns an unused ID, reserving a new block if necessary.
     pub(super) async fn next(&self, router: &Router, deadline: Duration) -> Result<RangeId, KvError> {
         let mut block = self.block.lock().await;
         if block.is_empty() {
@@ -43,7 +44,7 @@ async fn take(router: &Router, deadline: Duration) -> Result<Range<u64>, KvError
         let write = Write::CompareAndSwap { key: key.clone(), expected, new };
         match router.write(router.request_id()?, write, deadline).await {
             Ok((WriteResult::Done, _)) => return Ok(start..start + BLOCK),
-            // Taken by another node, or perhaps by us: a block that is in doubt is not used.
+            // Another node won the race, or the result is ambiguous. The block may not be ours, so reserve another.
             Ok(_) | Err(KvError::Ambiguous { .. }) => {}
             Err(error) => return Err(error),
         }

@@ -1,5 +1,8 @@
-//! How a fresh node becomes a member: it begins a cluster when it is told to, or asks the nodes of `--join` to take it in.
-//! Both happen at most once, and never both: it begins none beside that of a node of `--join`.
+//! How a fresh node becomes a member: it bootstraps a cluster on `flotilla init`, or joins one through the nodes in
+//! `--join`.
+//!
+//! A node does exactly one of the two, once. Before it bootstraps, it verifies that no node in `--join` has a cluster,
+//! so that a repeated or concurrent `init` cannot create a second one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -19,28 +22,28 @@ use crate::peer::member::{Contact, Member};
 use crate::peer::{Peers, connect, malformed};
 use crate::store::FreshDir;
 
-/// How long one node of `--join` may take: it asks the system range, or is just being started.
+/// Timeout for one node in `--join`, which may be waiting for the system range or still starting.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Why a node makes no cluster.
+/// The reason why a node rejected `init`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum InitRefused {
-    /// It belongs to one.
+    /// The node already belongs to this cluster.
     #[error("this node belongs to cluster {0} already: a cluster is initialised once, through one node")]
     Member(ClusterId),
-    /// It joins one.
+    /// The node is joining a cluster, or a node in `--join` has one or is bootstrapping one.
     #[error("this node joins the cluster that a node of --join belongs to, or begins at this moment")]
     Joining,
-    /// The disk, or the end of the process.
+    /// Bootstrapping failed, for example because of a disk error or a shutdown.
     #[error("the cluster was not made: {0}")]
     Failed(String),
 }
 
 type InitAnswer = oneshot::Sender<Result<ClusterId, InitRefused>>;
 
-/// Where a request to begin a cluster goes while the node is fresh.
+/// Forwards `init` requests to [`become_member`] while the node is fresh, and rejects them afterwards.
 pub struct InitHandler {
     state: Mutex<InitState>,
 }
@@ -52,29 +55,29 @@ enum InitState {
 }
 
 impl InitHandler {
-    /// A desk, and what comes to it.
+    /// Returns a handler, and the receiver of its requests to pass to [`become_member`].
     #[must_use]
     pub fn new() -> (Self, mpsc::Receiver<InitAnswer>) {
         let (asks, asked) = mpsc::channel(1);
         (Self { state: Mutex::new(InitState::Open(asks)) }, asked)
     }
 
-    /// Makes a cluster of which this node is the first.
+    /// Bootstraps a new cluster with this node as its first member.
     ///
     /// # Errors
-    /// See [`InitRefused`].
+    /// Fails if the node already belongs to a cluster or is joining one, or if bootstrapping fails.
     pub async fn init(&self) -> Result<ClusterId, InitRefused> {
         let (answer, outcome) = oneshot::channel();
         let asked = self.asks()?.try_send(answer);
         asked.map_err(|_| InitRefused::Failed("another init is under way".to_owned()))?;
         outcome.await.unwrap_or_else(|_| {
-            // Nobody answers any more, perhaps since the node was taken in meanwhile.
+            // The request was dropped, perhaps because the node has joined a cluster meanwhile. If so, report that.
             self.asks()?;
             Err(InitRefused::Failed("another init came first, or the node stops".to_owned()))
         })
     }
 
-    /// Where to ask for a cluster.
+    /// Returns the channel for `init` requests, or the reason why they are no longer accepted.
     fn asks(&self) -> Result<mpsc::Sender<InitAnswer>, InitRefused> {
         match &*lock(&self.state) {
             InitState::Open(asks) => Ok(asks.clone()),
@@ -83,7 +86,7 @@ impl InitHandler {
         }
     }
 
-    /// The node is one of this cluster from now on.
+    /// Records that the node belongs to `cluster`, and rejects all later requests.
     pub fn close(&self, cluster: ClusterId) {
         *lock(&self.state) = InitState::Member(cluster);
     }
@@ -93,17 +96,17 @@ impl InitHandler {
     }
 }
 
-/// What became of a fresh node.
+/// How a fresh node becomes a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
-    /// It begins a cluster.
+    /// The node bootstraps a new cluster.
     Begins(ClusterId),
-    /// It was taken in under this number.
+    /// The node joins an existing cluster, which assigned it this store ID.
     Joins(ClusterId, StoreId),
 }
 
-/// Waits until the node is told to begin a cluster, or is taken into one. The caller makes the store, and answers who
-/// asked for a new cluster.
+/// Waits until an `init` request is accepted or the node has joined a cluster. The caller then creates the store and,
+/// after an `init`, responds through the returned sender.
 pub async fn become_member(
     fresh: &FreshDir,
     me: &Contact,
@@ -118,7 +121,7 @@ pub async fn become_member(
     }
 }
 
-/// Asks the nodes of `--join` until one takes this one in.
+/// Sends join requests to the nodes in `--join`, with exponential backoff, until one succeeds.
 async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Peers, desk: &InitHandler) -> Membership {
     let mut pause = PAUSE_MIN;
     let mut told = BTreeMap::new();
@@ -136,7 +139,7 @@ async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Pe
                 }
                 Err(status) => {
                     let why = status.message().to_owned();
-                    // Once for each new reason.
+                    // Log only when the reason changes.
                     if told.insert(address, why.clone()).as_ref() != Some(&why) {
                         tracing::info!(address, why, "not taken into a cluster yet");
                     }
@@ -148,7 +151,7 @@ async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Pe
     }
 }
 
-/// Waits until the node is told to begin a cluster, and may.
+/// Waits for an `init` request that can proceed, because no node in `--join` has a cluster.
 async fn begin(
     me: &Contact,
     join: &[String],
@@ -157,14 +160,15 @@ async fn begin(
 ) -> (ClusterId, InitAnswer) {
     while let Some(answer) = asked.recv().await {
         let cluster = ClusterId(rand::random());
-        // Before the others are asked: of two nodes that are told at the same time, one at least hears of the other.
+        // Announce the ID before querying the other nodes. Of two nodes that receive `init` concurrently, at least one
+        // then sees the other.
         peers.name_cluster(Some(cluster));
         let others = join.iter().filter(|address| **address != me.peer_address);
         match try_join_all(others.map(|address| has_none(address, cluster))).await {
             Ok(_) => return (cluster, answer),
             Err(refused) => {
                 peers.name_cluster(None);
-                // Who asked may have gone.
+                // The caller of `init` may have disconnected.
                 let _ = answer.send(Err(refused));
             }
         }
@@ -172,14 +176,16 @@ async fn begin(
     std::future::pending().await
 }
 
-/// Waits until another node says that it has no cluster. It may be starting, and one that stays away may have one.
+/// Waits until the node at `address` confirms that it has no cluster. Retries because the node may still be starting,
+/// and fails on timeout because an unreachable node may have one.
 async fn has_none(address: &str, mine: ClusterId) -> Result<(), InitRefused> {
     let told = async {
         loop {
             match ask_root(address).await {
-                // Its own id comes back from an address that leads here.
+                // Our own cluster ID means that the address leads back to this node.
                 Ok(other) if other.cluster_id.is_empty() || other.cluster_id == mine.0[..] => return Ok(()),
-                // Who only is about to begin one knows no members: of several, the one with the lowest id goes on.
+                // A node that is only about to bootstrap has no members yet. Among such nodes, the lowest cluster ID
+                // wins.
                 Ok(other) if !other.members.is_empty() || other.cluster_id < mine.0[..] => {
                     return Err(InitRefused::Joining);
                 }
@@ -195,8 +201,9 @@ async fn has_none(address: &str, mine: ClusterId) -> Result<(), InitRefused> {
     })
 }
 
-/// A member that reaches no other, or not the registry, asks the nodes of `--join` who there is: others have moved, or its
-/// list of peers was lost. The registry does not help, since it is read through others.
+/// Asks the nodes in `--join` for the current member addresses, for as long as this node cannot reach the registry or
+/// any peer. That happens if the peers changed their addresses or the saved peer directory was lost. The registry
+/// cannot help, because reading it requires reaching those peers.
 pub(super) async fn find_others(cluster: Arc<Cluster>, join: Vec<String>) {
     let (me, directory) = (&cluster.me, &cluster.peers.directory);
     let is_alone = || directory.members().len() > 1 && cluster.peers.reached().is_empty();
@@ -222,7 +229,8 @@ fn others(
     if answer.cluster_id != cluster.0[..] {
         return Err(Status::failed_precondition("it is no member of this node's cluster"));
     }
-    // Of who did not tell it where it is, it knows perhaps no more than this node.
+    // Accept an address only if its owner reported it to the responder directly, or if we have none. Otherwise it may
+    // be as stale as ours.
     let tells = |other: StoreId| answer.presented.contains(&other.0) || directory.contact(other).is_none();
     let members = members(answer.members)?.into_iter();
     Ok(members.filter(|member| member.store != me && tells(member.store)).collect())

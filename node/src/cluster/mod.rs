@@ -1,8 +1,13 @@
-//! The node as a member of its cluster: how it becomes one, who the others are, and what has to be done for ranges
-//! outside of their own log (docs/design/cluster.md).
+//! Cluster membership, and the background work that spans nodes or ranges (docs/design/cluster.md).
 //!
-//! The list of nodes is one record of the system range (`registry`); every node keeps a copy (`peer::directory`) and
-//! looks at the record now and then, or when somebody calls whom it does not know.
+//! - `joining` bootstraps a cluster or joins one.
+//! - `registry` is the authoritative list of nodes, a single record in the system range. Each node caches it in its
+//!   peer directory, and rereads it periodically and when an unknown node connects.
+//! - `ids` allocates range IDs.
+//! - `range_worker` does the work that replicas cannot do through their own Raft log.
+//! - `protections` polls the protected timestamps.
+//! - `driver` (replica placement) and `consistency` (replica checksums) are active only on the node that leads the
+//!   system range.
 
 mod consistency;
 mod driver;
@@ -38,14 +43,15 @@ use crate::peer::member::{Contact, Member};
 use crate::peer::{JoinHandler, Peers, check_offset, malformed};
 use crate::store::StoreHandle;
 
-/// How often the registry is looked at although nothing asks for it.
+/// Interval at which the registry is reread if nothing else triggers a refresh.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// Calls of strangers do not bring more looks than this.
+/// Minimum pause between registry reads, so that connections from unknown nodes cannot cause a flood of reads.
 const LOOK_PAUSE: Duration = Duration::from_millis(300);
 const LOOK_TIME: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// See the module's page.
+/// This node's view of its cluster. Handles join requests, and queries other nodes on behalf of the `Admin` service and
+/// the consistency checker.
 pub struct Cluster {
     id: ClusterId,
     me: Member,
@@ -53,28 +59,28 @@ pub struct Cluster {
     peers: Arc<Peers>,
     store: StoreHandle,
     ids: RangeIds,
-    /// The registry was reached, and knows where this node is.
+    /// Whether this node has recorded its current addresses in the registry since it started.
     entered: AtomicBool,
 }
 
-/// Settings of a member.
+/// Settings of the cluster's background tasks.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// A store that was not heard of for this long is dead.
+    /// Time after which an unreachable store is considered dead.
     pub dead_after: Duration,
-    /// What the driver aims at.
+    /// Replication goals of the placement driver.
     pub checker: CheckerConfig,
-    /// How often the replicas of each range are compared; zero: never.
+    /// Interval between consistency checks of each range. Zero disables the checks.
     pub consistency_check_interval: Duration,
-    /// How often leaders look at their old versions.
+    /// Interval at which leaders check for MVCC garbage.
     pub gc_interval: Duration,
-    /// Peer addresses of `--join`: a member that does not reach the others looks for them there.
+    /// Peer addresses from `--join`, used to find the cluster again if no known peer is reachable.
     pub join: Vec<String>,
 }
 
 impl Cluster {
-    /// Puts the node to work as a member: it registers its addresses, takes others in, keeps records true, and drives
-    /// placement where that is its turn. The tasks end when the set is dropped.
+    /// Starts accepting join requests and spawns the background tasks listed in the module documentation. The tasks are
+    /// aborted when the returned set is dropped.
     pub fn start(
         store: &StoreHandle,
         contact: Contact,
@@ -120,31 +126,31 @@ impl Cluster {
         (cluster, tasks)
     }
 
-    /// The nodes that are known here, and whether each is reached.
+    /// Returns all known nodes, each with whether it is reachable from this one.
     #[must_use]
     pub fn nodes(&self) -> Vec<(Member, bool)> {
         let live = |member: &Member| member.store == self.me.store || self.peers.is_up(member.store);
         self.peers.directory.members().into_iter().map(|member| (member.clone(), live(&member))).collect()
     }
 
-    /// Where clients reach a node.
+    /// Returns the client address of the node that hosts `store`, if known.
     #[must_use]
     pub fn client_address(&self, store: StoreId) -> Option<String> {
         self.peers.directory.contact(store).map(|contact| contact.client_address)
     }
 
-    /// A range id that was never given.
+    /// Allocates an unused range ID.
     ///
     /// # Errors
-    /// The system range could not be asked.
+    /// Fails if a new block of IDs is needed and the system range is unavailable.
     pub async fn next_range_id(&self, deadline: Duration) -> Result<RangeId, KvError> {
         self.ids.next(&self.router, deadline).await
     }
 
-    /// What a replica hashed for a check.
+    /// Waits for the hash that the replica of `range` on `store` computes for `check`.
     ///
     /// # Errors
-    /// Its node is not reached, or it did not hash in time.
+    /// Fails if the node is unreachable or the hash is not ready by `deadline`.
     pub async fn survey(
         &self,
         store: StoreId,
@@ -173,10 +179,12 @@ impl Cluster {
         }
     }
 
-    /// Tells a store what a check found: that its replica is wrong, and why, or whether the range is without a majority.
+    /// Reports the result of a consistency check to `store`. If `inconsistent` names a replica and a reason, the store
+    /// quarantines that replica. Otherwise it records whether the range has `diverged`, meaning that no majority of its
+    /// replicas agrees.
     ///
     /// # Errors
-    /// The node is not reached.
+    /// Fails if the node is unreachable.
     async fn judge(
         &self,
         store: StoreId,
@@ -198,10 +206,10 @@ impl Cluster {
         self.peers.ask(store, LOOK_TIME, ask).await.map_err(|status| status.message().to_owned())
     }
 
-    /// How many replicas another node has, and how many of them lead.
+    /// Fetches the number of replicas and of leaders on another node.
     ///
     /// # Errors
-    /// The node is not reached.
+    /// Fails if the node does not respond within `timeout`.
     pub async fn counts(&self, store: StoreId, timeout: Duration) -> Result<(u64, u64), String> {
         let ask =
             |mut client: wire::peer_client::PeerClient<_>| async move { client.counts(wire::CountsRequest {}).await };
@@ -210,10 +218,10 @@ impl Cluster {
         Ok((counts.replicas, counts.leaders))
     }
 
-    /// The replicas on another node, as it sees them.
+    /// Fetches the status of all replicas on another node.
     ///
     /// # Errors
-    /// The node is not reached.
+    /// Fails if the node does not respond by `deadline`.
     pub async fn replicas(&self, store: StoreId, deadline: Duration) -> Result<Vec<wire::Replica>, String> {
         let left = deadline.saturating_sub(self.router.clock().mono());
         let ask = |mut client: wire::peer_client::PeerClient<_>| async move {
@@ -227,7 +235,7 @@ impl Cluster {
         self.peers.ask(store, left, ask).await.map_err(|status| status.message().to_owned())
     }
 
-    /// Enters this node's addresses, then keeps the directory true.
+    /// Registers this node's addresses, then keeps the peer directory in sync with the registry.
     async fn follow_registry(self: Arc<Self>) {
         let mut unknown = self.peers.unknown_callers();
         loop {
@@ -274,7 +282,8 @@ impl JoinHandler for Cluster {
         let contact = request.contact.ok_or_else(|| Status::invalid_argument("the caller's contact is missing"))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
         check_offset(request.max_offset_ns, self.peers.max_offset())?;
-        // A directory asks no more once it has a store. A copy would put an empty one in its place, which knows nothing of its votes.
+        // A node never asks to join once it has created its store, so this request comes from a copy of the directory.
+        // Accepting it would replace the member with an empty store that has forgotten its Raft votes.
         if uuid == self.me.uuid || self.peers.directory.has_started(uuid) {
             return Err(Status::failed_precondition(format!(
                 "a member has the store directory {uuid} already: that of the caller was copied from it, or set back to an \
@@ -282,7 +291,8 @@ impl JoinHandler for Cluster {
             )));
         }
         let deadline = self.router.clock().mono() + LOOK_TIME;
-        // The first node enters itself first, so that its number is its own.
+        // The first node may not have registered yet. Register it first, so that the joining node does not get its
+        // store ID.
         let mine = (self.me.uuid, &self.me.contact);
         let enter = |registry: &mut Registry| {
             if registry.members.is_empty() {

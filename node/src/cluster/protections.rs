@@ -1,5 +1,7 @@
-//! The protected timestamps, read now and then for the leaders of this store: they raise no GC threshold above what they know
-//! (docs/design/durability.md, "Protected timestamps"). While they cannot be read, old versions stay.
+//! Polls the protected timestamps and passes them to this store's leaders.
+//!
+//! A leader raises its GC threshold only as far as the last successful read allows (docs/design/durability.md,
+//! "Protected timestamps"). While the protections cannot be read, old MVCC versions are therefore kept.
 
 use std::time::Duration;
 
@@ -8,11 +10,11 @@ use tokio::time::MissedTickBehavior;
 
 use crate::store::StoreHandle;
 
-/// A threshold lags behind the present by the TTL and this.
+/// Maximum interval between reads. A GC threshold lags behind the present by the TTL plus up to this interval.
 const READ_EVERY: Duration = Duration::from_secs(30);
 const READ_TIME: Duration = Duration::from_secs(10);
 
-/// Reads, until it is dropped. `looks`: how often leaders look at their garbage.
+/// Polls until the task is aborted, at least once per `gc_interval`.
 pub(super) async fn follow(router: Router, store: StoreHandle, looks: Duration) {
     let mut ticks = tokio::time::interval(READ_EVERY.min(looks));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,5 +1,8 @@
-//! What ranges want done outside of their own log: addressing records kept true, owners confirmed. Queues hold one entry
-//! per range, the newest: so they are bounded by the ranges of the store.
+//! Performs the KV requests that replicas need but cannot send themselves, because the raftstore does no I/O: updating
+//! addressing records, looking up the current owner of a key, and pushing transactions.
+//!
+//! The first two queues keep only the newest entry per range, so the number of replicas on the store bounds them. The
+//! push queue has a fixed size; if a push is dropped, the range requests it again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,24 +19,25 @@ use crate::peer::directory::Directory;
 use crate::ports::{Push, RangeTasks};
 use crate::store::StoreHandle;
 
-/// Records written at once.
+/// Maximum number of concurrent addressing record updates or lookups.
 const PARALLEL: usize = 8;
-/// Pushes that wait, and how many are carried out at once.
+/// Maximum number of queued pushes.
 const PUSHES_MAX: usize = 4096;
-/// One whose record cannot be reached takes seconds, and must not hold up those of other ranges.
+/// Maximum number of concurrent pushes. The limit is high because a push to an unavailable transaction record takes
+/// seconds, and must not delay the pushes of other ranges.
 const PUSHES_AT_ONCE: usize = 4096;
 const DEADLINE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// See the module's page.
+/// Implements [`RangeTasks`] by queueing each request for a background task that executes it through the KV router.
 pub struct RangeWorker {
     wanted: Mutex<Wanted>,
-    /// Told when something is wanted.
+    /// Notified when an entry is added to `pending`.
     filled: Notify,
-    /// Pushes to be carried out, until `run` takes the other end.
+    /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
     to_push: Mutex<Option<mpsc::Receiver<Push>>>,
-    /// Told when a descriptor changed, for the driver.
+    /// Wakes the placement driver when a descriptor changed or a replica was quarantined.
     pub(super) moved: Notify,
     directory: Arc<Directory>,
 }
@@ -45,7 +49,8 @@ struct Wanted {
 }
 
 impl RangeWorker {
-    /// What a store starts with; `Cluster::start` puts it to work.
+    /// Creates a worker that only queues requests. The store needs it at startup, before a router exists;
+    /// `Cluster::start` spawns the tasks that drain the queues.
     #[must_use]
     pub fn new(directory: Arc<Directory>) -> Arc<Self> {
         let (pushes, to_push) = mpsc::channel(PUSHES_MAX);
@@ -59,7 +64,8 @@ impl RangeWorker {
         })
     }
 
-    /// Asks the records of transactions that stand in the way of requests, until it is dropped.
+    /// Pushes the transactions that block requests and returns the results to the store. Runs until the task is
+    /// aborted.
     pub(super) async fn push_all(self: Arc<Self>, router: Router, store: StoreHandle) {
         let taken = lock(&self.to_push).take();
         let Some(pushes) = taken else { return };
@@ -77,7 +83,7 @@ impl RangeWorker {
         pushed.await;
     }
 
-    /// Does what is wanted, until it is dropped.
+    /// Processes addressing record updates and owner lookups until the task is aborted.
     pub(super) async fn run(self: Arc<Self>, router: Router, store: StoreHandle) {
         loop {
             self.filled.notified().await;
@@ -95,7 +101,8 @@ impl RangeWorker {
         }
     }
 
-    /// Puts records where routers look for them; those that failed go back, unless a newer one came. Whether any did.
+    /// Writes the addressing records of `descriptors`. Failed updates are requeued unless a newer descriptor has
+    /// arrived. Returns whether any update failed.
     async fn keep_all(&self, router: &Router, lead: BTreeMap<RangeId, RangeDescriptor>) -> bool {
         let kept = stream::iter(lead.into_values()).map(|descriptor| async {
             let deadline = router.clock().mono() + DEADLINE;
@@ -117,7 +124,7 @@ impl RangeWorker {
     async fn confirm_all(&self, router: &Router, store: &StoreHandle, confirm: BTreeMap<RangeId, Key>) {
         let asked = stream::iter(confirm).map(|(range, key)| async move {
             let deadline = router.clock().mono() + DEADLINE;
-            // What fails is asked for again by the range itself.
+            // If the lookup fails, the replica requests it again.
             if let Ok(current) = router.owner(&key, deadline).await {
                 store.confirmed(range, current);
             }

@@ -1,5 +1,7 @@
-//! The record that lists the nodes of the cluster. One key of the system keyspace, changed by compare-and-swap: so a
-//! number is given once, by consensus, and whoever reads it sees all of it.
+//! The node registry: one record in the system keyspace that lists all nodes of the cluster.
+//!
+//! The record is updated by compare-and-swap, so each store ID is assigned exactly once and every reader sees a
+//! consistent list.
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
@@ -15,22 +17,22 @@ const VERSION: u8 = 1;
 /// The nodes of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Registry {
-    /// Ascending by number.
+    /// The members, sorted by store ID.
     pub members: Vec<Member>,
-    /// The number that the next node gets. Numbers are never used twice.
+    /// The store ID for the next new node. IDs are never reused.
     pub next: u64,
 }
 
-/// The registry could not be read or changed.
+/// The registry could not be read or updated.
 #[derive(Debug, Error)]
 pub enum RegistryError {
-    /// The system range could not do it.
+    /// The request to the system range failed.
     #[error("the registry of nodes: {0}")]
     Kv(#[from] KvError),
-    /// What lies there is no registry.
+    /// The stored record is corrupt.
     #[error("the registry of nodes cannot be read: {0}")]
     Record(#[from] RecordError),
-    /// A member in it is malformed.
+    /// A member entry in the record is malformed.
     #[error("the registry of nodes cannot be read: {0}")]
     Member(String),
 }
@@ -63,7 +65,7 @@ impl Registry {
         Ok(Self { members, next })
     }
 
-    /// Enters a node, or its new addresses; the same directory gets the same number again. Says which.
+    /// Adds a node, or updates its addresses, and returns its store ID. The same `uuid` always gets the same ID.
     pub fn enter(&mut self, uuid: flotilla_types::StoreUuid, contact: &crate::peer::member::Contact) -> StoreId {
         if let Some(member) = self.members.iter_mut().find(|member| member.uuid == uuid) {
             member.contact = contact.clone();
@@ -75,18 +77,19 @@ impl Registry {
         store
     }
 
-    /// Reads it.
+    /// Reads the registry, which is empty if no node has registered yet.
     ///
     /// # Errors
-    /// See [`RegistryError`].
+    /// Fails if the system range is unavailable or the record is corrupt.
     pub async fn read(router: &Router, deadline: Duration) -> Result<Self, RegistryError> {
         Ok(read(router, deadline).await?.0)
     }
 
-    /// Changes it, again and again until nobody else changed it meanwhile. `change` may be called more than once.
+    /// Applies `change` in a compare-and-swap loop, and returns the new registry with the result of `change`. `change`
+    /// must be idempotent, because it may be applied more than once.
     ///
     /// # Errors
-    /// See [`RegistryError`].
+    /// Fails if the system range is unavailable, the record is corrupt, or conflicts persist until `deadline`.
     pub async fn update<T>(
         router: &Router,
         deadline: Duration,
@@ -100,7 +103,7 @@ impl Registry {
                 return Ok((registry, outcome));
             }
             let write = Write::CompareAndSwap { key: key(), expected, new: Some(registry.encode()) };
-            // If it is not known whether it was done, the next look at it tells: every change is idempotent.
+            // An ambiguous result is safe to retry: the next read shows whether the write took effect.
             match router.write(router.request_id()?, write, deadline).await {
                 Ok((WriteResult::Done, _)) => return Ok((registry, outcome)),
                 Ok(_) | Err(KvError::Ambiguous { .. }) => {}

@@ -1,4 +1,4 @@
-//! Nodes that lost sight of each other. Each listens on new addresses at every start.
+//! Tests that nodes find each other again after their addresses change. Every start uses new ephemeral ports.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -19,12 +19,12 @@ async fn node(dir: &Path, join: &[&Node]) -> Node {
     Node::start(config, None).await.unwrap()
 }
 
-/// Waits until a node reaches as many, itself included.
+/// Waits until `node` reports `count` live nodes, including itself.
 async fn reaches(node: &Node, count: usize) {
     let mut progress = node.progress();
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
     tokio::time::timeout(PATIENCE, member).await.unwrap().unwrap();
-    // This node alone is asked: others may reach more.
+    // Query only this node, because the others may reach more peers.
     let mut options = Options::default();
     options.learn_nodes = false;
     let client = Client::connect_with([node.client_address().to_string()], options).await.unwrap();
@@ -87,7 +87,8 @@ async fn a_cluster_whose_nodes_all_moved_while_it_was_down_finds_itself_by_join(
             reaches(node, 3).await;
         }
         if new {
-            // The registry may be led by any of them then, and two of the three are told of the first alone.
+            // After this, any node may lead the system range, although two of them have only the first node in
+            // `--join`.
             is_spread(&nodes[2]).await;
         }
         for stopped in join_all(nodes.map(Node::stop)).await {

@@ -1,5 +1,7 @@
-//! The demo's nodes: child processes of the same binary. Each holds the reading end of a pipe whose other end this process
-//! holds, and ends when that closes: so no node outlives the demo, however the demo ends.
+//! Runs the demo's nodes as child processes of the same binary.
+//!
+//! Each child exits when its standard input closes, and the demo holds the other end of that pipe. No node outlives the
+//! demo, even if the demo is killed.
 
 use std::fs::OpenOptions;
 use std::net::TcpListener;
@@ -15,30 +17,30 @@ use tokio::process::{Child, Command};
 
 use super::{DemoError, PAUSE, failed};
 
-/// How long a graceful stop may take before it is a kill.
+/// Time allowed for a graceful shutdown before a node is killed.
 const STOP: Duration = Duration::from_secs(15);
-/// So much is told of the log of a node that ended.
+/// Number of log lines to show when a node exits unexpectedly.
 const LAST_LINES: usize = 5;
 
-/// A node could not be run.
+/// A node process could not be started, or exited unexpectedly.
 #[derive(Debug, Error)]
 pub enum ChildError {
-    /// The system refused.
+    /// A system call failed.
     #[error("{doing}: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The system's word.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// It ended by itself.
+    /// A node exited unexpectedly.
     #[error("node {number} ended with {status}; its last words:\n{last_words}")]
     Ended {
-        /// Which, counted from 1.
+        /// Position of the node in the demo, starting at 1.
         number: usize,
-        /// How.
+        /// Exit status of the process.
         status: std::process::ExitStatus,
-        /// The end of its log, which may be gone in a moment.
+        /// The last lines of the node's log, copied because the temporary directory is about to be removed.
         last_words: String,
     },
 }
@@ -47,14 +49,14 @@ fn system(doing: &'static str) -> impl Fn(std::io::Error) -> ChildError {
     move |source| ChildError::System { doing, source }
 }
 
-/// Addresses of one node: clients, peers, HTTP.
+/// The client, peer and HTTP addresses of one node.
 struct Ports {
     client: String,
     peer: String,
     http: String,
 }
 
-/// All nodes of the demo.
+/// The node processes of the demo.
 pub(super) struct Children {
     dir: PathBuf,
     ports: Vec<Ports>,
@@ -63,7 +65,7 @@ pub(super) struct Children {
 }
 
 impl Children {
-    /// Starts the nodes and waits until each answers something.
+    /// Starts `count` nodes and waits until each accepts connections.
     pub(super) async fn start(dir: &Path, count: u16) -> Result<Self, DemoError> {
         let ports = free_ports(usize::from(count)).map_err(system("find free ports"))?;
         let clients = ports.iter().map(|ports| ports.client.clone()).collect();
@@ -107,14 +109,14 @@ impl Children {
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(errors)
-            // A Ctrl-C is for the demo, which then stops its nodes.
+            // A separate process group keeps Ctrl-C from reaching the nodes. The demo stops them itself.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
             .map_err(system("start a node"))
     }
 
-    /// Waits until a node listens.
+    /// Waits until node `n` accepts connections on its client port.
     async fn answers(&mut self, n: usize) -> Result<(), DemoError> {
         let started = Instant::now();
         while TcpStream::connect(&self.ports[n].client).await.is_err() {
@@ -136,7 +138,7 @@ impl Children {
         Err(ChildError::Ended { number: n + 1, status, last_words })
     }
 
-    /// Waits until a node says that it serves.
+    /// Waits until node `n` passes its health check.
     pub(super) async fn serves(&mut self, n: usize, patience: Duration) -> Result<(), DemoError> {
         let started = Instant::now();
         while !healthy(&self.ports[n].http).await {
@@ -149,7 +151,7 @@ impl Children {
         Ok(())
     }
 
-    /// Waits until all nodes serve.
+    /// Waits until all nodes pass their health checks.
     pub(super) async fn all_serve(&mut self, patience: Duration) -> Result<(), DemoError> {
         for n in 0..self.ports.len() {
             self.serves(n, patience).await?;
@@ -157,14 +159,14 @@ impl Children {
         Ok(())
     }
 
-    /// The number of each node in the cluster.
+    /// Returns the node ID that the cluster assigned to each process, or 0 if the node is not listed.
     pub(super) async fn node_ids(&self, client: &Client) -> Result<Vec<u64>, DemoError> {
         let nodes = client.nodes().await.map_err(failed("list the nodes"))?;
         let id = |address: &String| nodes.iter().find(|node| node.address == *address).map_or(0, |node| node.node_id);
         Ok(self.clients.iter().map(id).collect())
     }
 
-    /// kill -9; the process is gone when this returns.
+    /// Kills node `n` with SIGKILL and waits until the process has exited.
     pub(super) async fn kill(&mut self, n: usize) -> Result<(), ChildError> {
         if let Some(mut child) = self.children[n].take() {
             child.kill().await.map_err(system("kill a node"))?;
@@ -172,18 +174,18 @@ impl Children {
         Ok(())
     }
 
-    /// Starts a killed node again, on its store.
+    /// Restarts a killed node on its existing store.
     pub(super) async fn restart(&mut self, n: usize) -> Result<(), DemoError> {
         self.children[n] = Some(self.spawn(n)?);
         self.answers(n).await
     }
 
-    /// Stops all nodes, gracefully if they manage.
+    /// Stops all nodes with SIGTERM, and kills those that do not exit within `STOP_TIMEOUT`.
     pub(super) async fn stop(&mut self) {
         for child in self.children.iter().flatten() {
             let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
             if let Some(pid) = pid {
-                // It may be gone already.
+                // The process may have exited already.
                 let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
             }
         }
@@ -195,7 +197,8 @@ impl Children {
     }
 }
 
-/// Ports that nobody uses at this moment. Another process may take one before the node does: then the node says so.
+/// Picks free ports for `count` nodes. Another process may take one before the node binds it; the node then exits with
+/// an error.
 fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
     let held: Vec<TcpListener> = (0..count * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let addresses: Vec<String> =
@@ -204,7 +207,7 @@ fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
     Ok(addresses.chunks_exact(3).map(node).collect())
 }
 
-/// Whether /healthz says 200.
+/// Returns whether `/healthz` responds with status 200.
 async fn healthy(address: &str) -> bool {
     let ask = async {
         let mut stream = TcpStream::connect(address).await?;

@@ -1,9 +1,11 @@
-//! `flotilla demo`: a whole cluster on this machine, work on it, a node killed under that work, and all of it counted.
+//! `flotilla demo`: runs a cluster on this machine, kills a node under write load, and verifies that every acknowledged
+//! write survives.
 //!
 //! ```text
-//!  start N nodes ─► init ─► three replicas ─► split ─► write ─► kill -9 one ─► write on ─► start it again ─► verify
+//!  start N nodes ─► init ─► replicate ─► split ─► write ─► kill -9 one node ─► keep writing ─► restart it ─► verify
 //! ```
-//! The nodes are processes of their own, so that a kill is a kill: what was not on the disk is gone.
+//!
+//! Each node is a separate process, so the kill really discards everything that the node held in memory.
 
 mod children;
 mod workload;
@@ -21,55 +23,55 @@ use thiserror::Error;
 use children::{ChildError, Children};
 use workload::{Gap, Work};
 
-/// The demo writes at least so much before and again after the kill.
+/// Minimum number of acknowledged writes before the kill. At least `WRITES_AFTER` more are made in total.
 const WRITES_BEFORE: usize = 600;
 const WRITES_AFTER: usize = 1200;
-/// Ranges that the work goes to.
+/// Number of ranges that the workload writes to.
 const RANGES: usize = 6;
-/// How long one step may take on a slow machine.
+/// Timeout of each step of the demo, generous enough for a slow machine.
 const STEP: Duration = Duration::from_secs(90);
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// Options of `flotilla demo`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
-    /// How many nodes.
+    /// Number of nodes (1 to 9). With fewer than 3, no node is killed.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// Where the stores lie. Left out: in a temporary directory, which is removed in the end.
+    /// Empty directory for the nodes' data and logs. Default: a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
     pub store: Option<PathBuf>,
 }
 
-/// The demo could not show what it is there to show.
+/// The reason why the demo failed.
 #[derive(Debug, Error)]
 pub enum DemoError {
-    /// A node.
+    /// A node process failed.
     #[error(transparent)]
     Child(#[from] ChildError),
-    /// A call.
+    /// A request to the cluster failed.
     #[error("{doing}: {source}")]
     Client {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// What came of it.
+        /// The error that the SDK returned.
         source: Box<ClientError>,
     },
-    /// A step took too long.
+    /// A step timed out. Holds the condition that the demo was waiting for.
     #[error("{STEP:?} passed and still not: {0}")]
     Slow(String),
-    /// Something lies where the stores should.
+    /// The `--store` directory is not empty.
     #[error("{} is not empty: the demo wants an empty directory", .0.display())]
     NotEmpty(PathBuf),
-    /// Acknowledged data is not there.
+    /// Acknowledged writes are missing.
     #[error("{0}")]
     Lost(String),
-    /// The machine.
+    /// A file system operation failed.
     #[error("{doing}: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The system's word.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
 }
@@ -78,7 +80,7 @@ fn failed(doing: &'static str) -> impl Fn(ClientError) -> DemoError {
     move |source| DemoError::Client { doing, source: Box::new(source) }
 }
 
-/// Runs the demo and tells on standard output. The exit status is 0 only if nothing that was acknowledged is missing.
+/// Runs the demo and prints its progress to standard output. Returns success only if no acknowledged write is missing.
 pub async fn run(args: DemoArgs) -> ExitCode {
     let mut say = Say;
     match show(&args, &mut say).await {
@@ -90,7 +92,8 @@ pub async fn run(args: DemoArgs) -> ExitCode {
     }
 }
 
-/// Speaks to whoever watches. A closed pipe does not end the demo: its exit status still counts.
+/// Prints progress to standard output. Ignores write errors such as a closed pipe, so that the demo still finishes and
+/// sets its exit code.
 struct Say;
 
 impl Say {
@@ -141,7 +144,7 @@ async fn show(args: &DemoArgs, say: &mut Say) -> Result<(), DemoError> {
     if lost > 0 { Err(DemoError::Lost(format!("{lost} acknowledged writes are missing"))) } else { Ok(()) }
 }
 
-/// Makes one cluster of the nodes.
+/// Initializes the cluster and waits until all nodes have joined and are serving.
 async fn cluster(nodes: &mut Children) -> Result<Client, DemoError> {
     let first = Client::connect([nodes.client_addresses()[0].clone()]).await.map_err(failed("reach the first node"))?;
     let client = Client::connect(nodes.client_addresses().to_vec()).await.map_err(failed("reach the nodes"))?;
@@ -156,7 +159,7 @@ async fn cluster(nodes: &mut Children) -> Result<Client, DemoError> {
     Ok(client)
 }
 
-/// Waits until every range has as many replicas as it should.
+/// Waits until every range has exactly `voters` replicas, all of them voters.
 async fn replicated(client: &Client, voters: usize) -> Result<(), DemoError> {
     until("every range has all its replicas", || async {
         let ranges = client.ranges(&KeySpan::ALL, 0).await.ok()?;
@@ -171,7 +174,7 @@ async fn replicated(client: &Client, voters: usize) -> Result<(), DemoError> {
     .await
 }
 
-/// Cuts the keys of the work into ranges and spreads their leaders.
+/// Splits the workload's keys into ranges and spreads their leaders over the nodes.
 async fn split(client: &Client, nodes: usize) -> Result<(), DemoError> {
     for range in 0..RANGES {
         let key = keys::user(workload::prefix(range).as_bytes());
@@ -180,7 +183,7 @@ async fn split(client: &Client, nodes: usize) -> Result<(), DemoError> {
     for (n, range) in ranges(client).await?.iter().enumerate() {
         let Some(descriptor) = &range.descriptor else { continue };
         let Some(to) = descriptor.replicas.get(n % nodes.min(descriptor.replicas.len())) else { continue };
-        // Where leaders stand makes the show better, and nothing else: it goes on without.
+        // Balanced leaders only make the output more interesting, so a failed transfer is not an error.
         if let Err(error) = client.transfer_leader(descriptor.range_id, to.store_id).await {
             tracing::info!(range = descriptor.range_id, %error, "its leader stays where it is");
         }
@@ -192,7 +195,8 @@ async fn ranges(client: &Client) -> Result<Vec<messages::Range>, DemoError> {
     client.ranges(&keys::user_span(), 0).await.map_err(failed("list the ranges"))
 }
 
-/// Kills the node that leads most of the ranges written to, under load, and starts it again when all ranges go on.
+/// Kills the node that leads the most user ranges, and restarts it once all ranges accept writes again. Returns each
+/// range's write pause.
 async fn kill_one(nodes: &mut Children, client: &Client, work: &Work, say: &mut Say) -> Result<Vec<Gap>, DemoError> {
     let led = ranges(client).await?;
     let leads = |node: &usize| led.iter().filter(|range| range.leaseholder == Some(*node as u64 + 1)).count();
@@ -207,7 +211,7 @@ async fn kill_one(nodes: &mut Children, client: &Client, work: &Work, say: &mut 
     nodes.kill(victim).await?;
     say.line(format!("node {} killed with SIGKILL after {before} acknowledged writes", ids[victim]));
     work.recovered(killed_at, STEP).await?;
-    // The others go on by themselves for a while.
+    // Let the remaining nodes run on their own for a while.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let gaps = work.gaps(killed_at);
     nodes.restart(victim).await?;
@@ -222,7 +226,7 @@ async fn kill_one(nodes: &mut Children, client: &Client, work: &Work, say: &mut 
     Ok(gaps)
 }
 
-/// Says how to connect, and on a terminal leaves the time to do it.
+/// Prints example commands. On a terminal, keeps the cluster running until Ctrl-C so that the user can try them.
 async fn connect(args: &DemoArgs, nodes: &Children, say: &mut Say) {
     let addresses = nodes.client_addresses().join(",");
     say.line(format!("to connect: flotilla kv scan --host {addresses}"));
@@ -234,7 +238,7 @@ async fn connect(args: &DemoArgs, nodes: &Children, say: &mut Say) {
     }
 }
 
-/// Asks again and again until there is an answer.
+/// Calls `poll` until it returns a value or `STEP_TIMEOUT` expires. `what` describes the awaited condition.
 async fn until<T, F, Fut>(what: &str, mut ask: F) -> Result<T, DemoError>
 where
     F: FnMut() -> Fut,
@@ -252,14 +256,14 @@ where
     }
 }
 
-/// A client of one node alone.
+/// Returns a client that talks only to the node at `address`.
 async fn only(address: &str) -> Result<Client, DemoError> {
     let mut options = Options::default();
     options.learn_nodes = false;
     Client::connect_with([address.to_owned()], options).await.map_err(failed("reach a node"))
 }
 
-/// Where the stores lie; a temporary place is removed in the end.
+/// The directory for the nodes' data and logs. A temporary directory is removed on drop.
 struct Place {
     dir: PathBuf,
     temporary: bool,

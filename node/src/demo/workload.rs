@@ -1,5 +1,5 @@
-//! The demo's work: writers that put one new key after the other into each range, and remember what was acknowledged
-//! when.
+//! The demo's workload: writers that continuously put new keys into each range, and record which writes were
+//! acknowledged and when.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,32 +13,32 @@ use tokio::task::JoinSet;
 use super::{DemoError, PAUSE, failed, only};
 use crate::lock::lock;
 
-/// Writers per range: one that waits for an answer shows a gap at once.
+/// Number of writers per range. Each has one write in flight, so an unavailable range shows up immediately as a pause.
 const WRITERS: usize = 2;
 
-/// First part of all keys of a range.
+/// Returns the common prefix of the keys in the workload's range number `range`.
 pub(super) fn prefix(range: usize) -> String {
     format!("demo/{}/", (b'a' + u8::try_from(range % 26).unwrap_or(0)) as char)
 }
 
-/// How long a range acknowledged nothing.
+/// The period during which a range acknowledged no writes.
 #[derive(Debug, Clone)]
 pub(super) struct Gap {
-    /// First part of its keys.
+    /// Key prefix of the range.
     pub(super) prefix: String,
-    /// The longest time between two acknowledgements around the kill.
+    /// Longest interval between two acknowledgements, starting with the last one before the kill.
     pub(super) longest: Duration,
 }
 
-/// What was written.
+/// The outcome of the workload.
 pub(super) struct Written {
-    /// Every acknowledged key and its value.
+    /// Every acknowledged key with its value.
     pub(super) acknowledged: BTreeMap<Bytes, Bytes>,
-    /// Writes whose outcome stayed unknown.
+    /// Number of writes whose outcome is unknown.
     pub(super) doubtful: usize,
 }
 
-/// One range's acknowledgements.
+/// The acknowledged writes of one range, and the times of their acknowledgements.
 #[derive(Default)]
 struct Lane {
     at: Vec<Instant>,
@@ -52,7 +52,7 @@ struct Shared {
     stop: AtomicBool,
 }
 
-/// The writers at work. Dropping it ends them.
+/// The running writers. Dropping this value aborts them.
 pub(super) struct Work {
     shared: Arc<Shared>,
     writers: tokio::sync::Mutex<JoinSet<()>>,
@@ -77,7 +77,7 @@ impl Work {
         (0..self.shared.lanes.len()).map(|range| self.shared.lane(range).at.len()).sum()
     }
 
-    /// Waits until so many writes were acknowledged.
+    /// Waits until `count` writes have been acknowledged in total.
     pub(super) async fn wait_for(&self, count: usize, patience: Duration) -> Result<(), DemoError> {
         let started = Instant::now();
         while self.acknowledged() < count {
@@ -89,9 +89,9 @@ impl Work {
         Ok(())
     }
 
-    /// Waits until every range has acknowledged something that was written well after the kill.
+    /// Waits until every range has acknowledged a write at least 500 ms after the kill.
     pub(super) async fn recovered(&self, killed: Instant, patience: Duration) -> Result<(), DemoError> {
-        // Answers that were under way at the kill are no sign of life.
+        // Responses that were already in flight at the kill do not show that a range has recovered.
         let alive = killed + Duration::from_millis(500);
         loop {
             let silent = (0..self.shared.lanes.len())
@@ -104,7 +104,7 @@ impl Work {
         }
     }
 
-    /// Each range's longest silence since shortly before the kill.
+    /// Returns each range's longest pause since its last acknowledgement before the kill.
     pub(super) fn gaps(&self, killed: Instant) -> Vec<Gap> {
         let gap = |range| {
             let lane = self.shared.lane(range);
@@ -115,7 +115,7 @@ impl Work {
         (0..self.shared.lanes.len()).map(gap).collect()
     }
 
-    /// Lets every writer finish what it has begun.
+    /// Stops the writers, letting each finish its current write.
     pub(super) async fn stop(&self) -> Written {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut writers = self.writers.lock().await;
@@ -156,7 +156,8 @@ async fn write(shared: Arc<Shared>, client: Client, range: usize) {
     }
 }
 
-/// Reads everything through one node; how many acknowledged writes are missing or different.
+/// Scans all of the demo's keys through one node. Returns the number of acknowledged writes that are missing or have
+/// the wrong value.
 pub(super) async fn verify(address: &str, acknowledged: &BTreeMap<Bytes, Bytes>) -> Result<usize, DemoError> {
     let client = only(address).await?;
     let mut rows = client.scan(Span::prefix("demo/"), ScanOptions::default());

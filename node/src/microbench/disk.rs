@@ -1,4 +1,5 @@
-//! What the disk, the log and the engine cost: syncs of a file that grows, appends that share a sync, and writes without a log.
+//! Measures the three storage costs of a write: fdatasync of a growing file, batched appends to the Raft log, and
+//! RocksDB writes without a WAL.
 
 use std::fs::File;
 use std::io::Write;
@@ -18,22 +19,22 @@ use super::MicrobenchError;
 use crate::observability::http::cpu_seconds;
 use crate::store::StoreConfig;
 
-/// A put of 256 bytes, with its key, request id and timestamp.
+/// Size of one write, in bytes: a 256-byte value plus its key, request ID and timestamp.
 const BYTES: usize = 320;
-/// As many as the harness cuts its keys into.
+/// Number of ranges in the Raft log. Matches the number into which `flotilla-bench` splits its keys.
 const RANGES: u64 = 32;
-/// Keys of the engine; they come in no order.
+/// Number of distinct RocksDB keys, which are written in random order.
 const KEYS: u64 = 1_000_000;
 
-/// What one part did.
+/// The result of one measurement, printed as a line of JSON.
 #[derive(Serialize)]
 struct Done {
     part: &'static str,
-    /// Writes that shared a batch.
+    /// Number of writes per batch.
     at_once: u16,
     writes: u64,
     seconds: f64,
-    /// Of the whole process, so that what the engine does behind its writers' backs counts too.
+    /// CPU time of the whole process, which includes background flushes and compactions.
     cpu_seconds: f64,
 }
 
@@ -63,7 +64,7 @@ fn tell(done: &Done) -> Result<(), std::io::Error> {
     writeln!(std::io::stdout(), "{}", serde_json::to_string(done)?)
 }
 
-/// Writes batch after batch.
+/// Calls `write` repeatedly for `duration`. Each call must write one batch.
 fn repeat(
     part: &'static str,
     at_once: u16,
@@ -78,7 +79,7 @@ fn repeat(
     Ok(Done { part, at_once, writes, seconds: began.elapsed().as_secs_f64(), cpu_seconds: cpu_seconds() - cpu })
 }
 
-/// A log of some ranges, each with as many entries.
+/// A Raft log whose entries are spread evenly over `RANGES` ranges.
 struct Log {
     log: EngineLog,
     turn: u64,
@@ -99,7 +100,7 @@ impl Log {
         Ok(Self { log, turn: 0, data: noise(BYTES) })
     }
 
-    /// Appends so many entries, to one range after the other, and syncs them together.
+    /// Appends `count` entries to the ranges in round-robin order, with a single fsync.
     fn append(&mut self, count: u16) -> Result<(), MicrobenchError> {
         let entry = |turn: u64| {
             let pos = LogPos { index: LogIndex(turn / RANGES + 1), term: Term(1) };
@@ -113,7 +114,7 @@ impl Log {
     }
 }
 
-/// Writes so many versions in one batch.
+/// Writes `count` MVCC versions in one batch.
 fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), MicrobenchError> {
     let mut batch = WriteBatch::default();
     let value = noise(BYTES);
@@ -125,7 +126,7 @@ fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), Micro
     Ok(engine.write(&batch)?)
 }
 
-/// Bytes that do not compress.
+/// Returns random, incompressible bytes.
 fn noise(length: usize) -> Bytes {
     let mut bytes = vec![0; length];
     rand::fill(&mut bytes[..]);

@@ -1,4 +1,4 @@
-//! What a call costs: a server that answers puts as a node does, and does nothing for them.
+//! Measures the cost of gRPC alone, with a server that acknowledges puts without executing them.
 
 use std::convert::Infallible;
 use std::future::{Ready, ready};
@@ -15,21 +15,21 @@ use tonic::codegen::http;
 use tonic::server::{Grpc, StreamingService, UnaryService};
 use tonic::{Request, Response, Status, Streaming};
 
-/// Reads requests, and writes answers, as a node does.
+/// The codec that a node uses.
 type Codec<Request, Response> = SmallBuffers<Response, Request>;
 
-/// Done for every request.
+/// A service that returns success without doing any work.
 #[derive(Clone, Copy)]
 struct Nothing;
 
-/// Answers a request. It is served as a node serves its clients.
+/// Handles one request. Runs on the same HTTP/2 server as a node's client port.
 pub(super) async fn answer(request: http::Request<Incoming>) -> Result<http::Response<Body>, Infallible> {
     Ok(match request.uri().path() {
         "/flotilla.v1.Kv/Put" => Grpc::new(Codec::<v1::PutRequest, _>::default()).unary(Nothing, request).await,
         "/flotilla.v1.Kv/Stream" => {
             Grpc::new(Codec::<v1::StreamRequest, _>::default()).streaming(Nothing, request).await
         }
-        // A client asks for the time first, and for other nodes now and then.
+        // The SDK calls `Status` to read the cluster's time, and `Nodes` periodically to discover nodes.
         "/flotilla.v1.Admin/Status" => {
             Grpc::new(Codec::<v1::StatusRequest, _>::default()).unary(Nothing, request).await
         }

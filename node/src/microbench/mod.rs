@@ -1,6 +1,8 @@
-//! `flotilla limits`, for the load harness: parts of a node, each alone. What a node does cannot cost less than they do.
+//! `flotilla microbench`: measures components of a node in isolation, which gives `flotilla-bench` lower bounds for the
+//! cost of an operation.
 //!
-//! They run in this program, and not in the harness, so that compiler, allocator, threads and settings are those of a node.
+//! The measurements run in this binary, not in the harness, so that they use the same compiler flags, allocator and
+//! runtime as a node.
 
 mod disk;
 mod grpc;
@@ -15,7 +17,7 @@ use tokio::net::TcpListener;
 
 use crate::rpc;
 
-/// Options of `flotilla limits`.
+/// Options of `flotilla microbench`.
 #[derive(Debug, Args)]
 pub struct MicrobenchArgs {
     #[command(subcommand)]
@@ -24,51 +26,51 @@ pub struct MicrobenchArgs {
 
 #[derive(Debug, Subcommand)]
 enum Part {
-    /// Answer puts, by calls and on streams, and do nothing else for them.
+    /// Run a gRPC server that acknowledges unary and streamed puts without storing them.
     Grpc {
-        /// Where clients connect.
+        /// Address to listen on for client connections.
         #[arg(long, value_name = "ADDR")]
         listen: String,
     },
-    /// Write to a file, a log and an engine of their own, and tell on a line of JSON each what was done.
+    /// Measure writes to a plain file, the Raft log and RocksDB. Prints one line of JSON per measurement.
     Disk {
-        /// An empty directory.
+        /// Empty directory for the scratch files.
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
-        /// How many writes share one batch; several numbers are tried one after the other.
+        /// Comma-separated numbers of writes per batch. Each is measured separately.
         #[arg(long, value_delimiter = ',', default_value = "1,256", value_parser = clap::value_parser!(u16).range(1..=4096))]
         batch_sizes: Vec<u16>,
-        /// How long to write, each time.
+        /// Duration of each measurement.
         #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
         duration: Duration,
     },
 }
 
-/// There is nothing to compare with.
+/// A microbenchmark failed.
 #[derive(Debug, Error)]
 pub enum MicrobenchError {
-    /// A socket or a file failed.
+    /// A socket or file operation failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
-    /// The log failed.
+    /// The Raft log failed.
     #[error(transparent)]
     Log(#[from] flotilla_storage::log::LogFatal),
-    /// The engine failed.
+    /// RocksDB failed.
     #[error(transparent)]
     Engine(#[from] flotilla_storage::engine::EngineError),
 }
 
-/// Does what was asked for. Answers calls until the process is ended.
+/// Runs the selected microbenchmark. The gRPC server runs until the process is killed.
 ///
 /// # Errors
-/// See [`MicrobenchError`].
+/// Fails if the address cannot be bound or a write fails.
 pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
     match args.part {
         Part::Grpc { listen } => {
             rpc::serve(grpc::answer, TcpListener::bind(listen).await?, pending()).await;
             Ok(())
         }
-        // Nothing else runs here that a busy thread could hold up.
+        // Blocking the runtime is harmless here, because it has no other tasks.
         Part::Disk { dir, batch_sizes, duration } => disk::measure(&dir, &batch_sizes, duration),
     }
 }

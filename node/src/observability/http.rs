@@ -1,4 +1,5 @@
-//! What people and Prometheus look at: `/metrics`, `/healthz`, and `/debug/pprof/profile` if the configuration says so.
+//! The node's HTTP server: `/metrics` in the Prometheus text format, `/healthz`, and `/debug/pprof/profile` if
+//! profiling is enabled.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -15,48 +16,50 @@ use tokio::net::TcpListener;
 
 use super::profile::{self, ProfileError};
 
-/// How often histograms are folded, so that they do not grow between two scrapes.
+/// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
+/// until the next scrape.
 const UPKEEP: Duration = Duration::from_secs(5);
-/// Upper ends of a histogram's buckets, of times and of all else: those of several nodes can be added up, which quantiles cannot.
+/// Upper bounds of the buckets of `*_seconds` histograms; all other histograms use `COUNT_BUCKETS`. Buckets are
+/// exported instead of quantiles because they can be aggregated across nodes.
 const SECONDS: [f64; 22] = [
     1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0,
     50.0, 100.0,
 ];
 const COUNTS: [f64; 13] = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4];
-/// The length of a profile if none is asked for: that of Go's, whose tools ask.
+/// Duration of a profile if the request has no `seconds` parameter. Matches the default of Go's `net/http/pprof`.
 const PROFILE_SECONDS: u64 = 30;
 
-/// Says why the node does not serve, if it does not.
+/// Returns the reason why the node is not serving, or `None` if it is healthy.
 pub type Ailing = Arc<dyn Fn() -> Option<String> + Send + Sync>;
-/// Sets the gauges that nobody keeps up to date while nobody looks.
+/// Updates the gauges that are only computed at scrape time.
 pub type Measure = Arc<dyn Fn() + Send + Sync>;
 
-/// What there is to be shown.
+/// The data sources behind the HTTP endpoints.
 #[derive(Clone)]
 pub struct Pages {
-    /// All that the process counts.
+    /// Renders the metrics of the process. With `None`, `/metrics` returns 404.
     pub metrics: Option<PrometheusHandle>,
-    /// Why the node does not serve.
+    /// Backs `/healthz`.
     pub ailing: Ailing,
-    /// Called before the metrics are shown.
+    /// Called before each scrape of `/metrics`.
     pub measure: Measure,
-    /// Whether CPU profiles may be taken.
+    /// Whether `/debug/pprof/profile` is served.
     pub profiling: bool,
 }
 
-/// Installs the recorder that everything in the process counts with. Once per process, before anything counts.
+/// Installs the global metrics recorder. Call it once per process, before any metric is registered.
 ///
 /// # Errors
-/// There is one already.
+/// Fails if a recorder is already installed.
 pub fn install_metrics() -> Result<PrometheusHandle, BuildError> {
     let seconds = Matcher::Suffix("_seconds".to_owned());
     PrometheusBuilder::new().set_buckets_for_metric(seconds, &SECONDS)?.set_buckets(&COUNTS)?.install_recorder()
 }
 
-/// Serves until `stop` resolves.
+/// Serves the endpoints on `listener` until `stop` resolves.
 ///
 /// # Errors
-/// The socket failed.
+/// Returns an I/O error of the listener.
 pub async fn serve(
     listener: TcpListener,
     pages: Pages,
@@ -111,14 +114,14 @@ async fn show_profile(uri: Uri) -> Response {
     }
 }
 
-/// How long a profile is to be; `None` if that makes no sense.
+/// Parses the profile duration from a query string. Returns `None` if `seconds` is malformed or out of range.
 fn profile_time(query: &str) -> Option<Duration> {
     let asked = query.split('&').find_map(|pair| pair.strip_prefix("seconds="));
     let seconds = asked.map_or(Some(PROFILE_SECONDS), |seconds| seconds.parse().ok())?;
     (1..=profile::TIME_MAX.as_secs()).contains(&seconds).then(|| Duration::from_secs(seconds))
 }
 
-/// What the system knows of this process, under the names that Prometheus' own clients use.
+/// Renders the CPU and memory usage of the process under the standard Prometheus metric names.
 fn process() -> String {
     let mut text = String::new();
     let mut sample = |name: &str, kind: &str, value: f64| {
@@ -131,7 +134,7 @@ fn process() -> String {
     text
 }
 
-/// User and system time of this process.
+/// Returns the user plus system CPU time of this process, in seconds.
 pub(crate) fn cpu_seconds() -> f64 {
     let used = clock_gettime(ClockId::ProcessCPUTime);
     Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or_default()).as_secs_f64()

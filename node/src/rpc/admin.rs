@@ -1,4 +1,5 @@
-//! `flotilla.v1.Admin`: the cluster, its ranges, and changes of both.
+//! The `flotilla.v1.Admin` service: cluster initialization and status, range operations, consistency checks, open
+//! transactions and protected timestamps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,21 +21,21 @@ use super::convert;
 use super::protect;
 use super::status::{of_kv, refusal};
 
-/// Ranges in one message of a listing: some 200 KiB.
+/// Number of ranges per message of a listing, which is about 200 KiB.
 const RANGES_PER_PAGE: usize = 500;
-/// Ranges that are hashed at a time: each reads all its data on every replica.
+/// Number of ranges that are checksummed concurrently. A checksum reads all of the range's data on every replica.
 const CHECKS_AT_ONCE: usize = 4;
-/// Transactions in an answer, if the caller names no bound, and at most: some megabyte.
+/// Number of transactions listed if the client sets no limit. `TRANSACTIONS_MAX` keeps the response to a few MB.
 const TRANSACTIONS_DEFAULT: usize = 1000;
 const TRANSACTIONS_MAX: usize = 10_000;
-/// Messages that wait for a slow reader.
+/// Number of messages buffered in a response stream.
 const AHEAD: usize = 2;
-/// How long another node may take to tell its figures; without it they are left out.
+/// Maximum wait for another node's statistics. They are omitted if the node does not respond in time.
 const FIGURES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Commands that move data get at least this long if the caller names no deadline.
+/// Timeout of `ChangeReplicas` if the client sets no deadline. The usual default is too short to copy a range.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The service.
+/// Implements `flotilla.v1.Admin`.
 #[derive(Clone)]
 pub(crate) struct AdminService {
     pub(crate) door: Admission,
@@ -64,7 +65,7 @@ impl Admin for AdminService {
         answer.node_id = node.0;
         (answer.replicas, answer.leaders) = site.counts().await;
         if let Some(router) = site.router() {
-            // What this node knows of itself is told also while the cluster's records cannot be read.
+            // Report this node's own status even if the other nodes cannot be listed.
             let timeout = self.door.timeout(request.metadata()).min(FIGURES_TIMEOUT);
             if let Ok(nodes) = site.nodes(router.clock().mono() + timeout).await {
                 answer.nodes = nodes.len() as u64;
@@ -206,7 +207,8 @@ impl Admin for AdminService {
 }
 
 impl AdminService {
-    /// A target names stores of this cluster, each once, and at least one voter. No node is asked: one may hang.
+    /// Checks that `target` has at least one voter, and names only known stores, each once. Uses the local peer
+    /// directory instead of contacting nodes, because one of them may hang.
     fn check_target(&self, target: &ConfTarget) -> Result<(), Status> {
         let mut named: Vec<StoreId> = target.voters.iter().chain(&target.learners).copied().collect();
         named.sort_unstable();
@@ -224,13 +226,13 @@ impl AdminService {
     }
 }
 
-/// Who leads which range, as the nodes that answer in time tell.
+/// Returns the leader of each range, as reported by the nodes that respond in time.
 async fn leaders(
     site: &Arc<dyn NodeContext>,
     router: &Router,
     deadline: Duration,
 ) -> BTreeMap<RangeId, (NodeId, ReplicaView)> {
-    // One that hangs uses up each of the two.
+    // Each of the two phases gets its own timeout, because a hung node exhausts both.
     let figures_by = || deadline.min(router.clock().mono() + FIGURES_TIMEOUT);
     let nodes = site.nodes(figures_by()).await.unwrap_or_default();
     let live = nodes.into_iter().filter(|node| node.live);
@@ -241,7 +243,7 @@ async fn leaders(
     let mut leaders: BTreeMap<RangeId, (NodeId, ReplicaView)> = BTreeMap::new();
     for (node, replicas) in futures::future::join_all(asked).await {
         for replica in replicas.into_iter().filter(|replica| replica.leads) {
-            // Of two that say so, the one of the later term is right.
+            // If two replicas claim leadership, the one with the higher term wins.
             let known = leaders.get(&replica.range).is_some_and(|(_, known)| known.term > replica.term);
             if !known {
                 leaders.insert(replica.range, (node, replica));
@@ -251,7 +253,8 @@ async fn leaders(
     leaders
 }
 
-/// Checks one range. What goes wrong is part of the answer: the other ranges are checked all the same.
+/// Compares the checksums of one range's replicas. Errors are reported in the response, so that the remaining ranges
+/// are still checked.
 async fn check(
     site: Arc<dyn NodeContext>,
     router: Router,

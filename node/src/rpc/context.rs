@@ -1,4 +1,5 @@
-//! What the services need of the node they stand in. The process implements it; tests do with an imitation.
+//! The interface through which the gRPC services reach the rest of the node. `run` implements it, so that `rpc` does
+//! not depend on the store or on cluster membership.
 
 use std::time::Duration;
 
@@ -7,29 +8,31 @@ use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, Re
 use futures::future::BoxFuture;
 use thiserror::Error;
 
-/// The node, as its services see it.
+/// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
+/// clock.
 pub trait NodeContext: Send + Sync + 'static {
-    /// Who this node is; `None` until it belongs to a cluster.
+    /// Returns the cluster ID and node ID, or `None` if the node does not belong to a cluster yet.
     fn identity(&self) -> Option<(ClusterId, NodeId)>;
-    /// The way to all data; `None` until the node belongs to a cluster, and again while it stops.
+    /// Returns the KV router, or `None` if the store is not open yet or the clock is not trusted.
     fn router(&self) -> Option<Router>;
-    /// Why it does not serve at this moment, if it does not.
+    /// Returns the reason why the node is not serving, or `None` if it is.
     fn not_serving(&self) -> Option<String>;
-    /// Replicas on this node, and how many of them lead.
+    /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;
-    /// The node's clock, if it may be read.
+    /// Returns the current HLC timestamp, or `None` if the clock cannot be read.
     fn timestamp(&self) -> Option<Timestamp>;
-    /// Makes a cluster of which this node is the first.
+    /// Bootstraps a new cluster with this node as its first member.
     fn init(&self) -> BoxFuture<'static, Result<ClusterId, InitError>>;
-    /// The nodes of the cluster, this one included.
+    /// Lists the nodes of the cluster, including this one.
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>>;
-    /// Where clients reach a node of the cluster, if it is known here.
+    /// Returns the client address of `node`, or `None` if this node does not know it.
     fn client_address(&self, node: NodeId) -> Option<String>;
-    /// A range id that was never used.
+    /// Allocates an unused range ID.
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>>;
-    /// The replicas on a node, as that node sees them.
+    /// Fetches the status of all replicas on `node`.
     fn replicas(&self, node: NodeId, deadline: Duration) -> BoxFuture<'static, Result<Vec<ReplicaView>, String>>;
-    /// A replica's hash of a check that went through the log.
+    /// Fetches the hash that the replica on `store` computed for a consistency check, which must have been proposed
+    /// already.
     fn hash(
         &self,
         store: StoreId,
@@ -39,45 +42,45 @@ pub trait NodeContext: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<ReplicaHash, String>>;
 }
 
-/// Why a node makes no cluster.
+/// The reason why a node did not bootstrap a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum InitError {
-    /// It belongs to one, or joins one.
+    /// The node already belongs to a cluster, or is joining one.
     #[error("{0}")]
     Already(String),
-    /// It could not.
+    /// Bootstrapping failed.
     #[error("{0}")]
     Failed(String),
 }
 
-/// A node of the cluster.
+/// The status of a node, as seen from this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeView {
-    /// Which.
+    /// ID of the node.
     pub node: NodeId,
-    /// Where clients reach it.
+    /// Address on which the node serves clients.
     pub address: String,
-    /// Where it stands.
+    /// Failure domains of the node.
     pub locality: Locality,
-    /// Whether it is reached from here.
+    /// Whether the node is this one, or is reachable from it.
     pub live: bool,
-    /// Its version, if known.
+    /// Software version of the node, if known.
     pub version: Option<String>,
-    /// Replicas there, and how many of them lead, if known.
+    /// Number of replicas and of leaders on the node, if it responded.
     pub counts: Option<(u64, u64)>,
 }
 
-/// A replica, as its store sees it.
+/// The status of a replica, as reported by its store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaView {
-    /// Of which range.
+    /// The range that the replica belongs to.
     pub range: RangeId,
-    /// Whether it leads and may serve.
+    /// Whether the replica is the leader and may serve requests.
     pub leads: bool,
-    /// What it applied.
+    /// Index of the last applied log entry.
     pub applied: LogIndex,
-    /// Its raft term.
+    /// Current Raft term.
     pub term: Term,
-    /// Bytes of its data, about.
+    /// Approximate size of the replica's data, in bytes.
     pub bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! From nouns to messages of the public API.
+//! Conversions from domain types to the messages of the `Admin` service.
 
 use bytes::Bytes;
 use flotilla_kv::{LockWait, OpenTxn};

@@ -1,4 +1,5 @@
-//! `flotilla.v1.Kv`: each method checks what came, asks the router, and puts the answer into a message.
+//! The `flotilla.v1.Kv` service. Each method admits and validates the request, calls the KV router, and converts the
+//! result into a response.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use super::admission::{Admission, Entered, Method};
 use super::status::{internal, of_kv};
 use super::{operations, stream, txn};
 
-/// Chunks of a scan that wait for a slow reader.
+/// Number of scan chunks or transaction responses buffered for a slow client.
 const CHUNKS_AHEAD: usize = 2;
 
-/// The service.
+/// Implements `flotilla.v1.Kv`.
 #[derive(Clone)]
 pub(crate) struct KvService {
     pub(crate) door: Admission,
@@ -27,7 +28,7 @@ pub(crate) struct KvService {
 type Answer<T> = Result<Response<T>, Status>;
 
 impl KvService {
-    /// Answers an operation that came by a call of its own, and names the node that would have done so sooner.
+    /// Admits and executes a unary RPC. If another node leads the range, adds a leader hint to the response metadata.
     async fn answer<M, T>(
         &self,
         method: Method,
@@ -87,7 +88,7 @@ impl Kv for KvService {
         let (bytes_max, at) = (self.door.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
         let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
-        // Ends when it is done or when the reader has gone.
+        // The task ends when the scan completes or the client disconnects.
         tokio::spawn(send_chunks(entered, first, to));
         Ok(Response::new(ReceiverStream::new(chunks)))
     }
@@ -122,7 +123,7 @@ impl Kv for KvService {
     async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> Answer<Self::TxnStream> {
         let entered = self.door.enter(Method::Txn, request.metadata())?;
         let (to, answers) = mpsc::channel(CHUNKS_AHEAD);
-        // Ends with the client's stream, or with the transaction.
+        // The task ends when the transaction or the client's stream ends.
         tokio::spawn(txn::converse(self.door.clone(), entered, request.into_inner(), to));
         Ok(Response::new(ReceiverStream::new(answers)))
     }
@@ -133,8 +134,8 @@ impl Kv for KvService {
     }
 }
 
-/// Sends chunk after chunk. Each gets the time that the whole scan had at its start, so that a long scan is not cut off
-/// while it makes progress; a reader that goes away ends it.
+/// Streams a scan chunk by chunk, all at the timestamp of the first chunk. Each chunk gets the full timeout of the
+/// request, so that a long scan does not time out while it makes progress. Stops if the client disconnects.
 async fn send_chunks(entered: Entered, mut next: ScanRequest, to: mpsc::Sender<Result<v1::ScanResponse, Status>>) {
     let rows_max = next.rows_max;
     let patience: Duration = entered.deadline.saturating_sub(entered.router.clock().mono());
@@ -174,7 +175,7 @@ pub(super) fn message(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
     Ok(v1::ScanResponse { rows, resume, timestamp: Some(chunk.timestamp.into()) })
 }
 
-/// The application's part of a key.
+/// Strips the user keyspace prefix from `key`.
 fn body(key: &Key) -> Result<Bytes, Status> {
     keys::user_body(key).ok_or_else(|| internal("a key of another keyspace in an application's answer"))
 }

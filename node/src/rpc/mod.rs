@@ -1,10 +1,16 @@
-//! The public services of a node: `flotilla.v1.Kv` and `flotilla.v1.Admin`, health and reflection.
+//! The public gRPC services of a node: `flotilla.v1.Kv`, `flotilla.v1.Admin`, health checking and reflection.
 //!
 //! ```text
-//!   gRPC ──► door (sizes, deadline, room) ──► kv router ──► answer, or a refusal with a stable reason
-//!   door.rs                kv.rs, admin.rs                    refusal.rs, docs/reference/errors.md
+//!   HTTP/2 ──► route ───► admit ───────► handle ──────────► KV router ──► response, or error status
+//!   serve.rs   router.rs  admission/     kv.rs, admin.rs                  status.rs
 //! ```
-//! An operation on keys is the same (operations.rs) whether it came by a call of its own or with many others (stream.rs).
+//!
+//! Admission validates sizes, computes the deadline and applies the concurrency limits. The handlers convert between
+//! protobuf messages and domain types, and leave routing and retries to [`flotilla_kv::Router`]. Errors carry a stable
+//! reason (docs/reference/errors.md).
+//!
+//! Key-value operations have one implementation (operations.rs), which serves both unary RPCs and `Kv.Stream`
+//! (stream.rs). Interactive transactions are in txn.rs.
 
 mod admin;
 mod admission;
@@ -37,30 +43,31 @@ use admin::AdminService;
 use admission::Admission;
 use kv::KvService;
 
-/// A client that vanished without a word is noticed within the two: not later than a dead gateway would be, since others may be
-/// waiting for what its transaction has locked.
+/// HTTP/2 ping interval. A vanished client is detected within `KEEPALIVE + KEEPALIVE_TIMEOUT`. That is no later than a
+/// dead gateway is detected, because other transactions may be waiting for the client's locks.
 const KEEPALIVE: Duration = Duration::from_secs(2);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Receive windows: large enough for values of some MiB over long distances. A stream's is a small part of the connection's: the
-/// library closes a connection whose unread small frames fill too much of it, as very many messages of one stream sent at once would.
+/// HTTP/2 receive windows, in bytes, sized for values of several MiB over high-latency links. The stream window is a
+/// small fraction of the connection window because h2 closes a connection that buffers too many small unread frames,
+/// which a burst of messages on one stream could otherwise cause.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// The services could not be offered.
+/// The gRPC services could not be set up.
 #[derive(Debug, Error)]
 pub enum ServeError {
-    /// The descriptors that reflection tells are damaged: a bad build.
+    /// The file descriptor set compiled in for reflection is invalid, which indicates a broken build.
     #[error("describe the services: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
 }
 
-/// Tells the health service when the node serves and when not.
+/// Handle for setting the status that the gRPC health service reports.
 pub type Health = tonic_health::server::HealthReporter;
 
-/// The services, and the handle that says how they are. `stop` ends the streams that would never end by themselves.
+/// Builds the gRPC services and returns them with their health handle. Cancelling `stop` ends the long-lived streams.
 ///
 /// # Errors
-/// The build is damaged.
+/// Fails if the reflection descriptors are invalid.
 pub async fn services(
     site: Arc<dyn NodeContext>,
     config: DoorConfig,
@@ -78,7 +85,7 @@ pub async fn services(
             .register_encoded_file_descriptor_set(flotilla_proto::v1::DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    // Clients in the field still ask by the older of the two names.
+    // Many deployed clients still use the v1alpha reflection service.
     let (reflection, older) = (describe().build_v1()?, describe().build_v1alpha()?);
     let kv = kv.max_decoding_message_size(max).max_encoding_message_size(max);
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
@@ -88,7 +95,7 @@ pub async fn services(
     Ok((GrpcRouter { kv, others }, reporter))
 }
 
-/// Says whether requests for data are answered.
+/// Sets the health status of the `Kv` service and of the server as a whole.
 pub async fn report(health: &Health, serving: bool) {
     if serving {
         health.set_serving::<KvServer<KvService>>().await;
@@ -99,7 +106,8 @@ pub async fn report(health: &Health, serving: bool) {
     }
 }
 
-/// The node stops: who watches is told, and hears no more. Else its stream would keep its connection open.
+/// Reports `NOT_SERVING` and ends all health watch streams, which would otherwise keep their connections open during
+/// shutdown.
 pub async fn report_end(mut health: Health) {
     report(&health, false).await;
     for service in ["", kv_server::SERVICE_NAME, admin_server::SERVICE_NAME] {

@@ -1,4 +1,4 @@
-//! The operations that are one request and one answer, whether they came by a call of their own or over a stream.
+//! Key-value operations with one request and one response, shared by the unary RPCs and `Kv.Stream`.
 
 use bytes::Bytes;
 use flotilla_proto::reason::Reason;
@@ -87,7 +87,7 @@ pub(super) async fn increment(
     Ok(v1::IncrementResponse { value, timestamp })
 }
 
-/// A conditional transaction.
+/// Executes a conditional transaction.
 pub(super) async fn transact(
     door: &Admission,
     entered: &Entered,
@@ -126,13 +126,14 @@ pub(super) async fn transact(
             let what = format!("the branch read {read} bytes and an answer holds {max}: read less at once");
             return Err(refusal(Reason::TooLarge, &what));
         }
-        // It is done, and saying so matters more than what it read. A retry would be told the same.
+        // The writes have committed, so an error would mislead the client, and a retry would fail the same way. Report
+        // success without the values that were read.
         results.clear();
     }
     Ok(v1::TransactResponse { succeeded: done.held, results, timestamp: Some(done.at.into()) })
 }
 
-/// One step of a branch, and what it weighs.
+/// Validates one operation of a conditional transaction. Returns it with the size of its key and value, in bytes.
 fn one_shot(door: &Admission, op: v1::TransactOp) -> Result<(ConditionalOp, usize), Status> {
     use v1::transact_op::Op;
     Ok(match op.op {
@@ -150,7 +151,7 @@ fn one_shot(door: &Admission, op: v1::TransactOp) -> Result<(ConditionalOp, usiz
     })
 }
 
-/// The writes of a batch, and the room that they take.
+/// Validates the writes of a batch and reserves memory for them.
 fn checked(door: &Admission, ops: Vec<v1::BatchOp>) -> Result<(Vec<BatchOp>, OwnedSemaphorePermit), Status> {
     door.keys(ops.len())?;
     let (mut checked, mut bytes) = (Vec::with_capacity(ops.len()), 0);

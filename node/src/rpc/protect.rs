@@ -1,4 +1,4 @@
-//! Protected timestamps, between the wire and the router.
+//! Handlers of the `Admin` RPCs for protected timestamps.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! All services behind one port. Requests for data are many and small, and go straight to their service; the library's way to the
-//! others costs some microseconds each.
+//! Dispatches requests on the client port to the gRPC services. `Kv` requests are frequent and small, so they bypass
+//! tonic's router, which costs a few microseconds per request.
 
 use std::convert::Infallible;
 
@@ -13,7 +13,7 @@ use tonic::service::Routes;
 
 use super::kv::KvService;
 
-/// See the module's page.
+/// Sends `Kv` requests directly to their service, and all others through tonic's [`Routes`].
 #[derive(Clone)]
 pub struct GrpcRouter {
     pub(super) kv: KvServer<KvService>,
@@ -27,7 +27,7 @@ fn is_for_data(path: &str) -> bool {
 type Answering = Either<BoxFuture<Response<Body>, Infallible>, <Routes as Service<Request<Incoming>>>::Future>;
 
 impl GrpcRouter {
-    /// Hands a request to its service. None of them ever has to get ready.
+    /// Dispatches a request to its service. Skips `poll_ready`, because these services are always ready.
     pub(crate) fn answer(&self, request: Request<Incoming>) -> Answering {
         if is_for_data(request.uri().path()) {
             Either::Left(self.kv.clone().call(request))

@@ -1,8 +1,8 @@
-//! The clients' port: HTTP/2, with nothing between a connection and the services.
+//! The HTTP/2 server of the client port, built directly on hyper.
 //!
-//! The library's own server (tonic) costs each call some microseconds for what nobody needs here: a timer for its deadline, which the
-//! door keeps; the client's address; boxes around request and answer; and a `date`, which each connection remembers for a minute, and
-//! compares with that of every answer.
+//! tonic's server adds a few microseconds to each RPC for features that a node does not need: a deadline timer (the KV
+//! router enforces deadlines), the client's address, boxed requests and responses, and a `date` header, whose past
+//! values stay in each connection's HPACK table and are compared with every response.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -22,12 +22,14 @@ use tonic::body::Body;
 
 use super::{CONNECTION_WINDOW, KEEPALIVE, KEEPALIVE_TIMEOUT, STREAM_WINDOW};
 
-/// Streams of a connection, those included whose answers the client does not take: it waits with further ones.
+/// Maximum concurrent streams per connection, including those whose responses the client has not read. The client
+/// queues further RPCs.
 const STREAMS_MAX: u32 = 1 << 16;
-/// Calls of a connection that were given up before their turn came. On a busy node these are no attack.
+/// Maximum number of streams per connection that the client may reset before they are accepted. h2 treats many of these
+/// as an attack, but on a busy node they are ordinary timeouts.
 const GIVEN_UP_MAX: usize = 1 << 10;
 
-/// Has requests answered until `stop` resolves; then those in flight, and returns.
+/// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish.
 pub async fn serve<A, F>(answer: A, mut listener: TcpListener, stop: impl Future<Output = ()>)
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
@@ -38,27 +40,27 @@ where
     loop {
         let (stream, _) = tokio::select! {
             () = &mut stop => break,
-            // Waits when the process has no file left for another client.
+            // axum's `accept` backs off and retries when the process runs out of file descriptors.
             accepted = Listener::accept(&mut listener) => accepted,
         };
         connections.spawn(converse(stream, answer.clone(), closing.child_token()));
     }
-    // Who comes now is refused at once, and asks another node.
+    // Close the listener first, so that new clients fail immediately and try another node.
     drop(listener);
     closing.cancel();
     connections.close();
     connections.wait().await;
 }
 
-/// Answers a client until it leaves, or until the node stops and nothing is in flight.
+/// Serves one connection until the client closes it, or until `closing` is cancelled and no request is in flight.
 async fn converse<A, F>(stream: TcpStream, answer: A, closing: CancellationToken)
 where
     A: Fn(Request<Incoming>) -> F,
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
 {
-    // Fails if the client has left already.
+    // Fails only if the client has already disconnected.
     let _ = stream.set_nodelay(true);
-    // Pings begin only after the client's first bytes: nobody else would notice that it has vanished before.
+    // Keepalive pings start only after the HTTP/2 handshake, so a client that never sends a byte needs its own timeout.
     let mut byte = [0];
     let speaks = tokio::select! {
         first = timeout(KEEPALIVE_TIMEOUT, stream.peek(&mut byte)) => matches!(first, Ok(Ok(1..))),
@@ -90,7 +92,7 @@ fn settings() -> Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(GIVEN_UP_MAX)
-        // A client may go on sending after it was refused: that is no reason to close its connection.
+        // A client may keep sending on a stream that was rejected. That must not close its connection.
         .max_local_error_reset_streams(None::<usize>)
         .auto_date_header(false);
     settings

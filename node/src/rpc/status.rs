@@ -1,5 +1,7 @@
-//! From an error to what the caller sees: status code, `google.rpc.ErrorInfo` with a stable reason, and `RetryInfo` where
-//! coming again helps. docs/reference/errors.md is this table in words; a test holds the two together.
+//! Conversion of errors into gRPC statuses.
+//!
+//! Each status has a code and a `google.rpc.ErrorInfo` with a stable reason, plus `RetryInfo` if a retry may succeed.
+//! docs/reference/errors.md lists the reasons, and a test keeps that list in sync with the code.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -10,30 +12,31 @@ use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// When a caller may come again after a range was unavailable: some part of an election.
+/// Retry delay suggested when a range is unavailable: a fraction of the time that an election takes.
 const UNAVAILABLE_RETRY: Duration = Duration::from_millis(500);
 
-/// How much is told, at most. A status travels in the headers of its answer, which clients bound, and a key alone may be larger.
+/// Length, in bytes, above which an error message is shortened. A status travels in HTTP/2 headers, whose size clients
+/// limit, and a message may quote a long key.
 const TEXT_MAX: usize = 1 << 10;
 
-/// A refusal with a reason.
+/// Builds an error status with the given reason.
 pub(crate) fn refusal(reason: Reason, what: &str) -> Status {
     with(reason, what, None, HashMap::new())
 }
 
-/// A queue is full through which all requests go.
+/// Builds an `OVERLOADED` status for a limit that applies to the whole node rather than to one range.
 pub(crate) fn overloaded(queue: &str, retry_after: Duration) -> Status {
     let what = format!("too many requests in {queue}; try again in {retry_after:?}");
     let node_wide = HashMap::from([(NODE_WIDE.to_owned(), "true".to_owned())]);
     with(Reason::Overloaded, &what, Some(retry_after), node_wide)
 }
 
-/// The router's error.
+/// Converts an error of the KV router.
 pub(crate) fn of_kv(error: &KvError) -> Status {
     with(reason(error), &error.to_string(), retry_after(error), HashMap::new())
 }
 
-/// A bug here: a person should look.
+/// Logs a violated invariant as an error and builds an `INTERNAL` status.
 pub(crate) fn internal(what: &str) -> Status {
     tracing::error!(what, "a request met a broken invariant");
     refusal(Reason::Internal, what)
@@ -50,7 +53,7 @@ fn with(reason: Reason, what: &str, retry_after: Option<Duration>, metadata: Has
     Status::with_error_details(reason.code(), what, details)
 }
 
-/// Its beginning and its end, which says what to do.
+/// Cuts the middle out of a long message. The end is kept because it usually says what to do.
 fn shortened(text: &str) -> Cow<'_, str> {
     if text.len() <= TEXT_MAX {
         return text.into();
@@ -67,7 +70,7 @@ pub(super) const fn reason(error: &KvError) -> Reason {
         KvError::DeadlineExceeded { .. } => Reason::DeadlineExceeded,
         KvError::Overloaded { .. } => Reason::Overloaded,
         KvError::Invalid { .. } => Reason::Invalid,
-        // Batches over several ranges become transactions; nothing else is told this.
+        // The router runs a batch that spans ranges as a transaction, so this error should never reach a client.
         KvError::CrossesRanges { .. } => Reason::Internal,
         KvError::RetryTxn { .. } | KvError::AlreadyCommitted { .. } => Reason::RetryTxn,
         KvError::TxnAborted { .. } => Reason::TxnAborted,

@@ -1,14 +1,16 @@
-//! `Kv.Stream`: many operations at once, each independent of the others.
+//! `Kv.Stream`: many independent operations multiplexed on one bidirectional stream.
 //!
 //! ```text
-//!  requests ─► waiting ─► running ─► whatever is ready goes into one message
-//!             of one       at most UNDER_WAY_MAX
-//!             message
+//!  request message ─► queued ───────► running ─────────► one response message with all ready results
+//!                     (one message)   (InFlightLimit)
 //! ```
-//! All of it happens in the task that sends the answers: hardly an operation has a task or a channel of its own, and one wake-up serves
-//! all that have become ready. While too many are under way no message is read, so that HTTP/2's window holds the client back.
-//! The price: operations do not go on while their client does not take answers, and keep their places. Only those that may lock keys
-//! of several ranges have tasks of their own.
+//!
+//! The task that sends the responses also polls the operations. Most operations therefore need no task or channel of
+//! their own, and one wake-up serves all that are ready. At the in-flight limit the stream stops reading, so HTTP/2
+//! flow control pushes back on the client.
+//!
+//! The drawback is that operations stall, and keep their admission slots, while the client does not read responses.
+//! Operations that may hold locks in several ranges run in their own tasks, so that they cannot block other clients.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -32,18 +34,20 @@ use super::admission::{Admission, Entered, Method, Places, full};
 use super::operations;
 use super::status::refusal;
 
-/// Operations of one stream that are under way at a time: enough to keep a node busy, and a quarter of the room that all share.
+/// Base limit on the operations in flight per stream: enough to saturate a node, and a quarter of the default
+/// `--requests-max`.
 const UNDER_WAY_MAX: usize = 1024;
-/// When so many are under way and hardly one is answered for so long, they wait for something, a lock perhaps, that others need not: more
-/// are let in.
+/// If a stream stays at its limit for this long and few operations finish, they are probably blocked, for example on a
+/// lock. The limit is then raised so that unrelated operations can proceed.
 const STANDS_STILL: Duration = Duration::from_millis(100);
-/// An answer message that weighs so much waits for no other answer. With the largest answer on top it still fits the limit.
+/// Size at which a response message is sent without collecting more results. The largest possible result still fits on
+/// top of this without exceeding the message size limit.
 const ENOUGH_BYTES: usize = 256 << 10;
-/// Keys of one message whose leaders are looked at, to tell the client of better nodes. A client with wrong beliefs sends many
-/// messages, so that a few looks at each tell it soon.
+/// Number of keys per request message that are sampled for leader hints. A client with stale routing information sends
+/// many messages, so a small sample corrects it quickly.
 const LOOKS: usize = 4;
 
-/// An operation that was begun, with what is needed to answer it.
+/// An admitted operation, with the data needed to respond to it.
 struct Begun {
     number: u64,
     method: Method,
@@ -52,24 +56,24 @@ struct Begun {
     operation: Operation,
 }
 
-/// What came in one message and was not begun yet.
+/// The operations of one request message that have not started yet.
 struct Waiting {
     operations: std::vec::IntoIter<StreamOperation>,
     router: Router,
     since: Instant,
-    /// The same in the router's time.
+    /// Arrival time on the router's monotonic clock, from which deadlines are computed.
     came: Duration,
 }
 
-/// How many operations may be under way at this moment.
+/// The limit on one stream's operations in flight. Starts at `IN_FLIGHT_BASE` and grows while operations are stalled.
 struct Most {
     count: usize,
-    /// Operations that were begun.
+    /// Number of operations started so far.
     begun: u64,
-    /// So many are under way since this was set up, when so many had been begun.
+    /// Runs while the stream is at its limit. `started_at_arm` is the value of `started` when the timer was last armed.
     full: Option<Pin<Box<Sleep>>>,
     begun_then: u64,
-    /// Of those that were under way then, so many were answered.
+    /// Number of operations that started before the timer was armed and have finished since.
     answered: usize,
 }
 
@@ -78,20 +82,21 @@ impl Most {
         Self { count: UNDER_WAY_MAX, begun: 0, full: None, begun_then: 0, answered: 0 }
     }
 
-    /// Numbers an operation that is begun.
+    /// Returns the sequence number of a newly started operation.
     const fn begins(&mut self) -> u64 {
         self.begun += 1;
         self.begun
     }
 
-    /// One was answered.
+    /// Records that the operation with sequence number `seq` has finished.
     const fn ends(&mut self, begun: u64) {
         if begun <= self.begun_then {
             self.answered += 1;
         }
     }
 
-    /// Looks whether more may be under way than before, and sees to it that the task wakes for the next look.
+    /// Raises the limit if the stream is stalled, and returns whether it did. While the stream stays at its limit,
+    /// registers a wake-up for the next check.
     fn grows(&mut self, running: usize, places: &Places, context: &mut Context<'_>) -> bool {
         if running < UNDER_WAY_MAX {
             self.count = UNDER_WAY_MAX;
@@ -119,19 +124,20 @@ impl Most {
     }
 }
 
-/// The side of a stream that takes operations in.
+/// The receiving half of a stream: reads request messages and admits their operations.
 struct Intake {
     door: Arc<Admission>,
     places: Places,
     requests: Pin<Box<TakeUntil<Streaming<v1::StreamRequest>, WaitForCancellationFutureOwned>>>,
     waiting: Option<Waiting>,
-    /// To be told with the next answers.
+    /// Leader hints to send with the next response.
     leaders: Vec<v1::RangeLeader>,
-    /// No more messages come: the client has ended its half, the node stops, or what came could not be read.
+    /// Set when no more messages will be read: the client closed its half, the node is shutting down, or a message
+    /// could not be decoded.
     ended: Option<Result<(), Status>>,
 }
 
-/// Answers operations until the client's half has ended and all were answered.
+/// Returns the response stream, which ends once the request stream has ended and every operation has a result.
 pub(super) fn answers(
     door: Admission,
     requests: Streaming<v1::StreamRequest>,
@@ -194,7 +200,7 @@ pub(super) fn answers(
 }
 
 impl Intake {
-    /// Whether there are operations to begin. Reads the next message if the last one's were all begun.
+    /// Returns whether operations are queued, reading the next request message if the queue is empty.
     fn has_waiting(&mut self, context: &mut Context<'_>, response: &mut StreamResponse) -> bool {
         if self.waiting.is_some() {
             return true;
@@ -225,7 +231,8 @@ impl Intake {
         }
     }
 
-    /// Begins operations that wait, not more than there is room for. The node's own limit refuses operations, not the stream.
+    /// Admits up to `capacity` queued operations. Those over the node-wide limit are rejected individually, and the
+    /// stream stays open.
     fn begin(&mut self, room: usize, response: &mut StreamResponse) -> Vec<Begun> {
         let Some(mut waiting) = self.waiting.take() else { return Vec::new() };
         let wanted = room.min(waiting.operations.len());
@@ -249,7 +256,7 @@ impl Intake {
         begun
     }
 
-    /// Tells of nodes that lead ranges which this one was asked about.
+    /// Samples the keys of `operations` and collects hints for the ranges that other nodes lead.
     fn look(&mut self, router: &Router, operations: &[StreamOperation]) {
         if self.leaders.len() >= LOOKS {
             return;
@@ -263,7 +270,8 @@ impl Intake {
         }
     }
 
-    /// Adds what an answer weighs. One that no message can hold must not end the stream: a value may be older than the limits.
+    /// Adds the size of a result's values to `size`. A result that is too large for a message fails only its own
+    /// operation, not the stream. This can happen if the limits were lowered after a value was written.
     fn weigh(&self, answer: Reply, weight: &mut usize) -> Result<Reply, Status> {
         let bytes = match &answer {
             Reply::Get(got) => got.value.as_ref().map_or(0, |value| value.len()),
@@ -283,14 +291,15 @@ impl Intake {
     }
 }
 
-/// Does an operation that must go on while its client takes no answers: others may wait for what it has locked.
+/// Runs an operation in its own task, so that it progresses even if the client stops reading responses. Other clients
+/// may be waiting for its locks.
 async fn apart(door: Arc<Admission>, entered: Entered, operation: Operation) -> Result<Reply, Status> {
     let work = async move { operate(&door, &entered, operation).await };
     let done = AbortOnDropHandle::new(tokio::spawn(work)).await;
     done.unwrap_or_else(|error| Err(refusal(Reason::Internal, &format!("an operation ended early: {error}"))))
 }
 
-/// Does one operation. The large ones are kept apart, so that the others take less memory.
+/// Executes one operation. The large futures are boxed to keep this future small for the common operations.
 async fn operate(door: &Admission, entered: &Entered, operation: Operation) -> Result<Reply, Status> {
     Ok(match operation {
         Operation::Get(asked) => Reply::Get(operations::get(door, entered, asked).await?),
@@ -322,7 +331,7 @@ fn answered(number: u64, answer: Result<Reply, Status>) -> v1::StreamResult {
     v1::StreamResult { operation_id: number, reply: Some(answer) }
 }
 
-/// The same refusal for each.
+/// Fails each of `operations` with the same status.
 fn refused(
     operations: impl Iterator<Item = StreamOperation>,
     status: &Status,
@@ -334,7 +343,7 @@ fn refused(
     })
 }
 
-/// What a call of its own would have ended with.
+/// Converts a status into a per-operation failure with the same code, reason and retry delay.
 fn failure(status: &Status) -> v1::StreamFailure {
     let details = status.get_error_details();
     let (info, retry_after) = (details.error_info(), details.retry_info().and_then(|info| info.retry_delay));
@@ -347,7 +356,8 @@ fn failure(status: &Status) -> v1::StreamFailure {
     }
 }
 
-/// Where a message ends is not known after one that makes no sense: what came before is answered, and the stream ends.
+/// Builds the status that ends a stream after an undecodable message. The stream cannot continue, because the start of
+/// the next message is unknown.
 pub(super) fn unreadable(status: &Status) -> Status {
     let reason = if status.code() == Code::OutOfRange { Reason::TooLarge } else { Reason::Invalid };
     refusal(reason, &format!("a message of the stream cannot be read: {}", status.message()))

@@ -1,5 +1,8 @@
-//! `Kv.Txn`, `Kv.Transact` and `Kv.Outcome`: steps become calls of the router's transaction, one after the other; what fails is
-//! told in the answer, and whoever leaves without a commit is rolled back.
+//! Interactive transactions (`Kv.Txn`) and outcome queries (`Kv.Outcome`).
+//!
+//! One stream carries one transaction. Its steps run in order against the KV router's [`Txn`]. A failed step is
+//! reported in its response and does not end the stream. If the stream ends before a commit, the transaction is rolled
+//! back.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -21,16 +24,17 @@ use super::status::{of_kv, reason, refusal};
 use super::stream::unreadable;
 
 const HANDLE_VERSION: u8 = 1;
-/// Savepoints that one transaction may have open.
+/// Maximum number of open savepoints per transaction.
 const SAVEPOINTS_MAX: usize = 1024;
-/// Bytes of their names: a transaction holds them until it ends.
+/// Maximum length of a savepoint name, in bytes. Names stay in memory while their savepoints are open.
 const NAME_MAX: usize = 256;
 
-/// Bytes of steps that were sent ahead and wait here. A small one counts as 256, so that there are a thousand at most.
+/// Maximum size of the pipelined steps buffered per stream, in bytes. Each step counts as at least `STEP_BYTES_MIN`, so
+/// at most 1,024 are buffered.
 const AHEAD_MAX: usize = 256 << 10;
 const SMALL: usize = 256;
 
-/// Why a step was not done: the transaction says so, or the step makes no sense. Told in the answer.
+/// A failed step, reported in the step's response. Either the transaction returned an error or the step was invalid.
 struct Failed(v1::TxnFailure);
 
 impl From<KvError> for Failed {
@@ -51,7 +55,7 @@ impl From<KvError> for Failed {
 }
 
 impl From<Status> for Failed {
-    /// What the door refuses makes no sense, whatever the transaction is.
+    /// Converts a validation or admission error, which does not depend on the state of the transaction.
     fn from(status: Status) -> Self {
         let details = status.get_error_details();
         let reason = details.error_info().map_or(Reason::Invalid.as_str().to_owned(), |info| info.reason.clone());
@@ -59,19 +63,20 @@ impl From<Status> for Failed {
     }
 }
 
-/// A transaction and what its client calls things.
+/// The server-side state of one `Kv.Txn` stream.
 struct Conversation {
     door: Admission,
     entered: Entered,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
     told_handle: bool,
-    /// Steps that failed.
+    /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
+    /// partial transaction by accident.
     failures: u32,
 }
 
-/// What the client sends. Steps that come while an earlier one is under way wait here and not in the library, which closes a connection
-/// with too many unread small frames.
+/// The client's request stream. Pipelined steps are buffered here rather than in h2, which closes a connection that has
+/// too many small unread frames.
 struct Steps {
     from: Streaming<v1::TxnRequest>,
     ahead: VecDeque<(usize, Result<Option<v1::TxnRequest>, Status>)>,
@@ -79,18 +84,18 @@ struct Steps {
 }
 
 impl Steps {
-    /// The next step; `None` if no more come.
+    /// Returns the next step, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<v1::TxnRequest>, Status> {
         let Some((bytes, next)) = self.ahead.pop_front() else { return self.from.message().await };
         self.bytes -= bytes;
         next
     }
 
-    /// Takes steps in as long as there is room. It never ends, whatever it is raced with.
+    /// Reads ahead until the buffer is full. Never completes, so it can run in a `select!` beside any other future.
     async fn gather<T>(&mut self) -> T {
         while self.bytes < AHEAD_MAX {
             let next = self.from.message().await;
-            // The end takes all room: nothing is read behind it.
+            // The end of the stream, or an error, counts as a full buffer so that nothing is read after it.
             let bytes = if let Ok(Some(step)) = &next { step.encoded_len().max(SMALL) } else { AHEAD_MAX };
             self.bytes += bytes;
             self.ahead.push_back((bytes, next));
@@ -99,8 +104,8 @@ impl Steps {
     }
 }
 
-/// Answers step after step until the transaction or the client's stream ends. If it is the node that cannot go on, the client is told
-/// why.
+/// Executes steps until the transaction or the client's stream ends. If the node must end the stream, it sends an error
+/// status with the reason.
 pub(super) async fn converse(
     door: Admission,
     entered: Entered,
@@ -112,7 +117,8 @@ pub(super) async fn converse(
     let mut conversation =
         Conversation { door, entered, txn: None, savepoints: Vec::new(), told_handle: false, failures: 0 };
     let ended = loop {
-        // A node that stops ends what does not commit yet: it can still roll it back, and its client begins again elsewhere.
+        // Shutdown interrupts every step except a commit. The node can still roll the transaction back, and the client
+        // retries on another node.
         let step = tokio::select! {
             step = steps.next() => step,
             () = to.closed() => return,
@@ -140,12 +146,13 @@ pub(super) async fn converse(
             sent = to.send(Ok(response)) => sent,
             sent = steps.gather() => sent,
         };
-        // Without a transaction, what follows would begin another: after the last step, and after a first one that was refused.
+        // Stop if no transaction is open, after a commit, a rollback or a failed begin. Otherwise the next pipelined
+        // step would implicitly begin a new one.
         if sent.is_err() || conversation.txn.is_none() {
             return;
         }
     };
-    // Rolled back first: the client may take its time.
+    // Start the rollback first, because sending may block on a slow client.
     drop(conversation);
     drop(to.send(Err(ended)).await);
 }
@@ -292,13 +299,13 @@ impl Conversation {
         })
     }
 
-    /// The newest savepoint of a name.
+    /// Returns the index of the newest savepoint named `name`.
     fn savepoint(&self, name: &str) -> Result<usize, Failed> {
         let found = self.savepoints.iter().rposition(|(known, _)| known == name);
         found.ok_or_else(|| refusal(Reason::Invalid, &format!("there is no savepoint '{name}'")).into())
     }
 
-    /// What to ask with about the commit, once there is something to ask about.
+    /// Returns the encoded handle for `Kv.Outcome` the first time that the transaction has one, and `None` otherwise.
     fn new_handle(&mut self) -> Option<Bytes> {
         if self.told_handle {
             return None;
@@ -309,7 +316,7 @@ impl Conversation {
     }
 }
 
-/// When a transaction reads, if not now.
+/// Returns the read time of a historical transaction, or `None` for an ordinary one.
 fn past(begin: &v1::TxnBegin) -> Result<Option<Past>, Status> {
     match (begin.at, begin.staleness_ms) {
         (Some(_), 1..) => Err(refusal(Reason::Invalid, "at and staleness_ms exclude each other")),
@@ -319,12 +326,14 @@ fn past(begin: &v1::TxnBegin) -> Result<Option<Past>, Status> {
     }
 }
 
-/// A choice that this version knows. Others are refused: guessing what a newer client meant could lose what it relies on.
+/// Decodes an enum field. Unknown values are rejected, because a fallback could drop a guarantee that a newer client
+/// relies on.
 fn known<E: TryFrom<i32>>(value: i32, name: &str) -> Result<E, Status> {
     E::try_from(value).map_err(|_| refusal(Reason::Invalid, &format!("{name} {value} is none that this node knows")))
 }
 
-/// With a checksum: a damaged handle would name a transaction that never was, and be told that nothing of it is there.
+/// Encodes a handle with a checksum. Without one, a corrupted handle would name a transaction that never existed, and
+/// the client would wrongly learn that its transaction did not commit.
 fn encode(handle: &TxnHandle) -> Bytes {
     let record = RecordWriter::new(HANDLE_VERSION).bytes(&handle.id.0).bytes(handle.anchor.as_bytes());
     let mut bytes = record.timestamp(handle.anchored).bytes(&handle.commit_id.0).finish();
@@ -350,7 +359,7 @@ fn decode(bytes: &[u8]) -> Result<TxnHandle, Status> {
     read().ok_or_else(|| refusal(Reason::Invalid, "this is no handle of a transaction: send it as it came"))
 }
 
-/// What became of a transaction.
+/// Looks up the outcome of the transaction that `handle` identifies.
 pub(super) async fn outcome(entered: &Entered, handle: &[u8]) -> Result<v1::OutcomeResponse, Status> {
     let handle = decode(handle)?;
     let outcome = entered.router.outcome(&handle, entered.deadline).await.map_err(|error| of_kv(&error))?;

@@ -1,4 +1,5 @@
-//! The node as its public services see it, from the first moment to the last.
+//! The implementation of [`NodeContext`], through which the gRPC services reach the rest of the node. It exists before
+//! the store does, so that the services can report the node's state during startup and shutdown.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,14 +17,14 @@ use crate::cluster::{Cluster, InitHandler, InitRefused};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
 
-/// How often the health service is told how the node is.
+/// Interval at which the status of the gRPC health service is updated.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-/// See the module's page.
+/// The state of the node that is shared with its services. `parts` is empty until the store is open.
 pub(super) struct NodeSite {
     clock: Arc<NodeClock>,
     desk: Arc<InitHandler>,
-    /// Known before the store is open.
+    /// Set as soon as the node belongs to a cluster, before its store is open.
     identity: OnceLock<Identity>,
     parts: ArcSwapOption<Parts>,
     stopping: AtomicBool,
@@ -46,14 +47,14 @@ impl NodeSite {
         &self.desk
     }
 
-    /// The node belongs to a cluster; its store is about to be opened.
+    /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
     pub(super) fn belongs(&self, identity: Identity) {
-        // Set once: a node stays who it is.
+        // The identity never changes, so a repeated call has no effect.
         let _ = self.identity.set(identity);
         self.desk.close(identity.cluster);
     }
 
-    /// The store is open.
+    /// Makes the open store, the router and the cluster available to the services.
     pub(super) fn is_member(&self, member: &Member) {
         let Member { store, router, cluster, .. } = member;
         let parts = Parts { store: store.clone(), router: router.clone(), cluster: Arc::clone(cluster) };
@@ -83,7 +84,8 @@ impl NodeContext for NodeSite {
         Some((identity.cluster, identity.store.into()))
     }
 
-    /// None without a clock to rest on, either: a transaction that began in the past would miss what was acknowledged since.
+    /// Also returns `None` while the clock is not trusted: a transaction with a timestamp in the past would miss
+    /// acknowledged writes.
     fn router(&self) -> Option<Router> {
         if !self.clock.is_trusted() {
             return None;
@@ -183,7 +185,7 @@ impl NodeContext for NodeSite {
     }
 }
 
-/// How many replicas a store has and how many of them lead; `None` if it does not say in time.
+/// Returns the number of replicas and of leaders on `store`, or `None` if it does not respond within `timeout`.
 async fn counts(parts: &Parts, store: StoreId, timeout: Duration) -> Option<(u64, u64)> {
     if parts.store.store() == store {
         return tokio::time::timeout(timeout, parts.store.counts()).await.ok();
@@ -216,7 +218,7 @@ async fn replicas(parts: &Parts, store: StoreId, deadline: Duration) -> Result<V
         .collect())
 }
 
-/// Keeps the health service true until the node stops.
+/// Keeps the gRPC health service up to date until `stop` is cancelled.
 pub(super) async fn report_health(site: Arc<NodeSite>, health: Health, stop: CancellationToken) {
     let mut said = None;
     let mut every = ticks(REPORT_EVERY);

@@ -1,4 +1,5 @@
-//! A node with a store in a cluster: the parts that run, and how they end.
+//! The components that run only once the node belongs to a cluster: the store, the KV router, the cluster's background
+//! tasks, and the thread that persists the peer directory.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -24,17 +25,18 @@ use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
 use crate::store::{DirError, FreshDir, Store, StoreConfig, StoreDir, StoreHandle};
 
-/// The first store of a cluster holds everything until others join.
+/// ID of the store that bootstraps a cluster. This store holds all ranges until other nodes join.
 const FIRST: StoreId = StoreId(1);
 
-/// How often what is known of peers is written although nobody moved.
+/// Interval at which the peer directory is saved even if no address has changed.
 const SAVE_EVERY: Duration = Duration::from_secs(30);
-/// What the rollbacks of a node that stops may take.
+/// Maximum time that shutdown waits for open transactions to be rolled back.
 const ROLLBACK_TIME: Duration = Duration::from_secs(1);
 
-/// Makes the store that a membership is about. Blocks on the disk.
+/// Creates the store in a fresh directory, either bootstrapping a cluster or joining one. Blocks on disk I/O.
 pub(super) fn make_store(fresh: FreshDir, membership: Membership, directory: &Directory) -> Result<StoreDir, DirError> {
-    // First of all: a store that knows no other member does not find its cluster, and is taken into none again.
+    // Save the peers first. After a crash, a store without them could not find its cluster, and it can never join
+    // again.
     let failed = |source| DirError::Io { action: "write the list of peers in", path: fresh.path().to_owned(), source };
     directory.save().map_err(failed)?;
     match membership {
@@ -43,7 +45,7 @@ pub(super) fn make_store(fresh: FreshDir, membership: Membership, directory: &Di
     }
 }
 
-/// See the module's page.
+/// Owns the running components of a cluster member. [`Member::stop`] shuts them down in dependency order.
 pub(super) struct Member {
     pub(super) store: StoreHandle,
     pub(super) router: Router,
@@ -75,7 +77,8 @@ impl Member {
         let store_config = store_config(config);
         let (owner, store) = off_runtime("start-store", move || Store::start(dir, store_config, ports)).await??;
         peers.attach(store.clone(), contact.clone());
-        // Locks lie no further back than half a TTL, so that they never hold up the GC threshold for longer than versions are kept.
+        // Cap transactions at half the GC TTL, so that their locks never hold back the GC threshold for longer than the
+        // TTL.
         let txn = TxnConfig { age_max: config.txn.age_max.min(config.gc.ttl / 2), ..config.txn };
         let router_config = RouterConfig { seed: rand::random(), txn, ..RouterConfig::default() };
         let transport: Arc<dyn Transport> = Arc::new(network);
@@ -96,7 +99,7 @@ impl Member {
         Ok(Self { store, router, cluster, owner, tasks, behind, saver, stop_saver })
     }
 
-    /// Ends everything, the store last.
+    /// Stops the background tasks, then closes the store.
     pub(super) async fn stop(mut self) -> Result<(), NodeError> {
         self.behind.end().await;
         self.tasks.shutdown().await;
@@ -111,7 +114,8 @@ impl Member {
     }
 }
 
-/// What routers do behind their callers' backs: each task ends in bounded time, and all with the node.
+/// Runs the router's background work, such as lock resolution. Each task finishes in bounded time, and all are
+/// cancelled when the node stops.
 #[derive(Default)]
 struct Behind {
     tasks: TaskTracker,
@@ -119,8 +123,8 @@ struct Behind {
 }
 
 impl Behind {
-    /// What was begun last are the rollbacks of transactions that this node's stop has ended. Locks that they do not get to are in
-    /// others' way for some seconds.
+    /// Waits up to `ROLLBACK_TIMEOUT` for the tasks and cancels the rest. The newest tasks roll back the transactions
+    /// that the shutdown interrupted. Locks that they leave behind block other transactions for a few seconds.
     async fn end(&self) {
         self.tasks.close();
         if tokio::time::timeout(ROLLBACK_TIME, self.tasks.wait()).await.is_err() {
@@ -150,7 +154,8 @@ fn store_config(config: &NodeConfig) -> StoreConfig {
     }
 }
 
-/// Writes the list of peers when it changed. A thread of its own, since it syncs.
+/// Spawns a thread that saves the peer directory whenever it changes. Saving calls fsync, so it must not run on the
+/// tokio runtime.
 fn spawn_saver(directory: Arc<Directory>, stop: CancellationToken) -> Result<JoinHandle<()>, NodeError> {
     let (runtime, mut changed) = (Handle::current(), directory.watch());
     let save = move || {
@@ -164,7 +169,7 @@ fn spawn_saver(directory: Arc<Directory>, stop: CancellationToken) -> Result<Joi
             let again = runtime.block_on(async {
                 tokio::select! {
                     changed = changed.changed() => changed.is_ok(),
-                    // How far the peers' logs are is written now and then.
+                    // Save periodically too, to persist the latest known log position of each peer.
                     () = tokio::time::sleep(SAVE_EVERY) => true,
                     () = stop.cancelled() => false,
                 }
@@ -195,7 +200,7 @@ mod tests {
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![first.clone()]);
         drop(make_store(fresh, Membership::Joins(ClusterId([7; 16]), StoreId(2)), &directory).unwrap());
-        // The process ends here, before anything else is written.
+        // Simulate a crash here, before anything else is written.
         assert_eq!(Directory::open(dir.path()).unwrap().members(), [first]);
         assert!(matches!(StoreDir::open(dir.path()).unwrap(), Opened::Store(_)));
     }

@@ -1,12 +1,13 @@
-//! A whole node in one place: what is started in which order, and how it stops. Also for programs that embed one.
+//! Startup and shutdown of a node. [`Node`] is used by `flotilla start`, by tests, and by programs that embed a node.
 //!
 //! ```text
-//!  sockets ─► directory of the store ─┬─ fresh: wait for init, or be taken in (--join)
-//!                                     └─ a store
-//!                 ─► store (its own threads) ─► peers ─► router ─► cluster ─► services for data
+//!  bind sockets ─► open the data directory ─┬─ fresh: wait for init, or join a cluster (--join)
+//!                                           └─ existing store
+//!               ─► start the store ─► attach peers ─► KV router ─► cluster tasks ─► serve data
 //! ```
-//! All ports answer from the beginning: the public services and the pages say what they wait for, and the peers' port says
-//! which cluster the node belongs to, if any.
+//!
+//! All ports accept connections before the store is open. Until then, the gRPC services and `/healthz` report what the
+//! node is waiting for, and the peer port reports the node's cluster, if it has one.
 
 mod context;
 mod member;
@@ -37,51 +38,51 @@ use crate::peer::{self, Peers};
 use crate::rpc::{self, ServeError};
 use crate::store::{DirError, Opened, StartError, StoreDir};
 
-/// How long leaderships may take to be handed over at a stop; then they are found by others.
+/// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIME: Duration = Duration::from_secs(10);
-/// How long requests in flight and open streams may keep a stopping node.
+/// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
 const CLOSE_TIME: Duration = Duration::from_secs(5);
-/// Room for envelopes around the largest raft message.
+/// Bytes allowed for framing on top of the largest Raft message.
 const FRAME_EXTRA: usize = 1 << 20;
 
-/// The node could not start, or had to end.
+/// The reason why a node could not start or had to stop.
 #[derive(Debug, Error)]
 pub enum NodeError {
-    /// Settings make no sense. Exit code 2.
+    /// The configuration is invalid. Exit code 2.
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// An address cannot be listened on.
+    /// A listen address could not be bound. Exit code 1.
     #[error("listen on {address} for {what}: {source}")]
     Listen {
-        /// For whom.
+        /// The kind of traffic that the listener is for.
         what: &'static str,
-        /// Where.
+        /// The address that could not be bound.
         address: String,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The directory is refused. Exit code 3.
+    /// The data directory cannot be used. Exit code 3.
     #[error(transparent)]
     Dir(#[from] DirError),
-    /// The list of peers is damaged. Exit code 3.
+    /// The saved peer directory is corrupt. Exit code 3.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The store does not start. Exit code 3, or what the store says.
+    /// The store failed to start. The exit code is that of the [`StartError`].
     #[error(transparent)]
     Store(#[from] StartError),
-    /// Another process runs on a newer copy of the directory. Exit code 3.
+    /// A peer reported that another process runs, or ran, on a newer copy of this data directory. Exit code 3.
     #[error("{0}")]
     Fenced(String),
-    /// The public services failed.
+    /// The gRPC services could not be set up. Exit code 1.
     #[error(transparent)]
     Serve(#[from] ServeError),
-    /// A thread could not be started, or ended before its time.
+    /// A thread could not be spawned, or panicked. Exit code 1.
     #[error("start a thread: {0}")]
     Thread(String),
 }
 
 impl NodeError {
-    /// The exit code of a process that ends with it.
+    /// Returns the process exit code for this error.
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -93,24 +94,24 @@ impl NodeError {
     }
 }
 
-/// How far a node has come.
+/// The lifecycle stage of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Progress {
-    /// It belongs to no cluster yet.
+    /// The node has no open store yet. It is opening one, or waiting to initialize or join a cluster.
     Fresh,
-    /// It is a member of a cluster and has a store.
+    /// The node is a member of this cluster and its store is open.
     Member(ClusterId),
-    /// It ended by itself, and why.
+    /// The node stopped because of the given error.
     Ended(String),
 }
 
-/// A running node. Dropping it ends it without handing anything over; use [`Node::stop`].
+/// A running node. Call [`Node::stop`] to shut it down; dropping it does not transfer leaderships.
 pub struct Node {
     addresses: [SocketAddr; 2],
     http: Option<SocketAddr>,
     site: Arc<NodeSite>,
     progress: watch::Receiver<Progress>,
-    /// Becomes a member, then holds the store until it is told to stop.
+    /// The task that makes the node a member and then owns the store until shutdown.
     life: JoinHandle<Result<(), NodeError>>,
     stop_life: CancellationToken,
     services: Vec<JoinHandle<()>>,
@@ -119,10 +120,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node: comes back when its ports answer. Install the metrics recorder before, if there shall be one.
+    /// Starts a node and returns once its ports accept connections. The store opens in the background; see
+    /// [`Node::progress`]. To export metrics, install the recorder first and pass its handle.
     ///
     /// # Errors
-    /// See [`NodeError`]; nothing was changed.
+    /// Fails if the configuration is invalid, an address cannot be bound, or the data directory cannot be used.
     pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
         let clients = listen("clients", &config.listen).await?;
@@ -154,7 +156,7 @@ impl Node {
         let (desk, asked) = InitHandler::new();
         let site = NodeSite::new(Arc::clone(&clock), desk);
         if let Opened::Store(dir) = &opened {
-            // Before anybody asks: who belongs to a cluster never says that it belongs to none.
+            // Set the identity before the servers start, so that a member never reports that it has no cluster.
             site.belongs(dir.identity());
             peers.name_cluster(Some(dir.identity().cluster));
         }
@@ -193,49 +195,50 @@ impl Node {
         Ok(Self { addresses, http: http_address, site, progress, life, stop_life, services, stop_services, peers })
     }
 
-    /// Where clients connect.
+    /// Returns the bound address for clients.
     #[must_use]
     pub const fn client_address(&self) -> SocketAddr {
         self.addresses[0]
     }
 
-    /// Where other nodes connect.
+    /// Returns the bound address for other nodes.
     #[must_use]
     pub const fn peer_address(&self) -> SocketAddr {
         self.addresses[1]
     }
 
-    /// Where the pages are, if anywhere.
+    /// Returns the bound address of the HTTP server, or `None` if the server is disabled.
     #[must_use]
     pub const fn http_address(&self) -> Option<SocketAddr> {
         self.http
     }
 
-    /// How far it has come, and every change of that.
+    /// Returns a receiver that tracks the node's lifecycle stage.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
         self.progress.clone()
     }
 
-    /// Makes a cluster of which this node is the first.
+    /// Bootstraps a new cluster with this node as its first member.
     ///
     /// # Errors
-    /// See [`InitRefused`].
+    /// Fails if the node already belongs to a cluster or is joining one, or if the store cannot be created.
     pub async fn init(&self) -> Result<ClusterId, InitRefused> {
         self.site.init_desk().init().await
     }
 
-    /// Waits until the node ends by itself, which is always for an error.
+    /// Waits until the node stops on its own, which happens only on an error. [`Node::stop`] then returns that error.
     pub async fn ended(&mut self) {
         let over = |progress: &Progress| matches!(progress, Progress::Ended(_));
-        // An error here: the life is over as well.
+        // An error means that the sender was dropped, so the lifecycle task has ended too.
         let _ = self.progress.wait_for(over).await;
     }
 
-    /// Stops: leaderships are handed over first, requests in flight are answered, the store is flushed and closed.
+    /// Shuts down gracefully: transfers leaderships, finishes the requests in flight, then flushes and closes the
+    /// store.
     ///
     /// # Errors
-    /// Why the node had ended by itself, if it had.
+    /// Returns the error that stopped the node, if it had already failed.
     pub async fn stop(self) -> Result<(), NodeError> {
         self.site.stopping();
         if let Some(store) = self.site.store() {
@@ -257,7 +260,7 @@ impl Node {
     }
 }
 
-/// From a fresh directory to a member, and on until the node stops.
+/// The task that takes a node from an opened directory to a running member, and keeps it running until shutdown.
 struct Life {
     config: NodeConfig,
     contact: Contact,
@@ -314,7 +317,7 @@ impl Life {
         let member = Member::start(dir, &self.config, &self.contact, &self.clock, &self.directory, &self.peers).await;
         if let Some(asker) = asker {
             let answer = member.as_ref().map(|_| cluster).map_err(|error| InitRefused::Failed(error.to_string()));
-            // Who asked may have gone.
+            // The caller of `init` may have disconnected.
             let _ = asker.send(answer);
         }
         let member = member?;
@@ -331,11 +334,11 @@ impl Life {
     }
 }
 
-/// Runs something that blocks on the disk on a thread of its own.
+/// Runs blocking disk I/O on a new thread and waits for the result.
 async fn off_runtime<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<T, NodeError> {
     let (done, outcome) = oneshot::channel();
     let run = move || {
-        // Nobody waits any more if the node was dropped.
+        // The receiver is gone if the waiting task was cancelled.
         let _ = done.send(work());
     };
     std::thread::Builder::new()
@@ -359,7 +362,7 @@ fn contact(config: &NodeConfig, [clients, nodes]: [SocketAddr; 2], http: Option<
     Contact {
         client_address: said(&config.advertise, clients),
         peer_address: said(&config.peer_advertise, nodes),
-        // A node without pages names its client port: it answers there that it has none.
+        // The field is mandatory, so a node without an HTTP server advertises its client port instead.
         http_address: http.unwrap_or(clients).to_string(),
         locality: config.locality.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -377,7 +380,8 @@ fn spawn_serving<E: std::fmt::Display + Send>(
     })
 }
 
-/// Not gracefully: standing lanes would never end by themselves, and their peers know what that means.
+/// Serves the peer port until `stop` is cancelled. The shutdown is not graceful, because peer streams never end on
+/// their own and peers handle a closed connection.
 async fn serve_nodes(
     peers: Arc<Peers>,
     listener: TcpListener,

@@ -1,4 +1,4 @@
-//! One node behind a real socket, spoken to by the generated client.
+//! Test helpers: a single node on a real socket, with generated gRPC clients.
 
 #![allow(unreachable_pub)]
 
@@ -24,7 +24,8 @@ pub struct Served {
     _dir: tempfile::TempDir,
 }
 
-/// Settings of a node that can read its clock although its log stands still for some seconds: for clients that ask once.
+/// Returns a configuration with a long support duration, so that the node's clock stays readable even if its Raft log
+/// stalls for several seconds. For tests that do not retry requests.
 pub fn patient(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
     config.liveness.support = Duration::from_secs(10);
@@ -41,7 +42,7 @@ pub async fn served(change: impl FnOnce(&mut NodeConfig)) -> Served {
     Served { node, kv, admin: AdminClient::new(channel), _dir: dir }
 }
 
-/// A cluster of one node, once it serves.
+/// Starts a single-node cluster and waits until it serves requests.
 pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> Served {
     let mut served = served(change).await;
     served.admin.init(v1::InitRequest {}).await.unwrap();
@@ -60,7 +61,7 @@ pub async fn is_member(node: &Node) {
     tokio::time::timeout(Duration::from_secs(120), member).await.unwrap().unwrap();
 }
 
-/// A client of one node alone.
+/// Returns an SDK client that talks only to `node`.
 pub async fn only(node: &Node) -> Client {
     let mut options = Options::default();
     options.learn_nodes = false;

@@ -1,10 +1,12 @@
-//! How many requests a node has in flight at once: as many as its threads serve without making each other wait long.
+//! Adaptive limit on the number of requests in flight.
 //!
-//! Whoever asks more than a node can do fills the queue of its tasks, and all wait, those included that were there first. No fixed
-//! bound sees this in time: a request in flight may as well wait for a distant quorum, and costs nothing then. So a task that
-//! only looks at the clock tells how long tasks wait for their turn. While that is long there are places for as many requests as
-//! would wait for `LONG`; afterwards their number grows again, up to the node's limit. Who finds no place is refused before
-//! anything was done for it, which costs a small part of what it asked for.
+//! When clients send more than the CPUs can process, tokio's run queue grows and every request slows down. A fixed
+//! limit cannot detect this, because a request in flight may just be waiting for a remote quorum, which costs no CPU.
+//! The limiter therefore measures scheduling delay: a probe task sleeps and records how late it wakes up.
+//!
+//! While the delay exceeds `TARGET_DELAY`, the limit drops to the number of requests that would meet the target.
+//! Otherwise it grows by an eighth per probe, up to the configured maximum. A request that gets no slot is rejected
+//! before any work is done for it, which is much cheaper than executing it.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -16,23 +18,23 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// What requests may make each other wait. A new one waits for as long, at least.
+/// Scheduling delay above which the limit is lowered.
 const LONG: Duration = Duration::from_millis(100);
-/// So many are let in however long they wait. If it is long with so few, somebody else has the processor, and to refuse them would
-/// help nobody.
+/// Lower bound of the adaptive limit. If the delay is high with this few requests, other work is using the CPUs, and
+/// rejecting requests would not help.
 const FEW: usize = 256;
 
-/// Places that only operators take: who has to help must get in, whatever fills the node.
+/// Extra slots for `Admin` RPCs, so that an operator can reach an overloaded node.
 const OPERATORS: usize = 64;
 
-/// The places for requests in flight.
+/// Counts the requests in flight against a limit that adapts to scheduling delay.
 #[derive(Debug)]
 pub(super) struct Room {
     taken: AtomicUsize,
-    /// How many may be taken at this moment. Never above `max`.
+    /// The current limit. Never exceeds `max`.
     open: AtomicUsize,
     max: usize,
-    /// Somebody is there again, or the room ends.
+    /// Wakes the idle probe task when a request arrives or the limiter is dropped.
     entered: Arc<Notify>,
 }
 
@@ -43,7 +45,7 @@ impl Drop for Room {
 }
 
 impl Room {
-    /// The task that looks at the clock ends with the room.
+    /// Creates a limiter and spawns its probe task, which ends when the limiter is dropped.
     pub(super) fn watch(max: usize) -> Arc<Self> {
         let (taken, open) = (AtomicUsize::new(0), AtomicUsize::new(max));
         let room = Arc::new(Self { taken, open, max, entered: Arc::default() });
@@ -51,17 +53,17 @@ impl Room {
         room
     }
 
-    /// Takes as many places as there are, up to `wanted`, and says how many.
+    /// Acquires up to `wanted` slots and returns the number acquired.
     pub(super) fn take(&self, wanted: usize, priority: Priority) -> usize {
         self.take_of(self.open_for(priority), wanted)
     }
 
-    /// Takes a place for an operator, if there is one.
+    /// Acquires a slot for an `Admin` RPC. Returns false if even the extra slots are in use.
     pub(super) fn take_for_operator(&self) -> bool {
         self.take_of(self.max + OPERATORS, 1) == 1
     }
 
-    /// How many places are free, but for a quarter of all.
+    /// Returns the number of free slots within three quarters of the current limit.
     pub(super) fn spare(&self) -> usize {
         (self.open_for(Priority::Normal) / 4 * 3).saturating_sub(self.taken.load(Ordering::Relaxed))
     }
@@ -80,12 +82,12 @@ impl Room {
         self.taken.fetch_sub(count, Ordering::Relaxed);
     }
 
-    /// Whether one that has a place already would get it with this priority.
+    /// Returns whether a request that already holds a slot would also have been admitted at `priority`.
     pub(super) fn has_place_for(&self, priority: Priority) -> bool {
         self.taken.load(Ordering::Relaxed) <= self.open_for(priority)
     }
 
-    /// Work of high priority goes first as long as there is room at all, and that of low priority leaves half to others.
+    /// Returns the limit for `priority`. High priority ignores the adaptive limit, and low priority gets half of it.
     fn open_for(&self, priority: Priority) -> usize {
         let open = self.open.load(Ordering::Relaxed);
         match priority {
@@ -95,24 +97,24 @@ impl Room {
         }
     }
 
-    /// Nobody is there, and there is a place for everybody: the clock need not be looked at.
+    /// Returns whether probing can pause: no request is in flight and the limit is at its maximum.
     fn rests(&self) -> bool {
         self.taken.load(Ordering::Relaxed) == 0 && self.open.load(Ordering::Relaxed) == self.max
     }
 
-    /// Tasks wait so long for their turn.
+    /// Updates the limit from a measured scheduling delay.
     fn adjust(&self, late: Duration) {
         let (taken, open) = (self.taken.load(Ordering::Relaxed), self.open.load(Ordering::Relaxed));
         self.open.store(next(open, taken, late).min(self.max), Ordering::Relaxed);
     }
 }
 
-/// How many places there are next, after `taken` requests waited so long.
+/// Computes the next limit from the scheduling delay that was measured with `in_flight` requests.
 fn next(open: usize, taken: usize, late: Duration) -> usize {
     if late <= LONG {
         return open + open / 8 + 1;
     }
-    // Each waits for those before it, so that the time grows with their number.
+    // Each task waits for those ahead of it, so the delay is proportional to the number of requests.
     let fit = taken as f64 * LONG.div_duration_f64(late);
     (fit as usize).clamp(FEW.min(open), open)
 }

@@ -1,5 +1,12 @@
-//! The door: what is checked before a request is looked at any further. Sizes and shapes, the caller's deadline, and
-//! whether there is room.
+//! Admission control: the checks that a request passes before it reaches the KV router.
+//!
+//! [`Admission`] rejects a request if the node is not serving, if its keys or values are too large, or if one of two
+//! resources is exhausted:
+//!
+//! - slots for requests in flight, whose number adapts to CPU load (limiter.rs);
+//! - memory for the keys and values of writes in flight.
+//!
+//! Both are released by guards when the request ends. Admission also derives the request's deadline.
 
 mod limiter;
 
@@ -22,27 +29,29 @@ use self::limiter::Room;
 use super::context::NodeContext;
 use super::status::{overloaded, refusal};
 
-/// What is kept of a caller's deadline for the answer's way, at most.
+/// Maximum part of a client's timeout that is reserved for delivering the response.
 const WAY_BACK: Duration = Duration::from_millis(250);
-/// When a node that is full may be asked again.
+/// Retry delay suggested to clients when the node is overloaded.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
-/// How long a transaction's write waits for room, at most, and how often the first of those that wait looks for it.
+/// Maximum time that a transactional write waits for memory. The waiter at the head of the queue polls at
+/// `MEMORY_POLL_INTERVAL`.
 const ROOM_WAIT: Duration = Duration::from_secs(1);
 const ROOM_LOOK: Duration = Duration::from_millis(10);
 
-/// The room of writes is counted in pieces of so many bytes.
+/// Granularity, in bytes, of the accounting of write memory.
 const UNIT: usize = 1 << 10;
 
-/// Settings of the door.
+/// Limits that admission control enforces.
 #[derive(Debug, Clone, Copy)]
 pub struct DoorConfig {
-    /// Sizes.
+    /// Maximum sizes of keys, values and requests.
     pub limits: Limits,
-    /// Requests that may be in flight.
+    /// Maximum number of requests in flight.
     pub in_flight_max: usize,
-    /// Bytes of keys and values that writes in flight may hold in memory together. At least the largest request.
+    /// Maximum total size of the keys and values of writes in flight, in bytes. A value below the maximum request size
+    /// is raised to that size.
     pub in_flight_bytes_max: usize,
-    /// The deadline of a request that names none.
+    /// Timeout for requests that do not set a deadline.
     pub timeout: Duration,
 }
 
@@ -57,28 +66,28 @@ impl Default for DoorConfig {
     }
 }
 
-/// See the module's page.
+/// Validates and admits requests. Clones share the same limits.
 #[derive(Clone)]
 pub(crate) struct Admission {
     pub(crate) site: Arc<dyn NodeContext>,
     pub(crate) config: DoorConfig,
     room: Arc<Room>,
-    /// In units of `UNIT` bytes.
+    /// Memory available to writes. One permit stands for `MEMORY_UNIT` bytes.
     bytes: Arc<Semaphore>,
-    /// Held by the first of the transactions' writes that wait for room.
+    /// FIFO queue of the transactional writes that wait for memory. The waiter at the head holds the lock.
     line: Arc<Mutex<()>>,
     meters: Arc<Meters>,
-    /// Cancelled when the node stops: streams of operations end then.
+    /// Cancelled when the node shuts down, which ends operation streams and transaction streams.
     pub(crate) stop: CancellationToken,
 }
 
-/// A request that was let in. Its room is given back when it is dropped.
+/// An admitted request. Dropping it releases its slot.
 pub(crate) struct Entered {
-    /// The way to the data.
+    /// The KV router that executes the request.
     pub(crate) router: Router,
-    /// In the monotonic time of the router's clock.
+    /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
-    /// Nothing for an operation of a stream: its `Places` count for all of them.
+    /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
     _place: Option<Place>,
 }
 
@@ -96,12 +105,12 @@ impl Admission {
         }
     }
 
-    /// Lets a request in, if the node serves and has room.
+    /// Admits a request. Fails if the node is not serving or has no free slot.
     pub(crate) fn enter(&self, method: Method, metadata: &MetadataMap) -> Result<Entered, Status> {
         let router = self.router()?;
         let entered = match method {
             Method::Admin => self.room.take_for_operator(),
-            // It says its priority only when it begins.
+            // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
             Method::Txn => self.room.take(1, Priority::High) == 1,
             _ => self.room.take(1, Priority::Normal) == 1,
         };
@@ -113,12 +122,12 @@ impl Admission {
         Ok(Entered { router, deadline, _place: Some(place) })
     }
 
-    /// Whether a transaction that was let in may begin.
+    /// Checks that the current load allows an already admitted transaction to begin at `priority`.
     pub(crate) fn begins(&self, priority: Priority) -> Result<(), Status> {
         if self.room.has_place_for(priority) { Ok(()) } else { Err(full()) }
     }
 
-    /// The way to the data, if the node serves.
+    /// Returns the KV router, or an error that explains why the node is not serving.
     pub(crate) fn router(&self) -> Result<Router, Status> {
         self.site.router().ok_or_else(|| match self.site.identity() {
             None => refusal(
@@ -129,7 +138,7 @@ impl Admission {
         })
     }
 
-    /// The node that leads the range of a key, if that is another one: the client does better to ask there.
+    /// Returns a routing hint for the client if the cached leader of `key`'s range is another node.
     pub(crate) fn other_leader(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
         let (range, leader) = router.believed_leader(&keys::user(key?))?;
         let ((_, me), leader) = (self.site.identity()?, NodeId::from(leader));
@@ -142,23 +151,23 @@ impl Admission {
         Some(RangeLeader { start: keys::user_body(&span.start)?, end, address: self.site.client_address(leader)? })
     }
 
-    /// The caller's deadline as gRPC sends it, or the node's.
+    /// Returns the timeout of an RPC, derived from its `grpc-timeout` header or the node's default.
     pub(crate) fn timeout(&self, metadata: &MetadataMap) -> Duration {
         self.within(metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout))
     }
 
-    /// The time that a caller gives, or the node's default. A little of it is kept for the way back: an error that says what is
-    /// wrong is worth more than one that says that time is over.
+    /// Returns the time available for executing a request: the client's timeout less a margin, or the node's default.
+    /// The margin lets a specific error reach the client before it fails with a generic timeout.
     pub(crate) fn within(&self, given: Option<Duration>) -> Duration {
         given.map_or(self.config.timeout, |given| given - (given / 10).min(WAY_BACK))
     }
 
-    /// An operation of a stream was answered, so long after it came.
+    /// Records the latency of an operation on `Kv.Stream`.
     pub(crate) fn answered(&self, method: Method, took: Duration) {
         self.meters.seconds[method as usize].record(took.as_secs_f64());
     }
 
-    /// An application's key.
+    /// Checks the size of a client's key and maps it into the user keyspace.
     pub(crate) fn key(&self, body: &Bytes) -> Result<Key, Status> {
         let max = self.config.limits.key_bytes;
         if body.len() > max {
@@ -168,7 +177,7 @@ impl Admission {
         Ok(keys::user(body))
     }
 
-    /// An application's value.
+    /// Checks the size of a client's value.
     pub(crate) fn value(&self, value: &Bytes) -> Result<(), Status> {
         let max = self.config.limits.value_bytes;
         if value.len() > max {
@@ -178,23 +187,27 @@ impl Admission {
         Ok(())
     }
 
-    /// All keys and values of a write together. What it returns holds their room until the write is answered.
+    /// Reserves memory for the keys and values of a write until the permit is dropped. Fails if the request is too
+    /// large or the memory is exhausted.
     pub(crate) fn request(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let room = Arc::clone(&self.bytes).try_acquire_many_owned(self.units(bytes)?);
         room.map_err(|_| overloaded("the node's memory for writes", RETRY_AFTER))
     }
 
-    /// The same for a write of a transaction. Others may wait for what that has locked, so it is not refused but waits for room, and
-    /// goes on without it (`None`) after a while: those who have the room may be the ones that wait for these locks.
+    /// Reserves memory for a write of an interactive transaction, waiting up to `time` or `MEMORY_WAIT_MAX`.
+    ///
+    /// Other requests may be waiting for the transaction's locks, so the write is not rejected. After the wait it
+    /// proceeds without a reservation (`None`), because the requests that hold the memory may be the ones waiting for
+    /// those locks.
     pub(crate) async fn step(&self, bytes: usize, time: Duration) -> Result<Option<OwnedSemaphorePermit>, Status> {
         let units = self.units(bytes)?;
         let take = || Arc::clone(&self.bytes).try_acquire_many_owned(units).ok();
         if let Some(room) = take() {
             return Ok(Some(room));
         }
-        // Who stands in the semaphore's line has all that comes free kept for him, and others would find nothing. In this line only
-        // the first looks for room: thousands wait when the node has too much to do already. Who finds too little goes to its end,
-        // so that small writes do not wait for a large one.
+        // Do not wait on the semaphore: it would assign all released permits to its waiters and starve
+        // `reserve_memory`. Only the head of the queue polls, because an overloaded node may have thousands of waiters.
+        // A waiter that finds too little memory moves to the back, so that a large write does not block small ones.
         let room = async {
             loop {
                 let _first = self.line.lock().await;
@@ -207,7 +220,7 @@ impl Admission {
         Ok(timeout(time.min(ROOM_WAIT), room).await.ok())
     }
 
-    /// How much room the keys and values of a request take, if they are not too large.
+    /// Checks the total size of a request and converts it to memory permits.
     fn units(&self, bytes: usize) -> Result<u32, Status> {
         let max = self.config.limits.request_bytes;
         if bytes > max {
@@ -217,7 +230,7 @@ impl Admission {
         Ok(u32::try_from(bytes.div_ceil(UNIT)).unwrap_or(u32::MAX))
     }
 
-    /// How many keys a request names that is done in one step.
+    /// Checks the number of keys in a batch or conditional transaction.
     pub(crate) fn keys(&self, count: usize) -> Result<(), Status> {
         let max = self.config.limits.request_keys;
         if count <= max {
@@ -227,18 +240,19 @@ impl Admission {
         Err(refusal(Reason::TooLarge, &what))
     }
 
-    /// How many bytes a part of a scan's answer may have, if its caller wants so many; 0 for no wish.
+    /// Returns the size limit of a scan chunk, in bytes: `wanted` capped at the node's maximum. Zero selects the
+    /// maximum.
     pub(crate) fn chunk_bytes(&self, wanted: u64) -> u64 {
         let max = self.config.limits.scan_chunk_bytes as u64;
         if wanted == 0 { max } else { wanted.min(max) }
     }
 
-    /// A span of an application's keys; without an end it reaches to the last of them.
+    /// Validates a client's span and maps it into the user keyspace. Without `end`, it extends to the last user key.
     pub(crate) fn span(&self, start: &Bytes, end: Option<&Bytes>) -> Result<KeySpan, Status> {
         let start = self.key(start)?;
         let end = match end {
             None => keys::user_span().end,
-            // Right above the longest key: there a reverse scan goes on.
+            // Allow the immediate successor of a maximum-length key, which is where a reverse scan resumes.
             Some(end) if end.len() == self.config.limits.key_bytes + 1 && end.ends_with(&[0]) => keys::user(end),
             Some(end) => self.key(end)?,
         };
@@ -251,7 +265,7 @@ impl Admission {
     }
 }
 
-/// The places that the operations of one stream take, counted together. They are given back when it is dropped.
+/// The slots held by the operations of one `Kv.Stream`. Dropping it releases them all.
 pub(crate) struct Places {
     door: Admission,
     taken: usize,
@@ -262,7 +276,7 @@ impl Places {
         Self { door, taken: 0 }
     }
 
-    /// Takes as many places as there are, up to `wanted`, and says how many.
+    /// Acquires up to `wanted` slots and returns the number acquired.
     pub(crate) fn take(&mut self, wanted: usize) -> usize {
         let count = self.door.room.take(wanted, Priority::Normal);
         self.taken += count;
@@ -270,12 +284,12 @@ impl Places {
         count
     }
 
-    /// How many more a stream may take that has its share already.
+    /// Returns how many more slots are available to a stream that has reached its own limit.
     pub(crate) fn spare(&self) -> usize {
         self.door.room.spare()
     }
 
-    /// So many operations are not under way any more.
+    /// Releases the slots of `count` finished operations.
     pub(crate) fn give_back(&mut self, count: usize) {
         self.taken -= count;
         self.door.room.give_back(count);
@@ -290,19 +304,20 @@ impl Drop for Places {
 }
 
 impl Entered {
-    /// An operation of a stream, which has taken a place for it.
+    /// Admits an operation for which its stream has already acquired a slot.
     pub(crate) const fn by_stream(router: Router, deadline: Duration) -> Self {
         Self { router, deadline, _place: None }
     }
 
-    /// Waits until what comes now comes after the answer that had this timestamp, as seen from any node: every message between
-    /// nodes carries the sender's clock.
+    /// Waits until this node's clock has passed the causality token, which orders the request after the response that
+    /// returned the token. The order holds on all nodes, because every message between nodes carries the sender's
+    /// clock.
     pub(crate) async fn after(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
         let Some(token) = token else { return Ok(()) };
         self.router.reach(token.into(), self.deadline).await.map_err(|error| super::status::of_kv(&error))
     }
 
-    /// The caller's request id, or a fresh one.
+    /// Parses the client's request ID, or generates one if the client sent none.
     pub(crate) fn request_id(&self, given: Option<&Bytes>) -> Result<RequestId, Status> {
         match given {
             Some(bytes) => RequestId::try_from(&bytes[..])
@@ -312,7 +327,7 @@ impl Entered {
     }
 }
 
-/// What is asked, for the metrics.
+/// The kind of request, used for admission and as the `method` label of metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Method {
     Get,
@@ -346,7 +361,7 @@ impl Method {
     ];
 }
 
-/// How long requests take from the door to the answer, by method; looked up once, since every request counts.
+/// Metric handles, resolved once because every request updates them. `seconds` is indexed by [`Method`].
 struct Meters {
     seconds: [Histogram; Method::ALL.len()],
     in_flight: Gauge,
@@ -359,7 +374,7 @@ impl Meters {
     }
 }
 
-/// The place of a request that came by a call of its own. It is given back when it is dropped.
+/// The slot of one RPC. Dropping it releases the slot and records the RPC's latency.
 struct Place {
     room: Arc<Room>,
     meters: Arc<Meters>,
@@ -368,7 +383,7 @@ struct Place {
 }
 
 impl Place {
-    /// For a place that was taken.
+    /// Wraps a slot that the caller has already acquired from the limiter.
     fn new(door: &Admission, method: Method) -> Self {
         door.meters.in_flight.increment(1);
         Self { room: Arc::clone(&door.room), meters: Arc::clone(&door.meters), method, since: Instant::now() }
@@ -383,17 +398,17 @@ impl Drop for Place {
     }
 }
 
-/// There is no room for a request.
+/// Returns the error for a request that finds no free slot.
 pub(crate) fn full() -> Status {
     overloaded("the node's requests", RETRY_AFTER)
 }
 
-/// The node is there and does not serve.
+/// Returns the error for a node that is running but cannot serve requests.
 pub(crate) fn not_serving(why: &str) -> Status {
     refusal(Reason::NodeNotServing, &format!("this node does not serve at this moment: {why}"))
 }
 
-/// `grpc-timeout`: up to eight digits and a unit.
+/// Parses a `grpc-timeout` header: up to eight digits followed by a unit.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 {
