@@ -1,5 +1,8 @@
-//! Changes of ranges themselves. Each is decided on a descriptor and refused by the range if that is not the present one; so
-//! after a doubt the present descriptor tells what became of it.
+//! Admin commands: splits, leadership transfers, replica changes and consistency checks.
+//!
+//! Splits and replica changes name the descriptor generation that they are based on, and the range rejects them if it
+//! has changed. They are therefore safe to retry: after an ambiguous result, the current descriptor shows what
+//! happened.
 
 use std::time::Duration;
 
@@ -8,21 +11,22 @@ use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, 
 use crate::send::{Cut, Place};
 use crate::{KvError, Router};
 
-/// What a split leaves.
+/// The two ranges on either side of a split key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Halves {
-    /// The keys below the cut; keeps the old id.
+    /// The range below the split key. It keeps the original range id.
     pub left: RangeDescriptor,
-    /// The keys from the cut on.
+    /// The range that starts at the split key.
     pub right: RangeDescriptor,
 }
 
 impl Router {
-    /// Cuts the range that owns `key` in two; the right half gets the id `right`, which must never have been used. If
-    /// `key` is the first key of a range already, that and its left neighbour are the answer, and the id stays unused.
+    /// Splits the range that contains `key` at that key. The right half gets the id `right`, which must be unused.
+    ///
+    /// If a range already starts at `key`, returns that range and its left neighbour, and `right` stays unused.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn split(&self, key: &Key, right: RangeId, deadline: Duration) -> Result<Halves, KvError> {
         let mut backoff = self.backoff();
         loop {
@@ -55,7 +59,7 @@ impl Router {
         }
     }
 
-    /// The ranges on both sides of a boundary.
+    /// Looks up the ranges on both sides of the range boundary `key`.
     async fn halves(&self, key: &Key, deadline: Duration) -> Result<Halves, KvError> {
         if *key == Key::MIN {
             return Err(KvError::Invalid { what: "there is nothing to the left of the first key".to_owned() });
@@ -65,10 +69,10 @@ impl Router {
         Ok(Halves { left: (*left).clone(), right: (*right).clone() })
     }
 
-    /// Makes the replica on store `to` the leader of the range that owns `key`.
+    /// Transfers leadership of the range that contains `key` to its replica on store `to`.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// Returns `Invalid` if the range has no replica on that store. See [`KvError`] for the rest.
     pub async fn transfer(&self, key: &Key, to: StoreId, deadline: Duration) -> Result<(), KvError> {
         let mut range = None;
         let cut = |owner: &RangeDescriptor| {
@@ -88,11 +92,11 @@ impl Router {
         Ok(())
     }
 
-    /// Brings the replicas of the range that owns `key` to a target, step by step, and answers with the descriptor that
-    /// matches it. Safe to repeat; what was reached stays.
+    /// Changes the replicas of the range that contains `key`, one step at a time, until they match `target`. Returns
+    /// the resulting descriptor. The call is safe to retry, and completed steps are not undone.
     ///
     /// # Errors
-    /// See `KvError`; `DeadlineExceeded` or `Unavailable` if the target was not reached in time.
+    /// Returns `DeadlineExceeded` or the last attempt's error if the target was not reached in time.
     pub async fn change_replicas(
         &self,
         key: &Key,
@@ -105,8 +109,8 @@ impl Router {
         loop {
             let descriptor = self.find(&Place::Of(key.clone()), deadline).await?;
             if matches(&descriptor, &target) {
-                // The cache may show a moment long past at which this was so. Only what the range itself said in this call,
-                // or what its record says now, counts.
+                // The cached descriptor may be long outdated. Trust a match only if the range confirmed it during this
+                // call or the addressing record has nothing newer.
                 let recorded = match told {
                     Some(generation) if descriptor.generation >= generation => None,
                     _ => Some(self.owner(key, deadline).await?),
@@ -133,10 +137,10 @@ impl Router {
                         backoff = self.backoff();
                         continue;
                     }
-                    // It said yes and nothing moved yet, or the cache was ahead: look at what the records say.
+                    // The command succeeded but the generation did not advance. Check the addressing record.
                     self.shared.cache.evict(&asked);
                 }
-                // The range waits for something itself, as for a new replica to catch up.
+                // The range is waiting for something, for example for a new replica to catch up.
                 Err(error @ KvError::Overloaded { retry_after, .. }) => {
                     last = Some(error);
                     self.pause(self.shared.dice.jitter(retry_after), deadline).await;
@@ -154,18 +158,18 @@ impl Router {
         }
     }
 
-    /// Has every replica of the range that owns `key` hash its state at one applied index. The hashes are asked for at
-    /// the stores, by `check`.
+    /// Starts a consistency check: every replica of the range that contains `key` computes a checksum of its state at
+    /// the same applied index. The caller fetches the checksums from the stores by the id `check`.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn check(&self, key: &Key, check: CheckId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
         let cut = |_: &RangeDescriptor| Cut::Ask(Command::Admin(Admin::Check { check }));
         let (reply, asked) = self.send(&Place::Of(key.clone()), deadline, cut).await?;
         Ok(self.learn(&reply).into_iter().next().unwrap_or_else(|| (*asked).clone()))
     }
 
-    /// Takes the descriptors of an answer into the cache.
+    /// Caches the descriptors in an admin reply and returns them.
     fn learn(&self, reply: &RangeReply) -> Vec<RangeDescriptor> {
         let Reply::Admin(descriptors) = &reply.reply else { return Vec::new() };
         descriptors.iter().for_each(|descriptor| drop(self.shared.cache.insert(descriptor.clone())));
@@ -173,7 +177,7 @@ impl Router {
     }
 }
 
-/// Whether a range is where it should be: no change half done, and the same stores in both roles.
+/// Returns whether the range is not in a joint configuration and has exactly the target's voters and learners.
 fn matches(descriptor: &RangeDescriptor, target: &ConfTarget) -> bool {
     let stores = |votes: bool| {
         let some = descriptor.replicas.iter().filter(move |replica| replica.kind.votes_incoming() == votes);

@@ -1,11 +1,11 @@
-//! Pauses between attempts: exponential, with jitter, from a seed.
+//! Exponential backoff with jitter. The jitter is seeded, so that simulations are reproducible.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_types::nanoseconds;
 
-/// A seeded source of jitter that many tasks may share.
+/// A seeded, lock-free random number generator for jitter, shared by all tasks.
 #[derive(Debug)]
 pub(crate) struct Dice(AtomicU64);
 
@@ -14,7 +14,7 @@ impl Dice {
         Self(AtomicU64::new(seed))
     }
 
-    /// The next number: splitmix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
+    /// Returns the next SplitMix64 output (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
     fn roll(&self) -> u64 {
         let mut z = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed).wrapping_add(0x9e37_79b9_7f4a_7c15);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -22,7 +22,8 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// Between a half and the whole of `time`: enough spread that callers who failed together do not return together.
+    /// Returns a random duration between `time / 2` and `time`, so that callers that failed together do not retry
+    /// together.
     pub(crate) fn jitter(&self, time: Duration) -> Duration {
         let half = time / 2;
         let spread = nanoseconds(half).max(1);
@@ -30,7 +31,7 @@ impl Dice {
     }
 }
 
-/// The pauses of one caller.
+/// The backoff state of one retry loop.
 #[derive(Debug, Clone)]
 pub(crate) struct Backoff {
     next: Duration,
@@ -42,7 +43,7 @@ impl Backoff {
         Self { next: min, max }
     }
 
-    /// How long to wait this time.
+    /// Returns the next delay, with jitter, and doubles the following one up to the maximum.
     pub(crate) fn pause(&mut self, dice: &Dice) -> Duration {
         let pause = dice.jitter(self.next);
         self.next = (self.next * 2).min(self.max);

@@ -1,4 +1,7 @@
-//! Which ranges there are, as far as known: ordered by end key, newer generations displace older ones.
+//! The range descriptor cache.
+//!
+//! Cached descriptors never overlap: a newer generation replaces the older descriptors that it overlaps. Entries are
+//! hints, and the router evicts those that a range reports as stale.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -7,11 +10,11 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use flotilla_types::{Generation, Key, RangeDescriptor, RangeId};
 
-/// So many descriptors are remembered, some 300 bytes each. Beyond, all are forgotten: a cluster with more ranges needs
-/// a better rule, and a flood of look-ups meanwhile is still correct.
+/// Maximum number of cached descriptors, about 300 bytes each. A full cache is cleared. That causes a burst of lookups
+/// but is still correct; clusters with more ranges will need a real eviction policy.
 const RANGES_MAX: usize = 200_000;
 
-/// Descriptors, no two of which overlap.
+/// Non-overlapping descriptors, indexed by end key and by range id.
 #[derive(Debug, Default)]
 struct Ranges {
     by_end: BTreeMap<Key, Arc<RangeDescriptor>>,
@@ -20,7 +23,7 @@ struct Ranges {
 
 impl Ranges {
     fn insert(&mut self, descriptor: Arc<RangeDescriptor>) {
-        // Of two places of one range, which do not overlap, one is out of date.
+        // A range has only one entry, even if its old and new spans do not overlap.
         if let Some(before) = self.by_id.insert(descriptor.range, Arc::clone(&descriptor)) {
             self.by_end.remove(&before.span.end);
         }
@@ -34,37 +37,40 @@ impl Ranges {
     }
 }
 
-/// See the module's page.
+/// A thread-safe cache of range descriptors.
 #[derive(Debug, Default)]
 pub(crate) struct RangeCache {
     ranges: RwLock<Ranges>,
-    /// Generation of the range of meta1 that was last found wanting; 0 if none was.
+    /// The highest generation of the first range that was suspected of being stale, or 0 if none was.
     stale_root: AtomicU64,
 }
 
 impl RangeCache {
-    /// The owner of a key.
+    /// Returns the cached descriptor that contains `key`.
     pub(crate) fn owner(&self, key: &Key) -> Option<Arc<RangeDescriptor>> {
         let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
         let (_, found) = ranges.by_end.range((Bound::Excluded(key), Bound::Unbounded)).next()?;
         found.span.contains(key).then(|| Arc::clone(found))
     }
 
-    /// The owner of the keys right below `end`.
+    /// Returns the cached descriptor that contains the keys just below `end`.
     pub(crate) fn owner_below(&self, end: &Key) -> Option<Arc<RangeDescriptor>> {
         let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
         let (_, found) = ranges.by_end.range((Bound::Included(end), Bound::Unbounded)).next()?;
         (found.span.start < *end).then(|| Arc::clone(found))
     }
 
-    /// The range with an id.
+    /// Returns the cached descriptor of `range`.
     pub(crate) fn by_id(&self, range: RangeId) -> Option<Arc<RangeDescriptor>> {
         let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
         ranges.by_id.get(&range).map(Arc::clone)
     }
 
-    /// Remembers a descriptor unless a newer one overlaps it; displaces the older ones that it overlaps. Generations of
-    /// ranges that ever shared a key can be compared: each split hands the parent's generation on, raised by one.
+    /// Caches a descriptor and removes the older ones that it overlaps. Does nothing if a newer one overlaps it or has
+    /// the same range id. Returns the given descriptor in either case.
+    ///
+    /// Generations of ranges that ever shared a key are comparable, because both halves of a split get the parent's
+    /// generation plus one.
     pub(crate) fn insert(&self, descriptor: RangeDescriptor) -> Arc<RangeDescriptor> {
         let descriptor = Arc::new(descriptor);
         let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
@@ -86,7 +92,7 @@ impl RangeCache {
         descriptor
     }
 
-    /// Forgets a descriptor that turned out wrong, unless a newer one took its place.
+    /// Removes a descriptor that proved stale, unless a newer one has already replaced it.
     pub(crate) fn evict(&self, wrong: &RangeDescriptor) {
         let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
         let same = |found: &Arc<RangeDescriptor>| (found.range, found.generation) == (wrong.range, wrong.generation);
@@ -96,19 +102,20 @@ impl RangeCache {
         self.doubt(wrong);
     }
 
-    /// A descriptor may be out of date. The first range has no record to be read afresh: peers are asked for a newer descriptor.
+    /// Notes that a descriptor may be stale. This matters only for the first range: it has no addressing record, so the
+    /// next lookup must ask peers for a newer generation.
     pub(crate) fn doubt(&self, wanting: &RangeDescriptor) {
         if wanting.span.start == Key::MIN {
             self.stale_root.fetch_max(wanting.generation.0, Ordering::Relaxed);
         }
     }
 
-    /// Which generation of the first range to ask past, if one was found wanting.
+    /// Returns the highest generation of the first range that is suspected of being stale.
     pub(crate) fn stale_root(&self) -> Option<Generation> {
         Some(Generation(self.stale_root.load(Ordering::Relaxed))).filter(|generation| generation.0 > 0)
     }
 
-    /// Whether something newer than `generation` is known about `key`.
+    /// Returns whether the cached descriptor that contains `key` is newer than `generation`.
     pub(crate) fn knows_newer(&self, key: &Key, generation: Generation) -> bool {
         self.owner(key).is_some_and(|found| found.generation > generation)
     }
@@ -159,7 +166,7 @@ mod tests {
         #[test]
         fn no_two_overlap_and_all_are_found_by_their_ids(cuts in proptest::collection::vec((0u8..20, 1u8..20, 0u64..6), 1..60)) {
             let cache = RangeCache::default();
-            // Some ranges come again, elsewhere.
+            // Reuse range ids with different spans.
             for (id, (start, length, generation)) in (1..10).cycle().zip(cuts) {
                 cache.insert(range(id, &[start], &[start + length], generation));
                 let ranges = cache.ranges.read().unwrap();

@@ -1,4 +1,4 @@
-//! What the router tells its caller when it could not do what was asked.
+//! The errors that the router and the transaction coordinator return.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -10,25 +10,25 @@ use thiserror::Error;
 
 use crate::TxnHandle;
 
-/// What a transaction met that it cannot go on from.
+/// The reason a transaction must be restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryReason {
-    /// It can commit only later than it read, and what it read was written meanwhile.
+    /// The commit timestamp is above the read timestamp, and a key that the transaction read was written in between.
     RefreshFailed,
-    /// It met values that may have been there before it began, again and again.
+    /// The transaction repeatedly found versions within its uncertainty interval.
     Uncertain,
-    /// Others had written what it locks or writes after its snapshot.
+    /// A key that the transaction locks or writes has a version above its read timestamp.
     WriteTooOld,
-    /// Others read what it writes at ever later timestamps.
+    /// Readers repeatedly pushed the transaction's commit timestamp.
     Pushed,
-    /// The answer to one of its steps was lost.
+    /// The response to one of the transaction's operations was lost.
     AnswerLost,
-    /// A write that was answered early did not come to pass.
+    /// A pipelined write was acknowledged but never applied.
     WriteLost,
 }
 
 impl RetryReason {
-    /// Its name in metrics.
+    /// Returns the value of the `reason` label in metrics.
     #[must_use]
     pub const fn word(self) -> &'static str {
         match self {
@@ -42,7 +42,7 @@ impl RetryReason {
     }
 }
 
-/// Refuses a span without keys.
+/// Rejects an empty span.
 pub(crate) fn not_empty(span: &KeySpan) -> Result<(), KvError> {
     if span.start < span.end {
         return Ok(());
@@ -50,161 +50,163 @@ pub(crate) fn not_empty(span: &KeySpan) -> Result<(), KvError> {
     Err(KvError::Invalid { what: format!("{span} is empty: its end must lie above its start") })
 }
 
-/// Why a request was not answered. Unless it is `Ambiguous`, nothing was done and nothing will be; of a `delete_range`,
-/// which is done piece by piece, this holds for the piece that failed.
+/// A failed request.
+///
+/// Except after `Ambiguous` and `CommitUnknown`, the request had no effect and never will. For
+/// [`crate::Router::delete_range`], which is not atomic, this applies only to the piece that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KvError {
-    /// It may have been done or may yet be, or not. A retry with the same request id finds out and does it at most once.
+    /// The request may or may not take effect. A retry with the same request id is safe and applies it at most once.
     #[error("the outcome is unknown: {why}")]
     Ambiguous {
-        /// What happened.
+        /// The reason the outcome is unknown.
         why: String,
     },
-    /// No replica could serve it: the range has no quorum, or nobody who knows of it can be reached. Try again later.
+    /// No replica could serve the request, because the range has no quorum or is unreachable. Retry later.
     #[error("unavailable: {why}")]
     Unavailable {
-        /// Which range, if it came so far.
+        /// The range, if the lookup succeeded.
         range: Option<RangeId>,
-        /// What the last attempt met.
+        /// The failure of the last attempt.
         why: String,
     },
-    /// The caller's deadline passed; nothing was done.
+    /// The deadline passed before the request took effect.
     #[error("the deadline passed and nothing was done: {why}")]
     DeadlineExceeded {
-        /// What it was waiting for.
+        /// A description of the step that ran out of time.
         why: String,
     },
-    /// A queue stayed full. Try again later.
+    /// A queue stayed full over several attempts. Retry later.
     #[error("overloaded: too many requests in {queue}; try again in {retry_after:?}")]
     Overloaded {
-        /// Which queue.
+        /// The name of the queue.
         queue: Cow<'static, str>,
-        /// When to try again.
+        /// The suggested delay before a retry.
         retry_after: Duration,
     },
-    /// The request makes no sense; sending it again is no use.
+    /// The request is invalid, and a retry would fail too.
     #[error("{what}")]
     Invalid {
-        /// What is wrong, and what would be right.
+        /// A description of the problem and how to fix it.
         what: String,
     },
-    /// A batch has keys in more than one range.
+    /// A write that must lie within one range spans several.
     #[error(
         "the batch has keys on both sides of {boundary}, where one range ends and another begins: a batch is atomic only \
          within one range"
     )]
     CrossesRanges {
-        /// First key of the next range.
+        /// The start key of the next range.
         boundary: Key,
     },
-    /// The disk of a store is nearly full: deletes and reads still pass.
+    /// A store's disk is nearly full. Reads and deletions still work.
     #[error("the disk of {store} is nearly full: delete data or add disk; reads and deletes still work")]
     DiskFull {
-        /// Whose disk.
+        /// The affected store.
         store: StoreId,
     },
-    /// The read's timestamp, or the birth of a write's request id, lies ahead of the cluster's clocks.
+    /// The read timestamp, or the issue time of a write's request id, is ahead of the cluster's clocks.
     #[error("the timestamp {timestamp} lies in the future")]
     FutureTimestamp {
-        /// The timestamp.
+        /// The rejected timestamp.
         timestamp: Timestamp,
     },
-    /// The read's timestamp lies below what garbage collection left.
+    /// The read timestamp is at or below the range's GC threshold.
     #[error("versions at {timestamp} were already collected; the oldest readable timestamp is {threshold}")]
     BelowGcThreshold {
-        /// The timestamp.
+        /// The rejected timestamp.
         timestamp: Timestamp,
-        /// The oldest timestamp that can be read.
+        /// The GC threshold. Only timestamps above it can be read.
         threshold: Timestamp,
     },
-    /// The range changed under an admin command, again and again.
+    /// The range's descriptor kept changing while an admin command was retried.
     #[error("{} changed meanwhile", .current.range)]
     GenerationMismatch {
-        /// The present descriptor.
+        /// The current descriptor.
         current: Box<RangeDescriptor>,
     },
-    /// Replicas of the range disagree and no majority says which is right.
+    /// The range's replicas are inconsistent, and no majority of them agrees.
     #[error("the replicas of {range} have diverged; a person must decide")]
     Diverged {
-        /// Which range.
+        /// The affected range.
         range: RangeId,
     },
-    /// The transaction met others in a way that it cannot go on from; nothing of it remains. Begin it again.
+    /// The transaction cannot continue, usually because of a conflict. It has no effects and should be restarted.
     #[error("the transaction must be tried again: {why}")]
     RetryTxn {
-        /// What it met, as a word.
+        /// The category of the failure.
         reason: RetryReason,
-        /// What it met.
+        /// A description of the failure.
         why: String,
-        /// On which key, if on one.
+        /// The conflicting key, if there is one.
         key: Option<Key>,
-        /// Which transaction, if it is known.
+        /// The conflicting transaction, if known.
         other: Option<TxnId>,
     },
-    /// The transaction was aborted by others, or its coordinator was not heard of for too long. Begin it again.
+    /// The transaction was aborted by a conflicting one or because its heartbeats expired. It should be restarted.
     #[error("the transaction was aborted: {why}")]
     TxnAborted {
-        /// What happened.
+        /// The reason for the abort.
         why: String,
-        /// The transaction that needed its locks, if it is known.
+        /// The transaction that aborted this one, if known.
         other: Option<TxnId>,
     },
-    /// A lock is held by another transaction, and the request did not want to wait, or not any longer. Nothing was done.
+    /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
-    /// Another transaction has done the same intention.
+    /// Another transaction has already committed the same logical request.
     #[error("it was done already, at {at}")]
     AlreadyCommitted {
-        /// When.
+        /// The commit timestamp.
         at: Timestamp,
-        /// Of a conditional transaction, where that is known: whether its comparisons held.
+        /// For a conditional transaction, whether its comparisons succeeded, if known.
         held: Option<bool>,
     },
-    /// An earlier step of the transaction failed: only a rollback is possible.
+    /// An earlier operation of the transaction failed, so it can only be rolled back.
     #[error("an earlier step of the transaction failed: roll back, to a savepoint or wholly")]
     TxnFailed,
-    /// The transaction holds more than one may.
+    /// The transaction exceeded its limit on locks or written bytes.
     #[error("the transaction is too large: {what}")]
     TxnTooLarge {
-        /// Which bound was passed, and which setting moves it.
+        /// The exceeded limit and the flag that controls it.
         what: String,
     },
-    /// The transaction has been open for longer than one may; nothing of it remains.
+    /// The transaction exceeded the maximum age and has no effects.
     #[error(
         "the transaction is older than {max:?} and was rolled back: make it shorter, or raise --txn-age-max (which counts up to \
          half of --gc-ttl)"
     )]
     TxnTooOld {
-        /// How old one may become.
+        /// The maximum age.
         max: Duration,
     },
-    /// Whether the transaction was committed is not known here; the handle finds out.
+    /// The commit may or may not have succeeded. Pass the handle to [`crate::Router::outcome`] to find out.
     #[error("whether transaction {} was committed is not known: {why}", .handle.id)]
     CommitUnknown {
-        /// What to ask with.
+        /// Identifies the transaction's record.
         handle: Box<TxnHandle>,
-        /// What happened.
+        /// The reason the outcome is unknown.
         why: String,
     },
-    /// The cluster protects as many timestamps as it may.
+    /// The cluster has reached its limit on protected timestamps.
     #[error("{there} timestamps are protected, and there is no room for more: release some, or wait until they expire")]
     TooManyProtections {
-        /// How many there are.
+        /// The number of existing protections.
         there: usize,
     },
-    /// Nothing is protected under the id.
+    /// No protection has this id.
     #[error("there is no protection {id}: it was released, or has expired")]
     NoSuchProtection {
-        /// Which id.
+        /// The requested id.
         id: RequestId,
     },
-    /// No range has the id.
+    /// No range has this id.
     #[error("there is no range {range}")]
     NoSuchRange {
-        /// Which id.
+        /// The requested id.
         range: RangeId,
     },
-    /// This node's clock may not be read at this moment.
+    /// This node's clock is temporarily unavailable.
     #[error("this node's clock cannot be used now: {0}")]
     Clock(#[from] ClockError),
 }

@@ -1,21 +1,34 @@
-//! The router: from a key to the replica that serves it, and on through whatever stands in the way.
+//! The gateway's KV layer: request routing and transaction coordination. It corresponds to CockroachDB's `DistSender`
+//! and `TxnCoordSender`.
+//!
+//! [`Router`] is the entry point. It splits a request by range, finds a replica that can serve each part, and retries
+//! through leader changes, splits and network failures. [`Txn`], created by [`Router::begin`], coordinates one
+//! transaction on top of it. The router also runs admin commands and manages protected timestamps.
 //!
 //! ```text
-//!   get, write, scan, delete_range, split, …          (read.rs, write.rs, admin.rs)
-//!        │  cut by range
-//!        ▼
-//!   send ── which range? ──► cache ── miss ──► meta2 ──► meta1 ──► Transport::root     (lookup.rs, cache.rs)
-//!    │  ▲
-//!    │  └── wrong place, bad moment: same request id, next replica or later           (send.rs, backoff.rs)
-//!    ▼
-//!   which replica? ──► leader hints, breakers                                         (replicas.rs)
-//!    ▼
-//!   Transport::send
+//! get, write, scan, delete_range, split, Txn, ...                    read.rs, write.rs, admin.rs, txn/
+//!   │ split by range
+//!   ▼
+//! retry loop (same request id; next replica, or back off)            send.rs, backoff.rs
+//!   ├─ which range?    cache ─► meta2 ─► meta1 ─► Transport::root    cache.rs, lookup.rs
+//!   ├─ which replica?  leader hints, circuit breakers                replicas.rs
+//!   ▼
+//! Transport::send
 //! ```
 //!
-//! It speaks to the world through two traits, `Transport` and `Clock`, and is tied to no runtime, so that the simulator
-//! runs the same code in virtual time. Everything here is a hint: what a range owns and who leads it is checked by the
-//! range itself.
+//! The crate does no I/O of its own and depends on no async runtime. It uses the [`Transport`], [`Clock`] and [`Tasks`]
+//! traits, so the simulator runs the same code in virtual time. Every `deadline` parameter is an instant on
+//! [`Clock::mono`], not a timeout.
+//!
+//! # Invariants
+//!
+//! - Cached descriptors and leaders are only hints. Each range checks that it owns the keys and may serve the request,
+//!   so stale routing state costs time but never correctness.
+//! - Every retry of a write carries the same request id, so the write takes effect at most once.
+//! - A write that may have been applied is never reported as failed. It returns [`KvError::Ambiguous`] or
+//!   [`KvError::CommitUnknown`].
+//! - The gateway has no durable state. The transaction record alone decides a transaction's outcome, and other nodes
+//!   finish any cleanup that a crashed gateway leaves behind.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

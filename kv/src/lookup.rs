@@ -1,4 +1,7 @@
-//! From a key to its range: cache, then the record in meta2 (by way of meta1 and the root), which goes into the cache.
+//! Range lookup: finds the descriptor of the range that contains a key.
+//!
+//! A cache miss reads the range's addressing record in meta2. That read is routed the same way, through meta1 and the
+//! first range's descriptor. Addressing records can lag behind splits but are never ahead of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +14,23 @@ use crate::read::scanned;
 use crate::send::{Cut, Place};
 use crate::{KvError, Router};
 
-/// Records read in one piece when many ranges are listed.
+/// Number of addressing records read per request when listing ranges.
 const PAGE: u64 = 512;
-/// How long a hole in a listing is waited for: by then the leader of what is missing has written its record, if it can.
+/// How long a listing waits for a gap in the addressing records to close. A healthy leader writes its record sooner.
 const HOLE_PATIENCE: Duration = Duration::from_secs(2);
 const HOLE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Router {
-    /// The range at a place, from the cache or the records.
+    /// Returns the descriptor for `target`, from the cache if possible and otherwise from the addressing records.
     pub(crate) async fn find(&self, place: &Place, deadline: Duration) -> Result<Arc<RangeDescriptor>, KvError> {
         self.find_other(place, None, deadline).await
     }
 
-    /// The same, but not as it was found wanting: its record is read afresh. Until that is done others go on with what is known. It is
-    /// enough to read the past by, also if nobody leads.
+    /// Looks up `target` like `find`, but reads the addressing record if the cache still holds the descriptor
+    /// `suspect`.
+    ///
+    /// The suspect stays cached in the meantime. Other requests can still use it for follower reads, which work even
+    /// when no range has a leader.
     pub(crate) async fn find_other(
         &self,
         place: &Place,
@@ -44,20 +50,22 @@ impl Router {
         Ok(self.shared.cache.insert(self.read_record(place.clone(), deadline).await?))
     }
 
-    /// The owner of a key as its addressing record says now, read where the record lives. Records may lag behind a
-    /// split; they never run ahead.
+    /// Reads the addressing record of the range that contains `key`, bypassing the cache. The record may lag behind a
+    /// split, but is never ahead of one.
     ///
     /// # Errors
-    /// The record cannot be read.
+    /// Fails if the record is missing or cannot be read.
     pub async fn owner(&self, key: &Key, deadline: Duration) -> Result<RangeDescriptor, KvError> {
         self.read_record(Place::Of(key.clone()), deadline).await
     }
 
-    /// The ranges that overlap a span, in key order, as their records say now. Records lag a moment behind a split: a
-    /// listing with a hole is read again, and given as it is if the hole stays.
+    /// Lists the ranges that overlap `span`, in key order, from the addressing records.
+    ///
+    /// Records briefly lag behind a split, so a listing with a gap is retried for up to two seconds. If the gap
+    /// remains, the listing is returned with it.
     ///
     /// # Errors
-    /// A record cannot be read.
+    /// Fails if the records cannot be read.
     pub async fn ranges(&self, span: &KeySpan, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
         let patience = deadline.min(self.shared.clock.mono() + HOLE_PATIENCE);
         loop {
@@ -84,7 +92,7 @@ impl Router {
                     continue;
                 }
                 match found.last_mut() {
-                    // The record of a parent that was cut, not overwritten yet, behind those of its parts.
+                    // Skip the stale record of a split parent, which sorts after the records of its parts.
                     Some(last) if last.span.overlaps(&descriptor.span) && last.generation > descriptor.generation => {}
                     Some(last) if last.span.overlaps(&descriptor.span) => *last = descriptor,
                     _ => found.push(descriptor),
@@ -98,10 +106,11 @@ impl Router {
         Ok(found)
     }
 
-    /// The range with an id, once its record names it: who looks for its first key finds it then, and not its parent.
+    /// Returns the descriptor of the range with the given id. Waits until its addressing record is written, so that a
+    /// later lookup of its start key finds this range instead of the parent it was split from.
     ///
     /// # Errors
-    /// There is none, or the records cannot be read.
+    /// Fails if the range does not exist or the records cannot be read.
     pub async fn range(&self, range: RangeId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
         if let Some(known) = self.shared.cache.by_id(range) {
             loop {
@@ -113,12 +122,12 @@ impl Router {
             }
         }
         let all = self.ranges(&KeySpan::ALL, deadline).await?;
-        // Who names one range by its id will soon name others.
+        // Cache everything: a caller that looks up one range by id usually looks up others too.
         all.iter().for_each(|found| drop(self.shared.cache.insert(found.clone())));
         all.into_iter().find(|found| found.range == range).ok_or(KvError::NoSuchRange { range })
     }
 
-    /// Boxed, since the records are found by the loop that looks for records.
+    /// Reads the addressing record for `target`. The future is boxed because lookups and `send` are mutually recursive.
     fn read_record(&self, place: Place, deadline: Duration) -> BoxFuture<'_, Result<RangeDescriptor, KvError>> {
         async move {
             let records = match &place {
@@ -139,7 +148,7 @@ impl Router {
         .boxed()
     }
 
-    /// The next records of a span: at least one unless there is none.
+    /// Reads up to `max` addressing records from the start of `records`. The result is empty only if the span has none.
     async fn page(&self, records: &KeySpan, max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
         let mut start = records.start.clone();
         loop {
@@ -167,7 +176,8 @@ impl Router {
     }
 }
 
-/// Where the record of the owner of the keys right below `end` lies. `None` if that is the range of meta1 itself.
+/// Returns the span to scan for the addressing record of the range that contains the keys just below `end`. Returns
+/// `None` for the first range, which has no record.
 fn lookup_below(end: &Key) -> Option<KeySpan> {
     let level = match end {
         end if *end <= keys::META2 => return None,
@@ -183,7 +193,7 @@ fn decode(row: &Row) -> Result<RangeDescriptor, KvError> {
     decoded.map_err(|error| KvError::Unavailable { range: None, why: format!("the record {}: {error}", row.key) })
 }
 
-/// Whether descriptors in key order leave nothing of a span out.
+/// Returns whether the descriptors, which are sorted by key, cover `span` without gaps.
 fn is_whole(found: &[RangeDescriptor], span: &KeySpan) -> bool {
     let starts = found.first().is_some_and(|first| first.span.start <= span.start);
     let ends = found.last().is_some_and(|last| last.span.end >= span.end);

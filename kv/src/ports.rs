@@ -1,4 +1,5 @@
-//! What the router needs of the world: a way to the stores, and time.
+//! The router's interfaces to its environment: network, background tasks and time. The node and the simulator each
+//! implement them.
 
 use std::time::Duration;
 
@@ -8,58 +9,59 @@ use flotilla_types::{
 use futures::future::BoxFuture;
 use thiserror::Error;
 
-/// Carries requests to stores.
+/// Delivers range requests to stores.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends one request to one store, the own one included, and waits for its answer. The router drops the future when
-    /// it has waited long enough; what was sent may still be done then.
+    /// Sends a request to a store, which may be the local one, and waits for the response.
+    ///
+    /// The router drops the future when the attempt times out. The request may still be executed after that.
     fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>>;
 
-    /// How far away a store is: 0 for the own one, more the less it shares with it.
+    /// Returns the distance to a store: 0 for the local store, and larger the fewer locality tiers the two share.
     fn distance(&self, to: StoreId) -> usize;
 
-    /// The descriptor of the range that holds meta1: the newest one known here, or, if `stale` names the generation that
-    /// the router found wanting, a newer one if peers know it.
+    /// Returns the newest known descriptor of the first range, which holds meta1. If `stale` is set, the router
+    /// suspects that generation of being outdated, and the transport asks its peers for a newer one.
     fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>>;
 }
 
-/// Why there is no reply.
+/// The reason one attempt to send a request produced no reply.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SendError {
-    /// The range answered with an error.
+    /// The range responded with an error.
     #[error(transparent)]
     Range(#[from] RangeError),
-    /// The request did not leave: nothing was done.
+    /// The request never left this node, so it was definitely not executed.
     #[error("the request was not sent: {0}")]
     NotSent(String),
-    /// The request left and no answer came: the outcome is unknown.
+    /// The request was sent but no response arrived, so its outcome is unknown.
     #[error("no answer came: {0}")]
     Lost(String),
 }
 
-/// Who carries out what goes on after the caller was answered: heartbeats, clean-up. Every task ends by itself in bounded
-/// time.
+/// Runs background work, such as transaction heartbeats and lock cleanup. Every task finishes in bounded time.
 pub trait Tasks: Send + Sync + 'static {
-    /// Runs a task until it ends or the node stops.
+    /// Runs `task` until it finishes or the node shuts down.
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
 
-/// The node's time.
+/// The node's clocks and timers.
 pub trait Clock: Send + Sync + 'static {
-    /// A reading of the hybrid logical clock that may leave the node.
+    /// Returns a hybrid logical clock (HLC) timestamp that may be exposed outside this node.
     ///
     /// # Errors
-    /// The clock may not be read at this moment: the log disk is stalled, or the store just started.
+    /// Fails while the store's durable HLC upper bound is not ahead of the clock: just after startup, or when the log
+    /// disk is stalled.
     fn now(&self) -> Result<Timestamp, ClockError>;
 
-    /// The node's wall clock, as far as it can be read: what other nodes' clocks are compared with.
+    /// Returns the node's physical wall clock time, to which the maximum clock offset applies.
     fn physical(&self) -> Timestamp;
 
-    /// Monotonic time since some fixed moment; deadlines are given in it.
+    /// Returns the monotonic time since an arbitrary fixed instant. Deadlines are expressed on this clock.
     fn mono(&self) -> Duration;
 
-    /// Waits.
+    /// Returns a future that completes after `time`.
     fn sleep(&self, time: Duration) -> BoxFuture<'static, ()>;
 
-    /// The largest offset between two clocks of the cluster.
+    /// Returns the maximum offset between the clocks of any two nodes.
     fn max_offset(&self) -> Duration;
 }

@@ -1,10 +1,13 @@
-//! Protected timestamps (docs/design/durability.md, "Protected timestamps"). One record of the system range lists them; a protection
-//! holds once every range of its keys has pledged to know the record as it was written with it before it lets old versions go.
+//! Protected timestamps, which keep GC from removing the versions that a backup or a long read needs
+//! (docs/design/durability.md, "Protected timestamps").
 //!
-//! ```text
-//!   protect, renew ──► the record, by compare-and-swap ──► each range of the spans: a read at the record's timestamp ──► answer
-//! ```
-//! Both steps may be repeated: after an unknown outcome the caller asks again with the same id.
+//! One record in the system range lists all protections. Creating or renewing a protection takes two steps:
+//! 1. Update the record with a compare-and-swap.
+//! 2. Send a read at the timestamp of that update to every range in the protected spans. By serving it, a leaseholder
+//!    acknowledges that the GC threshold will not be raised based on an older version of the record.
+//!
+//! The protection is guaranteed once all ranges have acknowledged it. Both steps are idempotent, so after an ambiguous
+//! result the caller retries with the same id.
 
 use std::time::Duration;
 
@@ -19,23 +22,23 @@ use crate::error::not_empty;
 use crate::send::{Cut, Place};
 use crate::{KvError, Router};
 
-/// Ranges that are asked at once: ten thousand take some seconds over long distances.
+/// Number of ranges contacted concurrently. At this rate, 10,000 ranges take a few seconds over a WAN.
 const RANGES_AT_ONCE: usize = 256;
-/// Of the record. Every node reads it now and then.
+/// Maximum size of the protections record, which every node reads periodically.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
-/// What somebody wants protected.
+/// A request to protect a timestamp from garbage collection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProtectRequest {
-    /// The same on every retry; names the protection.
+    /// The protection's id. Retries must use the same id.
     pub id: RequestId,
-    /// Which keys.
+    /// The keys to protect.
     pub spans: Vec<KeySpan>,
-    /// As of when; `None`: now, so that everything that was acknowledged before is seen there.
+    /// The timestamp to protect. `None` chooses a current one that includes all previously acknowledged writes.
     pub timestamp: Option<Timestamp>,
-    /// When it expires, from now.
+    /// The time from now until the protection expires.
     pub lifetime: Duration,
-    /// For people: who needs it, and what for.
+    /// A human-readable note on who needs the protection and why.
     pub owner: String,
 }
 
@@ -44,19 +47,19 @@ fn key() -> Key {
 }
 
 impl Router {
-    /// All protections that have not expired.
+    /// Returns all unexpired protections.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn protections(&self, deadline: Duration) -> Result<Protections, KvError> {
         Ok(self.read_protections(deadline).await?.0)
     }
 
-    /// Keeps keys as they were at a timestamp until the protection is released or expires.
+    /// Keeps the requested spans readable at a timestamp until the protection is released or expires.
     ///
     /// # Errors
-    /// See `KvError`; `BelowGcThreshold` if some of it is gone already, and then nothing is protected. After `Ambiguous` the
-    /// same id finds out.
+    /// Returns `BelowGcThreshold`, and protects nothing, if a range's GC threshold has already reached the timestamp.
+    /// After `Ambiguous`, retry with the same id. See [`KvError`] for the rest.
     pub async fn protect(&self, asked: ProtectRequest, deadline: Duration) -> Result<Protection, KvError> {
         check(&asked)?;
         let now = self.shared.clock.now()?;
@@ -65,7 +68,7 @@ impl Router {
             Some(timestamp) if timestamp > present => return Err(KvError::FutureTimestamp { timestamp }),
             Some(timestamp) => timestamp,
             None => {
-                // Whatever was acknowledged by now, by whatever clock, lies at or below; and who reads there reads the past.
+                // Every write acknowledged so far is at or below `present`. Wait until that is in the past.
                 self.wait_for(present, deadline).await?;
                 present
             }
@@ -85,10 +88,11 @@ impl Router {
         self.have_kept(protection, recorded, deadline).await
     }
 
-    /// Puts off when a protection expires.
+    /// Extends a protection so that it expires no earlier than `lifetime` from now.
     ///
     /// # Errors
-    /// See `KvError`; `BelowGcThreshold` if it had expired and some of it is gone.
+    /// Returns `NoSuchProtection` if it was released or has expired, and `BelowGcThreshold` if a range's GC threshold
+    /// has already reached its timestamp. See [`KvError`] for the rest.
     pub async fn renew_protection(
         &self,
         id: RequestId,
@@ -104,18 +108,18 @@ impl Router {
             Ok(known.clone())
         };
         let (protection, recorded) = self.change_protections(deadline, renew).await?;
-        // Also if it had not expired: whoever made it may not have heard that it holds.
+        // Always collect the acknowledgements again: the original call may have failed before it got all of them.
         self.have_kept(protection, recorded, deadline).await
     }
 
-    /// Releases a protection. Says whether it was there.
+    /// Releases a protection. Returns whether it existed.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn unprotect(&self, id: RequestId, deadline: Duration) -> Result<bool, KvError> {
         let mut found = false;
         let release = |protections: &mut Protections| {
-            // What an earlier try found may be gone by now: by that try.
+            // Accumulate across attempts, because an ambiguous earlier attempt may have removed the protection.
             found |= protections.list.iter().any(|known| known.id == id);
             protections.list.retain(|known| known.id != id);
             Ok(())
@@ -133,8 +137,8 @@ impl Router {
         Ok((protections, Some(row)))
     }
 
-    /// Changes the record, again and again until nobody else changed it meanwhile. Says when it was written as `change` left
-    /// it.
+    /// Applies `change` to the record, retrying on concurrent updates. Returns the result of `change` and the timestamp
+    /// of a record version that includes the change.
     async fn change_protections<T>(
         &self,
         deadline: Duration,
@@ -147,7 +151,7 @@ impl Router {
             match tried {
                 Ok(Some(done)) => return Ok(done),
                 Ok(None) => {}
-                // Every change may be repeated: the next look tells what became of it.
+                // All changes are idempotent, so the next attempt resolves the ambiguity.
                 Err(KvError::Ambiguous { why }) => doubt = Some(why),
                 Err(error) => return Err(doubt.map_or(error, |why| KvError::Ambiguous { why })),
             }
@@ -155,7 +159,7 @@ impl Router {
         }
     }
 
-    /// `None`: somebody else was faster.
+    /// Makes one compare-and-swap attempt. Returns `None` if a concurrent update won.
     async fn try_change_protections<T>(
         &self,
         deadline: Duration,
@@ -178,7 +182,8 @@ impl Router {
         Ok((result == WriteResult::Done).then_some((outcome, written)))
     }
 
-    /// Has every range of a protection's keys pledge to keep what it needs. If one cannot, the protection is released.
+    /// Collects the acknowledgement of every range in the protection's spans. Releases the protection if a range's GC
+    /// threshold has already reached its timestamp.
     async fn have_kept(
         &self,
         protection: Protection,
@@ -188,7 +193,7 @@ impl Router {
         match self.ask_to_keep(&protection, recorded, deadline).await {
             Ok(()) => Ok(protection),
             Err(error @ KvError::BelowGcThreshold { .. }) => {
-                // Left behind, it would hold the threshold for nobody until it expires: no harm is done but that.
+                // Best effort: a leftover protection only delays GC until it expires.
                 let _ = self.unprotect(protection.id, deadline).await;
                 Err(error)
             }
@@ -221,7 +226,8 @@ impl Router {
         stream::iter(asked).buffer_unordered(RANGES_AT_ONCE).try_collect().await
     }
 
-    /// One range, unless it was cut meanwhile.
+    /// Collects the acknowledgements for a span that lay in one range when it was listed, but may have been split
+    /// since.
     async fn ask_piece(
         &self,
         mut rest: KeySpan,

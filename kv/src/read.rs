@@ -1,10 +1,14 @@
-//! Reads. What one range answers at once: at the leaseholder's clock. All else: at the gateway's.
+//! Non-transactional gets and scans.
 //!
-//! A gateway's clock may lag behind the clock that stamped a write which was acknowledged before the scan began, by at most
-//! the largest offset. So until anything was returned, a version in that window restarts the scan above it. A scan that will
-//! need more than one chunk cannot restart later: it waits until its clock has passed the whole window and reads above it,
-//! where nothing is uncertain. That costs one wait of the largest offset per such scan. From its first chunk on a
-//! scan reads the past at the chunk's timestamp. A scan that has all the rows it asked for is over, and waits for nothing.
+//! A read that one range can answer completely uses the leaseholder's clock. Any other scan uses the gateway's clock,
+//! which may be up to the maximum clock offset behind the timestamp of an already acknowledged write. Such a scan
+//! handles this uncertainty interval in one of two ways:
+//! - If the result fits in one chunk, a version in the interval restarts the scan at a higher timestamp.
+//! - If more chunks follow, a later restart would be impossible. The scan therefore waits out the interval once and
+//!   reads at its upper end, where nothing is uncertain. Later chunks are historical reads at the first chunk's
+//!   timestamp.
+//!
+//! A scan that has reached its row limit counts as complete and does not wait.
 
 use std::time::Duration;
 
@@ -14,73 +18,73 @@ use crate::error::not_empty;
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, Router};
 
-/// Restarts at a met version; then the whole window is waited out instead.
+/// Maximum number of uncertainty restarts, after which the scan waits out the whole uncertainty interval.
 const RESTARTS_MAX: u32 = 3;
-/// Pieces of one chunk that ranges may cut short. Each has looked at some thousand keys, perhaps without a row among them, and who
-/// waits for the chunk takes a long silence for the end of its node.
+/// Maximum number of partial range responses in one chunk. Each may have examined thousands of keys without finding a
+/// row, and a client treats a long gap between chunks as a node failure.
 const PIECES_MAX: usize = 32;
 
-/// The answer to a get.
+/// The result of a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GetAnswer {
-    /// The row, if the key has a value.
+    /// The row, or `None` if the key does not exist.
     pub row: Option<Row>,
-    /// When it was read.
+    /// The timestamp at which the key was read.
     pub timestamp: Timestamp,
 }
 
-/// What to scan.
+/// A request for one chunk of a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanRequest {
-    /// Which keys.
+    /// The keys to scan.
     pub span: KeySpan,
-    /// From the end to the start.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// The scan is over with so many rows; 0 for no bound. Who goes on from there nevertheless reads the past like any other:
-    /// other ranges may have acknowledged writes above it before the scan began.
+    /// Maximum number of rows, or 0 for no limit. Reaching the limit completes the scan. Continuing past it at the same
+    /// timestamp is a plain historical read, which may miss writes that were acknowledged before the scan began.
     pub rows_max: u64,
-    /// At most so many bytes of keys and values in the chunk, unless its only row is larger.
+    /// Maximum bytes of keys and values in the chunk. A single larger row is still returned.
     pub bytes_max: u64,
-    /// The timestamp of the scan's first chunk. `None`: this is the first chunk.
+    /// The timestamp of the scan's first chunk, or `None` if this is the first chunk.
     pub at: Option<Timestamp>,
 }
 
 impl ScanRequest {
-    /// Whether a chunk holds all the rows that were asked for.
+    /// Returns whether `chunk` has reached the row limit.
     const fn has_all(&self, chunk: &ScanChunk) -> bool {
         self.rows_max > 0 && chunk.rows.len() as u64 >= self.rows_max
     }
 
-    /// Whether nothing follows a chunk.
+    /// Returns whether `chunk` is the scan's last chunk.
     pub(crate) const fn ends_with(&self, chunk: &ScanChunk) -> bool {
         chunk.resume.is_none() || self.has_all(chunk)
     }
 }
 
-/// A part of a scan's answer.
+/// One part of a scan's result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScanChunk {
-    /// Rows in the order asked for. There may be none although the span is not done.
+    /// The rows, in scan order. May be empty even if the scan is not complete.
     pub rows: Vec<Row>,
-    /// Where the next chunk begins, or for a reverse scan ends (excluded). `None` if the span is done.
+    /// The start of the remaining span, or its exclusive end for a reverse scan. `None` if the span is exhausted.
     pub resume: Option<Key>,
-    /// When it was read; give it to the next chunk.
+    /// The read timestamp. Pass it as [`ScanRequest::at`] for the next chunk.
     pub timestamp: Timestamp,
 }
 
 impl Router {
-    /// Reads a key, linearizably.
+    /// Performs a linearizable read of one key.
     ///
     /// # Errors
-    /// See `KvError`; a read is never ambiguous.
+    /// See [`KvError`]. A read is never ambiguous.
     pub async fn get(&self, key: Key, deadline: Duration) -> Result<GetAnswer, KvError> {
         self.read_key(key, ReadAt::Leaseholder, deadline).await
     }
 
-    /// Reads a key as it was at a timestamp.
+    /// Reads one key as of the timestamp `at`.
     ///
     /// # Errors
-    /// See `KvError`; `BelowGcThreshold` if that is no longer known.
+    /// Returns `BelowGcThreshold` if versions at `at` may have been garbage-collected. See [`KvError`] for the rest.
     pub async fn get_at(&self, key: Key, at: Timestamp, deadline: Duration) -> Result<GetAnswer, KvError> {
         self.read_key(key, ReadAt::Timestamp { timestamp: at, limit: at }, deadline).await
     }
@@ -94,10 +98,10 @@ impl Router {
         }
     }
 
-    /// Reads the next chunk of a span. All chunks of one scan, taken with the first one's timestamp, show one moment.
+    /// Reads the next chunk of a scan. All chunks read with the first chunk's timestamp form a consistent snapshot.
     ///
     /// # Errors
-    /// See `KvError`; a read is never ambiguous.
+    /// See [`KvError`]. A read is never ambiguous.
     pub async fn scan(&self, request: ScanRequest, deadline: Duration) -> Result<ScanChunk, KvError> {
         not_empty(&request.span)?;
         if let Some(at) = request.at {
@@ -114,7 +118,7 @@ impl Router {
         for _ in 0..restarts {
             match self.gather(&request, timestamp, limit, deadline).await {
                 Ok(chunk) if request.ends_with(&chunk) => return Ok(chunk),
-                // As late as it may be: others may have written what lies behind it meanwhile, too.
+                // Restart as high as possible, to also get above writes made to the rest of the span since.
                 Err(Failed::Uncertain(existing)) if existing <= limit => {
                     timestamp = existing.max(self.shared.clock.now()?).min(limit);
                 }
@@ -126,7 +130,8 @@ impl Router {
         self.chunk(&request, limit, deadline).await
     }
 
-    /// The first chunk of a span that one range answers at once; `None` if it takes more.
+    /// Tries to read the first chunk with a single request at the leaseholder's clock. Returns `None` if the span
+    /// crosses ranges or the chunk needs more requests.
     async fn scan_one_range(&self, request: &ScanRequest, deadline: Duration) -> Result<Option<ScanChunk>, KvError> {
         let mut crosses = false;
         let read = |owner: &RangeDescriptor| {
@@ -147,12 +152,12 @@ impl Router {
         Ok(done.then(|| pieces.into_chunk(reply.timestamp)))
     }
 
-    /// A chunk at a timestamp at which nothing is uncertain.
+    /// Reads one chunk at `at`, with no uncertainty interval.
     async fn chunk(&self, request: &ScanRequest, at: Timestamp, deadline: Duration) -> Result<ScanChunk, KvError> {
         Ok(self.gather(request, at, at, deadline).await?)
     }
 
-    /// Reads range after range until the chunk is full or the span is done.
+    /// Reads from one range after another until the chunk is full, the span is exhausted or half of the time is used.
     async fn gather(
         &self,
         request: &ScanRequest,
@@ -170,15 +175,20 @@ impl Router {
         }
     }
 
-    /// When a chunk ends although it is not full. There may be more ranges with little in them than can be asked before the deadline:
-    /// a scan that got nothing of them would meet the same ones again, each time.
+    /// Returns the instant halfway to `deadline`, at which a scan returns its chunk even if it is not full.
+    ///
+    /// A span may contain more sparse ranges than can be read before the deadline. Without partial results, every retry
+    /// would read the same ranges again and never make progress.
     pub(crate) fn half_time(&self, deadline: Duration) -> Duration {
         let now = self.shared.clock.mono();
         now + deadline.saturating_sub(now) / 2
     }
 
-    /// Reads the first range's part of the rest of a scan. A leaseholder whose clock lags behind the timestamp refuses it
-    /// for a moment: its clock catches up with every message.
+    /// Reads the part of the remaining span that lies in the next range, and returns the result with the span
+    /// requested.
+    ///
+    /// A leaseholder whose clock is behind the read timestamp rejects the read. That is retried briefly, because its
+    /// clock advances with every message it receives.
     async fn read_piece(
         &self,
         pieces: &Pieces<'_>,
@@ -209,8 +219,8 @@ impl Router {
         }
     }
 
-    /// Waits until this node's clock has passed a timestamp. Ends at once if the clock may not be read: unlike who waits for a commit,
-    /// the caller can ask another node.
+    /// Waits until this node's clock has passed `timestamp`. Fails at once if the clock is unavailable: unlike in a
+    /// commit wait, the caller can simply try another node.
     pub(crate) async fn wait_for(&self, timestamp: Timestamp, deadline: Duration) -> Result<(), KvError> {
         loop {
             let now = self.shared.clock.now()?;
@@ -220,16 +230,16 @@ impl Router {
             if self.shared.clock.mono() >= deadline {
                 return Err(KvError::DeadlineExceeded { why: "waiting for the clock".to_owned() });
             }
-            // HAZARD: the wall clock may run slower than the monotonic one; so it is looked at again.
+            // HAZARD: the wall clock may run slower than the monotonic clock, so check it again after sleeping.
             self.pause(timestamp.since(now) + Duration::from_millis(1), deadline).await;
         }
     }
 }
 
-/// A chunk that is put together from what range after range answers.
+/// Assembles one chunk from the responses of consecutive ranges.
 pub(crate) struct Pieces<'a> {
     request: &'a ScanRequest,
-    /// What is still to be read.
+    /// The span that remains to be read.
     pub(crate) rest: KeySpan,
     chunk: ScanChunk,
     bytes: u64,
@@ -242,14 +252,14 @@ impl<'a> Pieces<'a> {
         Self { request, rest: request.span.clone(), chunk, bytes: 0, cut_short: 0 }
     }
 
-    /// How many rows and bytes the next piece may have.
+    /// Returns the row limit (0 for none) and the byte limit for the next range request.
     pub(crate) fn bounds(&self) -> (u64, u64) {
         let rows = self.request.rows_max.saturating_sub(self.chunk.rows.len() as u64);
         (rows, self.request.bytes_max.saturating_sub(self.bytes).max(1))
     }
 
-    /// Adds what a range answered to the part of the rest that it was asked for. Returns whether the chunk is done; it may end here
-    /// all the same.
+    /// Adds a range's response for the span `requested`. Returns whether the chunk is complete. The caller may also
+    /// finish the chunk earlier.
     pub(crate) fn take(&mut self, asked: &KeySpan, result: ScanResult) -> bool {
         let request = self.request;
         self.bytes += result.rows.iter().map(Row::size_bytes).sum::<u64>();
@@ -268,8 +278,8 @@ impl<'a> Pieces<'a> {
         false
     }
 
-    /// The chunk, without the rows at its end that are too many for its bytes; the first row stays. A range stops *after* the row
-    /// that passes the bound.
+    /// Finishes the chunk. A range stops *after* the row that exceeds the byte limit, so this drops trailing rows until
+    /// the chunk fits. The first row is always kept.
     pub(crate) fn into_chunk(mut self, timestamp: Timestamp) -> ScanChunk {
         while self.bytes > self.request.bytes_max && self.chunk.rows.len() > 1 {
             let Some(row) = self.chunk.rows.pop() else { break };
@@ -280,7 +290,7 @@ impl<'a> Pieces<'a> {
     }
 }
 
-/// Where a scan of a span begins.
+/// Returns the routing target of the range in which a scan of `span` starts.
 pub(crate) fn begin(request: &ScanRequest, span: &KeySpan) -> Place {
     if request.reverse { Place::Below(span.end.clone()) } else { Place::Of(span.start.clone()) }
 }
@@ -290,7 +300,7 @@ fn piece(request: &ScanRequest, span: &KeySpan, at: ReadAt, rows_max: u64, bytes
     Command::Read { at, read }
 }
 
-/// Where a scan goes on after a piece that was read to its end.
+/// Returns the resume key after `piece` was read completely, or `None` if nothing of `rest` remains.
 fn after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
     if reverse {
         (piece.start > rest.start).then(|| piece.start.clone())
@@ -299,7 +309,7 @@ fn after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
     }
 }
 
-/// What a range found in a span.
+/// Extracts the scan result from a reply.
 pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
     match reply {
         Reply::Scan(result) => Ok(result),

@@ -1,7 +1,8 @@
-//! What is believed of replicas: who leads, and who does not answer.
+//! Replica selection, based on cached leaders and circuit breakers.
 //!
-//! A breaker guards each replica that failed to answer: while it is open the replica is passed over, and after a pause one
-//! request is let through as a probe. Pauses double from probe to probe; an answer, whatever it says, closes the breaker.
+//! A replica that fails to respond gets a circuit breaker. While the breaker is open, requests skip the replica, except
+//! for one probe after each pause. The pause doubles with each failure. Any response, even an error, closes the
+//! breaker. A store on which a request times out is also marked unresponsive as a whole.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -9,47 +10,50 @@ use std::time::Duration;
 use dashmap::DashMap;
 use flotilla_types::{RangeDescriptor, RangeId, StoreId, Term};
 
-/// First pause of a breaker. Short: a connection that broke may be back at once, and its replica may still lead.
+/// A breaker's initial pause. It is short because a broken connection may recover at once, with its replica still
+/// leading.
 const PROBE_MIN: Duration = Duration::from_millis(100);
-/// Longest pause: so late is a replica found that came back.
+/// A breaker's maximum pause. It bounds the delay in noticing that a replica has recovered.
 const PROBE_MAX: Duration = Duration::from_secs(3);
-/// How often one request finds out whether a silent store still is. It may wait in vain, so the others do not ask.
+/// Interval between probes of an unresponsive store. A probe may time out, so only one request at a time takes that
+/// risk.
 const PROBE_SILENT: Duration = Duration::from_millis(500);
-/// Beyond so many ranges all hints are forgotten; each is found again with one more hop.
+/// Maximum number of leader hints, and of breakers. A full map is cleared; relearning an entry costs one extra hop.
 const HINTS_MAX: usize = 200_000;
 
-/// A belief about a range's leader.
+/// The cached leader of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Hint {
     store: StoreId,
     term: Term,
 }
 
-/// An open breaker.
+/// An open circuit breaker.
 #[derive(Debug, Clone, Copy)]
 struct Breaker {
-    /// When the next probe may go.
+    /// The monotonic time at which the next probe is allowed.
     probe_at: Duration,
-    /// How long the pause after it will be.
+    /// The pause that follows the next probe.
     pause: Duration,
 }
 
-/// Leader hints and breakers. Shared by all tasks.
+/// Leader hints and circuit breakers, shared by all requests of a router.
 #[derive(Debug, Default)]
 pub(crate) struct Replicas {
     leaders: DashMap<RangeId, Hint>,
     breakers: DashMap<(RangeId, StoreId), Breaker>,
-    /// Stores that let a request go without an answer, until they answer any: a hung store leads many ranges, and not
-    /// each of them shall find that out by a whole timeout. With the time of the next probe.
+    /// Stores that let a request time out and have not responded since, with the time of their next probe. A hung store
+    /// leads many ranges, and tracking it as a whole avoids paying one timeout per range.
     silent: DashMap<StoreId, Duration>,
-    /// Whether there are any; read on every request's road.
+    /// Whether `unresponsive` is non-empty. Lets the hot path skip the map lookup.
     any_silent: AtomicBool,
 }
 
 impl Replicas {
-    /// The next store to ask: the believed leader, else the first voter, else anyone, of those that were not asked in this
-    /// round and whose breaker lets a request through. A silent store is left alone but for probes:
-    /// the others know at once who leads now.
+    /// Chooses the next store to try: the cached leader first, then voters, then other replicas.
+    ///
+    /// Skips stores in `tried` and replicas with an open breaker. An unresponsive store is chosen only as a last resort
+    /// and as a probe, because the other replicas can name the new leader immediately.
     pub(crate) fn choose(&self, descriptor: &RangeDescriptor, asked: &[StoreId], mono: Duration) -> Option<StoreId> {
         let leader = self.leader(descriptor.range);
         let leader = leader.filter(|store| descriptor.on_store(*store).is_some());
@@ -62,12 +66,13 @@ impl Replicas {
         answering.or_else(|| fresh.clone().find(|store| self.is_probe(*store, mono)))
     }
 
-    /// The store that is believed to lead a range.
+    /// Returns the cached leader of `range`.
     pub(crate) fn leader(&self, range: RangeId) -> Option<StoreId> {
         self.leaders.get(&range).map(|hint| hint.store)
     }
 
-    /// The nearest replica, whatever it is; of several the believed leader, which can answer everything.
+    /// Returns the store of the nearest replica of any kind, or `None` if requests to it are currently blocked. Ties go
+    /// to the cached leader, which can serve every request.
     pub(crate) fn nearest(
         &self,
         descriptor: &RangeDescriptor,
@@ -77,7 +82,7 @@ impl Replicas {
         let leader = self.leader(descriptor.range);
         let stores = descriptor.replicas.iter().map(|replica| replica.store);
         let nearest = stores.min_by_key(|store| (distance(*store), Some(*store) != leader))?;
-        // A scan of the past would else wait for a silent store in each range.
+        // Without this check, a historical scan would wait for an unresponsive store once per range.
         let may_answer = if self.is_silent(nearest) {
             self.is_probe(nearest, mono)
         } else {
@@ -86,7 +91,7 @@ impl Replicas {
         may_answer.then_some(nearest)
     }
 
-    /// Whether a request may go to the replica now. If its breaker is open and due, this request becomes the probe.
+    /// Returns whether the replica's breaker allows a request now. If a probe is due, this request becomes the probe.
     fn passes(&self, range: RangeId, store: StoreId, mono: Duration) -> bool {
         let Some(mut breaker) = self.breakers.get_mut(&(range, store)) else { return true };
         if mono < breaker.probe_at {
@@ -96,12 +101,12 @@ impl Replicas {
         true
     }
 
-    /// Whether the store is known to be silent: then a short wait is enough.
+    /// Returns whether the store is marked unresponsive, in which case attempts use a short timeout.
     pub(crate) fn is_silent(&self, store: StoreId) -> bool {
         self.any_silent.load(Ordering::Relaxed) && self.silent.contains_key(&store)
     }
 
-    /// Whether a request may find out that the store is not silent any more.
+    /// Claims the probe of an unresponsive store. Returns `false` if no probe is due.
     fn is_probe(&self, store: StoreId, mono: Duration) -> bool {
         let Some(mut probe_at) = self.silent.get_mut(&store).filter(|probe_at| **probe_at <= mono) else {
             return false;
@@ -110,39 +115,39 @@ impl Replicas {
         true
     }
 
-    /// A request to the store waited in vain.
+    /// Marks a store as unresponsive after a request to it timed out.
     pub(crate) fn fell_silent(&self, store: StoreId, mono: Duration) {
         self.silent.insert(store, mono + PROBE_SILENT);
         self.any_silent.store(true, Ordering::Relaxed);
     }
 
-    /// The replica answered something.
+    /// Records any response from a replica: closes its breaker and clears its store's unresponsive mark.
     pub(crate) fn answered(&self, range: RangeId, store: StoreId) {
         if self.is_silent(store) {
             self.silent.remove(&store);
             self.any_silent.store(!self.silent.is_empty(), Ordering::Relaxed);
         }
-        // Looked at first: removing takes the shard's lock for writing, and this is on every request's road.
+        // Check first, because `remove` takes the shard's write lock and this runs for every request.
         if self.breakers.contains_key(&(range, store)) {
             self.breakers.remove(&(range, store));
         }
     }
 
-    /// The replica did not answer.
+    /// Opens the replica's breaker, or lengthens its pause, after a failure to respond.
     pub(crate) fn silent(&self, range: RangeId, store: StoreId, mono: Duration) {
         let first = Breaker { probe_at: mono + PROBE_MIN, pause: PROBE_MIN * 2 };
         let again = |breaker: &mut Breaker| {
             breaker.probe_at = mono + breaker.pause;
             breaker.pause = (breaker.pause * 2).min(PROBE_MAX);
         };
-        // Those of stores that are gone for good would else stay.
+        // Otherwise the breakers of permanently removed stores would accumulate.
         if self.breakers.len() >= HINTS_MAX {
             self.breakers.clear();
         }
         self.breakers.entry((range, store)).and_modify(again).or_insert(first);
     }
 
-    /// The replica did what only a leader does.
+    /// Records that `store` served a request that only the leader can serve.
     pub(crate) fn leads(&self, range: RangeId, store: StoreId) {
         if self.leaders.get(&range).is_some_and(|hint| hint.store == store) {
             return;
@@ -151,11 +156,11 @@ impl Replicas {
         self.remember(range, Hint { store, term });
     }
 
-    /// A replica said who leads. Hints of older terms than the one known are worth nothing.
+    /// Records the leader hint that store `from` returned. Hints from a term older than the cached one are ignored.
     pub(crate) fn hinted(&self, range: RangeId, from: StoreId, leader: Option<StoreId>, term: Term) {
         let known = self.leaders.get(&range).map(|hint| *hint);
         if let Some(store) = leader.filter(|_| known.is_some_and(|known| term > known.term)) {
-            // Elected since it fell silent: it is back.
+            // The store won a newer election, so it must be reachable again.
             self.breakers.remove(&(range, store));
         }
         match (known, leader) {
@@ -223,7 +228,7 @@ mod tests {
         assert_eq!(replicas.choose(&range, &others, Duration::ZERO), None, "not yet");
         assert_eq!(replicas.choose(&range, &others, PROBE_SILENT), Some(S[1]), "the probe");
         assert_eq!(replicas.choose(&range, &others, PROBE_SILENT), None, "one is enough");
-        // The breaker of one range does not use up the probe that is there for all.
+        // The breaker of one range must not block the store-wide probe.
         replicas.silent(RANGE, S[1], PROBE_SILENT * 2);
         assert_eq!(replicas.choose(&range, &others, PROBE_SILENT * 2), Some(S[1]), "the next one");
         replicas.answered(RANGE, S[1]);

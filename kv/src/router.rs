@@ -1,4 +1,4 @@
-//! The router's parts and settings.
+//! The [`Router`] type, its configuration and its shared state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,22 +13,23 @@ use crate::txn::pace::Pace;
 use crate::txn::registry::{Registry, Waits};
 use crate::{Clock, KvError, Tasks, Transport, TxnConfig};
 
-/// Settings of a router. The defaults suit a cluster over several datacenters.
+/// Router configuration. The defaults suit a cluster that spans several datacenters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RouterConfig {
-    /// How long one replica may take to answer before the next is asked. Grows with each silence.
+    /// How long to wait for one replica before trying the next. Doubles after each unanswered attempt of a request, up
+    /// to four times this value.
     pub attempt_timeout: Duration,
-    /// The same for commands that change a range and may wait for a snapshot.
+    /// The attempt timeout for admin commands, which may have to wait for a Raft snapshot.
     pub admin_timeout: Duration,
-    /// First pause after all replicas of a range were asked in vain; doubles up to `backoff_max`.
+    /// The initial backoff after all replicas of a range have been tried. Doubles up to `backoff_max`.
     pub backoff_min: Duration,
-    /// Longest pause. Bounds how late a newly elected leader is found.
+    /// The maximum backoff. It bounds the delay in discovering a newly elected leader.
     pub backoff_max: Duration,
-    /// How long a range may answer that it is unavailable before the caller is told so. An election takes less.
+    /// How long to keep retrying a range that reports itself unavailable. Should be longer than an election.
     pub patience: Duration,
-    /// Seeds jitter and the instance part of request ids. Must differ between the starts of all nodes of a cluster.
+    /// Seed for the backoff jitter and the instance part of request ids. Must be unique across all nodes and restarts.
     pub seed: u64,
-    /// How transactions are carried out.
+    /// Transaction limits and optimisations.
     pub txn: TxnConfig,
 }
 
@@ -46,13 +47,13 @@ impl Default for RouterConfig {
     }
 }
 
-/// Finds the range of a key and the replica that serves it. Cheap to clone; clones share what they learn.
+/// Routes requests to the replicas that can serve them. Cloning is cheap, and clones share their caches.
 #[derive(Clone)]
 pub struct Router {
     pub(crate) shared: Arc<Shared>,
 }
 
-/// What clones share.
+/// The state shared by all clones of a router.
 pub(crate) struct Shared {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -61,18 +62,18 @@ pub(crate) struct Shared {
     pub(crate) cache: RangeCache,
     pub(crate) replicas: Replicas,
     pub(crate) dice: Dice,
-    /// Transactions that are open here.
+    /// The transactions that this gateway coordinates.
     pub(crate) registry: Registry,
-    /// Transactions that wait in ranges that are led here.
+    /// Lock waits in ranges that this node leads.
     pub(crate) waits: Waits,
-    /// Of what transactions leave to be done.
+    /// Limits the background cleanup of ended transactions.
     pub(crate) pace: Pace,
-    /// Counts the request ids made here.
+    /// The counter part of the next request id.
     made: AtomicU32,
 }
 
 impl Router {
-    /// A router that knows nothing yet.
+    /// Creates a router with empty caches.
     #[must_use]
     pub fn new(
         transport: Arc<dyn Transport>,
@@ -89,17 +90,17 @@ impl Router {
         Self { shared: Arc::new(shared) }
     }
 
-    /// A fresh request id, born now.
+    /// Generates a unique request id whose issue time is now.
     ///
     /// # Errors
-    /// The clock may not be read.
+    /// Fails if the clock is currently unavailable.
     pub fn request_id(&self) -> Result<RequestId, KvError> {
         let issued_ms = self.shared.clock.now()?.wall / 1_000_000;
         let counter = self.shared.made.fetch_add(1, Ordering::Relaxed);
         Ok(RequestId::new(issued_ms, self.shared.config.seed, counter))
     }
 
-    /// The range that a key is believed to lie in, and the store that is believed to lead it. Asks nobody.
+    /// Returns the cached descriptor and leader of the range that contains `key`, if both are cached. Sends no request.
     #[must_use]
     pub fn believed_leader(&self, key: &Key) -> Option<(Arc<RangeDescriptor>, StoreId)> {
         let descriptor = self.shared.cache.owner(key)?;
@@ -107,7 +108,7 @@ impl Router {
         Some((descriptor, leader))
     }
 
-    /// The clock that deadlines are given in.
+    /// Returns the clock that deadlines refer to.
     #[must_use]
     pub fn clock(&self) -> &Arc<dyn Clock> {
         &self.shared.clock

@@ -1,18 +1,21 @@
-//! The loop that every request goes through: find the range, choose a replica, ask, and go on from its answer.
+//! The retry loop that every request goes through: look up the range, choose a replica, send, and handle the response.
 //!
-//! One retry loop for all, so that what is kept and dropped is said in one place:
+//! All retries keep the request id. Failures are handled as follows:
 //!
-//! | met | kept | then |
-//! |---|---|---|
-//! | another leader, no replica here | request id | the next replica at once; all asked: look the range up again unless they elect a leader, pause |
-//! | keys belong to another range | request id | the answer's descriptors go into the cache, cut again |
-//! | not sent | request id | breaker, next replica |
-//! | no answer, `Ambiguous` | request id, and that it may have been done | breaker, next replica |
-//! | overloaded | request id, replica | the pause it asks for |
+//! | failure | reaction |
+//! |---|---|
+//! | not the leaseholder, range not found | try the next replica at once |
+//! | all replicas tried | back off; look the range up again unless a quorum reported an election |
+//! | keys belong to another range | cache the descriptors in the response and rebuild the command |
+//! | not sent | open the breaker; try the next replica |
+//! | no response | open the breaker; note that a write may have been applied; try the next replica |
+//! | `Ambiguous` | note that a write may have been applied; try the next replica |
+//! | overloaded | wait as long as the response suggests; try the same replica |
 //!
-//! Reads of the past begin at the nearest replica; all others, and those that it refuses, at the one that is believed to lead.
+//! A sufficiently old historical read goes to the nearest replica first. All other requests, and historical reads that
+//! the nearest replica rejects, start at the cached leader.
 //!
-//! A command that may have been done once ends as `Ambiguous` unless a retry with the same id is answered.
+//! Once an attempt may have been applied, the command fails as `Ambiguous` unless a retry yields a definite result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,42 +31,43 @@ use crate::backoff::Backoff;
 use crate::router::Shared;
 use crate::{KvError, RetryReason, Router, SendError};
 
-/// What a replica gets for its answer to travel, beyond the time in which it may work.
+/// Network time allowed for a response, on top of the timeout that the replica is given for execution.
 const TRAVEL: Duration = Duration::from_millis(250);
-/// How long a store may take to answer that let another request go without an answer, and answered none since.
+/// The attempt timeout for a store that is marked unresponsive.
 const SILENT_TIMEOUT: Duration = Duration::from_millis(250);
-/// Silence lengthens the next attempt up to so many times the configured one.
+/// Upper limit on the factor by which unanswered attempts lengthen the attempt timeout.
 const PATIENCE_FACTOR: u32 = 4;
-/// How often a full queue is asked again before the caller is told.
+/// Number of `Overloaded` responses after which the error is returned to the caller.
 const OVERLOADED_MAX: u32 = 5;
 
-/// Where a request goes.
+/// Identifies the range that a request is routed to.
 #[derive(Debug, Clone)]
 pub(crate) enum Place {
-    /// To the owner of a key.
+    /// The range that contains this key.
     Of(Key),
-    /// To the owner of the keys right below one.
+    /// The range that contains the keys just below this key. Reverse scans start there.
     Below(Key),
 }
 
-/// Why a command was not answered, before the layer above has judged it.
+/// The error of [`Router::send`]. It keeps apart the failures that the calling layer may be able to handle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failed {
-    /// The caller learns this.
+    /// An error to return to the caller as it is.
     Kv(KvError),
-    /// The read met a version above its timestamp.
+    /// The read found a version at this timestamp, within its uncertainty interval.
     Uncertain(Timestamp),
-    /// A transaction cannot do it as it stands.
+    /// The range rejected a transactional operation.
     Refused(TxnRejection),
-    /// It is so old that nobody knows whether it was done: no retry will tell.
+    /// The request id is too old to deduplicate. The outcome is unknown, and no retry can determine it.
     TooOld(String),
 }
 
 impl Failed {
-    /// The version that a step of a transaction met above its snapshot: at or above it the step may pass.
+    /// Returns the timestamp of the newer version that a transactional operation conflicted with. The operation may
+    /// succeed after a refresh to that timestamp or above.
     ///
     /// # Errors
-    /// It met something else, and a later snapshot does not help.
+    /// Returns any other failure, for which a refresh does not help.
     pub(crate) fn newer(self) -> Result<Timestamp, KvError> {
         match self {
             Self::Uncertain(existing) | Self::Refused(TxnRejection::WriteTooOld { existing, .. }) => Ok(existing),
@@ -83,7 +87,7 @@ impl From<Failed> for KvError {
         match failed {
             Failed::Kv(error) => error,
             Failed::TooOld(why) => Self::Ambiguous { why },
-            // Only reads at a gateway's timestamp are answered so, and their layer restarts them.
+            // Only reads at a gateway timestamp can be uncertain, and their callers normally restart them.
             Failed::Uncertain(at) => Self::FutureTimestamp { timestamp: at },
             Failed::Refused(TxnRejection::LockHeld(by) | TxnRejection::LockTimeout(by)) => Self::Locked(by),
             Failed::Refused(TxnRejection::AlreadyCommitted { at, succeeded: held }) => {
@@ -107,15 +111,15 @@ impl From<Failed> for KvError {
     }
 }
 
-/// What to do with the range that was found.
+/// The caller's decision about the range that `send` has looked up.
 pub(crate) enum Cut {
-    /// Ask it this.
+    /// Send this command to the range.
     Ask(Command),
-    /// Nothing to ask: the caller is told this. If it rests on a cached descriptor, the descriptor is read afresh first.
+    /// Fail with this error. The descriptor may be stale, so `send` first looks it up again and asks once more.
     Refuse(KvError),
 }
 
-/// What an attempt's outcome means for the loop.
+/// The retry loop's next step after a failed attempt.
 enum Next {
     Replica,
     Route,
@@ -123,23 +127,23 @@ enum Next {
     Fail(Failed),
 }
 
-/// The state of one request's loop.
+/// The retry state of one request.
 struct Attempts {
-    /// Stores asked since the last pause.
+    /// The stores tried in the current round.
     asked: SmallVec<[StoreId; 4]>,
-    /// Those of them that hold a replica which does not lead, and know no leader elsewhere: while they elect one, the range is where it
-    /// was.
+    /// The tried stores that hold a replica and did not name a leader outside the descriptor. If they form a quorum,
+    /// the range is merely electing a leader and its descriptor need not be looked up again.
     electing: SmallVec<[StoreId; 4]>,
     backoff: Backoff,
-    /// An earlier attempt may have been done.
+    /// Set, with the reason, if an earlier attempt may have been applied.
     maybe_done: Option<String>,
-    /// What the last attempt met, for the error at the end.
+    /// The error of the last attempt, which is returned if the deadline passes.
     last: Option<KvError>,
-    /// Since when the range answers that it is unavailable.
+    /// The start of the current run of `RangeUnavailable` responses.
     unavailable_since: Option<Duration>,
     silences: u32,
     overloads: u32,
-    /// How long the last attempt could take, if the caller's deadline left it less than it would have had.
+    /// How long the last attempt was allowed to wait, if the caller's deadline shortened its timeout.
     cut_to: Option<Duration>,
 }
 
@@ -158,13 +162,13 @@ impl Attempts {
         }
     }
 
-    /// All may be asked again.
+    /// Starts a new round, in which all replicas may be tried again.
     fn rest(&mut self) {
         self.asked.clear();
         self.electing.clear();
     }
 
-    /// The deadline passed.
+    /// Returns the error to report when the deadline has passed.
     fn ended(self) -> KvError {
         match (self.maybe_done, self.last) {
             (Some(why), _) => KvError::Ambiguous { why },
@@ -173,8 +177,11 @@ impl Attempts {
         }
     }
 
-    /// A step of a transaction was refused. One that was sent before may have been done all the same: on a key it would have met its
-    /// own lock first, but the gaps of a span are free for others' new keys.
+    /// Handles the rejection of a transactional operation after a possibly applied attempt.
+    ///
+    /// For a single key, the rejection is definite: had the earlier attempt been applied, this one would have found the
+    /// transaction's own lock first. A range deletion stays ambiguous, because other transactions can insert keys
+    /// between the keys that it locked.
     fn step_refused(&self, command: &Command, refusal: Failed) -> Next {
         match (&self.maybe_done, command) {
             (Some(why), Command::Txn { op: TxnOp::DeleteRange { .. }, .. }) => {
@@ -184,7 +191,8 @@ impl Attempts {
         }
     }
 
-    /// The attempt's time was over, and nothing was done: the caller's is, too, or there is some for another attempt.
+    /// Handles an attempt that timed out at the range without effect: fails if the caller's deadline caused the
+    /// timeout, and retries otherwise.
     fn out_of_time(&mut self, error: KvError) -> Next {
         if self.cut_to.is_some() {
             return self.refused(error);
@@ -193,7 +201,7 @@ impl Attempts {
         Next::Route
     }
 
-    /// A definite refusal: only of this attempt, if an earlier one may have been done.
+    /// Fails the request with `error`, or as ambiguous if an earlier attempt may have been applied.
     fn refused(&self, error: KvError) -> Next {
         Next::Fail(Failed::Kv(match &self.maybe_done {
             Some(why) => KvError::Ambiguous { why: format!("{why}; a retry was refused: {error}") },
@@ -202,8 +210,11 @@ impl Attempts {
     }
 }
 
-/// Whether a write left something unchanged because of what it met, so that a later copy of it may change that. Of a range delete only
-/// a part may have been asked again, if its range was cut meanwhile: what an earlier try removed in the rest would count as absent.
+/// Returns whether `reply` could be contradicted by another copy of the same request.
+///
+/// A conditional write that wrote nothing leaves no record for deduplication, so a delayed copy may still succeed. The
+/// retry of a transactional range deletion may cover only part of the span after a split, so the keys that an earlier
+/// attempt deleted in the other part would go unreported.
 fn leaves_no_trace(command: &Command, reply: &Reply) -> bool {
     match (command, reply) {
         (_, Reply::Write(WriteResult::ConditionFailed { .. })) => true,
@@ -217,7 +228,7 @@ fn leaves_no_trace(command: &Command, reply: &Reply) -> bool {
     }
 }
 
-/// Whether a command changes nothing, so that it does not matter whether it was done.
+/// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
 fn only_reads(command: &Command) -> bool {
     match command {
         Command::Read { .. } => true,
@@ -227,8 +238,10 @@ fn only_reads(command: &Command) -> bool {
 }
 
 impl Router {
-    /// Sends what `cut` makes of the range at `place`, until it is answered or `deadline` passes. Also names the range
-    /// that answered.
+    /// Sends a command to the range at `target`, retrying until there is a definite result or `deadline` passes.
+    /// Returns the reply and the descriptor that was used.
+    ///
+    /// `build` creates the command for the range's current descriptor. It is called again for every attempt.
     pub(crate) async fn send(
         &self,
         place: &Place,
@@ -238,7 +251,7 @@ impl Router {
         let shared = &self.shared;
         let mut attempts = Attempts::new(self.backoff());
         let mut doubted = false;
-        // The range as it was found wanting.
+        // A descriptor that may be stale and must be looked up again.
         let mut wanting: Option<Arc<RangeDescriptor>> = None;
         loop {
             let began = shared.clock.mono();
@@ -248,7 +261,7 @@ impl Router {
             let descriptor = match self.find_other(place, wanting.as_ref(), deadline).await {
                 Ok(found) => {
                     wanting = None;
-                    // A look-up may take as long as a pause: who did not lead before it may lead by now.
+                    // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
                     if shared.clock.mono().saturating_sub(began) >= shared.config.backoff_max {
                         let electing = std::mem::take(&mut attempts.electing);
                         attempts.asked.retain(|store| !electing.contains(store));
@@ -276,7 +289,7 @@ impl Router {
             let near = if attempts.asked.is_empty() { self.nearest(&descriptor, &command) } else { None };
             let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.asked, shared.clock.mono()));
             let Some(store) = chosen else {
-                // All were asked or do not answer: perhaps these are not its replicas any more.
+                // No replica is left to try. Unless an election explains that, the replicas may have moved.
                 if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
                     wanting = Some(Arc::clone(&descriptor));
                 }
@@ -294,7 +307,7 @@ impl Router {
                     if command.historical_timestamp().is_none() {
                         shared.replicas.leads(descriptor.range, store);
                     }
-                    // The attempt without an answer may still be on its way and find the value that it expects.
+                    // An unanswered attempt may still be in flight and find its condition satisfied.
                     return match attempts.maybe_done {
                         Some(why) if leaves_no_trace(&command, &reply.reply) => Err(KvError::Ambiguous { why }.into()),
                         _ => Ok((reply, descriptor)),
@@ -311,8 +324,8 @@ impl Router {
         }
     }
 
-    /// The replica to ask first for what lies so far back that any of them may have closed it. One that has not, or that meets a
-    /// lock, refuses as it refuses everything that is the leaseholder's.
+    /// Returns the nearest replica if `command` reads at a timestamp old enough to be closed on followers. A follower
+    /// that has not closed the timestamp, or that finds an intent, responds with `NotLeaseholder`.
     fn nearest(&self, descriptor: &RangeDescriptor, command: &Command) -> Option<StoreId> {
         let Shared { clock, replicas, transport, .. } = &*self.shared;
         let at = command.historical_timestamp()?;
@@ -337,7 +350,7 @@ impl Router {
         };
         let longest = if shared.replicas.is_silent(store) { longest.min(SILENT_TIMEOUT) } else { longest };
         let left = deadline.saturating_sub(shared.clock.mono());
-        // Of a caller's last moments some are for the answer's way back: it says whether anything was done.
+        // Reserve some of the remaining time for the response, which tells the caller whether anything was applied.
         let (last, wait) = (left - (left / 8).min(TRAVEL), left.min(longest + TRAVEL));
         let timeout = longest.min(last);
         attempts.cut_to = (last < longest).then_some(wait);
@@ -350,7 +363,7 @@ impl Router {
         }
     }
 
-    /// What an attempt's failure means.
+    /// Updates the routing state after a failed attempt and decides how to continue.
     fn digest(
         &self,
         error: SendError,
@@ -369,7 +382,7 @@ impl Router {
                 return Next::Replica;
             }
             SendError::Lost(why) => {
-                // Whoever could wait for a moment only has learnt nothing of the store: its answer may be on the way.
+                // A wait that the deadline cut short says nothing about the store: the response may be on its way.
                 if attempts.cut_to.is_none_or(|wait| wait >= 4 * TRAVEL) {
                     shared.replicas.fell_silent(store, mono);
                     shared.replicas.silent(range, store, mono);
@@ -445,7 +458,7 @@ impl Router {
             RangeError::GenerationMismatch { current } => {
                 shared.cache.evict(descriptor);
                 shared.cache.insert((*current).clone());
-                // The admin layer looks at the present descriptor itself, and knows what a repeat leaves behind.
+                // Admin commands inspect the current descriptor themselves to learn whether an earlier attempt applied.
                 Next::Fail(KvError::GenerationMismatch { current }.into())
             }
             RangeError::Txn(TxnRejection::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),

@@ -1,4 +1,5 @@
-//! Writes. One range each; a range delete goes piece by piece.
+//! Non-transactional writes. A write within one range is a single request, a batch across ranges becomes a one-shot
+//! transaction, and a range deletion is split into independent pieces.
 
 use std::time::Duration;
 
@@ -8,29 +9,31 @@ use crate::error::not_empty;
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, Router};
 
-/// Keys that one piece of a range delete removes: bounds the entry in the log.
+/// Maximum number of keys that one piece of a range deletion removes. This bounds the size of the Raft entry.
 const PIECE_KEYS: u64 = 1000;
 
-/// How long one call of a range delete goes on: its pieces carry the birth of the whole, and a range with much to remember knows ids for
-/// five seconds only.
+/// How long one `delete_range` call keeps starting new pieces. The pieces inherit the issue time of the request id, and
+/// a range with many dedup records keeps them for only five seconds.
 const PIECES_FOR: Duration = Duration::from_secs(3);
 
-/// The answer to a range delete.
+/// The result of a range deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteAnswer {
-    /// How many keys were removed; `None` if an earlier try with the same id had done it.
+    /// The number of keys deleted, or `None` if an earlier attempt with the same id committed and the count is unknown.
     pub keys: Option<u64>,
-    /// Where to go on if the span is not done.
+    /// The key to continue from, or `None` if the whole span was deleted.
     pub resume: Option<Key>,
-    /// When the last piece was removed.
+    /// The timestamp of the last piece.
     pub timestamp: Timestamp,
 }
 
 impl Router {
-    /// Writes, all or nothing; a batch may touch several ranges. The same id on every retry, also by the caller after `Ambiguous`, makes it take effect once.
+    /// Applies a write atomically and returns its result and timestamp. A batch may span several ranges.
+    ///
+    /// The write takes effect at most once per `id`. After `Ambiguous`, retry with the same id.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn write(
         &self,
         id: RequestId,
@@ -40,7 +43,7 @@ impl Router {
         let Some(span) = write.span() else {
             return Err(KvError::Invalid { what: "a batch is empty: write at least one key".to_owned() });
         };
-        // Boxed, since the future of each put would be as large as that of a transaction.
+        // Box the transactional path, or the future of every put would be as large as that of a transaction.
         if let Write::Batch { ops } = &write
             && !self.is_one_range(&span, deadline).await?
         {
@@ -64,13 +67,14 @@ impl Router {
         Ok((written(reply.reply)?, reply.timestamp))
     }
 
-    /// Removes the keys of a span, at most `keys_max` of them (0 for all), range by range and piece by piece. Not atomic:
-    /// after an error some pieces are done. Each piece has an id made of `id` and its first key, so that a
-    /// retry of the whole with the same id finds the pieces that were done and goes on behind them. After three seconds, or
-    /// half of its time, it answers with what was done and where to go on.
+    /// Deletes up to `keys_max` keys (0 for no limit) in `span`, one piece at a time.
+    ///
+    /// The deletion is not atomic: after an error, some pieces may have been applied. Each piece's id is derived from
+    /// `id` and its start key, so a retry with the same id recognises the completed pieces and continues after them.
+    /// After three seconds or half of the time to the deadline, whichever is first, the call returns with a resume key.
     ///
     /// # Errors
-    /// See `KvError`; what it says holds for the piece that failed.
+    /// See [`KvError`]. The error describes only the piece that failed.
     pub async fn delete_range(
         &self,
         id: RequestId,
@@ -100,7 +104,7 @@ impl Router {
         Ok(answer)
     }
 
-    /// One piece: how many keys it removed, and where the next begins.
+    /// Deletes one piece. Returns the number of keys deleted, the start of the next piece, and the timestamp.
     async fn delete_piece(
         &self,
         id: RequestId,
@@ -122,10 +126,11 @@ impl Router {
         }
     }
 
-    /// Makes the addressing record of a range true: called when a range has a new descriptor or a new leader.
+    /// Writes a range's addressing record, unless a newer generation is already stored. Called when a range gets a new
+    /// descriptor or a new leader.
     ///
     /// # Errors
-    /// See `KvError`; doing it again does no harm.
+    /// See [`KvError`]. The call is idempotent and can be retried.
     pub async fn keep_meta(&self, descriptor: RangeDescriptor, deadline: Duration) -> Result<(), KvError> {
         let Some(key) = flotilla_types::keys::meta_record(&descriptor.span.start, &descriptor.span.end) else {
             return Ok(());
@@ -146,9 +151,10 @@ fn strange() -> KvError {
     KvError::Ambiguous { why: "a write was answered by something else".to_owned() }
 }
 
-/// The id of the piece of a range delete that begins at `start`: the birth of the whole, then 80 bits of a hash (FNV-1a,
-/// 128 bits wide) over the rest of its id and the key. Must never change: a retry may come through a node of
-/// another version.
+/// Derives the id of the range deletion piece that starts at `start`. It consists of the issue time of `parent` and the
+/// low 80 bits of a 128-bit FNV-1a hash over the rest of `parent` and the key.
+///
+/// This function must never change, because a retry may go through a node that runs another version.
 fn piece_id(whole: RequestId, start: &Key) -> RequestId {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;

@@ -1,4 +1,4 @@
-//! The router against ranges that the tests play.
+//! Tests of the router against a fake cluster.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 

@@ -1,4 +1,4 @@
-//! Random faults: whatever happens on the way, no acknowledged write is lost and none takes effect twice.
+//! Property tests with random faults: no acknowledged write is lost, and no write takes effect twice.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ fn key(n: u8) -> Key {
     keys::user(&[b'a' + n])
 }
 
-/// Something changes under the router.
+/// Makes a random change to the cluster: a split, a leader change, or a store failure or recovery.
 fn disturb(world: &World, roll: u64) {
     let mut state = world.state();
     let at = key(u8::try_from(state.roll(u64::from(KEYS))).unwrap());
@@ -28,7 +28,7 @@ fn disturb(world: &World, roll: u64) {
         4 => state.down = vec![store],
         5 => state.down.clear(),
         _ => {
-            // A leader that is down is replaced, as an election would.
+            // Move all leaders to a live store, as elections would.
             let down = state.down.clone();
             let alive = STORES.into_iter().find(|store| !down.contains(store));
             let led: Vec<Key> = state.ranges.iter().map(|range| range.descriptor.span.start.clone()).collect();
@@ -62,7 +62,7 @@ proptest! {
             let id = router.request_id().unwrap();
             let allowed = &mut allowed[usize::from(which)];
             match world.run(router.write(id, write, world.deadline(8))) {
-                // What was in doubt before may still arrive: it has no place in time yet.
+                // Earlier ambiguous writes, marked with `?`, stay allowed because they may still be applied.
                 Ok(_) => {
                     allowed.retain(|old| old.as_ref().is_some_and(|old| old.first() == Some(&b'?')));
                     allowed.insert(Some(value));

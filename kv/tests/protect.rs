@@ -1,4 +1,4 @@
-//! Protected timestamps at the router: one record, and a pledge of every range (docs/design/durability.md, "Protected timestamps").
+//! Tests of protected timestamps (docs/design/durability.md, "Protected timestamps").
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn request(router: &Router) -> ProtectRequest {
     ProtectRequest { id, spans: vec![span("b", "x")], timestamp: None, lifetime: HOUR, owner: "a test".to_owned() }
 }
 
-/// Whether ranges pledged to keep all of a protection's keys, knowing the record with it.
+/// Returns whether acknowledgements at a sufficiently recent timestamp cover the protection's whole span.
 fn is_pledged(world: &World, protection: &Protection) -> bool {
     let state = world.state();
     let mut rest = protection.spans[0].start.clone();
@@ -47,7 +47,7 @@ fn it_holds_once_every_range_of_its_keys_has_pledged() {
     assert!(is_pledged(&world, &protection));
     let listed = world.run(router.protections(world.deadline(10))).unwrap();
     assert_eq!(listed.list, std::slice::from_ref(&protection));
-    // Asked again, perhaps since the answer was lost: the same one.
+    // A retry with the same id returns the same protection.
     assert_eq!(world.run(router.protect(asked.clone(), world.deadline(10))), Ok(protection.clone()));
     let other = ProtectRequest { spans: vec![span("a", "b")], ..asked };
     assert!(matches!(world.run(router.protect(other, world.deadline(10))), Err(KvError::Invalid { .. })));
@@ -125,7 +125,7 @@ fn over_a_bad_network_who_is_told_that_it_holds_is_told_the_truth() {
             assert!(is_pledged(&world, &protection), "seed {seed}");
             assert_eq!(world.run(router.protections(world.deadline(10))).unwrap().list, [protection], "seed {seed}");
         }
-        // In doubt or not: the same id settles it.
+        // Whether or not the first call was ambiguous, a retry with the same id succeeds.
         let protection = world.run(router.protect(asked, world.deadline(20))).unwrap();
         assert!(is_pledged(&world, &protection), "seed {seed}");
         assert_eq!(world.run(router.protections(world.deadline(10))).unwrap().list.len(), 1, "seed {seed}");

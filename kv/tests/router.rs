@@ -1,4 +1,4 @@
-//! The router against a dumb cluster: what it finds, what it survives, and what it says.
+//! Tests of routing, retries, scans and admin commands against a fake cluster.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ fn span(start: &str, end: &str) -> KeySpan {
     KeySpan::new(key(start), key(end)).unwrap()
 }
 
-/// Writes and reads until the end of the alphabet, over ranges cut at every third letter.
+/// Splits the user key space at every third letter, writes the keys `a` to `z`, and returns the router.
 fn letters(world: &World) -> flotilla_kv::Router {
     let router = world.router();
     for letter in "dgjmpsvy".chars() {
@@ -119,7 +119,7 @@ fn who_waits_for_an_election_needs_no_addressing_records() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
-    // Their leader dies with that of the range, and their elections take longer.
+    // The meta ranges lose their leaders together with the user range, and do not elect new ones in time.
     [key("a"), keys::META2, Key::MIN].iter().for_each(|key| world.state().move_leader(key, None));
     let elected = async {
         flotilla_kv::Clock::sleep(&world, Duration::from_secs(1)).await;
@@ -170,7 +170,7 @@ fn splits_that_are_not_recorded_yet_are_found_out_by_asking() {
     world.run(router.get(key("x"), world.deadline(10))).unwrap();
     world.state().lagging = Some(Vec::new());
     world.state().split(&key("m"));
-    // The right half is known to nobody but itself until its record is written; the left half goes on at once.
+    // The right half cannot be found until its addressing record is written. The left half keeps working.
     world.run(router.get(key("a"), world.deadline(1))).unwrap();
     assert!(world.run(router.get(key("x"), world.deadline(1))).is_err());
     world.state().catch_up();
@@ -230,7 +230,7 @@ fn a_scan_that_met_a_newer_version_begins_again_above_all_that_were_written_mean
     let world = World::new(1);
     let router = letters(&world);
     let began = world.deadline(0);
-    // In the last ranges, while the first ones are read.
+    // Write to the last ranges at timestamps that pass while the scan reads the first ranges.
     let soon = world.state().hlc().plus(Duration::from_millis(2));
     for (name, later) in ["v", "w", "x", "y", "z"].into_iter().zip(1..) {
         world.state().write_at(&key(name), "new", soon.plus(Duration::from_micros(later)));
@@ -262,7 +262,7 @@ fn a_scan_of_more_ranges_than_there_is_time_for_gets_on_with_each_chunk() {
     let mut request = ScanRequest { span: span("a", "zz"), reverse: false, rows_max: 0, bytes_max: 1 << 20, at };
     let mut rows = 0;
     loop {
-        // Each of the nine ranges takes half a millisecond.
+        // Each of the nine ranges takes half a millisecond to respond.
         let deadline = world.deadline(0) + Duration::from_millis(3);
         let chunk = world.run(router.scan(request.clone(), deadline)).unwrap();
         rows += chunk.rows.len();
@@ -290,7 +290,7 @@ fn a_scan_of_many_chunks_sees_one_moment() {
 fn a_scan_over_ranges_sees_what_was_acknowledged_before_it_by_a_clock_that_is_ahead() {
     let world = World::new(1);
     let router = letters(&world);
-    // Written by a leaseholder whose clock is ahead, within the bound, and acknowledged before the scan began.
+    // A leaseholder whose clock is ahead, within the maximum offset, acknowledged this write before the scan began.
     let ahead = world.state().hlc().plus(MAX_OFFSET / 2);
     world.state().write_at(&key("k"), "new", ahead);
     let request = ScanRequest { span: span("j", "n"), reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
@@ -313,7 +313,7 @@ fn a_scan_over_ranges_sees_what_was_acknowledged_before_it_by_a_clock_that_is_ah
 fn a_scan_of_several_chunks_misses_nothing_that_was_acknowledged_before_it_in_one_range_either() {
     let world = World::new(1);
     let router = letters(&world);
-    // Committed together with a key of another range, whose clock is ahead.
+    // This write committed together with a key in another range, whose clock is ahead.
     let ahead = world.state().hlc().plus(MAX_OFFSET / 2);
     world.state().write_at(&key("l"), "new", ahead);
     let request = ScanRequest { span: span("j", "m"), reverse: false, rows_max: 0, bytes_max: 17, at: None };
@@ -335,7 +335,7 @@ fn a_range_delete_goes_over_ranges_and_its_repetition_removes_nothing_new() {
     assert_eq!((answer.keys, answer.resume), (Some(23), None));
     let all = ScanRequest { span: span("a", "zz"), reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
     assert_eq!(scan(&world, &router, all.clone()).0, "ayz");
-    // Written afterwards, and a range was cut meanwhile: the retry finds its own pieces all the same.
+    // After new writes and a split, the retry must still recognise its completed pieces.
     for name in ["e", "f"] {
         let write = put(name, "again");
         world.run(router.write(router.request_id().unwrap(), write, world.deadline(10))).unwrap();
@@ -433,9 +433,9 @@ fn a_listing_waits_a_moment_for_records_that_lag_and_then_tells_what_there_is() 
     let router = world.router();
     world.state().lagging = Some(Vec::new());
     world.state().split(&key("m"));
-    // Only the parent's record is there: it covers all.
+    // Only the parent's addressing record exists, and it covers both halves.
     assert_eq!(world.run(router.ranges(&KeySpan::ALL, world.deadline(10))).unwrap().len(), 5);
-    // The left half's record alone leaves a hole.
+    // With only the left half's record written, the listing has a gap.
     world.state().record_first_lagging();
     let before = flotilla_kv::Clock::mono(&world);
     let ranges = world.run(router.ranges(&KeySpan::ALL, world.deadline(10))).unwrap();
@@ -450,7 +450,7 @@ fn a_hung_store_costs_one_timeout_and_not_one_for_each_of_its_ranges() {
     let world = World::new(1);
     let router = letters(&world);
     world.run(router.get(key("zz"), world.deadline(10))).unwrap();
-    // It hangs, and the other two elect for each of its ranges; the router has not heard of that.
+    // The leader's store hangs, and its ranges elect new leaders that the router does not know yet.
     world.state().hung = vec![STORES[0]];
     for range in ["a", "d", "g", "j", "m", "p"] {
         world.state().move_leader(&key(range), Some(STORES[1]));
@@ -518,6 +518,6 @@ fn what_callers_wait_for_is_small() {
     let router = world.router();
     let get = size_of_val(&router.get(key("a"), deadline));
     let write = size_of_val(&router.write(router.request_id().unwrap(), put("a", "b"), deadline));
-    // A node copies each into a task of its own, thousands of times in a second.
+    // The node moves each of these futures into its own task, thousands of times a second.
     assert!(get <= 2 << 10 && write <= 2 << 10, "a get takes {get} bytes, a write {write}");
 }

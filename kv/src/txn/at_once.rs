@@ -1,5 +1,8 @@
-//! What a one-shot does at once: all reads in one round, and then all writes in one round, with the record beside them if the
-//! commit is to be parallel.
+//! Concurrent execution of one-shot transactions, and the staging steps of a parallel commit.
+//!
+//! All reads are sent in one round, and all writes in the next. For a parallel commit, the record is staged together
+//! with the writes. The transaction is then implicitly committed once the record is staged and every write that it
+//! lists is present at or below the staged timestamp.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,30 +22,31 @@ use super::{Phase, STEP_BYTES, Txn};
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, RetryReason, Router};
 
-/// Writes that a record may name as under way, and bytes of their keys. Beyond, the record is written after them.
+/// Maximum number of in-flight writes that a staged record may list, and maximum bytes of their keys. A larger
+/// transaction commits explicitly.
 pub(super) const IN_FLIGHT_MAX: usize = 512;
 pub(super) const IN_FLIGHT_BYTES: usize = 64 << 10;
 
-/// Writes that one request brings to a range: it holds up the range's thread for so long.
+/// Maximum number of writes in one range request. This bounds the time for which it occupies the raftstore thread.
 const GROUP_MAX: usize = 1024;
 
-/// Writes of different keys.
+/// A set of writes to distinct keys.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
     pub(super) blind: Vec<(Key, Option<Bytes>)>,
     pub(super) increments: Vec<Increment>,
 }
 
-/// What came of them.
+/// The result of sending a set of writes.
 #[derive(Debug, Default)]
 pub(super) struct Laid {
-    /// What counters hold now.
+    /// The new value of each incremented counter.
     pub(super) numbers: BTreeMap<Key, i64>,
-    /// The record was written beside them, all of them are there at or below this: it is committed.
+    /// The commit timestamp, if the record was staged and all writes are at or below it.
     pub(super) committed: Option<Timestamp>,
 }
 
-/// Keys that a transaction reads at a time.
+/// Number of reads that are sent concurrently.
 const READS_AT_ONCE: usize = 64;
 
 impl Writes {
@@ -55,7 +59,7 @@ impl Writes {
         values.sum::<usize>() + self.keys().map(|key| key.as_bytes().len()).sum::<usize>()
     }
 
-    /// Whether a record may name all of them.
+    /// Returns whether the writes are few and small enough for a staged record to list them.
     pub(super) fn may_stage(&self) -> bool {
         self.keys().count() <= IN_FLIGHT_MAX
             && self.keys().map(|key| key.as_bytes().len()).sum::<usize>() <= IN_FLIGHT_BYTES
@@ -63,7 +67,7 @@ impl Writes {
 }
 
 impl Txn {
-    /// Reads several keys, which differ.
+    /// Reads distinct keys concurrently, refreshing and retrying those that find an uncertain version.
     pub(super) async fn read_at_once(
         &mut self,
         keys: Vec<Key>,
@@ -117,8 +121,8 @@ impl Txn {
         Err(again_and_again(&first))
     }
 
-    /// Writes, all at once. `stage`: with the record beside them. After an error nothing may be told before the record was
-    /// asked, if it was written.
+    /// Sends all writes concurrently, and stages the record along with them if `stage` is set. If it is, the caller
+    /// must consult the record before reporting an error.
     pub(super) async fn write_at_once(
         &mut self,
         writes: Writes,
@@ -131,7 +135,7 @@ impl Txn {
         let mut header = self.header(&first, self.seq, Wait::Block)?;
         header.can_forward &= !stage && writes.blind.len() + writes.increments.len() == 1;
         self.anchor(header.meta.clone());
-        // Counted as locked from now on: what is not answered may be there.
+        // Track the keys as locked before sending, because a write may be applied even if its response is lost.
         let weight = writes.weight();
         self.hold(writes.keys().cloned().collect(), weight, None)?;
         let (router, at) = (self.router.clone(), header.write);
@@ -174,7 +178,7 @@ impl Txn {
         Ok(laid)
     }
 
-    /// What the record said to being staged: whether it is.
+    /// Interprets the response to a staging request, if one was sent. Returns whether the record is now staged.
     pub(super) fn judge_record(&mut self, record: Option<Result<Reply, Failed>>) -> Result<bool, KvError> {
         match record {
             None => Ok(false),
@@ -201,7 +205,7 @@ impl Txn {
         Ok(())
     }
 
-    /// A counter that had changed since the snapshot.
+    /// Retries an increment whose counter changed after the read timestamp.
     async fn add_again(
         &mut self,
         increment: Increment,
@@ -223,8 +227,7 @@ impl Txn {
         Err(again_and_again(&increment.key))
     }
 
-    /// Everything that makes it committed is there, and nobody else was told so: the record is made to say it behind the
-    /// caller's back.
+    /// Ends a transaction that is implicitly committed, and marks its record as committed in the background.
     pub(super) fn committed_by_stage(&mut self, at: Timestamp) {
         self.phase = Phase::Ended;
         self.beating.stop();
@@ -234,10 +237,11 @@ impl Txn {
         }
     }
 
-    /// It failed after its record may have been staged, or its commit was sent: only the record knows what became of it.
+    /// Handles a commit failure. If the record may be staged or committed, tries to abort it and returns its verdict:
+    /// `error` if it is aborted, or the commit timestamp if the transaction committed after all.
     pub(super) async fn give_up_staged(&mut self, error: KvError, deadline: Duration) -> Result<Timestamp, KvError> {
         let Some(meta) = self.meta.clone().filter(|_| self.staged || self.commit_sent) else { return Err(error) };
-        // What failed may have failed because the time was over.
+        // The failure may have been the deadline itself, so allow some extra time.
         let until = deadline.max(self.router.shared.clock.mono() + GRACE);
         let ended = self.end(&meta, EndKind::Abort, until).await;
         self.phase = Phase::Ended;
@@ -257,7 +261,7 @@ impl Txn {
     }
 }
 
-/// How long the record of a failed transaction is waited for.
+/// Minimum time allowed for aborting the record after a failed commit, even past the caller's deadline.
 const GRACE: Duration = Duration::from_secs(2);
 
 fn again_and_again(key: &Key) -> KvError {
@@ -276,7 +280,7 @@ async fn ask(
     Ok(router.send(&Place::Of(key.clone()), deadline, cut).await?.0)
 }
 
-/// Writes the record of a transaction that is committed if these writes are there.
+/// Stages the transaction record: the transaction commits at `at` if all `in_flight` writes are present.
 pub(super) async fn stage(
     router: &Router,
     meta: &TxnMeta,
@@ -291,7 +295,7 @@ pub(super) async fn stage(
     router.ask_record(RecordOp::End(end), deadline).await
 }
 
-/// Lays intents, each range's in one request. Returns the highest timestamp that one of them got.
+/// Writes intents concurrently, batched by range. Returns the highest timestamp of any intent.
 async fn lay_all(
     router: &Router,
     header: &TxnHeader,
@@ -299,7 +303,7 @@ async fn lay_all(
     deadline: Duration,
 ) -> Result<Timestamp, Failed> {
     writes.sort_by(|a, b| a.0.cmp(&b.0));
-    // Each lock names the anchor for itself.
+    // Each lock stores a copy of the anchor key, so a long anchor requires smaller batches.
     let most = (STEP_BYTES / header.meta.anchor.as_bytes().len().max(1)).min(GROUP_MAX);
     let mut groups: Vec<Vec<(Key, Option<Bytes>)>> = Vec::new();
     let mut owner: Option<std::sync::Arc<RangeDescriptor>> = None;
@@ -316,7 +320,7 @@ async fn lay_all(
     locked.into_iter().try_fold(Timestamp::ZERO, |highest, locked| Ok(highest.max(locked?)))
 }
 
-/// Lays the intents of what was one range when it was looked up.
+/// Writes a group of intents that lay in one range at lookup time. Uses several requests if the range has split since.
 async fn lay(
     router: &Router,
     header: &TxnHeader,

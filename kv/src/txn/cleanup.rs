@@ -1,5 +1,7 @@
-//! What goes on behind the caller's back: locks of ended transactions are cleared, records collected, lost answers found out.
-//! All of it may be lost with the node: whoever meets what is left finishes it.
+//! Background cleanup of ended transactions, and queries for a transaction's outcome.
+//!
+//! Cleanup finalises the record, resolves the locks and then collects the record. It is best effort: if the gateway
+//! crashes or gives up, the requests that run into the remaining locks, or the range's leader, finish the work.
 
 use std::time::Duration;
 
@@ -14,15 +16,15 @@ use crate::backoff::Backoff;
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, Router};
 
-/// How long a clean-up goes on trying.
+/// How long a cleanup task keeps retrying.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long one try may take.
+/// Time limit for one attempt.
 const TRY: Duration = Duration::from_secs(10);
-/// Keys that one request resolves.
+/// Maximum number of keys that one request resolves.
 const KEYS_MAX: usize = 256;
 
 impl Router {
-    /// Clears the locks of a committed transaction and collects its record.
+    /// Resolves the locks of a committed transaction and collects its record, in the background.
     pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
         self.behind(async move {
@@ -30,13 +32,14 @@ impl Router {
             if router.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
                 let collect = RecordOp::Collect { meta: meta.clone() };
                 let collected = router.ask_record(collect, until).await;
-                // Else the record stays until somebody looks for old ones.
+                // On failure, the record stays until the leader's scan for old records finds it.
                 drop(collected);
             }
         });
     }
 
-    /// A transaction is committed by what was staged: its record is told so, and its locks go, in the same step if all lie there.
+    /// Makes a parallel commit explicit, in the background: marks the staged record as committed and resolves the
+    /// locks. If all locks are in the record's range, one request does both.
     pub(crate) fn finish_staged(
         &self,
         meta: TxnMeta,
@@ -59,7 +62,7 @@ impl Router {
                 }
             };
             let ended = router.end_record(&meta.anchor, until, end).await;
-            // Else whoever meets the locks, or the record, proves it.
+            // If the record could not be updated, transaction recovery will complete the commit.
             if let Some(outcome) = ended
                 && !local
             {
@@ -68,8 +71,8 @@ impl Router {
         });
     }
 
-    /// Ends a transaction whose caller has gone, or was told that its end is not known, and clears its locks. It may have been
-    /// committed already: then its record says so.
+    /// Aborts a transaction and resolves its locks, in the background. Used after a rollback, a drop or an ambiguous
+    /// commit. If the record shows that the transaction has committed, the locks are resolved as committed instead.
     pub(crate) fn abandon(&self, meta: TxnMeta, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
         self.behind_commits(async move {
@@ -79,7 +82,7 @@ impl Router {
             match ended {
                 Some(outcome @ Outcome::Committed { .. }) => router.clean_up(meta, outcome, ignored, locks),
                 Some(Outcome::Aborted) => {
-                    // What is left is cleared by whoever meets it. Only many locks, which go at a pace, may take their time.
+                    // Other requests resolve any leftovers. Only rate-limited large transactions get the full time.
                     let until = if locks.len() > KEYS_MAX { until } else { router.shared.clock.mono() + TRY };
                     drop(router.resolve_keys(&meta, Outcome::Aborted, &ignored, &locks, until).await);
                 }
@@ -88,7 +91,8 @@ impl Router {
         });
     }
 
-    /// Ends a record, and tries again whatever it meets: as long as the record says nothing, all who meet the transaction wait.
+    /// Ends a transaction record, retrying after any error until `until`, because conflicting requests wait as long as
+    /// the record is undecided. Returns `None` if the time runs out.
     async fn end_record(
         &self,
         anchor: &Key,
@@ -108,12 +112,14 @@ impl Router {
         None
     }
 
-    /// What became of a transaction. One that has not ended is aborted, so that the answer is final. `None`: it ended so long
-    /// ago that nobody knows any more. That it was committed is told once all clocks have passed that, at most twice the largest
-    /// offset later.
+    /// Returns the final outcome of a transaction, and aborts it if it is still pending. Returns `None` if it ended so
+    /// long ago that its record has been removed.
+    ///
+    /// A commit is reported only after all clocks have passed its timestamp, which takes at most twice the maximum
+    /// clock offset.
     ///
     /// # Errors
-    /// See `KvError`; asking again does no harm.
+    /// See [`KvError`]. The call is idempotent and can be retried.
     pub async fn outcome(&self, handle: &TxnHandle, deadline: Duration) -> Result<Option<Outcome>, KvError> {
         let query = RecordOp::Query(QueryTxn { meta: described(handle), abort_if_open: true, waits_for: None });
         loop {
@@ -123,7 +129,7 @@ impl Router {
             match status {
                 None => return Ok(None),
                 Some(TxnState::Ended { outcome, .. }) => {
-                    // It may have been a strict one, whose own gateway would have waited before it told anybody.
+                    // The transaction may have been strict, so perform the commit wait that its gateway would have.
                     if let Outcome::Committed { at } = outcome
                         && !self.await_clocks(at, true, deadline).await
                     {
@@ -133,14 +139,14 @@ impl Router {
                     }
                     return Ok(Some(outcome));
                 }
-                // The record goes by what is found; then it is asked again.
+                // Recovery decides the staged record. The next iteration reads the result.
                 Some(TxnState::Staging(staged)) => drop(self.recover(&described(handle), &staged, deadline).await?),
                 Some(TxnState::Open { .. }) => {}
             }
         }
     }
 
-    /// What the record of an intention says. Decides nothing.
+    /// Reads the state of a transaction's record without changing it.
     pub(crate) async fn peek_outcome(
         &self,
         handle: &TxnHandle,
@@ -153,7 +159,7 @@ impl Router {
         }
     }
 
-    /// Asks a record.
+    /// Sends an operation to the range that holds the transaction record.
     pub(crate) async fn ask_record(&self, op: RecordOp, deadline: Duration) -> Result<Reply, Failed> {
         let place = Place::Of(op.meta().anchor.clone());
         let cut = |_: &RangeDescriptor| Cut::Ask(Command::Record(Box::new(op.clone())));
@@ -161,7 +167,7 @@ impl Router {
         Ok(reply.reply)
     }
 
-    /// Clears a transaction's locks on keys, range by range.
+    /// Resolves a transaction's locks on the given keys, range by range.
     pub(crate) async fn resolve_keys(
         &self,
         meta: &TxnMeta,
@@ -187,7 +193,7 @@ impl Router {
             };
             let (reply, _) = self.send(&Place::Of((*first).clone()), deadline, cut).await?;
             if let Reply::Resolved { resume: Some(next) } = reply.reply {
-                // Their values are large.
+                // The range stopped early because the values are large.
                 done = rest.partition_point(|key| **key < next).clamp(1, done);
             }
             rest = &rest[done..];
@@ -198,7 +204,7 @@ impl Router {
         Ok(())
     }
 
-    /// Clears a transaction's locks in a span, range by range and piece by piece.
+    /// Resolves all of a transaction's locks in a span, range by range and in bounded pieces.
     pub(crate) async fn resolve_span(
         &self,
         meta: &TxnMeta,
@@ -229,7 +235,7 @@ impl Router {
     }
 }
 
-/// A transaction as far as its handle knows it.
+/// Builds transaction metadata from a handle, with defaults for the fields that the handle lacks.
 fn described(handle: &TxnHandle) -> TxnMeta {
     TxnMeta {
         id: handle.id,

@@ -1,4 +1,14 @@
-//! The end of a transaction.
+//! Commit and rollback (docs/design/transactions.md, "Ways to commit").
+//!
+//! A SERIALIZABLE transaction first refreshes its reads to the commit timestamp. The commit then takes one of four
+//! paths:
+//! - Read-only: the transaction has no record, so nothing is written.
+//! - Local: all locks are in the record's range, and one request commits and resolves them.
+//! - Parallel: the record is staged while the pipelined writes are verified.
+//! - Explicit: the record is committed after all writes are known to be applied.
+//!
+//! Once a commit may have been sent, a failure is reported only after the record confirms the abort. If the record
+//! cannot be reached, the result is `CommitUnknown`.
 
 use std::time::Duration;
 
@@ -12,24 +22,24 @@ use super::{Phase, STEP_BYTES, Txn, TxnHandle, meters};
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, RetryReason, Router};
 
-/// How often a commit is moved up.
+/// Maximum number of commit attempts. Each push by a reader requires another attempt at a higher timestamp.
 const PUSHED_MAX: u32 = 10;
-/// Locks that are resolved in the step that commits, if all lie in the record's range.
+/// Maximum number of locks that a local commit resolves.
 const LOCAL_MAX: usize = 256;
 
-/// How long a record is asked who aborted its transaction: the error does not wait longer for its explanation.
+/// Time limit for asking the record why the transaction was aborted. After it, the error is returned without details.
 const ASKS_FOR: Duration = Duration::from_millis(500);
 
-/// The answer to a commit.
+/// The result of a successful commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed {
-    /// When: all its writes have this timestamp. For a transaction that only read, what it read.
+    /// The commit timestamp, which all writes share. For a read-only transaction, this is the read timestamp.
     pub at: Timestamp,
 }
 
 impl Router {
-    /// Waits until this node's clock has reached a commit, or until `all` clocks of the cluster have passed it. Says whether that came
-    /// before the deadline.
+    /// Performs the commit wait: waits until this node's HLC has reached `at` or, if `all` is set, until every clock in
+    /// the cluster has. Returns `false` if the deadline passes first.
     pub(super) async fn await_clocks(&self, at: Timestamp, all: bool, deadline: Duration) -> bool {
         let clock = &self.shared.clock;
         let mut since = None;
@@ -37,7 +47,7 @@ impl Router {
             let (reading, target) = if all {
                 (clock.physical(), at.plus(clock.max_offset()))
             } else {
-                // A clock that may not be read now may be read again soon; what is committed stays so.
+                // Keep waiting if the clock is unavailable: it may recover soon, and the commit cannot be undone.
                 (clock.now().unwrap_or_default(), at)
             };
             if reading >= target {
@@ -57,10 +67,10 @@ impl Router {
 }
 
 impl Txn {
-    /// Commits. An error other than `CommitUnknown` means that nothing of it remains.
+    /// Commits the transaction.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// After `CommitUnknown`, the transaction may have committed. After any other [`KvError`], it has no effects.
     pub async fn commit(mut self, deadline: Duration) -> Result<Committed, KvError> {
         match self.commit_now(deadline).await {
             Err(error) => {
@@ -92,13 +102,13 @@ impl Txn {
         Ok(Committed { at })
     }
 
-    /// Rolls back. What it had locked is free soon after.
+    /// Rolls the transaction back. Its locks are released in the background.
     pub async fn rollback(mut self) {
         self.phase = Phase::Ended;
         self.give_up("rollback");
     }
 
-    /// Nobody is told of a timestamp that his clock has not reached; strictly, that not all clocks have passed.
+    /// Delays the acknowledgement until this node's clock has reached `at`, or all clocks for a strict transaction.
     pub(super) async fn await_clock(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
         if self.router.await_clocks(at, self.options.strict, deadline).await {
             return Ok(());
@@ -133,7 +143,7 @@ impl Txn {
             self.commit_sent = true;
             match self.end(meta, EndKind::Commit(at), deadline).await {
                 Err(Failed::Kv(KvError::CrossesRanges { .. })) => {
-                    // It was cut meanwhile.
+                    // The range has split since the check, so the in-flight writes must be verified separately.
                     self.prove_in(&KeySpan::ALL, deadline).await?;
                 }
                 Ok(Outcome::Committed { at }) => {
@@ -157,7 +167,8 @@ impl Txn {
         Err(KvError::RetryTxn { reason: RetryReason::Pushed, why, key: None, other: None })
     }
 
-    /// Ends the record. Clears the locks with it or behind it.
+    /// Commits or aborts the record. A commit resolves the locks in the same request if it is local, and in the
+    /// background otherwise.
     pub(super) async fn end(&mut self, meta: &TxnMeta, kind: EndKind, deadline: Duration) -> Result<Outcome, Failed> {
         let locks: Vec<_> = self.beating.locks().iter().cloned().collect();
         let lock_spans = spans(&self.beating.locks());
@@ -190,13 +201,13 @@ impl Txn {
         Ok(outcome)
     }
 
-    /// Whether it is small enough for its locks to be resolved in the step that commits.
+    /// Returns whether local commits are enabled and the transaction is small enough for one.
     pub(super) fn may_be_local(&self) -> bool {
         let few = self.beating.locks().len() <= LOCAL_MAX && self.bytes <= STEP_BYTES;
         few && self.router.shared.config.txn.local
     }
 
-    /// Whether all its locks can be resolved with the record, and what is under way be proven there.
+    /// Returns whether a local commit is possible, which also verifies the in-flight writes in the same request.
     async fn is_in_one_range(&self, deadline: Duration) -> Result<bool, KvError> {
         let few = self.may_be_local();
         let hull = {
@@ -210,28 +221,29 @@ impl Txn {
         }
     }
 
-    /// A commit was sent and no answer came: somebody finds out behind the caller's back.
+    /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
     pub(super) fn settle(&self, meta: &TxnMeta, why: String) -> KvError {
         meters::count_abort(None, "unknown");
         self.abandon();
         KvError::CommitUnknown { handle: Box::new(TxnHandle::from(meta)), why }
     }
 
-    /// It cannot be committed because of this, unless it goes back to a savepoint.
+    /// Records `error` as the cause of the abort, for metrics. A rollback to a savepoint clears it.
     pub(super) fn fails_by(&mut self, error: &KvError) {
-        // An error that follows from an earlier one tells nothing.
+        // `TxnFailed` only follows from an earlier error, which is the real cause.
         if *error != KvError::TxnFailed {
             self.cause = Some(error.into());
         }
     }
 
-    /// If others have aborted it: gives its locks up at once, since its client may take its time, and asks the record who it was.
+    /// Adds the cause from the record to a `TxnAborted` error, and passes other errors through. Also releases the
+    /// aborted transaction's locks immediately, because the client may be slow to roll back.
     pub(super) async fn explain(&self, error: KvError) -> KvError {
         let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
         self.beating.tell_aborted();
         self.abandon();
         if meta.is_one_shot() {
-            // It is begun again, and nobody is told.
+            // A one-shot is retried automatically, so the details are not needed.
             return error;
         }
         let deadline = self.router.shared.clock.mono() + ASKS_FOR;
@@ -253,7 +265,7 @@ impl Txn {
         }
     }
 
-    /// Gives the transaction up, behind the caller's back; `otherwise` names the reason if there was no error.
+    /// Counts the abort and rolls back in the background. `default_reason` is the metric label if there was no error.
     pub(super) fn give_up(&self, otherwise: &'static str) {
         if self.clock.is_some() {
             meters::count_abort(self.cause, otherwise);

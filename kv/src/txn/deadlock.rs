@@ -1,10 +1,11 @@
-//! Deadlocks: transactions that wait for each other in a circle.
+//! Distributed deadlock detection.
 //!
-//! Who has to wait says so at its own record before it asks the record of whoever is in its way (push.rs). From there the way is
-//! followed: what does that one wait for, and those? If it leads back, this is a circle. Of several who close one at the same time
-//! the last to say so finds all of it, so that one push is enough. All who find a circle name the same victim.
+//! A waiting transaction registers its wait at its own record before it pushes the lock holder (see `push`). It then
+//! follows the wait-for edges from record to record. A path that leads back to it is a deadlock. Each transaction
+//! registers before it searches, so the last one to close a cycle sees all of it, and one push is enough. All members
+//! of a cycle choose the same victim.
 //!
-//! What records know of waits is a hint: one that is lost costs time, a stale one a restart.
+//! The registered waits are only hints. A lost edge delays detection, and a stale edge causes an unnecessary restart.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -14,15 +15,15 @@ use flotilla_types::{QueryTxn, RecordOp, Reply, TxnId, TxnMeta, WaitsFor};
 
 use crate::Router;
 
-/// Transactions that one search looks at. A circle that is longer stands until one of its members gives up.
+/// Maximum number of transactions that one search visits. A longer cycle lasts until one of its members gives up.
 const LOOKED_AT_MAX: usize = 256;
 
-/// One search.
+/// One breadth-first search of the wait-for graph.
 struct Search {
     from: TxnId,
-    /// How each one was reached: who waits for it.
+    /// For each transaction reached, the waiter and the edge that led to it.
     reached: BTreeMap<TxnId, (TxnId, WaitsFor)>,
-    /// Those who were reached and not asked.
+    /// The transactions reached whose records have not been queried yet.
     ahead: VecDeque<TxnMeta>,
 }
 
@@ -31,7 +32,7 @@ impl Search {
         Self { from, reached: BTreeMap::new(), ahead: VecDeque::new() }
     }
 
-    /// What a transaction waits for. If that closes a circle: whom to abort, and on which key it stands in a member's way.
+    /// Adds the outgoing edges of `waiter`. If one closes a cycle, returns the cycle's edge that points to the victim.
     fn waits(&mut self, who: TxnId, on: Vec<WaitsFor>) -> Option<WaitsFor> {
         for wait in on {
             let next = wait.holder.id;
@@ -46,7 +47,7 @@ impl Search {
         None
     }
 
-    /// The lowest priority, then the youngest, then the largest id.
+    /// Chooses the cycle's victim: the lowest priority, then the youngest, then the largest id.
     fn victim(&self, mut who: TxnId, last: WaitsFor) -> WaitsFor {
         let weight = |wait: &WaitsFor| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id);
         let mut weakest = last;
@@ -61,18 +62,20 @@ impl Search {
 }
 
 impl Router {
-    /// Says at a transaction's record what it waits for. Returns whether it has ended.
+    /// Registers a wait at the waiter's own record. Returns whether the waiter has already ended.
     pub(super) async fn tell_wait(&self, waiter: &TxnMeta, wait: WaitsFor, deadline: Duration) -> bool {
         let query = QueryTxn { meta: waiter.clone(), abort_if_open: false, waits_for: Some(wait) };
-        // Without an answer a circle is found later.
+        // If this fails, a later push detects the deadlock.
         let Ok(Reply::Queried { status, .. }) = self.ask_record(RecordOp::Query(query), deadline).await else {
             return false;
         };
-        // One that has written nothing yet has no record, and may wait for longer than one could be made for it.
+        // A missing status does not mean aborted: a transaction that has written nothing has no record, and may wait
+        // past the time limit for creating one.
         status.is_some_and(|status| status.has_ended())
     }
 
-    /// A transaction waits for another one, which waits for `on`. If that leads back to it: whom to abort.
+    /// Searches for a cycle through `waiter`, given its edge `wait` and the holder's outgoing edges `on`. Returns the
+    /// edge that points to the victim.
     pub(super) async fn find_victim(
         &self,
         waiter: &TxnMeta,
@@ -82,7 +85,7 @@ impl Router {
     ) -> Option<WaitsFor> {
         let (mut search, holder) = (Search::new(waiter.id), wait.holder.id);
         search.waits(waiter.id, vec![wait]);
-        // Its record was asked already.
+        // The push has already queried the holder's record.
         search.ahead.clear();
         let mut found = search.waits(holder, on);
         while found.is_none()
@@ -116,7 +119,7 @@ mod tests {
         WaitsFor { holder, key, kind: PushKind::End }
     }
 
-    /// Follows the waits, given by holder and birth, from the first transaction.
+    /// Searches from transaction `from`. Each edge is given as the holder's id and start time.
     fn search(from: u8, waits: &[(u8, &[(u8, u64)])]) -> Option<u8> {
         let on = |who: TxnId| {
             let mine = waits.iter().find(|(waiter, _)| TxnId([*waiter; 16]) == who);
@@ -133,7 +136,8 @@ mod tests {
 
     #[test]
     fn all_members_of_a_circle_name_the_same_victim_and_bystanders_are_spared() {
-        // 1 → 2 → 3 → 4 → 5 → 1, where 4 is the youngest; 6, younger, only waits for 3, and 5 also waits for 7, who waits for nobody.
+        // The cycle is 1 → 2 → 3 → 4 → 5 → 1, and 4 is its youngest member. Outside the cycle, 6 waits for 3, and 5
+        // also waits for the even younger 7.
         let waits: [(u8, &[(u8, u64)]); 6] = [
             (1, &[(2, 10)]),
             (2, &[(3, 40)]),

@@ -1,5 +1,5 @@
-//! Heartbeats: from its first lock on, a transaction's record is told every second that its coordinator lives. The answer may
-//! be that others have aborted it.
+//! Transaction heartbeats. From its first lock on, a transaction heartbeats its record once a second to show that its
+//! coordinator is alive. The response also reveals whether the transaction has been aborted.
 
 use std::collections::BTreeSet;
 use std::future::poll_fn;
@@ -17,26 +17,26 @@ use futures::task::AtomicWaker;
 use super::TxnHandle;
 use crate::Router;
 
-/// Between two heartbeats. A transaction that was not heard of for five of them counts as abandoned.
+/// The heartbeat interval. A transaction that misses five heartbeats is considered abandoned.
 const EVERY: Duration = Duration::from_secs(1);
-/// How long the end of a transaction that is too old may take; whoever meets it then finds that it has no heartbeats.
+/// Time limit for rolling back a transaction that exceeded the maximum age. If that fails, its heartbeats expire.
 const ROLLBACK_TIME: Duration = Duration::from_secs(10);
-/// Spans that a record keeps of a transaction's locks.
+/// Maximum number of lock spans stored in a transaction record.
 const SPANS_MAX: usize = 64;
 
-/// What a transaction and its heartbeats share.
+/// The state that a transaction shares with its heartbeat task and the registry.
 #[derive(Debug, Default)]
 pub(super) struct Beating {
-    /// No more of them: the transaction has ended, or is about to.
+    /// Set when the transaction has ended or is about to, which stops the heartbeats.
     stopped: AtomicBool,
-    /// Woken when it has.
+    /// Wakes the heartbeat task when `stopped` is set.
     stops: AtomicWaker,
-    /// The record says that it is aborted.
+    /// Set when the transaction is known to be aborted.
     aborted: AtomicBool,
-    /// Woken when it does.
+    /// Wakes the running operation when `aborted` is set.
     told: AtomicWaker,
     locks: Mutex<BTreeSet<Key>>,
-    /// Where its record lies, once that is fixed.
+    /// The key of the transaction record, once it is fixed.
     anchor: OnceLock<Key>,
 }
 
@@ -45,8 +45,8 @@ impl Beating {
         self.aborted.load(Ordering::Acquire)
     }
 
-    /// Does it, unless the record says before its end that the transaction is aborted: then nothing is worth waiting for. One may
-    /// wait at a time.
+    /// Runs `work`, but returns `None` as soon as the transaction is known to be aborted. At most one call may be
+    /// pending at a time, because there is only one waker.
     pub(super) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let aborts = poll_fn(|context| {
             self.told.register(context.waker());
@@ -58,7 +58,7 @@ impl Beating {
         }
     }
 
-    /// No more heartbeats. Returns whether that was so before.
+    /// Stops the heartbeats. Returns whether they were already stopped.
     pub(super) fn stop(&self) -> bool {
         let before = self.stopped.swap(true, Ordering::AcqRel);
         self.stops.wake();
@@ -73,12 +73,12 @@ impl Beating {
         .await;
     }
 
-    /// The keys that the transaction has locked.
+    /// Returns the keys that the transaction has, or may have, locked.
     pub(super) fn locks(&self) -> MutexGuard<'_, BTreeSet<Key>> {
         self.locks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Where its record lies.
+    /// Returns the key of the transaction record, once it is fixed.
     pub(super) fn anchor(&self) -> Option<Key> {
         self.anchor.get().cloned()
     }
@@ -100,7 +100,7 @@ impl Beating {
             }
             let deadline = router.shared.clock.mono() + EVERY * 2;
             let beat = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: spans(&self.locks()) };
-            // One that is lost is followed by the next.
+            // Ignore errors: the next heartbeat follows soon.
             if let Ok(Reply::Ended(outcome)) = router.ask_record(beat, deadline).await {
                 if outcome == Outcome::Aborted {
                     self.tell_aborted();
@@ -110,25 +110,26 @@ impl Beating {
         }
     }
 
-    /// Others have aborted it.
+    /// Marks the transaction as aborted and interrupts its running operation.
     pub(super) fn tell_aborted(&self) {
         self.aborted.store(true, Ordering::Release);
         self.told.wake();
     }
 
-    /// It is too old, and its client may say nothing for long. If its commit is under way, the record decides.
+    /// Rolls back a transaction that exceeded the maximum age, without waiting for its possibly idle client. If a
+    /// commit is in flight, the record decides which of the two wins.
     async fn roll_back(&self, router: &Router, meta: &TxnMeta) {
         let until = router.shared.clock.mono() + ROLLBACK_TIME;
         if let Ok(Some(Outcome::Aborted)) = router.outcome(&TxnHandle::from(meta), until).await {
             self.tell_aborted();
             let locks: Vec<Key> = self.locks().iter().cloned().collect();
-            // What is left is cleared by whoever meets it.
+            // Any remaining locks are resolved by the requests that run into them.
             drop(router.resolve_keys(meta, Outcome::Aborted, &[], &locks, until).await);
         }
     }
 }
 
-/// Where locks lie, in few spans: one for each key if there are few, else for runs of them.
+/// Covers the locked keys with at most `SPANS_MAX` spans: one per key if possible, otherwise one per run of keys.
 pub(super) fn spans(locks: &BTreeSet<Key>) -> Vec<KeySpan> {
     let run = locks.len().div_ceil(SPANS_MAX).max(1);
     let keys: Vec<&Key> = locks.iter().collect();

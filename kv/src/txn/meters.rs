@@ -1,4 +1,4 @@
-//! What is counted of transactions at their gateway. Each ends once and is counted once: under its commit's path, or here.
+//! Transaction metrics at the gateway. Each transaction is counted once, as either a commit or an abort.
 
 use std::time::Duration;
 
@@ -6,12 +6,12 @@ use metrics::{counter, histogram};
 
 use crate::KvError;
 
-/// Why a transaction ends without a commit, as far as it was told by an error.
+/// The error that kept a transaction from committing, with its `reason` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Cause {
-    /// It has to be begun again.
+    /// The transaction should be restarted.
     Restart(&'static str),
-    /// It does not help to begin it again at once.
+    /// An immediate restart would not help.
     Other(&'static str),
 }
 
@@ -32,7 +32,7 @@ impl From<&KvError> for Cause {
     }
 }
 
-/// A transaction ended without a commit: because of an error, or for a reason of its client's.
+/// Counts a transaction that ended without a commit. `default_reason` is the label to use if no error caused that.
 pub(super) fn count_abort(cause: Option<Cause>, otherwise: &'static str) {
     let why = match cause {
         Some(Cause::Restart(why)) => {
@@ -45,7 +45,7 @@ pub(super) fn count_abort(cause: Option<Cause>, otherwise: &'static str) {
     counter!("flotilla_txn_aborts_total", "why" => why).increment(1);
 }
 
-/// What was read was looked at again at a later timestamp.
+/// Counts a read refresh.
 pub(super) fn count_refresh(passed: bool) {
     if passed {
         counter!("flotilla_txn_refreshes_total", "outcome" => "ok").increment(1);
@@ -54,7 +54,7 @@ pub(super) fn count_refresh(passed: bool) {
     }
 }
 
-/// A commit was held back until a clock had reached it.
+/// Records the duration of a commit wait.
 pub(super) fn waited_for_clock(time: Duration) {
     histogram!("flotilla_txn_commit_wait_seconds").record(time);
 }

@@ -1,21 +1,20 @@
-//! Transactions at their gateway (docs/design/transactions.md, "Ways to commit").
+//! The transaction coordinator, which runs at the gateway (docs/design/transactions.md).
 //!
-//! ```text
-//!   Txn ── get, put, scan, … ──► operate ──► range by range            (operate.rs)
-//!    │        met something newer ──► refresh: is what was read still true up there?   (refresh.rs)
-//!    │ commit ──► refresh ──► EndTxn ──► the record's word             (commit.rs)
-//!    │                                     └──► locks resolved, record collected, behind the caller's back (cleanup.rs)
-//!    ├ writes that look at nothing are answered early, and proven later (pipeline.rs)
-//!    └ heartbeats from the first lock on                               (heartbeat.rs)
+//! | module | responsibility |
+//! |---|---|
+//! | `operations` | sends the reads and writes of a [`Txn`], range by range |
+//! | `refresh` | moves the read timestamp forward if nothing that was read has changed |
+//! | `pipeline` | tracks pipelined writes and verifies them later |
+//! | `heartbeat` | heartbeats the transaction record from the first lock on |
+//! | `commit` | commits or rolls back |
+//! | `cleanup`, `limiter` | resolve locks and collect the record in the background |
+//! | `one_shot`, `parallel` | run and retry transactions that are submitted as a whole |
+//! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
+//! | `registry`, `metrics` | expose open transactions, lock waits and counters |
 //!
-//!   one-shots: made and redone here until they pass, all at once       (one_shot.rs, at_once.rs)
-//!   pushes, for requests that wait in a range; recovery of what was staged     (push.rs)
-//!   transactions that wait for each other in a circle                          (deadlock.rs)
-//!   what is open and who waits, for people; what is counted                    (registry.rs, meters.rs)
-//! ```
-//! Nothing is written when a transaction begins; one that only reads never has a record. The coordinator dies with whoever
-//! holds the `Txn`: dropped without a commit it is rolled back, and if the whole node dies, whoever meets its locks finds that
-//! nobody sends heartbeats any more.
+//! Beginning a transaction writes nothing, and a transaction that locks nothing needs no record. The coordinator lives
+//! only as long as its [`Txn`]: dropping that without a commit rolls the transaction back. If the node dies, the
+//! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
 mod at_once;
 mod cleanup;
@@ -45,53 +44,56 @@ pub use commit::Committed;
 pub use one_shot::TxnResult;
 pub use registry::{LockWait, OpenTxn};
 
-/// How a transaction wants to be treated.
+/// Options for one transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TxnOptions {
-    /// What it may see of others.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// Who gives way.
+    /// The priority in conflicts and deadlocks.
     pub priority: Priority,
-    /// Whoever is told of the commit afterwards, by whatever way, will see it: waits out the bound on clock offsets.
+    /// Whether to wait out the maximum clock offset before acknowledging the commit. Every transaction that starts
+    /// afterwards, on any node, is then ordered after this one.
     pub strict: bool,
-    /// A reading that some earlier operation returned: the transaction sees what that one saw.
+    /// A timestamp returned by an earlier operation. The transaction sees everything that the operation saw.
     pub token: Option<Timestamp>,
-    /// Reads the past, and locks nothing.
+    /// Makes this a read-only historical transaction.
     pub past: Option<Past>,
-    /// What it locks to read it stays locked when a range changes its leader. SERIALIZABLE transactions need that only to be spared a
-    /// restart, and pay a round of consensus for each such lock; the weaker levels rely on their locks, and always do.
+    /// Whether the locks of locking reads are replicated, so that they survive a leader change, at the cost of one
+    /// consensus round each. SERIALIZABLE transactions need this only to avoid a restart. The weaker isolation levels
+    /// depend on their locks and always replicate them.
     pub durable_locks: bool,
 }
 
-/// Which past a transaction reads. All of it is read at one timestamp, at the nearest replicas that have everything up to there.
+/// The timestamp of a historical transaction. All reads use that one timestamp and go to the nearest replica that has
+/// closed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Past {
-    /// This one.
+    /// Read at exactly this timestamp.
     At(Timestamp),
-    /// Not longer ago than this, and not before the causality token; the latest that the replica which is nearest to the first
-    /// read has to offer.
+    /// Bounded staleness: read at a timestamp no older than this duration and not below the causality token. The
+    /// replica that serves the first read chooses a recent timestamp that it can serve.
     Within(Duration),
 }
 
-/// How transactions are carried out at this node: bounds on each, and switches of what makes them faster, which tests turn.
+/// Per-node transaction limits, and switches that let tests disable individual optimisations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TxnConfig {
-    /// Keys that one may lock.
+    /// Maximum number of keys that a transaction may lock.
     pub locks_max: usize,
-    /// Bytes of keys and values that one may write.
+    /// Maximum bytes of keys and values that a transaction may write.
     pub bytes_max: usize,
-    /// How old one may become: what it reads must still be there, and its locks hold up others and the GC threshold.
+    /// Maximum age of a transaction. Its snapshot must stay above the GC threshold, and its locks block others and GC.
     pub age_max: Duration,
-    /// Locks of large transactions that this gateway clears in a second, behind everybody's back. The first few hundred of each
-    /// go at once.
+    /// Locks per second that this gateway resolves in the background for large transactions. The first few hundred
+    /// locks of each transaction are exempt.
     pub resolved_per_second: u32,
-    /// What is known as a whole and lies in one range is one write there.
+    /// Whether a one-shot transaction within one range runs as a single write (one-phase commit).
     pub one_phase: bool,
-    /// What is known as a whole writes its record beside its writes.
+    /// Whether the transaction record may be staged concurrently with the writes (parallel commit).
     pub parallel_commit: bool,
-    /// A write that looks at nothing is answered before it is applied, and proven later.
+    /// Whether blind writes are acknowledged before they are applied and verified later (write pipelining).
     pub pipelining: bool,
-    /// Locks that all lie in the record's range are resolved in the step that commits.
+    /// Whether locks that all lie in the record's range are resolved by the commit request itself (local commit).
     pub local: bool,
 }
 
@@ -101,7 +103,7 @@ impl Default for TxnConfig {
             locks_max: 262_144,
             bytes_max: 64 << 20,
             age_max: Duration::from_secs(3600),
-            // Half a core of a store at 25 microseconds each.
+            // About half a CPU core on a store, at 25 microseconds per lock.
             resolved_per_second: 20_000,
             one_phase: true,
             parallel_commit: true,
@@ -111,24 +113,24 @@ impl Default for TxnConfig {
     }
 }
 
-/// Bytes that one step may bring to a range: it has to reach the followers in one message.
+/// Maximum bytes that one request may write to a range. The Raft entry must fit in one message.
 const STEP_BYTES: usize = 8 << 20;
 
-/// Counts a commit, by the way it took.
+/// Counts a commit, labelled with its commit path.
 fn count_commit(path: &'static str) {
     metrics::counter!("flotilla_txn_commits_total", "path" => path).increment(1);
 }
 
-/// What one asks with what became of a commit whose answer was lost.
+/// Identifies a transaction's record, so that [`Router::outcome`] can resolve an ambiguous commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnHandle {
-    /// Which transaction.
+    /// The transaction id.
     pub id: TxnId,
-    /// Where its record lies.
+    /// The key at which the transaction record is stored.
     pub anchor: Key,
-    /// When the anchor was chosen.
+    /// The time at which the anchor was chosen.
     pub anchored: Timestamp,
-    /// The intention that it does.
+    /// The id of the logical request that the transaction executes.
     pub commit_id: RequestId,
 }
 
@@ -138,58 +140,60 @@ impl From<&TxnMeta> for TxnHandle {
     }
 }
 
-/// A moment within a transaction that one may go back to.
+/// A point within a transaction that it can roll back to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Savepoint {
-    /// The newest write before it.
+    /// The sequence number of the last operation before the savepoint.
     seq: Seq,
-    /// How many savepoints are older: several may follow the same write.
+    /// The number of older savepoints. It distinguishes savepoints with the same sequence number.
     depth: usize,
 }
 
-/// Where a transaction is in its life.
+/// The lifecycle state of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
     Active,
-    /// A step failed: nothing but a rollback is left.
+    /// An operation failed, so only a rollback, complete or to a savepoint, is allowed.
     Failed,
     Ended,
 }
 
-/// One transaction. It is rolled back when it is dropped without a commit.
+/// An interactive transaction. Dropping it without a commit rolls it back.
 pub struct Txn {
     router: Router,
     options: TxnOptions,
     id: TxnId,
     commit_id: RequestId,
     phase: Phase,
-    /// Why it cannot be committed, to be counted at its end.
+    /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
     cause: Option<Cause>,
-    /// Set at the first operation; from then on it is listed.
+    /// Set by the first operation, which also adds the transaction to the registry.
     clock: Option<Stamps>,
-    /// Set with the first lock.
+    /// Set when the first lock is acquired.
     meta: Option<TxnMeta>,
     seq: Seq,
     savepoints: Vec<Seq>,
     ignored: Vec<SeqRange>,
     reads: Reads,
-    /// Where its last scan goes on, unless that is over.
+    /// The resume key of the last scan, if that scan is incomplete.
     unfinished: Option<Key>,
     bytes: usize,
-    /// Where the record will lie, if that is known before the first lock is: from the first request on that may lock.
+    /// The anchor key, if it was chosen before `meta` was set. The first request that may lock fixes it at the latest.
     anchor: Option<Key>,
     beating: Arc<Beating>,
-    /// Writes that were answered before they were applied, and not proven since.
+    /// Pipelined writes that have not been verified yet.
     in_flight: BTreeMap<Key, Seq>,
-    /// The step under way, and its first key: it may have locked something.
+    /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
     sending: Option<(TxnMeta, Key)>,
-    /// Its record may be staged.
+    /// Whether the transaction record may be staged.
     staged: bool,
-    /// Its commit was sent. A copy of it may pass although the answer was a refusal: only the record knows what became of it.
+    /// Whether a commit request was sent. A duplicate of it can succeed even after a rejection, so from then on only
+    /// the record knows the outcome.
     commit_sent: bool,
-    /// The answer to a write was lost. If its key was written before, the lock may lie higher than is known here.
+    /// Whether the response to a write was lost. If the key was written before, its lock may now have a higher
+    /// timestamp than the coordinator knows.
     doubted: bool,
-    /// Of a conditional one: whether its comparisons held.
+    /// For a conditional transaction, whether its comparisons succeeded.
     held: Option<bool>,
 }
 
@@ -197,25 +201,25 @@ pub struct Txn {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Stamps {
     born: Timestamp,
-    /// What it reads.
+    /// The read timestamp.
     read: Timestamp,
-    /// It commits at or above.
+    /// The lowest timestamp at which the transaction can commit.
     write: Timestamp,
-    /// What was acknowledged before it began lies at or below.
+    /// The uncertainty limit. All writes acknowledged before the transaction began are at or below it.
     limit: Timestamp,
 }
 
-/// What was read, to be looked at again if the commit comes out higher.
+/// The spans that the transaction has read. They must be refreshed if it commits above its read timestamp.
 #[derive(Debug, Default)]
 struct Reads {
     spans: Vec<KeySpan>,
     bytes: usize,
 }
 
-/// Bytes of spans that are kept apart; beyond, all become one.
+/// Size of the read spans, in bytes, above which they are condensed.
 const READS_BYTES: usize = 256 << 10;
 
-/// What a write is likely to have read first lies so far back at most.
+/// Number of most recent read spans that a write checks for its key. A read-modify-write usually read it recently.
 const LOOKS_BACK: usize = 64;
 
 impl Reads {
@@ -230,12 +234,12 @@ impl Reads {
         }
     }
 
-    /// Whether a key is among the last spans that were read.
+    /// Returns whether `key` is in one of the most recently read spans.
     fn may_hold(&self, key: &Key) -> bool {
         self.spans.iter().rev().take(LOOKS_BACK).any(|span| span.contains(key))
     }
 
-    /// Joins what overlaps; if that is still too much, everything.
+    /// Merges overlapping spans. If the result is still too large, replaces it with a single covering span.
     fn condense(&mut self) {
         self.spans.sort();
         let mut joined: Vec<KeySpan> = Vec::new();
@@ -259,10 +263,11 @@ impl Reads {
 }
 
 impl Router {
-    /// Begins a transaction. Nothing is sent before its first operation.
+    /// Begins a transaction. Nothing is sent until its first operation.
     ///
     /// # Errors
-    /// The clock may not be read, or the causality token lies so far ahead that nobody can have got it from this cluster.
+    /// Fails if the clock is unavailable, or if the causality token or the historical timestamp is further ahead than
+    /// the maximum clock offset.
     pub fn begin(&self, options: TxnOptions) -> Result<Txn, KvError> {
         let (id, latest) = (self.request_id()?, self.latest()?);
         if let Some(Past::At(timestamp)) = options.past
@@ -274,23 +279,23 @@ impl Router {
         Ok(self.begin_as(id, options, id.into()))
     }
 
-    /// What any node's clock may have reached by now.
+    /// Returns the highest timestamp that any node's clock can have reached by now.
     fn latest(&self) -> Result<Timestamp, KvError> {
         let clock = &self.shared.clock;
         Ok(clock.now()?.plus(clock.max_offset()))
     }
 
-    /// Waits until this node's clock has reached a timestamp that some answer had. What is asked of any node from then on comes
-    /// after that answer.
+    /// Waits until this node's clock has passed a causality token, so that later requests through this gateway are
+    /// ordered after the response that returned the token.
     ///
     /// # Errors
-    /// It is none of this cluster's, or the deadline came first.
+    /// Fails if the token is too far ahead to come from this cluster, the clock is unavailable, or the deadline passes.
     pub async fn reach(&self, token: Timestamp, deadline: Duration) -> Result<(), KvError> {
         not_ahead(token, self.latest()?)?;
         self.wait_for(token, deadline).await
     }
 
-    /// Begins a transaction that does the intention of a client.
+    /// Begins transaction `id` as an attempt to execute the logical request `commit_id`.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
         Txn {
             router: self.clone(),
@@ -320,28 +325,29 @@ impl Router {
 }
 
 impl Txn {
-    /// Which transaction.
+    /// Returns the transaction id.
     #[must_use]
     pub const fn id(&self) -> TxnId {
         self.id
     }
 
-    /// What one asks with what became of it; `None` as long as it has locked nothing.
+    /// Returns the handle for querying the transaction's outcome, or `None` if it has not locked anything yet.
     #[must_use]
     pub fn handle(&self) -> Option<TxnHandle> {
         self.meta.as_ref().map(TxnHandle::from)
     }
 
-    /// What it reads; `None` before its first operation.
+    /// Returns the read timestamp, or `None` before the first operation.
     #[must_use]
     pub fn read_timestamp(&self) -> Option<Timestamp> {
         self.clock.map(|clock| clock.read)
     }
 
-    /// Marks a moment to go back to.
+    /// Creates a savepoint.
     ///
     /// # Errors
-    /// The transaction has failed, and may have written what its client was told it had not: that can only be taken back.
+    /// Fails if an earlier operation failed. That operation may have written after all, so it must be rolled back
+    /// first.
     pub fn savepoint(&mut self) -> Result<Savepoint, KvError> {
         self.check_active()?;
         self.savepoints.push(self.seq);
@@ -352,11 +358,12 @@ impl Txn {
         self.savepoints.get(savepoint.depth) == Some(&savepoint.seq)
     }
 
-    /// Takes back all writes since a savepoint, which stays. Locks stay, too. A failed transaction may go on from there.
+    /// Undoes all writes since `savepoint`. The savepoint and all locks are kept. A failed transaction becomes usable
+    /// again.
     ///
     /// # Errors
-    /// It is no savepoint of this transaction, or was left behind by a rollback to an earlier one. `RetryTxn` if the answer to a
-    /// write was lost.
+    /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
+    /// Returns `RetryTxn` if the response to a write was lost, and `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has(savepoint) || self.phase == Phase::Ended {
             return Err(KvError::Invalid { what: "the transaction has no such savepoint".to_owned() });
@@ -365,12 +372,13 @@ impl Txn {
             return Err(self.aborted());
         }
         if self.doubted {
-            // Committed below such a lock, the earlier write would be taken for a stray copy.
+            // The lost write may have moved its lock up. A commit below that lock would discard it as a stray
+            // duplicate, together with the earlier write to the key.
             let why = "the answer to one of its writes was lost".to_owned();
             return Err(KvError::RetryTxn { reason: RetryReason::AnswerLost, why, key: None, other: None });
         }
         self.savepoints.truncate(savepoint.depth + 1);
-        // What is taken back need not be there.
+        // Writes that are rolled back need no verification.
         self.in_flight.retain(|_, seq| *seq <= savepoint.seq);
         if self.seq > savepoint.seq {
             self.ignore(SeqRange { from: savepoint.seq.next(), to: self.seq });
@@ -379,7 +387,7 @@ impl Txn {
         Ok(())
     }
 
-    /// Takes writes back. What lies within them need not be named any more.
+    /// Marks a range of sequence numbers as rolled back, merging it with the ranges that it covers or touches.
     fn ignore(&mut self, taken: SeqRange) {
         self.ignored.retain(|range| range.from < taken.from);
         match self.ignored.last_mut() {
@@ -388,21 +396,21 @@ impl Txn {
         }
     }
 
-    /// Forgets a savepoint, and those after it; what was written since stays.
+    /// Releases `savepoint` and all later savepoints. The writes made since are kept.
     pub fn release(&mut self, savepoint: Savepoint) {
         if self.has(savepoint) {
             self.savepoints.truncate(savepoint.depth);
         }
     }
 
-    /// The timestamps, taken from the clock at the first operation.
+    /// Returns the transaction's timestamps. The first call reads the clock and registers the transaction.
     fn stamps(&mut self) -> Result<Stamps, KvError> {
         if let Some(stamps) = self.clock {
             return Ok(stamps);
         }
         let (now, limit) = (self.router.shared.clock.now()?, self.router.latest()?);
         let floor = self.options.token.map_or(now, |token| now.max(token.next()));
-        // Nothing of the past is uncertain.
+        // A historical read has no uncertainty interval.
         let past = |at| Stamps { born: at, read: at, write: at, limit: at };
         let stamps = match self.options.past {
             Some(Past::At(at)) => past(at),
@@ -415,8 +423,8 @@ impl Txn {
         Ok(stamps)
     }
 
-    /// Refuses to go on if it has become too old, or would commit after that time. One that reads the past holds up nobody: it
-    /// goes on as long as the past is there.
+    /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`. Historical transactions are
+    /// exempt: they block nothing, and can run until GC reaches their timestamp.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
         let max = self.router.shared.config.txn.age_max;
         let Some(stamps) = self.clock.filter(|_| self.options.past.is_none()) else { return Ok(()) };
@@ -424,13 +432,13 @@ impl Txn {
         if now.max(at) <= stamps.born.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
     }
 
-    /// Its record says that it is aborted: by others, or since it is too old.
+    /// Returns the error for a transaction whose record is aborted: `TxnTooOld` if that applies, else `TxnAborted`.
     fn aborted(&self) -> KvError {
         let why = "another transaction needed its locks, or its heartbeats did not arrive".to_owned();
         self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { why, other: None })
     }
 
-    /// The record will lie here, whatever is locked first.
+    /// Fixes the key of the transaction record, regardless of which key is locked first.
     fn anchor_at(&mut self, key: Key) {
         self.anchor = Some(key);
     }
@@ -440,7 +448,7 @@ impl Txn {
     }
 }
 
-/// A token that nobody can have got from this cluster is refused.
+/// Rejects a causality token that is too far in the future to have come from this cluster.
 fn not_ahead(token: Timestamp, latest: Timestamp) -> Result<(), KvError> {
     if token <= latest {
         return Ok(());
@@ -449,15 +457,15 @@ fn not_ahead(token: Timestamp, latest: Timestamp) -> Result<(), KvError> {
     Err(KvError::Invalid { what })
 }
 
-/// How an operation of a transaction is carried out.
+/// Options for executing one operation of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Call {
     wait: Wait,
-    /// In the monotonic time of the router's clock.
+    /// The deadline, on the router's monotonic clock.
     deadline: Duration,
-    /// Whether it may lock something.
+    /// Whether the operation may acquire locks.
     locks: bool,
-    /// It goes on with what another one began.
+    /// Whether the operation is part of a larger statement, so that READ COMMITTED keeps its snapshot.
     is_piece: bool,
     pipelined: bool,
 }

@@ -1,10 +1,13 @@
-//! Transactions that are known as a whole: atomic batches over several ranges, and conditional transactions. Nothing is told
-//! to the caller before the end, so that they are redone here until they pass.
+//! One-shot transactions, which are submitted as a whole: conditional transactions, atomic batches across ranges and
+//! atomic range deletions. The caller sees no intermediate results, so the gateway retries them until the deadline.
 //!
-//! In one range: one request, evaluated there without locks. In several: all reads at once, then all writes at once, and
-//! with them the record (parallel commit): one round of consensus. What has comparisons writes its record after its writes, since a
-//! repetition might take the other branch, and then only the record tells that it was done. A branch that names a key twice
-//! goes step by step.
+//! Within one range, a one-shot is a single request that is evaluated without locks. Across ranges, it performs all
+//! reads concurrently, then all writes concurrently with staging the record (parallel commit), in one round of
+//! consensus.
+//!
+//! There are two exceptions. A transaction with comparisons writes its record after its writes: a duplicate request
+//! might take the other branch, and only a committed record can tell it that the request is done. A branch that names a
+//! key twice runs its operations in order.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,22 +25,22 @@ use crate::error::not_empty;
 use crate::send::{Cut, Place};
 use crate::{DeleteAnswer, KvError, Router};
 
-/// Tries that write everything at once. A transaction that others are in the way of fares better if it takes its locks in order.
+/// Number of attempts that write concurrently. Under contention, taking the locks one by one works better.
 const AT_ONCE_TRIES: u32 = 2;
 
-/// What a conditional transaction did.
+/// The result of a conditional transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {
-    /// Whether all comparisons held.
+    /// Whether all comparisons succeeded.
     pub held: bool,
-    /// The answers to the steps of the branch that ran: rows that were read, `None` for writes and absent keys, counters as
-    /// they stand then. Empty if an earlier try of the same request had done it.
+    /// One entry per operation of the executed branch: the row for a get, the new value for an increment, and `None`
+    /// for a write or an absent key. Empty if an earlier attempt with the same id had committed.
     pub rows: Vec<Option<Row>>,
-    /// When.
+    /// The commit timestamp.
     pub at: Timestamp,
 }
 
-/// What goes at once of a branch that names no key twice.
+/// The reads and writes of a branch whose keys are distinct, so that they can run concurrently.
 struct Plan {
     reads: Vec<Key>,
     writes: Writes,
@@ -61,10 +64,10 @@ impl Plan {
 }
 
 impl Router {
-    /// Writes in several ranges, all or nothing.
+    /// Applies a batch that spans several ranges atomically, and returns its commit timestamp.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub(crate) async fn batch_over_ranges(
         &self,
         id: RequestId,
@@ -79,11 +82,11 @@ impl Router {
         Ok(self.over_ranges(id, &whole, deadline).await?.at)
     }
 
-    /// If all comparisons hold, does the first branch, else the second: all or nothing, at one timestamp. The same id on
-    /// every retry makes it take effect once.
+    /// Executes a conditional transaction atomically: the `success` branch if all comparisons succeed, and the
+    /// `failure` branch otherwise. It takes effect at most once per `id`.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn transact(
         &self,
         id: RequestId,
@@ -103,7 +106,7 @@ impl Router {
         self.over_ranges(id, whole, deadline).await
     }
 
-    /// Whether a span lies in one range, as far as is known. A span that does not never will.
+    /// Returns whether `span` lies in one range according to the cache. A `false` is final, because ranges never merge.
     pub(crate) async fn is_one_range(&self, span: &KeySpan, deadline: Duration) -> Result<bool, KvError> {
         Ok(self.find(&Place::Of(span.start.clone()), deadline).await?.span.covers(span))
     }
@@ -166,10 +169,10 @@ impl Router {
         Err(KvError::DeadlineExceeded { why: "it was tried too often".to_owned() })
     }
 
-    /// Removes the keys of a span, at most `keys_max` of them (0 for all), all or none.
+    /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`.
     ///
     /// # Errors
-    /// See `KvError`; `TxnTooLarge` if there are more than a transaction may lock.
+    /// Returns `TxnTooLarge` if that exceeds a transaction's lock limit. See [`KvError`] for the rest.
     pub async fn delete_at_once(
         &self,
         id: RequestId,
@@ -183,8 +186,8 @@ impl Router {
             let error = match self.try_to_delete(id, &span, keys_max, deadline).await {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
                 Err(KvError::CommitUnknown { why, .. }) => return Err(KvError::Ambiguous { why }),
-                // What the span holds changes: only the record tells that it was done, and not how much it was. Who has more to remove
-                // finds it from the start on.
+                // The record shows that an earlier attempt committed, but not how far it got. With a key limit, the
+                // caller resumes from the start of the span.
                 Err(KvError::AlreadyCommitted { at, .. }) => {
                     self.await_commit(at, deadline).await?;
                     let resume = (keys_max > 0).then_some(span.start);
@@ -214,14 +217,14 @@ impl Router {
         txn.anchor_at(span.start.clone());
         let (keys, resume) = txn.delete_range(span.clone(), keys_max, Wait::Block, deadline).await?;
         if keys == 0 {
-            // A copy of the request that comes later may find some.
+            // Write a record anyway, or a delayed duplicate could delete keys that are written later.
             txn.leaves_record(&span.start)?;
         }
         let Committed { at: timestamp } = txn.commit(deadline).await?;
         Ok(DeleteAnswer { keys: Some(keys), resume, timestamp })
     }
 
-    /// An earlier try has committed: which branch it took.
+    /// Builds the result for a request that an earlier attempt committed, which requires knowing the branch it took.
     async fn done_before(
         &self,
         id: RequestId,
@@ -247,7 +250,7 @@ impl Router {
         Ok(TxnResult { held, rows: Vec::new(), at })
     }
 
-    /// Nobody is told of a commit that his clock has not reached.
+    /// Waits until this node's clock has passed an earlier attempt's commit timestamp, before that commit is reported.
     async fn await_commit(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
         let done = self.reach(at, deadline).await;
         done.map_err(|error| KvError::Ambiguous {
@@ -255,7 +258,8 @@ impl Router {
         })
     }
 
-    /// When an intention was committed, if it was, and which branch was taken. Decides nothing.
+    /// Checks, without side effects, whether the logical request `id` has committed. Returns the commit timestamp and,
+    /// if recorded, whether the comparisons succeeded.
     async fn peek(
         &self,
         id: RequestId,
@@ -266,7 +270,7 @@ impl Router {
         let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored: born, commit_id: id };
         Ok(match self.peek_outcome(&handle, deadline).await? {
             Some(TxnState::Ended { outcome: Outcome::Committed { at }, succeeded: held, .. }) => Some((at, held)),
-            // So old that it may have been done and forgotten.
+            // The request may have committed so long ago that its record was removed.
             None => {
                 let why = "the request is so old that its record may have been forgotten".to_owned();
                 return Err(KvError::Ambiguous { why });
@@ -277,7 +281,7 @@ impl Router {
 }
 
 impl Txn {
-    /// One try.
+    /// Makes one attempt to execute a conditional transaction.
     async fn do_whole(
         &mut self,
         whole: &ConditionalTxn,
@@ -291,7 +295,7 @@ impl Txn {
         self.held = (!whole.compares.is_empty()).then_some(held);
         let branch = whole.branch(held);
         if self.held.is_some() && !branch.iter().any(ConditionalOp::writes) {
-            // An earlier try may have taken, or may yet take, the other branch: the record says which one counts.
+            // Another attempt may take the other branch, before or after this one. The record decides which counts.
             self.leaves_record(&whole.keys().min().cloned().unwrap_or_default())?;
         }
         match Plan::of(branch) {
@@ -300,7 +304,7 @@ impl Txn {
         }
     }
 
-    /// It gets a record although it locks nothing.
+    /// Makes the transaction write a record at commit, even though it locks nothing.
     fn leaves_record(&mut self, anchor: &Key) -> Result<(), KvError> {
         let header = self.header(anchor, self.seq, Wait::Block)?;
         self.anchor(header.meta);

@@ -1,5 +1,8 @@
-//! Operations: each goes to the range of its key, or range by range over its span; what the range met is mended here if it can
-//! be.
+//! The read and write operations of a transaction.
+//!
+//! An operation is sent to the range of its key, or range by range for a span. If it finds an uncertain or newer
+//! version, the coordinator moves the read timestamp forward and sends it again. That requires a refresh of the earlier
+//! reads, except under READ COMMITTED, which simply takes a new snapshot.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,25 +21,26 @@ use crate::read::{Pieces, ScanChunk, ScanRequest, begin};
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, RetryReason};
 
-/// A transaction that has waited so long for its first lock sends heartbeats as if it had one.
+/// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
 const FIRST_LOCK: Duration = Duration::from_secs(1);
-/// How often one operation is mended and sent again.
+/// Maximum number of attempts for one operation, each at a higher read timestamp.
 pub(super) const MENDED_MAX: u32 = 10;
 
 impl Txn {
-    /// Reads a key.
+    /// Reads a key without locking it.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn get(&mut self, key: Key, wait: Wait, deadline: Duration) -> Result<Option<Row>, KvError> {
         self.get_with(key, None, Call::of(wait, deadline)).await
     }
 
-    /// Reads a key and locks it, until the end of the transaction: `Shared` against writers, `Exclusive` against everybody who
-    /// writes or locks. With `Wait::Skip` a key that is locked by others counts as absent.
+    /// Reads a key and locks it until the transaction ends. `Shared` blocks writers and exclusive locks; `Exclusive`
+    /// blocks all writers and lockers. With `Wait::Skip`, a key with a conflicting lock is reported as absent.
     ///
     /// # Errors
-    /// See `KvError`; `Locked` if others hold it and the wait policy or the deadline ends the wait.
+    /// Returns `Locked` if the wait policy or the deadline ends the wait for a conflicting lock. See [`KvError`] for
+    /// the rest.
     pub async fn get_and_lock(
         &mut self,
         key: Key,
@@ -54,10 +58,10 @@ impl Txn {
         }
     }
 
-    /// Sets a key, or removes it with `None`.
+    /// Sets a key, or deletes it if `value` is `None`.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn write(
         &mut self,
         key: Key,
@@ -65,10 +69,11 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<(), KvError> {
-        // Nobody else has written what this transaction holds locked.
+        // No other transaction can have written a key that this one has locked.
         let is_own = self.beating.locks().contains(&key);
         let was_read = self.reads.may_hold(&key) && !is_own;
-        // A rollback that drops a write which nobody has seen applied lets a late copy of it be laid over the one before.
+        // Do not pipeline an overwrite while there is a savepoint. A rollback would drop the unverified write, and a
+        // delayed copy of it could then replace the earlier value.
         let is_plain = !is_own || self.savepoints.is_empty();
         let pipelined = !was_read && is_plain && self.may_pipeline();
         let call = Call { pipelined, ..Call::of(wait, deadline) };
@@ -81,10 +86,10 @@ impl Txn {
         Ok(())
     }
 
-    /// Sets or removes a key if its value is what the caller expects. Returns whether it was, and what was there if not.
+    /// Sets or deletes a key if its value equals `expected`. Returns whether it did, and the actual value if not.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn compare_and_set(
         &mut self,
         key: Key,
@@ -99,10 +104,10 @@ impl Txn {
         }
     }
 
-    /// Adds to a counter and returns what it holds then.
+    /// Adds `by` to a counter and returns the new value.
     ///
     /// # Errors
-    /// See `KvError`; `Invalid` if the value is no counter.
+    /// Returns `Invalid` if the existing value is not a counter. See [`KvError`] for the rest.
     pub async fn increment(&mut self, key: Key, by: i64, wait: Wait, deadline: Duration) -> Result<i64, KvError> {
         match self.point(TxnOp::Increment(Increment { key, by }), Call::of(wait, deadline)).await? {
             TxnOpResult::Number(value) => Ok(value),
@@ -110,11 +115,11 @@ impl Txn {
         }
     }
 
-    /// Removes the keys of a span, at most `keys_max` of them (0 for all), and returns how many there were, and where to go on if
-    /// that was not all.
+    /// Deletes up to `keys_max` keys (0 for no limit) in `span`. Returns the number of keys deleted, and a resume key
+    /// if the limit was reached first.
     ///
     /// # Errors
-    /// See `KvError`; `TxnTooLarge` if there are more than a transaction may lock.
+    /// Returns `TxnTooLarge` if that exceeds the transaction's lock limit. See [`KvError`] for the rest.
     pub async fn delete_range(
         &mut self,
         span: KeySpan,
@@ -137,7 +142,7 @@ impl Txn {
                 })
                 .await;
             if let Err(KvError::Locked(_) | KvError::Invalid { .. }) = piece {
-                // The caller is told that nothing was done, which must be true of the pieces before it, too.
+                // These errors tell the caller that nothing was done, so roll back the earlier pieces too.
                 self.ignore(SeqRange { from: before.next(), to: self.seq });
             }
             let (reply, locked) = piece?;
@@ -151,10 +156,10 @@ impl Txn {
         Ok((removed, None))
     }
 
-    /// Reads the next part of a span. Own writes are seen.
+    /// Reads the next chunk of a scan, including the transaction's own writes.
     ///
     /// # Errors
-    /// See `KvError`.
+    /// See [`KvError`].
     pub async fn scan(&mut self, request: ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         not_empty(&request.span)?;
         self.check_active()?;
@@ -167,17 +172,17 @@ impl Txn {
         let by_statement = self.options.isolation == Isolation::ReadCommitted && self.options.past.is_none();
         let begins = if request.reverse { &request.span.end } else { &request.span.start };
         let goes_on = self.unfinished.as_ref() == Some(begins);
-        // The rest of a scan shows the same moment as its beginning, unless there was another statement in between.
+        // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
         if by_statement && !(goes_on && self.is_certain()) {
             self.new_statement()?;
         }
         loop {
-            // Nothing that was told before has to agree with what is read now.
+            // If nothing has been read yet, the scan is free to switch to a later snapshot.
             let fresh = self.reads.spans.is_empty();
             match self.scan_once(request, wait, deadline).await {
                 Err(KvError::RetryTxn { .. }) if fresh && self.router.shared.clock.mono() < deadline => {}
-                // Others may write here and in what follows: as long as that is uncertain, no snapshot might fit both. So the scan
-                // begins anew above it, once.
+                // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
+                // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
                 Ok(chunk) if fresh && !self.is_certain() && !request.ends_with(&chunk) => {
                     let limit = self.stamps()?.limit;
                     self.router.wait_for(limit, deadline).await?;
@@ -192,13 +197,13 @@ impl Txn {
         }
     }
 
-    /// Whether its snapshot lies so high that it meets nothing uncertain.
+    /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
     fn is_certain(&self) -> bool {
         self.clock.is_some_and(|clock| clock.read >= clock.limit)
     }
 
-    /// Takes a later snapshot. What was acknowledged before the transaction began lies at or below the same limit as before: a
-    /// snapshot that has come so far meets nothing uncertain any more.
+    /// Discards the reads so far and moves the read timestamp to the present. The uncertainty limit is not extended, so
+    /// uncertainty ends once the read timestamp reaches it.
     fn read_later(&mut self) -> Result<(), KvError> {
         let now = self.router.shared.clock.now()?;
         (self.phase, self.cause) = (Phase::Active, None);
@@ -226,7 +231,7 @@ impl Txn {
                 })
                 .await?;
             let TxnOpResult::Rows(result) = answer else { return Err(self.strange()) };
-            // Each piece at once: the next one is read at the same timestamp, or all before are looked at again.
+            // Record each piece immediately, because the next piece may trigger a refresh that must include it.
             self.reads.insert(match &result.resume {
                 Some(next) => passed(&asked, next, request.reverse),
                 None => asked.clone(),
@@ -237,7 +242,7 @@ impl Txn {
         }
     }
 
-    /// An operation on one key.
+    /// Executes an operation on a single key and records its read and its lock.
     async fn point(&mut self, op: TxnOp, call: Call) -> Result<TxnOpResult, KvError> {
         let span = op.span();
         let weight = match &op {
@@ -249,9 +254,9 @@ impl Txn {
         let done = self.step(&span.start, call, |_| Some(op.clone())).await;
         let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
         let told = match &done {
-            // What was skipped is no matter of this transaction.
+            // A key skipped by `Wait::Skip` was not read.
             Ok((_, locked)) => locked.is_some() || !skips,
-            // That a value is no counter says something about it.
+            // The error that a value is not a counter reveals something about it, so it counts as a read.
             Err(error) => matches!(error, KvError::Invalid { .. }),
         };
         if reads && told {
@@ -262,7 +267,8 @@ impl Txn {
         Ok(answer)
     }
 
-    /// These keys are locked now.
+    /// Records that `keys` are locked, at timestamp `locked` if known, and that `size` bytes were written. Fails the
+    /// transaction if it now exceeds its size limits.
     pub(super) fn hold(&mut self, keys: Vec<Key>, weight: usize, locked: Option<Timestamp>) -> Result<(), KvError> {
         if let (Some(clock), Some(locked)) = (&mut self.clock, locked) {
             clock.write = clock.write.max(locked);
@@ -302,8 +308,9 @@ impl Txn {
         }
     }
 
-    /// A step was not done. A lock that is held, or a request that makes no sense, leaves the transaction as it was, as a failed
-    /// statement would in PostgreSQL after a rollback to the savepoint before it. After all else nothing but a rollback is left.
+    /// Records the failure of an operation. `Locked` and `Invalid` leave the transaction usable, like a failed
+    /// statement in PostgreSQL after a rollback to the preceding savepoint. After any other error, only a rollback is
+    /// allowed.
     pub(super) fn fail(&mut self, error: &KvError) {
         if !matches!(error, KvError::Locked(_) | KvError::Invalid { .. }) {
             self.phase = Phase::Failed;
@@ -311,7 +318,8 @@ impl Txn {
         }
     }
 
-    /// Sends an operation, and again at another timestamp if that helps.
+    /// Sends an operation to one range, retrying at a higher timestamp if necessary. Returns the result and the
+    /// timestamp of the lock acquired, if any.
     async fn step_at(
         &mut self,
         place: &Place,
@@ -327,7 +335,8 @@ impl Txn {
         if let Err(error) = &done {
             self.fail(error);
             if call.locks && self.phase == Phase::Active {
-                // A copy of the request may arrive all the same: what it lays does not count.
+                // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the
+                // end.
                 self.ignore(SeqRange { from: self.seq, to: self.seq });
                 self.beating.locks().insert(first.clone());
             }
@@ -363,10 +372,11 @@ impl Txn {
             let mut header = self.header(first, statement, call.wait)?;
             header.pipelined = call.pipelined;
             if call.locks {
-                // Also if it is refused: a late copy of it may lock all the same, and must name the same record as what follows.
+                // Fix the anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
+                // point to the same record as later locks.
                 self.anchor_at(header.meta.anchor.clone());
             }
-            // Should the caller go in the middle, what was on its way is cleared, too.
+            // If the caller drops this future, the rollback must also release the lock that this request acquires.
             self.sending = call.locks.then(|| (header.meta.clone(), first.clone()));
             let (router, beating) = (self.router.clone(), Arc::clone(&self.beating));
             let sent = router.send(place, call.deadline, |owner| match cut(owner) {
@@ -377,7 +387,7 @@ impl Txn {
                 match select(pin!(beating.unless_aborted(sent)), router.shared.clock.sleep(FIRST_LOCK)).await {
                     Either::Left((sent, _)) => sent,
                     Either::Right(((), sent)) => {
-                        // Its record must say that it lives, although it has locked nothing yet.
+                        // The record must show that the transaction is alive, even though it holds no lock yet.
                         self.anchor(header.meta.clone());
                         sent.await
                     }
@@ -401,11 +411,11 @@ impl Txn {
                     existing
                 }
                 Err(failed) => {
-                    // It may have locked something all the same. Nothing of it counts, as long as no commit was sent.
+                    // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
                     if matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_)) {
                         self.doubt(&header.meta, first);
                     }
-                    // What is too old would be so again under the same request id: a one-shot must not begin anew.
+                    // Do not make `TooOld` retryable: a one-shot would restart with the same request id and fail again.
                     if let Failed::Kv(KvError::Ambiguous { why }) = failed {
                         let (reason, key) = (RetryReason::AnswerLost, Some(first.clone()));
                         return Err(KvError::RetryTxn { reason, why, key, other: None });
@@ -425,7 +435,7 @@ impl Txn {
         Err(KvError::RetryTxn { reason, why, key: Some(key), other })
     }
 
-    /// A fresh snapshot, for the next statement.
+    /// Takes a new snapshot for the next READ COMMITTED statement.
     fn new_statement(&mut self) -> Result<(), KvError> {
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
@@ -479,21 +489,21 @@ impl Txn {
         Ok((answer, locked))
     }
 
-    /// The first lock may have been laid.
+    /// Starts heartbeating if `reply` reports the transaction's first lock.
     fn began_to_lock(&mut self, meta: &TxnMeta, reply: &RangeReply) {
         if matches!(reply.reply, Reply::Txn { locked: Some(_), .. }) {
             self.anchor(meta.clone());
         }
     }
 
-    /// A lock may have been laid.
+    /// Records that a request with an unknown outcome may have locked `key`.
     fn doubt(&mut self, meta: &TxnMeta, key: &Key) {
         self.doubted = true;
         self.anchor(meta.clone());
         self.beating.locks().insert(key.clone());
     }
 
-    /// The anchor is fixed, and heartbeats begin.
+    /// Fixes the transaction's metadata and starts heartbeating, unless that has already happened.
     pub(super) fn anchor(&mut self, meta: TxnMeta) {
         if self.meta.is_some() {
             return;
@@ -507,7 +517,7 @@ impl Txn {
     }
 }
 
-/// What a scan has looked at when it goes on at a key.
+/// Returns the part of `requested` that a scan has covered when it resumes at `next`.
 fn passed(asked: &KeySpan, next: &Key, reverse: bool) -> KeySpan {
     if reverse {
         KeySpan { start: next.clone(), end: asked.end.clone() }

@@ -1,5 +1,5 @@
-//! What goes on behind the callers' backs does not take the stores from those who wait: how many clean-ups run at once, and how fast
-//! the locks of large transactions are cleared.
+//! Limits on background transaction cleanup, so that it does not crowd out foreground requests. Both the number of
+//! concurrent tasks and the rate of lock resolution for large transactions are bounded.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,29 +10,30 @@ use futures::FutureExt;
 
 use crate::Router;
 
-/// Clean-ups that run at once. What is beyond is left to whoever meets it: a range that is gone for a minute must not fill the memory
-/// of all gateways.
+/// Maximum number of concurrent cleanup tasks, so that an unavailable range cannot exhaust the memory of every gateway.
+/// Further cleanups are skipped and left to the requests that run into their locks.
 const BEHIND_MAX: usize = 16 << 10;
-/// From so many on no transaction is given up here: such a range must not keep commits from being finished, either.
+/// Rollbacks start only while fewer tasks than this are running. The remaining slots are reserved for other cleanups,
+/// mainly those of committed transactions.
 const ABANDONED_MAX: usize = BEHIND_MAX / 2;
 
-/// Shared by all clean-ups of a gateway.
+/// The concurrency and rate limits that all cleanup tasks of a gateway share.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// One reference for each clean-up that runs, besides this one.
+    /// Each running task holds a clone, so the reference count is the number of tasks plus one.
     running: Arc<()>,
-    /// When the next locks may be cleared, in nanoseconds of monotonic time.
+    /// The monotonic time, in nanoseconds, at which the next batch of locks may be resolved.
     next: AtomicU64,
 }
 
 impl Pace {
-    /// A place for one more clean-up, if no more than so many are taken.
+    /// Returns a permit for one task, or `None` if `max` permits are already taken.
     fn place(&self, max: usize) -> Option<Arc<()>> {
         let place = Arc::clone(&self.running);
         (Arc::strong_count(&place) <= max).then_some(place)
     }
 
-    /// Books a time for so many locks, and returns how long to wait for it.
+    /// Reserves rate budget for resolving `locks` locks, and returns how long to wait before starting.
     fn book(&self, locks: usize, per_second: u32, mono: Duration) -> Duration {
         let cost = (locks as u64).saturating_mul(1_000_000_000) / u64::from(per_second.max(1));
         let next = |next: u64| Some(next.max(nanoseconds(mono)).saturating_add(cost));
@@ -42,12 +43,12 @@ impl Pace {
 }
 
 impl Router {
-    /// Carries out a clean-up behind everybody's back.
+    /// Runs a cleanup task in the background, or skips it if too many are running.
     pub(super) fn behind(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.run_in(self.shared.pace.place(BEHIND_MAX), task);
     }
 
-    /// The same for a transaction that is given up: those that committed go first.
+    /// Runs a rollback in the background, with a lower concurrency limit than other cleanups.
     pub(super) fn behind_commits(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.run_in(self.shared.pace.place(ABANDONED_MAX), task);
     }
@@ -64,7 +65,7 @@ impl Router {
         self.shared.tasks.spawn(task.boxed());
     }
 
-    /// Before more locks of a large transaction are cleared.
+    /// Waits until the rate limit allows resolving another `locks` locks of a large transaction.
     pub(super) async fn keep_pace(&self, locks: usize, deadline: Duration) {
         let wait = self.shared.pace.book(locks, self.shared.config.txn.resolved_per_second, self.shared.clock.mono());
         if !wait.is_zero() {

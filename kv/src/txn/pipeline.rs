@@ -1,5 +1,7 @@
-//! Writes that are answered early: the leaseholder has taken them, and nobody knows yet whether they come to pass. Each is proven
-//! before anything rests on it: before a step that touches its key, and at the commit.
+//! Write pipelining: the leaseholder acknowledges a blind write when it is proposed, before it is replicated.
+//!
+//! The coordinator tracks such in-flight writes and verifies each with `QueryIntent` before anything depends on it:
+//! before another operation on the same key, and at commit.
 
 use std::time::Duration;
 
@@ -15,13 +17,14 @@ use crate::error::RetryReason;
 use crate::send::{Cut, Place};
 use crate::{KvError, Router};
 
-/// Writes that one transaction may have under way.
+/// Maximum number of in-flight writes per transaction. Further writes are not pipelined.
 const UNDER_WAY_MAX: usize = 1024;
-/// Writes that are looked for at once.
+/// Number of `QueryIntent` requests that are sent concurrently.
 const PROOFS_AT_ONCE: usize = 64;
 
 impl Router {
-    /// Looks for writes of a transaction, each at or below the header's timestamp. The first that is not there, and never will be.
+    /// Checks that each write has an intent at or below the header's read timestamp. Returns the key of the first one
+    /// that is missing. The check also prevents that write from being applied at or below the timestamp later.
     pub(super) async fn prove(
         &self,
         header: &TxnHeader,
@@ -49,12 +52,12 @@ impl Router {
 }
 
 impl Txn {
-    /// Whether a write of a key may be answered early.
+    /// Returns whether the transaction may pipeline another write.
     pub(super) fn may_pipeline(&self) -> bool {
         self.router.shared.config.txn.pipelining && self.is_serializable() && self.in_flight.len() < UNDER_WAY_MAX
     }
 
-    /// The writes under way in a span.
+    /// Returns the in-flight writes in `span`.
     fn under_way(&self, span: &KeySpan) -> Vec<InFlightWrite> {
         if self.in_flight.is_empty() || span.start >= span.end {
             return Vec::new();
@@ -63,12 +66,12 @@ impl Txn {
         inside.map(|(key, seq)| InFlightWrite { key: key.clone(), seq: *seq }).collect()
     }
 
-    /// All writes under way.
+    /// Returns all in-flight writes.
     pub(super) fn claims(&self) -> Vec<InFlightWrite> {
         self.in_flight.iter().map(|(key, seq)| InFlightWrite { key: key.clone(), seq: *seq }).collect()
     }
 
-    /// Makes sure of the writes under way in a span.
+    /// Verifies the in-flight writes in `span`. Fails the transaction if one is missing or cannot be verified.
     pub(super) async fn prove_in(&mut self, span: &KeySpan, deadline: Duration) -> Result<(), KvError> {
         let claims = self.under_way(span);
         self.prove_these(&claims, deadline).await
@@ -82,7 +85,7 @@ impl Txn {
             Ok(Some(key)) => Err(lost(key)),
             proven => proven.map(drop),
         };
-        // Also if nobody answered: the step that waits for the proof is not done, and no commit may pass without it.
+        // Fail even if the query only timed out: the dependent operation did not run, so a commit must not succeed.
         proven.inspect_err(|error| self.fail(error))?;
         for claim in claims {
             self.in_flight.remove(&claim.key);
@@ -95,8 +98,11 @@ impl Txn {
         Ok(TxnHeader { read: at, write: at, limit: at, can_forward: false, ..header })
     }
 
-    /// Writes the record beside the proofs of what is under way (parallel commit). `Some`: it is committed. After an error the
-    /// record has to be asked before anything is told.
+    /// Attempts a parallel commit, which stages the record while it verifies the in-flight writes.
+    ///
+    /// Returns the commit timestamp, or `None` if the writes are verified but the record must be committed explicitly.
+    /// After an error, the transaction may still be committed, so the caller must consult the record before reporting
+    /// it.
     pub(super) async fn commit_in_parallel(
         &mut self,
         meta: &TxnMeta,
@@ -106,7 +112,7 @@ impl Txn {
         let claims = self.claims();
         let bytes: usize = claims.iter().map(|claim| claim.key.as_bytes().len()).sum();
         let many = claims.len() > IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES;
-        // A conditional one that is tried again is found by what it did, which only a record that says so itself tells.
+        // A conditional transaction is never staged: only a committed record tells a retry which branch was taken.
         if many || self.staged || self.held.is_some() || !self.router.shared.config.txn.parallel_commit {
             return self.prove_these(&claims, deadline).await.map(|()| None);
         }

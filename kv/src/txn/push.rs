@@ -1,4 +1,8 @@
-//! Pushes, for requests that wait in a range of this node for the locks of a transaction.
+//! Pushes and transaction recovery (docs/design/transactions.md, "Waiting").
+//!
+//! When a request waits for a lock in a range on this node, the range asks the router to push the lock holder. The push
+//! goes to the holder's record, which may move the holder's commit timestamp, abort it, or report that it has ended.
+//! Pushes also drive deadlock detection and the recovery of staged transactions whose coordinator has died.
 
 use std::time::Duration;
 
@@ -10,20 +14,20 @@ use flotilla_types::{
 use crate::send::Place;
 use crate::{KvError, Router};
 
-/// How long a push may take; whoever waits pushes again.
+/// Time limit for one push. A request that is still waiting pushes again.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// How long the locks of an abandoned transaction are being cleared.
+/// Time limit for resolving the remaining locks of an abandoned transaction.
 const CLEARED_WITHIN: Duration = Duration::from_secs(60);
 
-/// So many locks of one transaction are probably not all that it left in their range.
+/// A request that runs into this many locks of one transaction suggests that the range contains more of them.
 const MANY: usize = 8;
 
 impl Router {
-    /// Asks the record of a transaction that has these keys locked to let the pusher pass. If it has ended, its locks on the
-    /// keys are cleared before this returns.
+    /// Pushes the transaction that holds locks on `keys`. If it has ended, those locks are resolved before this
+    /// returns.
     ///
     /// # Errors
-    /// See `KvError`: it may be tried again.
+    /// See [`KvError`]. The push can be retried.
     pub async fn push(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
         let waits = &self.shared.waits;
         let edge = waits.begins(&push, &keys, self.shared.clock.mono());
@@ -41,7 +45,7 @@ impl Router {
         let waits = push.pusher.clone().zip(keys.first().map(wait));
         let mut result = match &waits {
             Some(_) if push.kind == PushKind::End => PushResult::Waiting { waits_for: Vec::new() },
-            // Who only reads may mostly pass, and then waits for nobody.
+            // A reader can usually proceed after the push, so push before registering a wait.
             _ => self.push_record(push.clone(), deadline).await?,
         };
         if matches!(result, PushResult::Waiting { .. })
@@ -68,7 +72,7 @@ impl Router {
         Ok(result)
     }
 
-    /// Asks a transaction's record to let somebody pass; of a staged one whose coordinator is silent, finds out what became of it.
+    /// Sends a push to the pushee's record. Runs recovery if the record is staged and its coordinator is unresponsive.
     async fn push_record(&self, push: PushTxn, deadline: Duration) -> Result<PushResult, KvError> {
         let pushee = push.pushee.clone();
         let result = self.ask_record_to_pass(push.clone(), deadline).await?;
@@ -76,7 +80,7 @@ impl Router {
         if self.recover(&pushee, &staged, deadline).await?.is_none() {
             return Ok(PushResult::Waiting { waits_for: Vec::new() });
         }
-        // Only the record knows which writes were taken back.
+        // Push again, because only the record knows which writes were rolled back.
         Ok(match self.ask_record_to_pass(push, deadline).await? {
             PushResult::Final { outcome, ignored, lock_spans } if lock_spans.is_empty() => {
                 let lock_spans = staged.in_flight.iter().map(|claim| KeySpan::point(claim.key.clone())).collect();
@@ -93,8 +97,11 @@ impl Router {
         }
     }
 
-    /// Breaks a circle at a member that the pusher does not wait for itself: at the pusher, or further on. Whoever waits for the
-    /// victim may go on at once, or with its next push if it only reads: then nobody need be aborted.
+    /// Breaks a deadlock at a victim other than the pushee: the pusher itself, or a transaction further along the
+    /// cycle.
+    ///
+    /// The victim's waiter can then proceed immediately. If that waiter only reads, pushing the victim's timestamp is
+    /// enough: nothing is aborted, and the waiter proceeds after its next push.
     async fn break_at(&self, push: PushTxn, victim: WaitsFor, deadline: Duration) -> Result<PushResult, KvError> {
         let is_pusher = push.pusher.as_ref().is_some_and(|pusher| pusher.id == victim.holder.id);
         let yields = PushTxn { pushee: victim.holder.clone(), kind: victim.kind, victim: true, ..push };
@@ -107,8 +114,8 @@ impl Router {
         Ok(PushResult::Waiting { waits_for: Vec::new() })
     }
 
-    /// Where locks of an ended transaction are looked for: where its record says, or, if that died before it could, in the range
-    /// of those that were met, if they were many.
+    /// Returns the spans in which an ended transaction may have more locks. These are normally the lock spans in its
+    /// record. If it died before recording any and many locks were `found`, the whole range of those locks is used.
     async fn left_behind(
         &self,
         lock_spans: &[KeySpan],
@@ -123,7 +130,7 @@ impl Router {
         }
     }
 
-    /// Clears what an ended transaction left, behind everybody's back, and then collects its record.
+    /// Resolves an ended transaction's locks in `spans` in the background, then collects its record if it committed.
     fn clear_spans(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, spans: Vec<KeySpan>) {
         if spans.is_empty() {
             return;
@@ -133,7 +140,7 @@ impl Router {
             let until = router.shared.clock.mono() + CLEARED_WITHIN;
             for span in spans {
                 if router.resolve_span(&meta, outcome, &ignored, span, until).await.is_err() {
-                    // What is left is cleared by whoever meets it.
+                    // Any remaining locks are resolved by the requests that run into them.
                     return;
                 }
             }
@@ -144,8 +151,10 @@ impl Router {
         self.behind(task);
     }
 
-    /// Finds out whether all writes of a staged transaction are there, and has its record say so. Any number may do that at a
-    /// time: the record obeys the first. `None`: it is not staged any more, and not ended either.
+    /// Recovers a staged transaction: checks whether all of its in-flight writes are present, and commits or aborts the
+    /// record accordingly. Concurrent recoveries are safe, because the record accepts only the first result.
+    ///
+    /// Returns `None` if the record has changed in the meantime without ending.
     pub(super) async fn recover(
         &self,
         meta: &TxnMeta,

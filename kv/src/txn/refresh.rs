@@ -1,5 +1,7 @@
-//! Refresh: what was read at one timestamp is looked at again at a later one. If nobody has written it since, the transaction
-//! might as well have read it there.
+//! Read refresh: moves a transaction's read timestamp forward without a restart.
+//!
+//! The coordinator checks every span that the transaction has read for writes between the old and the new timestamp. If
+//! there are none, the reads would have returned the same results at the new timestamp.
 
 use std::time::Duration;
 
@@ -12,14 +14,14 @@ use super::{Stamps, Txn, meters};
 use crate::send::{Cut, Failed, Place};
 use crate::{KvError, RetryReason, Router};
 
-/// Spans that are looked at at once.
+/// Number of spans that are refreshed concurrently.
 const AT_ONCE: usize = 16;
 
 impl Txn {
-    /// Moves the snapshot up to a timestamp.
+    /// Moves the read timestamp up to `to`.
     ///
     /// # Errors
-    /// `RetryTxn` if something that was read has changed.
+    /// Returns `RetryTxn` if a key that was read has changed in between.
     pub(super) async fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
         let Stamps { read, .. } = self.stamps()?;
         if to <= read {

@@ -1,10 +1,11 @@
-//! What is open at this gateway, and who waits for whom at ranges that are led here: for people who look (`flotilla txn ls`).
+//! Introspection for `flotilla txn ls`: the transactions open at this gateway, and the lock waits in ranges led here.
 //!
-//! A transaction is listed from its first operation until its `Txn` is gone, one-shots over several ranges included: a long wait
-//! for a lock makes them as old as any other. One-shots within one range have no coordinator, and are not here.
+//! A transaction is listed from its first operation until its `Txn` is dropped. That includes one-shots across ranges,
+//! which can wait for locks as long as any other transaction. One-shots within one range have no coordinator and are
+//! not listed.
 //!
-//! Who waits is known where it pushes, and it pushes again and again as long as it waits. So what was pushed lately is the list;
-//! a wait may be shown for a moment after its end, and requests without a transaction are not shown.
+//! Lock waits are derived from recent pushes, because a waiting request pushes the lock holder repeatedly. A wait may
+//! therefore be listed briefly after it has ended. Non-transactional requests are not listed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -17,56 +18,56 @@ use metrics::{Gauge, gauge};
 use super::heartbeat::Beating;
 use crate::{KvError, Router};
 
-/// Locked keys of a transaction that are named.
+/// Maximum number of locked keys listed per transaction.
 const LOCKS_NAMED: usize = 4;
-/// A wait is believed in for so long after its last push. Longer than the pause between two pushes.
+/// How long a wait stays listed after its last push. Must exceed the interval between pushes.
 const WAIT_LIVES: Duration = Duration::from_secs(1);
-/// Waits that are remembered: some megabyte. Beyond, new ones are not listed.
+/// Maximum number of tracked waits, about a megabyte. Further waits are not listed.
 const WAITS_MAX: usize = 4096;
 
-/// An open transaction, as its gateway knows it.
+/// An open transaction, as seen by its gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenTxn {
-    /// Which.
+    /// The transaction id.
     pub id: TxnId,
-    /// Since its first operation.
+    /// The time since the transaction's first operation.
     pub age: Duration,
-    /// What it may see of others.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// Who gives way.
+    /// The priority in conflicts and deadlocks.
     pub priority: Priority,
-    /// Where its record lies; `None` before its first lock.
+    /// The key of the transaction record, or `None` before the first lock.
     pub anchor: Option<Key>,
-    /// How many keys it has locked.
+    /// The number of locked keys.
     pub locks: usize,
-    /// The first of them in key order.
+    /// The first few locked keys, in key order.
     pub first_locks: Vec<Key>,
-    /// Others have aborted it; its client has not heard of it yet.
+    /// Whether the transaction has been aborted but not yet closed by its client.
     pub aborted: bool,
 }
 
-/// A transaction that waits for another one.
+/// A transaction that is waiting for another transaction's lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockWait {
-    /// Who waits.
+    /// The waiting transaction.
     pub waiter: TxnId,
-    /// Who holds the lock.
+    /// The transaction that holds the lock.
     pub holder: TxnId,
-    /// On which key; the first, if there are several in one range.
+    /// The locked key, or the first one if the request waits for several in one range.
     pub key: Key,
-    /// Since its first push.
+    /// The time since the waiter's first push.
     pub time: Duration,
 }
 
 struct Listed {
-    /// In the monotonic time of the router's clock.
+    /// The time of the first operation, on the router's monotonic clock.
     began: Duration,
     isolation: Isolation,
     priority: Priority,
     beating: Arc<Beating>,
 }
 
-/// The transactions that are open here. Bounded by what is open.
+/// The transactions open at this gateway. An entry is removed when its `Txn` is dropped.
 #[derive(Default)]
 pub(crate) struct Registry {
     open: DashMap<TxnId, Listed>,
@@ -94,7 +95,8 @@ impl Registry {
         self.open.remove(&id);
     }
 
-    /// The oldest ones, oldest first. No lock of a shard is held while a transaction's own is taken.
+    /// Returns the `max` oldest transactions, oldest first. Never holds a map shard lock while taking a transaction's
+    /// lock.
     fn oldest(&self, max: usize, mono: Duration) -> Vec<OpenTxn> {
         let entries = self.open.iter().map(|entry| {
             let Listed { began, isolation, priority, beating } = entry.value();
@@ -120,14 +122,14 @@ impl Registry {
     }
 }
 
-/// Who waits for whom, as pushes told lately.
+/// The lock waits that recent pushes have revealed.
 #[derive(Default)]
 pub(crate) struct Waits {
-    /// By waiter, holder and key: the first push, and the last one.
+    /// The times of the first and the last push of each wait.
     known: Mutex<BTreeMap<Edge, (Duration, Duration)>>,
 }
 
-/// Waiter, holder, key.
+/// A wait-for edge: waiter, holder and key.
 type Edge = (TxnId, TxnId, Key);
 
 impl Waits {
@@ -135,7 +137,7 @@ impl Waits {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A request pushes. `None`: it is no transaction's.
+    /// Records a push and returns its edge, or `None` if the pusher is not a transaction.
     pub(super) fn begins(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
         let edge = (push.pusher.as_ref()?.id, push.pushee.id, keys.first()?.clone());
         let mut known = self.known();
@@ -152,7 +154,7 @@ impl Waits {
         Some(edge)
     }
 
-    /// What the push came to: unless its transaction has to wait on, the wait is over.
+    /// Removes the wait, unless the push failed or the pusher has to keep waiting.
     pub(super) fn ends(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
         if !matches!(result, Ok(PushResult::Waiting { .. }) | Err(_)) {
             self.known().remove(edge);
@@ -173,20 +175,20 @@ impl Waits {
 }
 
 impl Router {
-    /// How many transactions are open at this gateway, and the oldest of them.
+    /// Returns the number of transactions open at this gateway, and the `max` oldest of them.
     #[must_use]
     pub fn open_transactions(&self, max: usize) -> (usize, Vec<OpenTxn>) {
         let registry = &self.shared.registry;
         (registry.open.len(), registry.oldest(max, self.shared.clock.mono()))
     }
 
-    /// Which transactions wait for which, as far as they wait in ranges that are led at this node.
+    /// Returns the current lock waits in ranges that this node leads.
     #[must_use]
     pub fn lock_waits(&self) -> Vec<LockWait> {
         self.shared.waits.list(self.shared.clock.mono())
     }
 
-    /// Sets the gauges of what is open. Called when somebody looks, so that transactions pay nothing for them.
+    /// Updates the gauges for open transactions and their locks. Called on demand, to keep this off the hot path.
     pub fn measure(&self) {
         let registry = &self.shared.registry;
         let gauges = registry

@@ -1,6 +1,7 @@
-//! A dumb cluster in memory, in virtual time: ranges that split and change leaders, stores that are down, requests that
-//! are lost, doubled by a retry, or arrive late. All replicas of a range share one state, so it knows nothing of
-//! consensus; what it checks is the router.
+//! A fake in-memory cluster that runs in virtual time.
+//!
+//! It models splits, leader changes, failed stores, and lost, duplicated or delayed requests. All replicas of a range
+//! share one state, so there is no consensus. Only the router is under test.
 
 #![allow(unreachable_pub)]
 
@@ -25,13 +26,13 @@ pub const STORES: [StoreId; 3] = [StoreId(1), StoreId(2), StoreId(3)];
 pub const MAX_OFFSET: Duration = Duration::from_millis(250);
 const EPOCH: Duration = Duration::from_secs(1_790_000_000);
 
-/// How often, in a thousand, a request meets what.
+/// The probability of each fault, per 1,000 requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Faults {
     pub not_sent: u64,
     pub lost_before: u64,
     pub lost_after: u64,
-    /// Done long after the router has stopped waiting.
+    /// The request is executed long after the router has stopped waiting for it.
     pub late: u64,
     pub overloaded: u64,
 }
@@ -54,34 +55,34 @@ struct Version {
 pub struct State {
     mono: Duration,
     timers: Vec<Duration>,
-    /// Who waits for one of them.
+    /// The tasks that are waiting for a timer.
     sleepers: Vec<Waker>,
     pub ranges: Vec<FakeRange>,
     data: BTreeMap<Key, Vec<Version>>,
     finished: BTreeMap<(Key, [u8; 16]), (RangeReply, Key)>,
     pub down: Vec<StoreId>,
-    /// Stores that take requests and never answer.
+    /// Stores that accept requests but never respond.
     pub hung: Vec<StoreId>,
-    /// Requests for these wait as long as they may, as for a lock.
+    /// Requests for these keys block until they time out, as if waiting for a lock.
     pub locked: Vec<Key>,
     pub faults: Faults,
     rng: u64,
     logical: u32,
     pub requests: u64,
-    /// Who was asked, in order.
+    /// The stores that received requests, in order.
     pub asked: Vec<StoreId>,
-    /// All others are further away.
+    /// The store nearest to the gateway.
     pub near: Option<StoreId>,
-    /// What lies at or below any replica answers.
+    /// The closed timestamp. Any replica serves reads at or below it.
     pub closed: Timestamp,
     late: Vec<(Duration, StoreId, RangeRequest)>,
-    /// What ranges pledged to keep: which keys, as of when, and the timestamp up to which they will know all protections.
+    /// Protection acknowledgements: the span, the protected timestamp, and the timestamp of the acknowledging read.
     pub pledged: Vec<(KeySpan, Timestamp, Timestamp)>,
-    /// Old versions at or below are gone.
+    /// The GC threshold of all ranges.
     pub threshold: Timestamp,
-    /// Keys that one scan looks at, if there is a bound.
+    /// Maximum number of keys that one scan request examines, if limited.
     pub looks_max: Option<usize>,
-    /// Records of splits that are not written yet, if the world is told to lag.
+    /// If set, the addressing records of splits are held here instead of being written.
     pub lagging: Option<Vec<RangeDescriptor>>,
 }
 
@@ -89,7 +90,7 @@ pub struct State {
 pub struct World(Arc<Mutex<State>>);
 
 impl World {
-    /// The five first ranges, on all three stores, led by the first.
+    /// Creates the five initial ranges, replicated on all three stores and led by the first.
     pub fn new(seed: u64) -> Self {
         let bounds = [Key::MIN, keys::META2, keys::SYSTEM, keys::SQL, keys::USER, Key::MAX];
         let replica =
@@ -122,7 +123,7 @@ impl World {
         self.mono() + Duration::from_secs(seconds)
     }
 
-    /// Runs a future to its end; when it waits, time moves on.
+    /// Runs a future to completion, advancing virtual time whenever it blocks.
     pub fn run<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(future);
         let mut context = Context::from_waker(Waker::noop());
@@ -261,7 +262,7 @@ impl Transport for World {
 }
 
 impl World {
-    /// Puts a request aside that arrives when somebody looks at the world after its time.
+    /// Delays a request. It is executed once virtual time has advanced by `delay`.
     fn later(&self, delay: Duration, to: StoreId, request: RangeRequest) {
         let mut state = self.state();
         let at = state.mono + delay;
@@ -288,14 +289,14 @@ impl State {
         self.data.entry(key).or_default().push(version);
     }
 
-    /// Writes the records that were held back.
+    /// Writes all held-back addressing records and stops holding them back.
     pub fn catch_up(&mut self) {
         for descriptor in self.lagging.take().unwrap_or_default() {
             self.record(&descriptor);
         }
     }
 
-    /// Writes the oldest of the records that were held back.
+    /// Writes the oldest held-back addressing record.
     pub fn record_first_lagging(&mut self) {
         let first = self.lagging.as_mut().map(|lagging| lagging.remove(0));
         first.iter().for_each(|descriptor| self.record(descriptor));
@@ -318,14 +319,14 @@ impl State {
         }
     }
 
-    /// Another replica leads from now on, or none.
+    /// Changes the leader of the range that contains `key`. `None` leaves the range without a leader.
     pub fn move_leader(&mut self, key: &Key, to: Option<StoreId>) {
         let range = self.range_of(key);
         range.leader = to;
         range.term = range.term.next();
     }
 
-    /// Serves what is late and due; nobody hears the answers.
+    /// Executes the delayed requests that are due, and discards their responses.
     pub fn serve_late(&mut self) {
         let now = self.mono;
         let (due, later): (Vec<_>, Vec<_>) =
@@ -414,7 +415,7 @@ impl State {
         Ok(RangeReply { timestamp: at, reply })
     }
 
-    /// A version from a clock of its own.
+    /// Writes a version at an arbitrary timestamp, as a node with a different clock would.
     pub fn write_at(&mut self, key: &Key, value: &'static str, timestamp: Timestamp) {
         let version = Version { timestamp, value: Some(Bytes::from_static(value.as_bytes())), id: None };
         self.data.entry(key.clone()).or_default().push(version);
@@ -519,7 +520,7 @@ impl State {
                 answer(vec![now.clone()])
             }
             Admin::ChangeReplicas { target, .. } => {
-                // One step: a store more, or a store less.
+                // Make one step: add one store or remove one.
                 let mut next = RangeDescriptor { generation: now.generation.next(), ..now.clone() };
                 if let Some(new) = target.voters.iter().find(|store| now.on_store(**store).is_none()) {
                     let kind = ReplicaKind::Voter;
