@@ -1,90 +1,74 @@
-//! The load harness: puts load on a running cluster and measures throughput, latency, and what it costs the servers.
+//! `flotilla-bench`, the load generator for Flotilla. It measures throughput, latency and server CPU time, and checks
+//! transactional invariants under load.
 //!
-//! Exit status: 0 if all is well, 1 if the cluster could not be measured or did not keep its promises, 2 for a command line
-//! that makes no sense. Workloads that look for no promise (kv, ycsb, txn) want all operations to succeed; those that do
-//! (bank, counter, consistency) may be run while nodes are killed.
+//! A *workload* (`kv`, `bank`, ...) runs against an existing cluster. A *scenario* (`versus`, `failover`, ...) starts
+//! its own clusters on this machine, runs workloads or injects faults, and removes the clusters afterwards.
+//!
+//! # Structure
+//! Each module imports only modules further down the list.
+//!
+//! - [`scenario`]: experiments on local clusters.
+//! - [`cluster`]: starts, loads and stops local clusters.
+//! - [`workload`]: the operations that clients run, as implementations of [`runner::run::Workload`].
+//! - [`report`]: result types such as [`report::Run`], printed as tables, JSON or HTML.
+//! - [`runner`]: drives the clients, records latencies and collects server metrics.
+//! - [`target`]: one key-value interface, [`target::Target`], over Flotilla and etcd.
+//! - [`args`], [`error`] and [`table`]: the command line, the error types and text tables.
+//!
+//! # Invariants
+//! - In an open loop, latency is measured from an operation's scheduled start, which avoids coordinated omission.
+//! - Systems that are compared run the same workload code over the same kind of gRPC channel.
+//! - A server metric that is unavailable, for example after a node restart, is left out of a run's results.
+//! - No server process outlives this process.
+//!
+//! # Exit status
+//! 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an invalid command line.
+//! `kv`, `ycsb` and `txn` fail if any operation fails. `bank`, `counter` and `consistency` tolerate failed operations,
+//! so they can run while nodes are being killed.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod args;
-mod bank;
-mod consistency;
-mod counter;
-mod failover;
-mod geo;
-mod idle;
-mod keys;
-mod kv;
-mod limits;
-mod load;
-mod local;
-mod machine;
-mod overload;
-mod pace;
-mod page;
-mod price;
-mod record;
+mod cluster;
+mod error;
 mod report;
-mod rounds;
-mod run;
-mod saved;
-mod scaling;
-mod scrape;
-mod soak;
+mod runner;
+mod scenario;
+mod table;
 mod target;
-mod txn;
-mod versus;
-mod ycsb;
+mod workload;
 
+use std::io::Write;
 use std::num::NonZero;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
+use clap_complete::Shell;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
-use thiserror::Error;
 use tokio::runtime::Builder;
 
-use args::{Arguments, Options, Workload};
-use machine::Origin;
-use report::Run;
+use args::{Cli, Command, Options};
+use error::BenchError;
+use report::{Run, html, saved};
+use runner::machine::Environment;
+use scenario::{breakdown, failover, geo, idle, overload, scaling, soak, txn_cost, versus};
+use workload::{bank, consistency, counter, kv, txn, ycsb};
 
-/// What the harness spends is missing to servers on the same machine, and half of what a call costs it is memory that other threads free.
+/// CPU time that the load generator uses is lost to servers on the same machine. With the system allocator, half of its
+/// CPU time per RPC goes to memory that one thread allocates and another frees.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Why there is no report.
-#[derive(Debug, Error)]
-enum Failure {
-    #[error(transparent)]
-    Target(#[from] target::TargetError),
-    #[error(transparent)]
-    Scrape(#[from] scrape::ScrapeError),
-    #[error(transparent)]
-    Server(#[from] local::ServerError),
-    #[error("interrupted")]
-    Interrupted,
-    #[error("a client of the harness ended: {0}")]
-    Task(String),
-    #[error(transparent)]
-    File(#[from] std::io::Error),
-}
-
-impl From<flotilla_client::Error> for Failure {
-    fn from(error: flotilla_client::Error) -> Self {
-        Self::Target(error.into())
-    }
-}
-
 fn main() -> ExitCode {
-    allow_connections();
-    let arguments = Arguments::parse();
-    let threads = threads(&arguments.workload);
+    raise_open_file_limit();
+    let cli = Cli::parse();
+    let threads = threads(&cli.command);
     let runtime = match threads {
         1 => Builder::new_current_thread().enable_all().build(),
         _ => Builder::new_multi_thread().worker_threads(threads).enable_all().build(),
     };
-    match runtime.map_err(Failure::File).and_then(|runtime| runtime.block_on(run(arguments))) {
+    match runtime.map_err(BenchError::File).and_then(|runtime| runtime.block_on(run(cli))) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(failure) => {
@@ -94,53 +78,61 @@ fn main() -> ExitCode {
     }
 }
 
-/// How many threads the load has. Where the harness starts the servers, half of the cores are theirs: on two cores a second thread takes
-/// more from them than it adds to the load.
-fn threads(workload: &Workload) -> usize {
-    use Workload::{Bank, Consistency, Counter, Kv, Txn, Ycsb};
+/// Returns the number of runtime threads. Scenarios share the machine with the servers and use only half of its cores:
+/// on two cores, a second thread takes more CPU from the servers than it adds in load.
+fn threads(command: &Command) -> usize {
+    use Command::{Bank, Consistency, Counter, Kv, Txn, Ycsb};
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-    let elsewhere = matches!(workload, Kv(_) | Bank(_) | Counter(_) | Ycsb(_) | Txn(_) | Consistency(_));
-    if elsewhere { cores } else { cores.div_ceil(2) }
+    let external_cluster = matches!(command, Kv(_) | Bank(_) | Counter(_) | Ycsb(_) | Txn(_) | Consistency(_));
+    if external_cluster { cores } else { cores.div_ceil(2) }
 }
 
-/// Lets this process, and the servers that it starts, open as many files as the system allows. Shells allow 1,024 by default,
-/// and each client may have a connection of its own.
-fn allow_connections() {
-    let allowed = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed }) {
-        eprintln!("only {:?} files may be open at once: {error}", allowed.current);
+/// Raises the open file limit of this process and its child servers to the hard limit. The usual soft limit of 1,024 is
+/// too low when each client has its own connection.
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        eprintln!("warning: failed to raise the open file limit above {:?}: {error}", limit.current);
     }
 }
 
-/// Whether all runs were good.
-async fn run(arguments: Arguments) -> Result<bool, Failure> {
-    match arguments.workload {
-        Workload::Kv(args) => measured("kv", &args, kv::run(&args.run, &args.own)).await,
-        Workload::Bank(args) => measured("bank", &args, bank::run(&args.run, &args.own)).await,
-        Workload::Counter(args) => measured("counter", &args, counter::run(&args.run, &args.own)).await,
-        Workload::Ycsb(args) => measured("ycsb", &args, ycsb::run(&args.run, &args.own)).await,
-        Workload::Txn(args) => measured("txn", &args, txn::run(&args.run, &args.own)).await,
-        Workload::Consistency(args) => measured("consistency", &args, consistency::run(&args.run, &args.own)).await,
-        Workload::Versus(args) => versus::run(&args).await,
-        Workload::Price(args) => price::run(&args).await,
-        Workload::Limits(args) => limits::run(&args).await,
-        Workload::Scaling(args) => scaling::run(&args).await,
-        Workload::Overload(args) => overload::run(&args).await,
-        Workload::Idle(args) => idle::run(&args).await,
-        Workload::Failover(args) => failover::run(&args).await,
-        Workload::Geo(args) => geo::run(&args).await,
-        Workload::Soak(args) => soak::run(&args).await,
-        Workload::Compare(args) => Ok(saved::compare(&args)?),
-        Workload::Page(args) => Ok(page::write(&args)?),
+/// Executes the subcommand. Returns `false` if a run failed.
+async fn run(cli: Cli) -> Result<bool, BenchError> {
+    match cli.command {
+        Command::Kv(args) => run_workload("kv", &args, kv::run(&args.run, &args.own)).await,
+        Command::Bank(args) => run_workload("bank", &args, bank::run(&args.run, &args.own)).await,
+        Command::Counter(args) => run_workload("counter", &args, counter::run(&args.run, &args.own)).await,
+        Command::Ycsb(args) => run_workload("ycsb", &args, ycsb::run(&args.run, &args.own)).await,
+        Command::Txn(args) => run_workload("txn", &args, txn::run(&args.run, &args.own)).await,
+        Command::Consistency(args) => run_workload("consistency", &args, consistency::run(&args.run, &args.own)).await,
+        Command::Versus(args) => versus::run(&args).await,
+        Command::TxnCost(args) => txn_cost::run(&args).await,
+        Command::Breakdown(args) => breakdown::run(&args).await,
+        Command::Scaling(args) => scaling::run(&args).await,
+        Command::Overload(args) => overload::run(&args).await,
+        Command::Idle(args) => idle::run(&args).await,
+        Command::Failover(args) => failover::run(&args).await,
+        Command::Geo(args) => geo::run(&args).await,
+        Command::Soak(args) => soak::run(&args).await,
+        Command::Compare(args) => Ok(saved::compare(&args)?),
+        Command::Html(args) => Ok(html::write(&args)?),
+        Command::Completion { shell } => Ok(print_completion(shell).map(|()| true)?),
     }
 }
 
-/// Looks at the machine, does the runs and tells what came of them.
-async fn measured<A: clap::Args + Serialize>(
+/// Records the machine's details, runs a workload and reports the results. Returns `false` if a run failed.
+async fn run_workload<A: clap::Args + Serialize>(
     workload: &'static str,
     args: &Options<A>,
-    runs: impl Future<Output = Result<Vec<Run>, Failure>>,
-) -> Result<bool, Failure> {
-    let origin = Origin::here(args, args.run.cluster.disk.as_deref()).await?;
-    Ok(report::tell(workload, origin, args.run.json.as_deref(), &runs.await?)?)
+    runs: impl Future<Output = Result<Vec<Run>, BenchError>>,
+) -> Result<bool, BenchError> {
+    let environment = Environment::capture(args, args.run.cluster.disk.as_deref()).await?;
+    Ok(report::publish(workload, environment, args.run.json.as_deref(), &runs.await?)?)
+}
+
+fn print_completion(shell: Shell) -> std::io::Result<()> {
+    // Generate into a buffer, because `generate` panics on a write error such as a closed pipe.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), env!("CARGO_BIN_NAME"), &mut script);
+    std::io::stdout().write_all(&script)
 }

@@ -1,11 +1,13 @@
-//! The harness as a process, against a cluster that the tests play. One program, since each takes minutes to compile; `versus.rs`
-//! comes after it, since the clusters that it starts need the whole processor.
+//! Runs the `flotilla-bench` binary against an in-process fake cluster.
+//!
+//! The tests share one binary to save compile time. `versus.rs` is separate and runs afterwards, because its real
+//! clusters need all CPUs.
 
-#![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
+#![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
 mod consistency;
 #[path = "../../client/tests/fake/mod.rs"]
-#[allow(dead_code, reason = "the rest is for the SDK's own tests")]
+#[allow(dead_code, reason = "the SDK's tests use the remaining items")]
 mod fake;
 mod harness;
 mod kv;

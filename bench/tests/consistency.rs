@@ -1,10 +1,10 @@
-//! The workload that looks for anomalies, against nodes that are none: it must find what they do wrong, and nothing else.
+//! Tests that the `consistency` workload detects injected anomalies and reports no false positives.
 
 use crate::fake::{Cluster, Fault};
 use crate::harness::{bench, result};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_keeps_its_promises_shows_no_anomaly() {
+async fn correct_cluster_shows_no_anomaly() {
     let cluster = Cluster::start(2).await;
     let lost = [("commit", Fault::LoseAnswer), ("commit", Fault::LoseRequest)];
     cluster.will_at(lost.into_iter().cycle().take(10));
@@ -17,20 +17,20 @@ async fn a_cluster_that_keeps_its_promises_shows_no_anomaly() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_is_lost_is_missed_told_and_saved_with_its_history() {
+async fn lost_write_is_reported_and_its_history_saved() {
     let cluster = Cluster::start(1).await;
-    // Some of these have written nothing, or what the next one overwrites unseen.
+    // Lose many writes: some of these transactions are read-only, or their writes are overwritten before any read.
     cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 20));
     let options = ["--clients", "4", "--isolation", "snapshot,strict", "--duration", "2s"];
     let (output, report) = bench(&cluster, "consistency", &options).await;
     let line = result(&output);
     assert_eq!(output.status.code(), Some(1), "{line}");
     assert!(line.contains("ok=false") && !line.contains("anomalies=0"), "{line}");
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(told.contains("ANOMALY") && told.contains("\n  T"), "{told}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(stderr.contains("ANOMALY") && stderr.contains("\n  T"), "{stderr}");
     let path = report["runs"][0]["histories"][0].as_str().unwrap();
     let history: serde_json::Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     std::fs::remove_file(path).unwrap();
     let shown = history["anomalies"][0]["transactions"][0].as_u64().unwrap();
-    assert!(history["transactions"][usize::try_from(shown).unwrap()]["acts"].is_array());
+    assert!(history["transactions"][usize::try_from(shown).unwrap()]["ops"].is_array());
 }

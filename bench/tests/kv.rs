@@ -1,4 +1,4 @@
-//! The harness against nodes that are none: it loads, measures, and reports what can be read by programs.
+//! Tests of the `kv` workload, the load modes, the reports and the command line, against a fake cluster.
 
 use std::process::Command;
 
@@ -8,7 +8,7 @@ use crate::fake::{Cluster, Fault};
 use crate::harness::{bench, metrics};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_loads_measures_and_reports() {
+async fn kv_loads_measures_and_reports() {
     let cluster = Cluster::start(2).await;
     let http = metrics((1..).map(Some)).await;
     let options = ["--load", "--keys", "1000", "--clients", "1,8", "--read-share", "0.5", "--http", &http];
@@ -28,7 +28,7 @@ async fn it_loads_measures_and_reports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_ends_in_the_middle_takes_no_more_than_its_own_figures_with_it() {
+async fn run_survives_loss_of_a_metrics_endpoint() {
     let cluster = Cluster::start(1).await;
     let http = metrics([Some(1)]).await;
     let (output, report) = bench(&cluster, "kv", &["--load", "--clients", "2", "--http", &http]).await;
@@ -38,7 +38,7 @@ async fn a_node_that_ends_in_the_middle_takes_no_more_than_its_own_figures_with_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn figures_are_unknown_if_one_of_the_nodes_was_started_again() {
+async fn server_metrics_are_unknown_after_a_counter_reset() {
     let cluster = Cluster::start(1).await;
     let [again, other] = [metrics([Some(9), Some(2)]).await, metrics([Some(10), Some(20)]).await];
     let (_, report) = bench(&cluster, "kv", &["--clients", "2", "--http", &format!("{again},{other}")]).await;
@@ -49,19 +49,31 @@ async fn figures_are_unknown_if_one_of_the_nodes_was_started_again() {
 }
 
 #[test]
-fn what_cannot_be_measured_or_saved_is_refused_before_anything_is_done() {
-    for (line, advice) in [
-        (["kv", "--json", "/nowhere/report.json"], "there is no directory '/nowhere'"),
-        (["idle", "--ranges", "1000,1500"], "1500 is no multiple of 1000"),
+fn invalid_options_are_rejected_before_the_run() {
+    for (line, expected) in [
+        (["kv", "--json", "/nowhere/report.json"], "directory '/nowhere' does not exist"),
+        (["idle", "--ranges", "1000,1500"], "1500 is not a positive multiple of 1000"),
     ] {
         let output = Command::new(env!("CARGO_BIN_EXE_flotilla-bench")).args(line).output().unwrap();
-        let told = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.code() == Some(2) && told.contains(advice), "{told}");
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(output.status.code() == Some(2) && stderr.contains(expected), "{stderr}");
+    }
+}
+
+#[test]
+fn completion_scripts_cover_subcommands_and_options() {
+    for shell in ["bash", "zsh", "fish"] {
+        let output = Command::new(env!("CARGO_BIN_EXE_flotilla-bench")).args(["completion", shell]).output().unwrap();
+        assert!(output.status.success(), "{shell}: {}", String::from_utf8_lossy(&output.stderr));
+        let script = String::from_utf8(output.stdout).unwrap();
+        for word in ["flotilla-bench", "txn-cost", "breakdown", "html", "read-share"] {
+            assert!(script.contains(word), "the {shell} script does not mention {word}");
+        }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failed_operations_are_named_and_fail_the_run() {
+async fn failed_operations_are_counted_by_reason_and_fail_the_run() {
     let cluster = Cluster::start(1).await;
     cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::DiskFull), 1_000_000));
     let (output, report) = bench(&cluster, "kv", &["--read-share", "0", "--clients", "2"]).await;
@@ -70,9 +82,9 @@ async fn failed_operations_are_named_and_fail_the_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn clients_with_connections_of_their_own_spread_over_the_nodes() {
+async fn per_client_connections_are_spread_over_nodes() {
     let cluster = Cluster::start(3).await;
-    let options = ["--own-connections", "--clients", "6", "--read-share", "0"];
+    let options = ["--connection-per-client", "--clients", "6", "--read-share", "0"];
     let (output, report) = bench(&cluster, "kv", &options).await;
     assert!(output.status.success(), "{report}");
     let world = cluster.world();
@@ -81,15 +93,15 @@ async fn clients_with_connections_of_their_own_spread_over_the_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_an_open_loop_refusals_are_told_apart_and_latency_counts_from_when_an_operation_was_due() {
+async fn open_loop_counts_rejections_and_includes_queueing_delay() {
     let cluster = Cluster::start(1).await;
     cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::Overloaded), 1_000_000));
     let (output, report) = bench(&cluster, "kv", &["--rate", "100", "--no-wait"]).await;
-    assert!(output.status.success(), "a refusal is no error: {report}");
+    assert!(output.status.success(), "a rejection is not an error: {report}");
     let run = &report["runs"][0];
-    assert!(run["refused"].as_u64() > Some(0) && run["errors"] == serde_json::json!({}), "{run}");
+    assert!(run["rejected"].as_u64() > Some(0) && run["errors"] == serde_json::json!({}), "{run}");
 
-    // One client cannot do what is asked of it, so that each operation is due long before it begins, and some never do.
+    // One client cannot sustain this rate, so operations start long after they are due, and some never start.
     let cluster = Cluster::start(1).await;
     let options = ["--rate", "100000", "--clients", "1", "--timeout", "200ms", "--duration", "2s"];
     let (_, report) = bench(&cluster, "kv", &options).await;
@@ -99,24 +111,25 @@ async fn in_an_open_loop_refusals_are_told_apart_and_latency_counts_from_when_an
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn in_a_closed_loop_refusals_fail_the_run_unless_they_are_asked_for() {
-    // Who waits for room does so until the timeout.
+async fn rejections_fail_a_closed_loop_unless_no_wait_is_set() {
+    // Without `--no-wait`, the SDK retries until the timeout.
     for (options, code) in [(&["--timeout", "200ms", "--duration", "2s"][..], 1), (&["--no-wait"], 0)] {
         let cluster = Cluster::start(1).await;
         cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::Overloaded), 1_000_000));
         let (output, report) = bench(&cluster, "kv", &[&["--clients", "2"], options].concat()).await;
         let run = &report["runs"][0];
         assert_eq!(output.status.code(), Some(code), "{run}");
-        let refused = if code == 0 { &run["refused"] } else { &run["errors"]["REFUSED"] };
-        assert!(refused.as_u64() > Some(0), "{run}");
+        let rejected = if code == 0 { &run["rejected"] } else { &run["errors"]["REJECTED"] };
+        assert!(rejected.as_u64() > Some(0), "{run}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beyond_the_knee_it_asks_for_more_than_can_be_done() {
+async fn knee_multiples_overload_the_target() {
     let cluster = Cluster::start(1).await;
-    // So much more than the knee that it is too much also if the machine was slow when the knee was found.
-    let options = ["--clients", "1", "--ramp", "--rate", "1000", "--beyond", "100", "--no-wait", "--timeout", "200ms"];
+    // A factor of 100 overloads the target even if the machine was slow while the knee was measured.
+    let options =
+        ["--clients", "1", "--ramp", "--rate", "1000", "--knee-multiples", "100", "--no-wait", "--timeout", "200ms"];
     let (output, report) = bench(&cluster, "kv", &options).await;
     let text = String::from_utf8(output.stdout).unwrap();
     let knee = text.lines().find_map(|line| line.strip_prefix("knee workload=kv clients=1 rate="));
@@ -124,16 +137,16 @@ async fn beyond_the_knee_it_asks_for_more_than_can_be_done() {
     let last = report["runs"].as_array().unwrap().last().unwrap();
     assert_eq!(last["rate"], knee * 100, "{text}");
     assert!(last["unsent"].as_u64() > Some(0), "{last}");
-    assert!(text.contains("times the knee"), "{text}");
+    assert!(text.contains("offered/knee"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_of_different_work_are_compared_with_a_warning() {
+async fn compare_warns_about_different_options() {
     let cluster = Cluster::start(1).await;
     let (_, streams) = bench(&cluster, "kv", &["--clients", "1"]).await;
     let (_, calls) = bench(&cluster, "kv", &["--clients", "1", "--unary"]).await;
     let dir = tempfile::tempdir().unwrap();
-    let told = |before: &serde_json::Value, after: &serde_json::Value| {
+    let stderr = |before: &serde_json::Value, after: &serde_json::Value| {
         let files = [("before.json", before), ("after.json", after)].map(|(name, report)| {
             let path = dir.path().join(name);
             std::fs::write(&path, report.to_string()).unwrap();
@@ -144,14 +157,14 @@ async fn reports_of_different_work_are_compared_with_a_warning() {
     };
     let mut again = [streams.clone(), streams.clone()];
     (again[0]["figure"], again[1]["figure"]) = (1.into(), 2.into());
-    let warning = told(&again[0], &again[1]);
-    assert!(!warning.contains("not the same work"), "{warning}");
-    let warning = told(&streams, &calls);
-    assert!(warning.contains("not the same work: unary was false and is true"), "{warning}");
+    let warning = stderr(&again[0], &again[1]);
+    assert!(!warning.contains("different options"), "{warning}");
+    let warning = stderr(&streams, &calls);
+    assert!(warning.contains("different options: unary changed from false to true"), "{warning}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_are_compared_and_drawn() {
+async fn reports_are_compared_and_rendered_as_html() {
     let cluster = Cluster::start(1).await;
     let (_, mut report) = bench(&cluster, "kv", &["--clients", "1,2", "--duration", "2s"]).await;
     report["workload"] = "a<b".into();
@@ -165,10 +178,10 @@ async fn reports_are_compared_and_drawn() {
         String::from_utf8(output.stdout).unwrap()
     };
     let lines = run("compare", &json).await;
-    assert_eq!(lines.lines().count(), 4, "gets and puts of one client and of two: {lines}");
+    assert_eq!(lines.lines().count(), 4, "expected gets and puts for 1 and 2 clients: {lines}");
     assert!(lines.lines().all(|line| line.ends_with("throughput=1.00 p50=1.00 p99=1.00 cpu=-")), "{lines}");
-    run("page", &html).await;
+    run("html", &html).await;
     let page = std::fs::read_to_string(&html).unwrap();
     assert_eq!(page.matches("<svg").count(), 4);
-    assert!(page.contains("a&lt;b get p50") && !page.contains("a<b"), "names are shown as they are");
+    assert!(page.contains("a&lt;b get p50") && !page.contains("a<b"), "labels must be HTML-escaped");
 }

@@ -1,4 +1,4 @@
-//! The workloads with transactions against nodes that are none: they measure, and they find what is wrong.
+//! Tests that the transactional workloads report their results and detect injected faults, against a fake cluster.
 
 use flotilla_client::Reason;
 
@@ -6,17 +6,17 @@ use crate::fake::{Cluster, Fault};
 use crate::harness::{bench, metrics, result};
 
 fn number(value: &serde_json::Value) -> f64 {
-    value.as_f64().unwrap_or_else(|| panic!("{value} is no number"))
+    value.as_f64().unwrap_or_else(|| panic!("{value} is not a number"))
 }
 
-/// The operations of one kind.
+/// Returns the number of successful operations of `kind` in the first run.
 fn operations(report: &serde_json::Value, kind: &str) -> f64 {
     let kinds = report["runs"][0]["kinds"].as_array().unwrap();
     kinds.iter().find(|found| found["kind"] == kind).map_or(0.0, |found| number(&found["operations"]))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bank_in_which_commits_are_lost_and_found_again_keeps_its_money() {
+async fn bank_total_is_preserved_despite_ambiguous_commits() {
     for lock in [&[][..], &["--lock"], &["--lock", "--random-order"]] {
         let cluster = Cluster::start(2).await;
         let lost = [("commit", Fault::LoseAnswer), ("commit", Fault::LoseRequest)];
@@ -34,7 +34,7 @@ async fn a_bank_in_which_commits_are_lost_and_found_again_keeps_its_money() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn money_that_a_cluster_loses_is_missed() {
+async fn bank_detects_lost_writes() {
     let cluster = Cluster::start(1).await;
     cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 50));
     let (output, report) = bench(&cluster, "bank", &["--clients", "4"]).await;
@@ -46,7 +46,7 @@ async fn money_that_a_cluster_loses_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bank_in_which_no_money_moves_shows_nothing() {
+async fn bank_fails_if_no_transfer_succeeds() {
     let cluster = Cluster::start(1).await;
     cluster.will_at(std::iter::repeat_n(("txn put", Fault::Refuse(Reason::Invalid)), 100_000));
     let (output, report) = bench(&cluster, "bank", &["--clients", "4"]).await;
@@ -56,7 +56,7 @@ async fn a_bank_in_which_no_money_moves_shows_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_counter_holds_what_was_acknowledged_and_may_hold_what_is_unknown() {
+async fn counter_accounts_for_acknowledged_and_ambiguous_increments() {
     for interactive in [&[][..], &["--interactive"]] {
         let cluster = Cluster::start(2).await;
         let options = [&["--clients", "4"], interactive].concat();
@@ -66,7 +66,7 @@ async fn a_counter_holds_what_was_acknowledged_and_may_hold_what_is_unknown() {
         assert_eq!(run["grown"], run["acknowledged"]);
         assert!(run["slowest_client_share"].is_number(), "{run}");
     }
-    // One client: nobody is in its way, so that what is lost has been done.
+    // With a single client there are no conflicts, so every commit whose response is lost has taken effect.
     let cluster = Cluster::start(2).await;
     cluster.world().forgetful = true;
     cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseAnswer), 3));
@@ -79,7 +79,7 @@ async fn a_counter_holds_what_was_acknowledged_and_may_hold_what_is_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_addition_that_a_cluster_forgets_is_missed() {
+async fn counter_detects_lost_increment() {
     let cluster = Cluster::start(1).await;
     cluster.will_at([("commit", Fault::LoseWrite)]);
     let (output, report) = bench(&cluster, "counter", &["--clients", "2", "--interactive"]).await;
@@ -89,7 +89,7 @@ async fn an_addition_that_a_cluster_forgets_is_missed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_mix_of_ycsb_does_what_it_is_known_for() {
+async fn ycsb_workloads_run_their_defined_operations() {
     let mixes: [(&str, &[&str]); 6] = [
         ("a", &["get", "put"]),
         ("b", &["get", "put"]),
@@ -100,7 +100,7 @@ async fn each_mix_of_ycsb_does_what_it_is_known_for() {
     ];
     let cluster = Cluster::start(2).await;
     for (mix, kinds) in mixes {
-        // Of twenty operations one is the other kind.
+        // Run long enough to see the operations that make up only 5% of a mix.
         let options =
             ["--workload", mix, "--records", "500", "--value-size", "64", "--clients", "4", "--duration", "1s"];
         let (output, report) = bench(&cluster, "ycsb", &options).await;
@@ -109,13 +109,13 @@ async fn each_mix_of_ycsb_does_what_it_is_known_for() {
         let run = &report["runs"][0];
         assert_eq!(run["kinds"].as_array().unwrap().len(), kinds.len(), "{run}");
         assert!(kinds.iter().all(|kind| operations(&report, kind) > 0.0), "{run}");
-        let inserted = number(&run["records_now"]) - 500.0;
+        let inserted = number(&run["final_records"]) - 500.0;
         assert_eq!(inserted > 0.0, kinds.contains(&"insert"), "{run}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_that_are_not_there_fail_the_run() {
+async fn missing_records_fail_the_run() {
     let cluster = Cluster::start(1).await;
     let (output, report) = bench(&cluster, "ycsb", &["--workload", "c", "--skip-load", "--clients", "2"]).await;
     assert_eq!(output.status.code(), Some(1), "{report}");
@@ -123,9 +123,9 @@ async fn records_that_are_not_there_fail_the_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_and_puts_take_turns_over_ranges_of_their_own() {
+async fn txn_alternates_puts_and_transactions_over_split_ranges() {
     let cluster = Cluster::start(1).await;
-    let options = ["--split", "--ranges", "3", "--keys", "4", "--clients", "2", "--turns", "2"];
+    let options = ["--split", "--ranges", "3", "--keys", "4", "--clients", "2", "--rounds", "2"];
     let (output, report) = bench(&cluster, "txn", &options).await;
     let line = result(&output);
     assert!(output.status.success(), "{line}");
@@ -138,11 +138,11 @@ async fn transactions_and_puts_take_turns_over_ranges_of_their_own() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_transactions_cost_is_unknown_if_a_node_did_not_tell_its_figures_once() {
+async fn cpu_per_mode_is_unknown_if_one_scrape_fails() {
     let cluster = Cluster::start(1).await;
     let http = metrics([Some(1), None, Some(3), Some(4), Some(5)]).await;
-    let (_, report) = bench(&cluster, "txn", &["--clients", "2", "--turns", "2", "--http", &http]).await;
+    let (_, report) = bench(&cluster, "txn", &["--clients", "2", "--rounds", "2", "--http", &http]).await;
     let run = &report["runs"][0];
-    assert!(number(&run["server_cpu_us_per_operation"]) > 0.0, "of the whole time it is known: {run}");
+    assert!(number(&run["server_cpu_us_per_operation"]) > 0.0, "the CPU time of the whole run is still known: {run}");
     assert!(run["server_cpu_us_per_put"].is_null() && run["server_cpu_us_per_transaction"].is_null(), "{run}");
 }

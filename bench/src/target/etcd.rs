@@ -1,21 +1,22 @@
-//! etcd, through its v3 API.
+//! The etcd target, which uses the v3 gRPC API.
 
 use bytes::Bytes;
 use etcd_client::{Channel, Client, GetOptions, KvClient, Txn, TxnOp};
 
-use super::channel::channel;
-use super::{InTurn, Target, TargetError, addresses};
+use super::api::Target;
+use super::channel::{RoundRobin, addresses, channel};
 use crate::args::ClusterArgs;
-use crate::keys::END;
+use crate::error::TargetError;
 
-/// A client of etcd.
-pub(crate) type Etcd = InTurn<KvClient>;
+/// An etcd client.
+pub(crate) type Etcd = RoundRobin<KvClient>;
 
 impl Etcd {
     async fn connect(addresses: impl Iterator<Item = &str>, args: &ClusterArgs) -> Result<Self, TargetError> {
         let mut connections = Vec::new();
         for address in addresses {
-            // A plain channel, as the SDK has it: the crate's own balances over nodes, which costs the client more.
+            // Use a plain channel, as the Flotilla SDK does. The default channel of `etcd-client` adds a load balancer,
+            // which costs extra client CPU.
             let client = Client::from_channel(Channel::Tonic(channel(address, args)?), None).await?;
             connections.push(client.kv_client());
         }
@@ -33,12 +34,12 @@ impl Target for Etcd {
     }
 
     async fn read(&self, key: Bytes) -> Result<bool, TargetError> {
-        // Linearizable unless the options say otherwise.
+        // etcd reads are linearizable by default.
         Ok(!self.connection().get(key, None).await?.kvs().is_empty())
     }
 
-    async fn scan(&self, start: Bytes, rows: u32) -> Result<usize, TargetError> {
-        let options = GetOptions::new().with_range(END).with_limit(rows.into());
+    async fn scan(&self, start: Bytes, end: Bytes, rows: u32) -> Result<usize, TargetError> {
+        let options = GetOptions::new().with_range(end).with_limit(rows.into());
         Ok(self.connection().get(start, Some(options)).await?.kvs().len())
     }
 

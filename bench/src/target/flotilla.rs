@@ -1,11 +1,11 @@
-//! Flotilla, through its SDK.
+//! The Flotilla target, which uses the Rust SDK.
 
 use bytes::Bytes;
 use flotilla_client::{Batch, Client, Options, ScanOptions, Span};
 
-use super::{Target, TargetError};
+use super::api::Target;
 use crate::args::ClusterArgs;
-use crate::keys::END;
+use crate::error::TargetError;
 
 impl Target for Client {
     async fn open(args: &ClusterArgs) -> Result<Self, TargetError> {
@@ -24,8 +24,8 @@ impl Target for Client {
         Ok(self.get(key).await?.is_some())
     }
 
-    async fn scan(&self, start: Bytes, rows: u32) -> Result<usize, TargetError> {
-        let span = Span { start, end: Some(END.into()) };
+    async fn scan(&self, start: Bytes, end: Bytes, rows: u32) -> Result<usize, TargetError> {
+        let span = Span { start, end: Some(end) };
         let options = ScanOptions { rows_max: rows.into(), ..ScanOptions::default() };
         Ok(self.scan(span, options).collect().await?.len())
     }

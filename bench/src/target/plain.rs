@@ -1,17 +1,17 @@
-//! Flotilla as any gRPC client would use it: a call for each operation, which is not tried again, and none is held back.
+//! Flotilla through a generated gRPC client: one unary RPC per operation, with no retries or client-side throttling.
 
 use bytes::Bytes;
 use flotilla_client::messages::kv_client::KvClient;
 use flotilla_client::messages::{BatchOp, BatchPut, BatchRequest, GetRequest, PutRequest, ScanRequest, batch_op::Op};
 use tonic::transport::Channel;
 
-use super::channel::channel;
-use super::{InTurn, Target, TargetError, addresses};
+use super::api::Target;
+use super::channel::{RoundRobin, addresses, channel};
 use crate::args::ClusterArgs;
-use crate::keys::END;
+use crate::error::TargetError;
 
-/// A client of Flotilla that is not its SDK.
-pub(crate) type Plain = InTurn<KvClient<Channel>>;
+/// A Flotilla client that bypasses the SDK.
+pub(crate) type Plain = RoundRobin<KvClient<Channel>>;
 
 impl Plain {
     fn connect<'a>(addresses: impl Iterator<Item = &'a str>, args: &ClusterArgs) -> Result<Self, TargetError> {
@@ -34,8 +34,8 @@ impl Target for Plain {
         Ok(self.connection().get(request).await?.get_ref().value.is_some())
     }
 
-    async fn scan(&self, start: Bytes, rows: u32) -> Result<usize, TargetError> {
-        let request = ScanRequest { start, end: Some(END.into()), rows_max: rows.into(), ..ScanRequest::default() };
+    async fn scan(&self, start: Bytes, end: Bytes, rows: u32) -> Result<usize, TargetError> {
+        let request = ScanRequest { start, end: Some(end), rows_max: rows.into(), ..ScanRequest::default() };
         let mut chunks = self.connection().scan(request).await?.into_inner();
         let mut found = 0;
         while let Some(chunk) = chunks.message().await? {

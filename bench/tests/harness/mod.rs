@@ -1,4 +1,4 @@
-//! Runs the harness against a cluster that is none.
+//! Helpers for running `flotilla-bench` against a fake cluster.
 
 #![allow(unreachable_pub)]
 
@@ -11,7 +11,8 @@ use tokio::process::Command;
 
 use crate::fake::Cluster;
 
-/// Where a node tells its figures: what it has counted at each look, if it answers. After the last it is gone.
+/// Starts a fake metrics endpoint and returns its address. Each scrape consumes one element of `counts`: `Some` scales
+/// the counters, and `None` closes the connection without a response. The endpoint stops after the last element.
 pub async fn metrics(counts: impl IntoIterator<Item = Option<u32>, IntoIter: Send + 'static>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, counts) = (listener.local_addr().unwrap().to_string(), counts.into_iter());
@@ -27,14 +28,14 @@ pub async fn metrics(counts: impl IntoIterator<Item = Option<u32>, IntoIter: Sen
                 count * 100,
                 count * 1000
             );
-            let answer = format!("HTTP/1.0 200 OK\r\n\r\n{body}");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.0 200 OK\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
     });
     address
 }
 
-/// What it printed, and the report that it wrote. It measures for a moment, unless a test says for how long.
+/// Runs a workload and returns its output and JSON report. The duration is 500 ms unless `options` sets one.
 pub async fn bench(cluster: &Cluster, workload: &str, options: &[&str]) -> (Output, Value) {
     let dir = tempfile::tempdir().unwrap();
     let json = dir.path().join("report.json");
@@ -52,7 +53,7 @@ pub async fn bench(cluster: &Cluster, workload: &str, options: &[&str]) -> (Outp
     (output, report)
 }
 
-/// The last line, which is for programs.
+/// Returns the `result` line, which must be the last line of the output.
 pub fn result(output: &Output) -> String {
     let text = String::from_utf8(output.stdout.clone()).unwrap();
     let line = text.lines().last().unwrap_or_default().to_owned();

@@ -1,0 +1,96 @@
+//! The command line. Doc comments on options and subcommands are the `--help` text.
+
+mod common;
+mod scenario;
+mod workload;
+
+use std::path::PathBuf;
+
+use clap::{Args, Parser, Subcommand};
+use clap_complete::Shell;
+
+pub(crate) use common::{ClusterArgs, Options, RunArgs};
+pub(crate) use scenario::{
+    Breakdown, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TxnCost, Versus,
+};
+pub(crate) use workload::{
+    Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
+};
+
+/// Load generator and benchmark suite for Flotilla.
+///
+/// Workloads (kv to consistency in the list below) run against an existing cluster, given by --host. Scenarios (versus
+/// to overload) start their own three-node clusters on this machine and remove them afterwards.
+///
+/// The exit status is 0 on success, 1 if the measurement failed or the cluster violated an invariant, and 2 for an
+/// invalid command line.
+#[derive(Debug, Parser)]
+#[command(name = "flotilla-bench", version)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+/// The subcommands.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run single-key gets and puts, and range scans.
+    Kv(Options<Kv>),
+    /// Transfer money between accounts in interactive transactions and check that the total never changes.
+    Bank(Options<Bank>),
+    /// Increment one counter from many clients and check that no increment is lost or applied twice.
+    Counter(Options<Counter>),
+    /// Run a core workload of the Yahoo! Cloud Serving Benchmark (YCSB).
+    Ycsb(Options<Ycsb>),
+    /// Compare multi-range one-shot transactions with single puts.
+    Txn(Options<Txn>),
+    /// Run random transactions and check their history for isolation anomalies.
+    Consistency(Options<Consistency>),
+    /// Compare Flotilla with etcd under the same load (starts local clusters).
+    Versus(Versus),
+    /// Measure the CPU cost of one-shot transactions relative to puts (starts a local cluster).
+    TxnCost(TxnCost),
+    /// Break down the latency and CPU time of puts, transactions and gets (starts a local cluster).
+    Breakdown(Breakdown),
+    /// Measure put throughput as the number of ranges grows (starts local clusters).
+    Scaling(Scaling),
+    /// Measure the CPU, memory and network cost of idle ranges (starts a local cluster).
+    Idle(Idle),
+    /// Measure how long writes are unavailable after a leader fails (starts local clusters).
+    Failover(Failover),
+    /// Measure latency across three simulated regions (starts a local cluster).
+    Geo(Geo),
+    /// Run a long read/update load with range splits and a node restart (starts a local cluster).
+    Soak(Soak),
+    /// Measure throughput, latency and rejections beyond saturation (starts a local cluster).
+    Overload(Overload),
+    /// Compare two JSON reports. A ratio above 1 means that the second is better.
+    Compare(Compare),
+    /// Render a JSON report as an HTML page with throughput and latency charts.
+    Html(Html),
+    /// Print a shell completion script.
+    ///
+    /// For example, add `source <(flotilla-bench completion bash)` to ~/.bashrc.
+    Completion {
+        /// Shell to generate the script for.
+        shell: Shell,
+    },
+}
+
+/// Options of `flotilla-bench compare`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Compare {
+    /// Baseline report, written with --json.
+    pub(crate) before: PathBuf,
+    /// Report of the same workload to compare with the baseline.
+    pub(crate) after: PathBuf,
+}
+
+/// Options of `flotilla-bench html`.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct Html {
+    /// Report to render, written with --json.
+    pub(crate) report: PathBuf,
+    /// HTML file to write. The page is self-contained.
+    pub(crate) html: PathBuf,
+}

@@ -1,0 +1,282 @@
+//! Options of the scenarios, which start their own clusters on this machine.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+use serde::Serialize;
+
+use super::common::{ClusterArgs, RunArgs, output_path, serialize_duration};
+
+/// Options common to all scenarios.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct LocalArgs {
+    /// Path of the `flotilla` binary. Default: the one in the same directory as this program.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) flotilla: Option<PathBuf>,
+    /// Directory in which a temporary directory for the nodes' data is created. Use a real disk: /tmp is often a tmpfs.
+    #[arg(long, value_name = "DIR", default_value = "/var/tmp")]
+    pub(crate) stores: PathBuf,
+    /// Also write the report to this file as JSON.
+    #[arg(long, value_name = "FILE", value_parser = output_path)]
+    pub(crate) json: Option<PathBuf>,
+}
+
+/// Options common to scenarios that take a series of measurements of equal length.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct TimedArgs {
+    /// Length of each measurement.
+    #[arg(long, default_value = "5s", value_parser = humantime::parse_duration)]
+    pub(crate) duration: Duration,
+    /// Time to run the load before each measurement starts.
+    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    pub(crate) warm_up: Duration,
+    #[command(flatten)]
+    pub(crate) local: LocalArgs,
+}
+
+impl TimedArgs {
+    /// Returns the options for one measurement.
+    ///
+    /// Pass a different `seed` each time. A repeated seed selects the same keys again, so the run would touch only the
+    /// part of the data that the previous run left in caches and memtables.
+    pub(crate) const fn once(&self, cluster: ClusterArgs, seed: u64) -> RunArgs {
+        RunArgs::once(cluster, self.warm_up, self.duration, seed)
+    }
+}
+
+/// Options of `flotilla-bench versus`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Versus {
+    /// System to compare Flotilla with.
+    #[arg(value_enum)]
+    pub(crate) baseline: Baseline,
+    /// Number of rounds. Each round measures every system with every operation and client count.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Numbers of concurrent clients to measure, comma-separated. With unary RPCs, there is about one connection per
+    /// client.
+    #[arg(long, default_value = "1,64,256,1000", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: Vec<u32>,
+    /// Number of keys to load and then access.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Value size in bytes. Values are incompressible.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    pub(crate) value_size: u32,
+    /// Number of ranges into which Flotilla's keys are split.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub(crate) ranges: u64,
+    /// Random seed. The same seed selects the same keys.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seed: u64,
+    /// Path of the `etcd` binary.
+    #[arg(long, value_name = "FILE", default_value = "etcd")]
+    #[serde(skip)]
+    pub(crate) etcd: PathBuf,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench overload`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Overload {
+    /// Number of keys to load and then access.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench txn-cost`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct TxnCost {
+    /// Number of concurrent clients.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: u32,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench breakdown`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Breakdown {
+    /// Numbers of concurrent clients to measure, comma-separated.
+    #[arg(long, default_value = "1,256", value_delimiter = ',')]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..=4_096))]
+    #[serde(skip)]
+    pub(crate) clients: Vec<u16>,
+    /// Number of keys to load and then access.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    /// Number of ranges into which the keys are split.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub(crate) ranges: u64,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench scaling`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Scaling {
+    /// Maximum number of ranges. One cluster is started for each power of ten up to this value: 1, 10, 100 and so on.
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    #[serde(skip)]
+    pub(crate) ranges_max: u64,
+    /// Number of concurrent clients for unary RPCs, with about one connection each.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: u32,
+    /// Number of concurrent puts for the measurements over streams.
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) in_flight: u32,
+    /// Number of rounds. Unary RPCs are measured in every round, streams in every third.
+    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    /// Number of keys to load and then access.
+    #[arg(long, default_value_t = 200_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) keys: u64,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench idle`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Idle {
+    /// Range counts to measure, comma-separated. Each must be a multiple of the previous one.
+    #[arg(long, default_value = "1000,10000,30000")]
+    pub(crate) ranges: Multiples,
+    /// How long to observe the cluster in each state. The awake state is observed only until the ranges fall asleep
+    /// again.
+    #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
+    #[serde(serialize_with = "as_written")]
+    pub(crate) duration: Duration,
+    /// Time to wait after splitting, so that background work is not counted as the cost of sleeping ranges.
+    ///
+    /// Writes are flushed after 30 seconds and unused memory is released soon afterwards. The placement driver notices
+    /// the splits and scans all ranges within a minute.
+    #[arg(long, default_value = "65s", value_parser = humantime::parse_duration)]
+    #[serde(serialize_with = "as_written")]
+    pub(crate) settle: Duration,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) local: LocalArgs,
+}
+
+/// A list of positive numbers, each a multiple of the previous one.
+#[derive(Debug, Clone, Serialize)]
+pub(crate) struct Multiples(pub(crate) Vec<u64>);
+
+impl FromStr for Multiples {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let numbers: Result<Vec<u64>, _> = text.split(',').map(str::parse).collect();
+        let numbers = numbers.map_err(|error| error.to_string())?;
+        let mut before = 1;
+        for number in &numbers {
+            if *number == 0 || number % before != 0 {
+                return Err(format!("{number} is not a positive multiple of {before}; a valid list is 1000,10000"));
+            }
+            before = *number;
+        }
+        Ok(Self(numbers))
+    }
+}
+
+/// Options of `flotilla-bench failover`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Failover {
+    /// Faults to inject, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
+    pub(crate) faults: Vec<Fault>,
+    /// Failure detection settings to measure, comma-separated.
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Settings::value_variants().to_vec())]
+    pub(crate) settings: Vec<Settings>,
+    /// Number of times to inject each fault. The affected node rotates.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub(crate) runs: u32,
+    /// Number of ranges.
+    #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u64).range(3..=1_000))]
+    pub(crate) ranges: u64,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) local: LocalArgs,
+}
+
+/// A fault that is injected into one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Fault {
+    /// Kill the node with SIGKILL.
+    Kill,
+    /// Suspend the node with SIGSTOP. Its connections stay open.
+    Pause,
+    /// Cut the network links between the node and its peers (a partition).
+    Cut,
+    /// Transfer the leadership of the node's ranges to the other nodes. No node fails.
+    Transfer,
+}
+
+/// How quickly stores detect the failure of a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Settings {
+    /// The nodes' default settings.
+    Default,
+    /// A support duration of one second, which is the minimum and suits a single region.
+    Short,
+}
+
+/// Options of `flotilla-bench geo`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Geo {
+    /// Number of concurrent clients. They run in one region at a time.
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: u32,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
+/// Options of `flotilla-bench soak`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct Soak {
+    /// Number of concurrent clients.
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[serde(skip)]
+    pub(crate) clients: u32,
+    /// Number of records.
+    #[arg(long, default_value_t = 500_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) records: u64,
+    /// Record size in bytes.
+    #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    pub(crate) value_size: u32,
+    /// Length of the measurement.
+    #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
+    #[serde(serialize_with = "as_written")]
+    pub(crate) duration: Duration,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) local: LocalArgs,
+}
+
+/// The systems that Flotilla can be compared with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Baseline {
+    Etcd,
+}

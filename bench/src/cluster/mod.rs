@@ -1,0 +1,257 @@
+//! Starts, loads and stops the three-node clusters that scenarios run on this machine.
+//!
+//! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
+//! is dropped. [`proxy`] adds latency or partitions between the nodes.
+
+mod proxy;
+mod servers;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use flotilla_client::Client;
+use flotilla_client::messages::{Range, ReplicaKind};
+use flotilla_types::{Key, KeySpan, keys};
+use futures::{StreamExt, TryStreamExt, stream};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::args::LocalArgs;
+use crate::error::{BenchError, ServerError};
+use crate::runner::scrape::{total_cpu, waits_for_disk};
+use crate::target::Target;
+use crate::workload::keys::{ValueGenerator, key};
+use crate::workload::load::{NumberedRows, load_rows};
+
+use proxy::process_at;
+pub(crate) use proxy::{Link, Mesh, Proxies};
+pub(crate) use servers::{Ports, Servers, free_ports};
+
+/// Default value size in bytes.
+pub(crate) const VALUE_SIZE: u32 = 256;
+/// Maximum number of concurrent splits or leadership transfers.
+const ADMIN_CONCURRENCY: usize = 24;
+/// Maximum number of attempts per split.
+const SPLIT_ATTEMPTS: u32 = 50;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The nodes count as idle when together they use less than this fraction of one core.
+const IDLE_CORES: f64 = 0.15;
+/// Maximum time to wait for the nodes to become idle. Compactions take several seconds.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Length of each CPU sample. It must exceed half a second, because Flotilla starts deferred compactions up to that
+/// long after the last write.
+const IDLE_SAMPLE: Duration = Duration::from_millis(750);
+
+/// Runs `work` with a temporary directory for stores.
+///
+/// SIGINT, SIGTERM and SIGHUP cancel `work` and return [`BenchError::Interrupted`]. In every case, the clusters that
+/// `work` owns are stopped and the directory is removed.
+pub(crate) async fn with_temp_dir<T>(
+    args: &LocalArgs,
+    work: impl AsyncFnOnce(&Path) -> Result<T, BenchError>,
+) -> Result<T, BenchError> {
+    let failed = |action: &str, error| ServerError::System(action.to_owned(), error);
+    let listen = |kind| signal(kind).map_err(|error| failed("install signal handlers", error));
+    let (mut terminated, mut hung_up) = (listen(SignalKind::terminate())?, listen(SignalKind::hangup())?);
+    let dir = tempfile::Builder::new().prefix("flotilla-bench-").tempdir_in(&args.stores);
+    let dir = dir.map_err(|error| failed(&format!("create a directory in {}", args.stores.display()), error))?;
+    tokio::select! {
+        done = work(dir.path()) => done,
+        _ = tokio::signal::ctrl_c() => Err(BenchError::Interrupted),
+        _ = terminated.recv() => Err(BenchError::Interrupted),
+        _ = hung_up.recv() => Err(BenchError::Interrupted),
+    }
+}
+
+impl LocalArgs {
+    /// Returns the path of the `flotilla` binary: `--flotilla` if given, and otherwise the one next to this program.
+    pub(crate) fn program(&self) -> Result<PathBuf, ServerError> {
+        let sibling = || std::env::current_exe().map(|own| own.with_file_name("flotilla"));
+        let program = self.flotilla.clone().map_or_else(sibling, Ok);
+        program.map_err(|error| ServerError::System("locate the flotilla binary (set --flotilla)".to_owned(), error))
+    }
+
+    /// Starts three nodes with the extra command-line `options` and waits until every range is fully replicated.
+    pub(crate) async fn start(&self, name: &'static str, dir: &Path, options: &[&str]) -> Result<Servers, BenchError> {
+        let ports = free_ports()?;
+        let peers = ports.iter().map(|node| node.peer.clone()).collect();
+        self.start_at(name, dir, options, ports, peers).await
+    }
+
+    /// Starts a cluster like [`LocalArgs::start`] and loads it with [`fill`].
+    pub(crate) async fn start_loaded(&self, dir: &Path, keys: u64, ranges: u64) -> Result<Servers, BenchError> {
+        eprintln!("starting and loading a cluster");
+        let mut servers = self.start("flotilla", dir, &[]).await?;
+        fill(&mut servers, &values(), keys, ranges).await?;
+        Ok(servers)
+    }
+
+    /// Starts a cluster like [`LocalArgs::start`], with all traffic between nodes routed through the links of `mesh`.
+    pub(crate) async fn start_proxied(
+        &self,
+        name: &'static str,
+        dir: &Path,
+        options: &[&str],
+        mesh: &Mesh,
+    ) -> Result<(Servers, Proxies), BenchError> {
+        let (ports, mut proxies, mut peers) = (free_ports()?, Proxies::default(), Vec::new());
+        // The proxy identifies the connecting node by the `--peer-listen` address on its command line.
+        let markers: Vec<String> = ports.iter().map(|node| format!("--peer-listen\0{}\0", node.peer)).collect();
+        for (callee, node) in ports.iter().enumerate() {
+            let (markers, mesh) = (markers.clone(), mesh.clone());
+            let link = move |ends| mesh.between(process_at(ends, &markers)?, callee);
+            peers.push(proxies.start_proxy(node.peer.clone(), link).await?);
+        }
+        Ok((self.start_at(name, dir, options, ports, peers).await?, proxies))
+    }
+
+    /// Starts and initialises a cluster whose nodes advertise the addresses in `peers`.
+    async fn start_at(
+        &self,
+        name: &'static str,
+        dir: &Path,
+        options: &[&str],
+        ports: Vec<Ports>,
+        peers: Vec<String>,
+    ) -> Result<Servers, BenchError> {
+        let all = peers.join(",");
+        let nodes = ports.iter().zip(&peers).enumerate().map(|(n, (node, peer))| {
+            let store = dir.join(format!("{name}-{}", n + 1)).display().to_string();
+            let own = ["start", "--insecure", "--store", &store, "--listen", &node.client, "--http", &node.http];
+            let peers = ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all];
+            // The nodes share one disk, and three default reserves would take too much of it.
+            let words = own.iter().chain(&peers).chain(&["--disk-reserve", "256MiB"]).chain(options);
+            (node.clone(), words.map(|word| (*word).to_owned()).collect())
+        });
+        let mut servers = Servers::start(name, &self.program()?, nodes, dir)?;
+        // Wait for every node before `init`, which would block on a crashed node without reporting its log.
+        for node in &ports {
+            servers
+                .wait_until("every node accepts connections", || async {
+                    Client::connect([&node.client]).await.is_ok()
+                })
+                .await?;
+        }
+        Client::connect([&ports[0].client]).await?.init().await?;
+        wait_until_joined(&mut servers).await?;
+        let client = Client::open(&servers.args()).await?;
+        let replicated = || async {
+            let ranges = client.ranges(&KeySpan::ALL, 0).await;
+            ranges.is_ok_and(|ranges| ranges.iter().all(|range| voters(range).len() == ports.len()))
+        };
+        servers.wait_until("every range is fully replicated", replicated).await?;
+        Ok(servers)
+    }
+}
+
+/// Returns the value generator for scenarios without a `--value-size` option.
+pub(crate) fn values() -> Arc<ValueGenerator> {
+    Arc::new(ValueGenerator::new(VALUE_SIZE, &mut StdRng::seed_from_u64(1)))
+}
+
+/// Splits a new cluster into `ranges` ranges, loads `keys` keys and spreads the leaders evenly.
+pub(crate) async fn fill(
+    servers: &mut Servers,
+    values: &Arc<ValueGenerator>,
+    keys: u64,
+    ranges: u64,
+) -> Result<(), BenchError> {
+    let client = Client::open(&servers.args()).await?;
+    split_evenly(&client, keys, 1, ranges).await?;
+    load_rows(&client, Arc::new(NumberedRows(Arc::clone(values))), keys).await?;
+    spread_leaders(servers).await
+}
+
+/// Waits until all running nodes are live members of the cluster.
+pub(crate) async fn wait_until_joined(servers: &mut Servers) -> Result<(), BenchError> {
+    let args = servers.args();
+    let client = Client::open(&args).await?;
+    let all_live =
+        || async { client.nodes().await.is_ok_and(|nodes| nodes.iter().filter(|n| n.live).count() == args.host.len()) };
+    Ok(servers.wait_until("all nodes are live members", all_live).await?)
+}
+
+/// Assigns range leadership to the stores round-robin and waits until the transfers are complete.
+///
+/// Flotilla does not rebalance leaders, and a store that stalls can lose leadership, so scenarios call this again
+/// between measurements.
+pub(crate) async fn spread_leaders(servers: &mut Servers) -> Result<(), BenchError> {
+    let client = Client::open(&servers.args()).await?;
+    let balanced = || async {
+        let Ok(ranges) = client.ranges(&keys::user_span(), 0).await else { return false };
+        let misplaced = ranges.iter().enumerate().filter_map(|(index, range)| {
+            let wanted = assigned_leader(index, range)?;
+            (range.leaseholder != Some(wanted)).then_some((range.descriptor.as_ref()?.range_id, wanted))
+        });
+        let misplaced: Vec<(u64, u64)> = misplaced.collect();
+        // Ignore errors: the next poll retries any transfer that failed.
+        let move_all = stream::iter(&misplaced).for_each_concurrent(ADMIN_CONCURRENCY, async |(range, to)| {
+            let _ = client.transfer_leader(*range, *to).await;
+        });
+        move_all.await;
+        misplaced.is_empty()
+    };
+    Ok(servers.wait_until("leaders are spread evenly", balanced).await?)
+}
+
+/// Waits until the processes are idle, so that background work from earlier writes does not distort the next
+/// measurement. Prints a warning and returns after [`IDLE_TIMEOUT`].
+///
+/// A process that waits for the disk is not idle: a stalled compaction uses no CPU but has not finished.
+pub(crate) async fn wait_until_idle(nodes: &[u32]) -> Result<(), BenchError> {
+    let began = Instant::now();
+    while began.elapsed() < IDLE_TIMEOUT {
+        let before = total_cpu(nodes)?;
+        tokio::time::sleep(IDLE_SAMPLE).await;
+        if total_cpu(nodes)? - before < IDLE_CORES * IDLE_SAMPLE.as_secs_f64()
+            && !nodes.iter().copied().any(waits_for_disk)
+        {
+            return Ok(());
+        }
+    }
+    eprintln!("warning: the nodes are still busy after {IDLE_TIMEOUT:?}; measuring anyway");
+    Ok(())
+}
+
+/// Returns the store that [`spread_leaders`] chooses to lead `range`, which is the user range at position `index`.
+pub(crate) fn assigned_leader(index: usize, range: &Range) -> Option<u64> {
+    let voters = voters(range);
+    voters.get(index % voters.len().max(1)).copied()
+}
+
+/// Splits the keys `0..numbers` from `from` equal ranges into `into` equal ranges. `into` must be a multiple of `from`.
+pub(crate) async fn split_evenly(client: &Client, numbers: u64, from: u64, into: u64) -> Result<(), BenchError> {
+    assert!(into.is_multiple_of(from), "cannot split {from} ranges evenly into {into}");
+    let each = into / from;
+    let split_one = |old: u64| async move {
+        for new in old * each + 1..(old + 1) * each {
+            split_at(client, &keys::user(&key(numbers * new / into))).await?;
+        }
+        Ok(())
+    };
+    stream::iter((0..from).map(split_one)).buffer_unordered(ADMIN_CONCURRENCY).try_collect().await
+}
+
+/// Splits at `at` unless a range already starts there. Retries on any error, because a response may be lost or the
+/// split may conflict with another change to the range.
+pub(crate) async fn split_at(client: &Client, at: &Key) -> Result<(), BenchError> {
+    for _ in 1..SPLIT_ATTEMPTS {
+        if client.split(at).await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+    client.split(at).await?;
+    Ok(())
+}
+
+/// Returns the store ids of a range's voters in ascending order.
+fn voters(range: &Range) -> Vec<u64> {
+    let replicas = range.descriptor.iter().flat_map(|descriptor| &descriptor.replicas);
+    let mut stores: Vec<u64> =
+        replicas.filter(|replica| replica.kind() == ReplicaKind::Voter).map(|replica| replica.store_id).collect();
+    stores.sort_unstable();
+    stores
+}

@@ -1,0 +1,189 @@
+//! Manages the server processes of a local cluster.
+//!
+//! Each server is started with a parent-death signal (`setpriv --pdeathsig`), so the kernel kills it when this process
+//! exits, even after SIGKILL.
+
+use std::fs::OpenOptions;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::{Child, Command};
+
+use crate::args::ClusterArgs;
+use crate::error::ServerError;
+
+/// Timeout of one operation, including retries.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Number of nodes per cluster.
+const NODES: usize = 3;
+/// Timeout for each setup step, generous enough for a slow machine.
+const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum time to wait for a killed process to exit. A process that is blocked on disk I/O does not exit immediately.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Shell script that executes its arguments only if its parent's process id is still `$0`. This closes the race in
+/// which the parent exits before the parent-death signal is set, which would leave the server running.
+const UNLESS_ORPHANED: &str = r#"[ "$PPID" = "$0" ] && exec "$@""#;
+/// Number of bytes from the end of a node's log to show when the node exits unexpectedly.
+const LOG_TAIL_BYTES: usize = 2_000;
+
+/// The listen addresses of one node.
+#[derive(Debug, Clone)]
+pub(crate) struct Ports {
+    pub(crate) client: String,
+    pub(crate) peer: String,
+    /// Address of the metrics endpoint.
+    pub(crate) http: String,
+}
+
+/// Returns addresses for all nodes of a cluster on ports that are currently free. If another process takes a port
+/// first, the node exits and its log shows the reason.
+pub(crate) fn free_ports() -> Result<Vec<Ports>, ServerError> {
+    let failed = |error| ServerError::System("find free ports".to_owned(), error);
+    let listeners: Result<Vec<TcpListener>, _> = (0..NODES * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
+    let addresses: Result<Vec<String>, _> =
+        listeners.map_err(failed)?.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect();
+    let node = |three: &[String]| Ports { client: three[0].clone(), peer: three[1].clone(), http: three[2].clone() };
+    Ok(addresses.map_err(failed)?.chunks_exact(3).map(node).collect())
+}
+
+/// The processes of one cluster. Dropping the value kills them.
+pub(crate) struct Servers {
+    cluster: &'static str,
+    program: PathBuf,
+    logs: PathBuf,
+    nodes: Vec<Node>,
+}
+
+struct Node {
+    ports: Ports,
+    arguments: Vec<String>,
+    /// `None` after [`Servers::kill`], until the node is started again.
+    child: Option<Child>,
+}
+
+impl Servers {
+    /// Starts one `program` process per element of `nodes`, with its output in a file in the directory `logs`.
+    pub(crate) fn start(
+        cluster: &'static str,
+        program: &Path,
+        nodes: impl IntoIterator<Item = (Ports, Vec<String>)>,
+        logs: &Path,
+    ) -> Result<Self, ServerError> {
+        let mut servers = Self { cluster, program: program.to_owned(), logs: logs.to_owned(), nodes: Vec::new() };
+        for (ports, arguments) in nodes {
+            servers.nodes.push(Node { ports, arguments, child: None });
+            servers.start_node(servers.nodes.len() - 1)?;
+        }
+        Ok(servers)
+    }
+
+    /// Starts a node that is not running.
+    pub(crate) fn start_node(&mut self, node: usize) -> Result<(), ServerError> {
+        let started = OpenOptions::new().create(true).append(true).open(self.log(node)).and_then(|log| {
+            let errors = log.try_clone()?;
+            Command::new("setpriv")
+                .args(["--pdeathsig", "KILL", "--", "sh", "-c", UNLESS_ORPHANED])
+                .arg(std::process::id().to_string())
+                .arg(&self.program)
+                .args(&self.nodes[node].arguments)
+                .stdin(Stdio::null())
+                .stdout(log)
+                .stderr(errors)
+                .spawn()
+        });
+        let failed = |error| ServerError::System(format!("start {}", self.program.display()), error);
+        self.nodes[node].child = Some(started.map_err(failed)?);
+        Ok(())
+    }
+
+    /// Kills a node with SIGKILL and waits for it to exit.
+    pub(crate) async fn kill(&mut self, node: usize) -> Result<(), ServerError> {
+        let Some(mut child) = self.nodes[node].child.take() else { return Ok(()) };
+        child.kill().await.map_err(|error| ServerError::System("kill a node".to_owned(), error))
+    }
+
+    /// Suspends a node with SIGSTOP, or resumes it if `pause` is false.
+    pub(crate) fn pause(&self, node: usize, pause: bool) -> Result<(), ServerError> {
+        let id = self.nodes[node].child.as_ref().and_then(Child::id).and_then(|id| Pid::from_raw(id.cast_signed()));
+        let signal = if pause { Signal::STOP } else { Signal::CONT };
+        let signalled = id.map_or(Ok(()), |id| kill_process(id, signal));
+        signalled.map_err(|error| ServerError::System("signal a node".to_owned(), error.into()))
+    }
+
+    /// Returns the connection options for the running nodes, set to use unary RPCs.
+    pub(crate) fn args(&self) -> ClusterArgs {
+        let running = || self.nodes.iter().filter(|node| node.child.is_some());
+        ClusterArgs {
+            host: running().map(|node| node.ports.client.clone()).collect(),
+            http: running().map(|node| node.ports.http.clone()).collect(),
+            server_pids: running().filter_map(|node| node.child.as_ref()?.id()).collect(),
+            connections: 1,
+            unary: true,
+            no_wait: false,
+            timeout: TIMEOUT,
+            disk: None,
+        }
+    }
+
+    /// Polls until `condition` returns true. Fails if a node exits or [`STEP_TIMEOUT`] elapses. `description` completes
+    /// the error message "timed out waiting until ...".
+    pub(crate) async fn wait_until<F: Future<Output = bool>>(
+        &mut self,
+        description: &'static str,
+        condition: impl Fn() -> F,
+    ) -> Result<(), ServerError> {
+        let began = Instant::now();
+        while !condition().await {
+            self.check_alive()?;
+            if began.elapsed() > STEP_TIMEOUT {
+                return Err(ServerError::Timeout {
+                    cluster: self.cluster,
+                    condition: description,
+                    timeout: STEP_TIMEOUT,
+                });
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Fails if a node has exited without being killed. Call this after each measurement too: the SDK fails over to
+    /// other nodes, so a crash need not cause any failed operation.
+    pub(crate) fn check_alive(&mut self) -> Result<(), ServerError> {
+        for node in 0..self.nodes.len() {
+            let Some(child) = &mut self.nodes[node].child else { continue };
+            let failed = |error| ServerError::System("check the status of a node".to_owned(), error);
+            if let Some(status) = child.try_wait().map_err(failed)? {
+                let log = std::fs::read(self.log(node)).unwrap_or_default();
+                let log = String::from_utf8_lossy(&log[log.len().saturating_sub(LOG_TAIL_BYTES)..]).into_owned();
+                return Err(ServerError::Exited { cluster: self.cluster, number: node + 1, status, log });
+            }
+        }
+        Ok(())
+    }
+
+    fn log(&self, node: usize) -> PathBuf {
+        self.logs.join(format!("{}-{}.log", self.cluster, node + 1))
+    }
+}
+
+/// Kills all nodes and waits for them to exit, so that they do not write to the directory while it is being removed.
+impl Drop for Servers {
+    fn drop(&mut self) {
+        let mut children: Vec<Child> = self.nodes.iter_mut().filter_map(|node| node.child.take()).collect();
+        for child in &mut children {
+            // The process may already have exited.
+            let _ = child.start_kill();
+        }
+        let killed = Instant::now();
+        for child in &mut children {
+            while matches!(child.try_wait(), Ok(None)) && killed.elapsed() < EXIT_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+}

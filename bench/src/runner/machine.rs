@@ -1,0 +1,138 @@
+//! Records the environment of a benchmark (command, revision, hardware and fsync latency), so that a report can be
+//! interpreted and reproduced.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use flotilla_types::milliseconds;
+use hdrhistogram::Histogram;
+use procfs::{CpuInfo, Current, Meminfo};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+/// Duration of the initial fsync probe.
+const PROBE: Duration = Duration::from_millis(500);
+/// Bytes written before each fsync, about the size of a small Raft log append.
+const PROBE_BYTES: usize = 4096;
+/// Pause between fsyncs while a workload runs, so that probing adds negligible load.
+const PROBE_PAUSE: Duration = Duration::from_millis(50);
+
+/// The environment in which a report was produced.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Environment {
+    /// Version of `flotilla-bench`.
+    version: String,
+    /// `git describe` of the measured code, from `FLOTILLA_REVISION`, which the Makefile sets.
+    #[serde(default)]
+    revision: Option<String>,
+    /// The command line of `flotilla-bench`.
+    command: Vec<String>,
+    /// The options that define the workload. Two reports are comparable only if these are equal.
+    #[serde(default)]
+    pub(crate) options: Value,
+    /// Start time, in seconds since the Unix epoch.
+    started_at: u64,
+    machine: Machine,
+    /// `None` if no directory on the servers' disk was given.
+    fsync: Option<Fsync>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Machine {
+    cores: usize,
+    cpu: String,
+    kernel: String,
+    memory_bytes: u64,
+}
+
+/// Latency of overwriting the first 4 KiB of a file and calling fdatasync.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Fsync {
+    p50_us: u64,
+    p99_us: u64,
+    max_us: u64,
+}
+
+impl Environment {
+    /// Describes this machine and, if `dir` is given, measures the fsync latency there. Fails if `dir` is not writable.
+    pub(crate) async fn capture(options: &impl Serialize, dir: Option<&Path>) -> std::io::Result<Self> {
+        let fsync = match dir.map(Path::to_owned) {
+            Some(dir) => {
+                let failed = format!("failed to measure fsync latency in {}", dir.display());
+                let probed = tokio::task::spawn_blocking(move || Fsync::probe(&dir)).await?;
+                Some(probed.map_err(|error| std::io::Error::new(error.kind(), format!("{failed}: {error}")))?)
+            }
+            None => None,
+        };
+        let at = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Ok(Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            revision: std::env::var("FLOTILLA_REVISION").ok().filter(|revision| !revision.is_empty()),
+            command: std::env::args().collect(),
+            options: serde_json::to_value(options)?,
+            started_at: at.as_secs(),
+            machine: Machine::capture(),
+            fsync,
+        })
+    }
+}
+
+impl Machine {
+    /// Reads the machine's details. Unavailable fields are empty or zero.
+    fn capture() -> Self {
+        let cpu = CpuInfo::current().ok().and_then(|info| info.model_name(0).map(str::to_owned));
+        Self {
+            cores: std::thread::available_parallelism().map_or(0, usize::from),
+            cpu: cpu.unwrap_or_default(),
+            kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
+            memory_bytes: Meminfo::current().map_or(0, |memory| memory.mem_total),
+        }
+    }
+}
+
+impl Fsync {
+    fn probe(dir: &Path) -> std::io::Result<Self> {
+        let mut file = tempfile::tempfile_in(dir)?;
+        let mut elapsed = Histogram::<u64>::new(3).map_err(std::io::Error::other)?;
+        let began = Instant::now();
+        while began.elapsed() < PROBE {
+            elapsed.saturating_record(u64::try_from(sync(&mut file)?.as_micros()).unwrap_or(u64::MAX));
+        }
+        Ok(Self {
+            p50_us: elapsed.value_at_quantile(0.5),
+            p99_us: elapsed.value_at_quantile(0.99),
+            max_us: elapsed.max(),
+        })
+    }
+}
+
+/// Repeatedly syncs a temporary file in `dir` for `duration`. Returns, for each second, the longest fsync that finished
+/// in it, in milliseconds, or 0 if none finished.
+///
+/// The probe shares only the disk with the nodes, so it distinguishes disk stalls from stalls inside a node.
+pub(crate) async fn longest_syncs(dir: &Path, duration: Duration) -> std::io::Result<Vec<u64>> {
+    let dir = dir.to_owned();
+    let mut file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(dir)).await??;
+    let (began, mut seconds) = (Instant::now(), Vec::new());
+    while began.elapsed() < duration {
+        let elapsed;
+        // Spawn one task per fsync, so that probing stops when the caller drops this future.
+        (elapsed, file) = tokio::task::spawn_blocking(move || (sync(&mut file), file)).await?;
+        let second = usize::try_from(began.elapsed().as_secs()).map_err(std::io::Error::other)?;
+        seconds.resize(second + 1, 0);
+        seconds[second] = seconds[second].max(milliseconds(elapsed?));
+        tokio::time::sleep(PROBE_PAUSE).await;
+    }
+    Ok(seconds)
+}
+
+/// Overwrites the start of `file`, syncs it and returns the elapsed time.
+fn sync(file: &mut File) -> std::io::Result<Duration> {
+    let start = Instant::now();
+    file.seek(SeekFrom::Start(0))?;
+    file.write_all(&[0x5a; PROBE_BYTES])?;
+    file.sync_data()?;
+    Ok(start.elapsed())
+}

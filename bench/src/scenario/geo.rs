@@ -1,0 +1,172 @@
+//! `flotilla-bench geo`: measures latency in three simulated regions with one node each, for every combination of
+//! client region and leader region.
+//!
+//! The report shows the network's lower bound next to each measurement, so the difference is Flotilla's overhead. The
+//! bound is a sum of round-trip times:
+//!
+//! ```text
+//!  get = client to local node + local node to leader
+//!  put = client to local node + local node to leader + leader to nearest follower
+//! ```
+
+use std::io::Write;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_client::Client;
+use flotilla_types::keys;
+use rand::Rng;
+
+use crate::args::Geo as Args;
+use crate::cluster::{self, Link, Mesh, Servers};
+use crate::error::BenchError;
+use crate::report::Run;
+use crate::report::saved::{Report, Series, save};
+use crate::runner::machine::Environment;
+use crate::runner::pace::Load;
+use crate::runner::record::{OpKind, OpResult};
+use crate::runner::run::{OpContext, Workload, measure};
+use crate::table::table;
+use crate::target::Target;
+use crate::workload::keys::{ValueGenerator, key};
+
+const REGIONS: [&str; 3] = ["new-york", "california", "london"];
+/// Round-trip times between regions, in milliseconds. California reaches London through New York.
+const ROUND_TRIPS: [((usize, usize), f64); 3] = [((0, 1), 45.0), ((0, 2), 70.0), ((1, 2), 115.0)];
+/// Round-trip time between a client and the node in its region, in milliseconds.
+const LOCAL_ROUND_TRIP: f64 = 0.5;
+/// Number of keys whose leader is in each region.
+const KEYS: u64 = 1_000;
+
+fn round_trip(a: usize, b: usize) -> f64 {
+    let pair = (a.min(b), a.max(b));
+    ROUND_TRIPS.iter().find(|(of, _)| *of == pair).map_or(0.0, |(_, milliseconds)| *milliseconds)
+}
+
+/// The result for one client region and one leader region.
+struct Cell {
+    client: usize,
+    leader: usize,
+    run: Run,
+}
+
+impl Cell {
+    /// Returns the network's lower bound on the latency of `kind`, in milliseconds.
+    fn network_minimum(&self, kind: OpKind) -> f64 {
+        let leader = self.leader;
+        let others = (0..REGIONS.len()).filter(|other| *other != leader).map(|other| round_trip(leader, other));
+        let quorum = if kind == OpKind::Put { others.fold(f64::INFINITY, f64::min) } else { 0.0 };
+        LOCAL_ROUND_TRIP + round_trip(self.client, leader) + quorum
+    }
+}
+
+/// Runs the scenario. Returns `false` if a run failed.
+pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
+    let (environment, cells) = cluster::with_temp_dir(&args.timed.local, async |dir| {
+        let environment = Environment::capture(args, Some(dir)).await?;
+        Ok((environment, cells(args, dir).await?))
+    })
+    .await?;
+    print(&cells, &mut std::io::stdout().lock())?;
+    let good = cells.iter().all(|cell| !cell.run.failed());
+    if args.timed.local.json.is_some() {
+        let series = cells.into_iter().map(|Cell { client, leader, run }| Series {
+            name: format!("client in {}, leader in {}", REGIONS[client], REGIONS[leader]),
+            runs: vec![run],
+        });
+        let report = Report { workload: "geo", environment, series: series.collect() };
+        save(args.timed.local.json.as_deref(), &report)?;
+    }
+    Ok(good)
+}
+
+async fn cells(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
+    let mesh = Mesh::new(REGIONS.len(), |a, b| Duration::from_secs_f64(round_trip(a, b) / 1e3));
+    let (mut servers, mut proxies) = args.timed.local.start_proxied("flotilla", dir, &[], &mesh).await?;
+    let (values, regions) = (cluster::values(), REGIONS.len() as u64);
+    cluster::fill(&mut servers, &values, KEYS * regions, regions).await?;
+    let client = Client::open(&servers.args()).await?;
+    let leaders = leaders(&client, &servers).await?;
+    let mut cells = Vec::new();
+    for (region, address) in servers.args().host.into_iter().enumerate() {
+        let local_link = Link::new(Duration::from_secs_f64(LOCAL_ROUND_TRIP / 1e3));
+        let address = proxies.start_proxy(address, move |_| Some(Arc::clone(&local_link))).await?;
+        cells.extend(from_region(args, &mut servers, &values, region, &address, &leaders).await?);
+    }
+    Ok(cells)
+}
+
+/// Returns each range's index and the region to which `spread_leaders` assigns its leader. The current leaseholder is
+/// not used, because it can be missing from the listing when a node responds slowly.
+async fn leaders(client: &Client, servers: &Servers) -> Result<Vec<(usize, usize)>, BenchError> {
+    let (nodes, hosts) = (client.nodes().await?, servers.args().host);
+    let region = |(index, range)| {
+        let store = cluster::assigned_leader(index, range)?;
+        let node = nodes.iter().find(|node| node.node_id == store)?;
+        Some((index, hosts.iter().position(|host| *host == node.address)?))
+    };
+    let ranges = client.ranges(&keys::user_span(), 0).await?;
+    Ok(ranges.iter().enumerate().filter_map(region).collect())
+}
+
+async fn from_region(
+    args: &Args,
+    servers: &mut Servers,
+    values: &Arc<ValueGenerator>,
+    region: usize,
+    address: &str,
+    leaders: &[(usize, usize)],
+) -> Result<Vec<Cell>, BenchError> {
+    let run = args.timed.once(servers.args(), region as u64);
+    let client = Client::open_one(address, &run.cluster).await?;
+    let mut cells = Vec::new();
+    for (range, leader) in leaders.iter().copied() {
+        // A node that stalled during the previous measurement may have lost leadership.
+        cluster::spread_leaders(servers).await?;
+        eprintln!("measuring clients in {}, leader in {}", REGIONS[region], REGIONS[leader]);
+        let work = OneRange { first: range as u64 * KEYS, values: Arc::clone(values) };
+        let measured = measure(&client, work, &run, Load { clients: args.clients, rate: None }).await?.0;
+        servers.check_alive()?;
+        cells.push(Cell { client: region, leader, run: Run::new(&measured, None) });
+    }
+    cells.sort_by_key(|cell| cell.leader);
+    Ok(cells)
+}
+
+/// An even mix of puts and gets on the keys of one range.
+struct OneRange {
+    first: u64,
+    values: Arc<ValueGenerator>,
+}
+
+impl Workload for OneRange {
+    async fn operate(&self, client: &Client, context: OpContext<'_>) -> OpResult {
+        let key = key(self.first + context.random.random_range(0..KEYS));
+        match context.random.random_bool(0.5) {
+            true => OpResult::plain(OpKind::Get, client.read(key).await),
+            false => OpResult::plain(OpKind::Put, client.write(key, self.values.next(context.random)).await),
+        }
+    }
+}
+
+fn print(cells: &[Cell], out: &mut impl Write) -> std::io::Result<()> {
+    let header = ["client region", "leader region", "operation", "network minimum ms", "p50 ms", "p99 ms"];
+    let rows = cells.iter().flat_map(|cell| cell.run.kinds.iter().map(move |kind| (cell, kind)));
+    let rows = rows.map(|(cell, latency)| {
+        let values = [cell.network_minimum(latency.kind), latency.p50_us as f64 / 1e3, latency.p99_us as f64 / 1e3];
+        let names = [REGIONS[cell.client], REGIONS[cell.leader], latency.kind.name()].map(str::to_owned);
+        names.into_iter().chain(values.map(|value| format!("{value:.1}"))).collect()
+    });
+    let rows: Vec<Vec<String>> = rows.collect();
+    writeln!(out, "{}\n", table(&header, rows.iter().cloned()))?;
+    for row in rows {
+        let [client, leader, kind, network_minimum, p50, p99] = &row[..] else { continue };
+        writeln!(
+            out,
+            "result workload=geo client={client} leader={leader} operation={kind} distance_ms={network_minimum} \
+             p50_ms={p50} p99_ms={p99}"
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,185 @@
+//! Computes and reports Flotilla's results relative to etcd. Every ratio is oriented so that a value above 1 favours
+//! Flotilla.
+
+use std::fmt;
+use std::io::Write;
+
+use serde::Serialize;
+
+use crate::args::Versus;
+use crate::report::Run;
+use crate::report::rounds::{Ratio, median};
+use crate::report::saved::save;
+use crate::report::versus::{Measurement, Operation, Side};
+use crate::runner::machine::Environment;
+use crate::table::table;
+
+/// The ratios of one Flotilla side to etcd for one operation and client count.
+#[derive(Debug, Serialize)]
+struct Cell {
+    side: Side,
+    operation: Operation,
+    clients: u32,
+    throughput: Ratio,
+    p50: Ratio,
+    p99: Ratio,
+    cpu: Ratio,
+}
+
+/// The compared values of one run. Latencies and the CPU time of all nodes per operation are in microseconds.
+struct Metrics {
+    per_second: f64,
+    p50: f64,
+    p99: f64,
+    cpu: f64,
+}
+
+impl Metrics {
+    /// Extracts the values. Returns `None` if no operation succeeded or the CPU time is unknown.
+    fn of(run: &Run) -> Option<Self> {
+        let latency = run.kinds.first()?;
+        Some(Self {
+            per_second: run.operations_per_second,
+            p50: latency.p50_us as f64,
+            p99: latency.p99_us as f64,
+            cpu: run.server_cpu_us_per_operation?,
+        })
+    }
+}
+
+impl Cell {
+    /// Compares a Flotilla side with etcd round by round. Returns `None` if no round has results for both.
+    fn new(side: Side, operation: Operation, clients: u32, measurements: &[Measurement]) -> Option<Self> {
+        let of = |side, operation| {
+            measurements.iter().filter(move |m| (m.side, m.operation, m.clients) == (side, operation, clients))
+        };
+        let rounds: Vec<(Metrics, Metrics)> = of(side, operation)
+            .filter_map(|ours| {
+                let theirs = of(Side::Etcd, operation.unary()).find(|theirs| theirs.round == ours.round)?;
+                Some((Metrics::of(&ours.run)?, Metrics::of(&theirs.run)?))
+            })
+            .collect();
+        let ratio =
+            |of: fn(&Metrics, &Metrics) -> f64| Ratio::new(rounds.iter().map(|(us, them)| of(us, them)).collect());
+        Some(Self {
+            side,
+            operation,
+            clients,
+            throughput: ratio(|us, them| us.per_second / them.per_second)?,
+            p50: ratio(|us, them| them.p50 / us.p50)?,
+            p99: ratio(|us, them| them.p99 / us.p99)?,
+            cpu: ratio(|us, them| them.cpu / us.cpu)?,
+        })
+    }
+
+    /// Formats the machine-readable line.
+    fn line(&self) -> String {
+        let Self { side, operation, clients, throughput, p50, p99, cpu } = self;
+        format!(
+            "{} workload={} clients={clients} throughput={:.2} p50={:.2} p99={:.2} cpu={:.2}",
+            if *side == Side::Raised { "raised" } else { "ratio" },
+            operation.name(),
+            throughput.median,
+            p50.median,
+            p99.median,
+            cpu.median,
+        )
+    }
+}
+
+/// A side's version and configuration, with evidence that its writes are durable.
+#[derive(Debug, Serialize)]
+struct Settings<'a> {
+    side: Side,
+    version: &'a str,
+    settings: &'static str,
+    /// Median rate of log fsyncs during unary puts, summed over all nodes.
+    fsyncs_per_second: f64,
+    /// Whether any log fsyncs were observed during puts.
+    syncs: bool,
+}
+
+impl<'a> Settings<'a> {
+    fn new(side: Side, [etcd, flotilla]: &'a [String; 2], measurements: &[Measurement]) -> Self {
+        let puts = measurements.iter().filter(|m| m.side == side && m.operation == Operation::Put);
+        let fsyncs_per_second = median(puts.filter_map(|m| m.run.fsyncs_per_second).collect()).unwrap_or_default();
+        let (version, settings) = match side {
+            Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
+            Side::Flotilla => (flotilla, "defaults, with --disk-reserve 256MiB"),
+            Side::Raised => (flotilla, "defaults, with --raft-log-priority raised and --disk-reserve 256MiB"),
+        };
+        Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second > 0.0 }
+    }
+}
+
+impl fmt::Display for Settings<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { side, version, settings, fsyncs_per_second, syncs } = self;
+        write!(f, "{}: {version}; {settings}; ", side.name())?;
+        match syncs {
+            true => write!(f, "{fsyncs_per_second:.0} log fsyncs/s during puts"),
+            false => write!(f, "NO LOG FSYNCS OBSERVED: a power failure may lose acknowledged writes"),
+        }
+    }
+}
+
+impl fmt::Display for Measurement {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { round, operation, clients, side, run } = self;
+        write!(f, "round {round}, {} with {clients} clients, {}: ", operation.name(), side.name())?;
+        match Metrics::of(run) {
+            Some(Metrics { per_second, p50, p99, cpu }) => write!(
+                f,
+                "{per_second:.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {cpu:.0} µs CPU/op",
+                p50 / 1e3,
+                p99 / 1e3
+            )?,
+            None => write!(f, "no operation succeeded")?,
+        }
+        if run.errors.is_empty() { Ok(()) } else { write!(f, "; errors: {:?}", run.errors) }
+    }
+}
+
+/// The JSON report of `versus`.
+#[derive(Serialize)]
+struct Report<'a> {
+    #[serde(flatten)]
+    environment: Environment,
+    sides: &'a [Settings<'a>],
+    cells: &'a [Cell],
+    measurements: &'a [Measurement],
+}
+
+/// Prints the comparison and writes the JSON report if requested. Returns `false` if a run failed.
+pub(crate) fn publish(
+    args: &Versus,
+    environment: Environment,
+    versions: &[String; 2],
+    measurements: &[Measurement],
+) -> std::io::Result<bool> {
+    let sides = Side::ALL.map(|side| Settings::new(side, versions, measurements));
+    // Print the comparison at equal scheduling priority last, because it is the main result.
+    let cells: Vec<Cell> = [Side::Raised, Side::Flotilla]
+        .into_iter()
+        .flat_map(|side| Operation::ALL.map(|operation| (side, operation)))
+        .flat_map(|(side, operation)| args.clients.iter().map(move |clients| (side, operation, *clients)))
+        .filter_map(|(side, operation, clients)| Cell::new(side, operation, clients, measurements))
+        .collect();
+    let mut out = std::io::stdout().lock();
+    for side in &sides {
+        writeln!(out, "{side}")?;
+    }
+    let header = ["system", "workload", "clients", "throughput", "p50", "p99", "server CPU"];
+    let rows = cells.iter().map(|cell| {
+        let ratios = [&cell.throughput, &cell.p50, &cell.p99, &cell.cpu].map(ToString::to_string);
+        let cell = [cell.side.name().to_owned(), cell.operation.name().to_owned(), cell.clients.to_string()];
+        cell.into_iter().chain(ratios).collect()
+    });
+    writeln!(out, "\nRatio to etcd (above 1 favours Flotilla): median of {} rounds (min to max)\n", args.rounds)?;
+    writeln!(out, "{}\n", table(&header, rows))?;
+    for cell in &cells {
+        writeln!(out, "{}", cell.line())?;
+    }
+    save(args.timed.local.json.as_deref(), &Report { environment, sides: &sides, cells: &cells, measurements })?;
+    Ok(!measurements.iter().any(|measurement| measurement.run.failed()))
+}
