@@ -1,7 +1,8 @@
-//! The node's clock: one hybrid logical clock for all that leaves the node, with the physical readings behind it.
+//! The node's hybrid logical clock (HLC) and the physical clocks behind it.
 //!
-//! It gives no reading before the store has started it at its durable bound, and none above that bound ever (leases
-//! 1.3): so a store that has just booted, or whose log disk is stalled, is mute by construction.
+//! The clock issues no timestamp until the store has initialised it, and never issues one above the durable HLC upper
+//! bound (docs/design/leases.md, 1.3). Every message and response needs a timestamp, so a store that has just
+//! restarted, or whose log disk is stalled, cannot send anything. Such a store is called *unready*.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard};
@@ -13,8 +14,8 @@ use tokio::sync::Notify;
 
 use crate::lock::lock;
 
-/// Ticks for tasks that look at something now and then: at the same moments for all of them, so that they wake an idle processor
-/// together. The first tick is due at once; missed ones are left out. Call within a runtime.
+/// Returns an interval for periodic tasks. All intervals share one origin, so their ticks coincide and wake an idle CPU
+/// only once. The first tick is immediate, and missed ticks are skipped. Must be called within a tokio runtime.
 pub(crate) fn ticks(every: Duration) -> tokio::time::Interval {
     static ORIGIN: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
     let mut ticks = tokio::time::interval_at(*ORIGIN, every);
@@ -22,39 +23,43 @@ pub(crate) fn ticks(every: Duration) -> tokio::time::Interval {
     ticks
 }
 
-/// The two clocks of the machine, read together. Compared over time they tell a step or a pause (leases 1.4).
+/// The wall clock and the monotonic clock, read together. Comparing successive readings reveals a clock step or a
+/// paused machine (docs/design/leases.md, 1.4).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Readings {
-    /// Since 1970, as the machine has it at this moment; may have stepped back.
+    /// Time since the Unix epoch. May step backwards.
     pub wall: Duration,
-    /// Since this process started; never steps.
+    /// Time since the clock was created at process start. Never steps.
     pub mono: Duration,
 }
 
-/// See the module's page. Shared by all threads and tasks; its lock is never held across anything that waits.
+/// The node's HLC, limited by a durable upper bound. It is shared by all threads and tasks, and its lock is never held
+/// while blocking.
 #[derive(Debug)]
 pub struct NodeClock {
     state: Mutex<State>,
     origin: Instant,
-    /// Told when the bound has risen.
+    /// Notified when the upper bound rises.
     risen: Notify,
     distrusted: AtomicBool,
-    /// Nanoseconds that tests let the wall clock be wrong by.
+    /// Artificial offset added to the wall clock, in nanoseconds. Used by tests.
     wrong_by: AtomicI64,
 }
 
 #[derive(Debug)]
 struct State {
     hlc: Hlc,
-    /// Physical time never steps back inside a process, and never stands still: leases and the support of stores would not end any more.
-    /// While the wall clock is behind it, it goes at a quarter of the speed.
+    /// The physical component of the HLC. It never steps back within a process. It also never stops, because leases and
+    /// store support would then never expire: while the wall clock is behind it, it advances at a quarter of real
+    /// speed.
     physical: Duration,
-    /// When it was that, in monotonic time.
+    /// Monotonic time at which `physical` was last updated.
     at: Duration,
 }
 
 impl NodeClock {
-    /// A clock that refuses every reading until it is started. `max_offset` bounds what clocks of the cluster differ by.
+    /// Creates a clock that issues no timestamps until its upper bound is raised. `max_offset` is the maximum tolerated
+    /// offset between any two clocks in the cluster.
     #[must_use]
     pub fn new(max_offset: Duration) -> Self {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
@@ -63,7 +68,8 @@ impl NodeClock {
         Self { state, origin: Instant::now(), risen: Notify::new(), distrusted, wrong_by }
     }
 
-    /// Starts it above all that this store said before a restart.
+    /// Restarts the HLC at `bound`, the upper bound persisted by the previous run, so that new timestamps exceed all
+    /// earlier ones.
     pub fn start_at(&self, bound: Timestamp) {
         let mut state = self.state();
         state.hlc = Hlc::starting_at(bound, state.hlc.max_offset());
@@ -71,10 +77,10 @@ impl NodeClock {
         self.risen.notify_waiters();
     }
 
-    /// A reading that may leave the node or decide a durable write.
+    /// Returns a timestamp that may be sent to other nodes or written to disk.
     ///
     /// # Errors
-    /// It would lie above the durable bound: the store boots, or its log disk is stalled.
+    /// The timestamp would exceed the durable upper bound, because the store is starting or its log disk is stalled.
     pub fn now(&self) -> Result<Timestamp, ClockError> {
         let readings = self.readings();
         let mut state = self.state();
@@ -82,7 +88,7 @@ impl NodeClock {
         state.hlc.now(physical)
     }
 
-    /// [`NodeClock::now`], once the durable bound allows for it.
+    /// Waits until the durable upper bound permits a timestamp, and returns [`NodeClock::now`].
     pub async fn reading(&self) -> Timestamp {
         loop {
             let risen = self.risen.notified();
@@ -93,7 +99,7 @@ impl NodeClock {
         }
     }
 
-    /// A reading for the store's own use. It must not leave the node.
+    /// Returns the current HLC value without checking the upper bound. The result must not leave the node.
     pub fn peek(&self) -> Timestamp {
         let readings = self.readings();
         let mut state = self.state();
@@ -101,10 +107,12 @@ impl NodeClock {
         state.hlc.peek(physical)
     }
 
-    /// Takes in the reading that came with a message, before the message is looked at (leases 1.2).
+    /// Forwards the clock to the timestamp of an incoming message. Must be called before the message is processed
+    /// (docs/design/leases.md, 1.2).
     ///
     /// # Errors
-    /// Drop the message: the sender's clock is too far ahead, or this store's durable bound is behind.
+    /// The sender's clock is too far ahead, or `remote` exceeds this store's durable upper bound. The caller must drop
+    /// the message.
     pub fn forward(&self, remote: Timestamp) -> Result<(), ClockError> {
         let readings = self.readings();
         let mut state = self.state();
@@ -112,37 +120,39 @@ impl NodeClock {
         state.hlc.forward(remote, physical)
     }
 
-    /// The durable bound has risen.
+    /// Raises the HLC upper bound. `bound` must already be durable.
     pub fn raise_bound(&self, bound: Timestamp) {
         self.state().hlc.raise_bound(bound);
         self.risen.notify_waiters();
     }
 
-    /// The durable bound.
+    /// Returns the durable HLC upper bound.
     #[must_use]
     pub fn bound(&self) -> Timestamp {
         self.state().hlc.bound()
     }
 
-    /// The largest offset between two clocks of the cluster.
+    /// Returns the maximum tolerated offset between two clocks in the cluster.
     #[must_use]
     pub fn max_offset(&self) -> Duration {
         self.state().hlc.max_offset()
     }
 
-    /// Monotonic time since the process started. Paces; decides nothing about safety (leases 1.5).
+    /// Returns the monotonic time since process start. It is used for pacing only; safety never depends on it
+    /// (docs/design/leases.md, 1.5).
     #[must_use]
     pub fn mono(&self) -> Duration {
         self.origin.elapsed()
     }
 
-    /// Monotonic time of this clock as an instant.
+    /// Converts a value of [`NodeClock::mono`] to an `Instant`. A value too large to represent becomes one hour from
+    /// now.
     #[must_use]
     pub fn instant_of(&self, mono: Duration) -> Instant {
         self.origin.checked_add(mono).unwrap_or_else(|| Instant::now() + Duration::from_secs(3600))
     }
 
-    /// Both clocks of the machine.
+    /// Reads the wall clock and the monotonic clock together.
     #[must_use]
     pub fn readings(&self) -> Readings {
         let (wall, mono) = self.read_together();
@@ -152,11 +162,12 @@ impl NodeClock {
         Readings { wall, mono }
     }
 
-    /// A thread that loses its core between the two would see them part; then it looks again.
+    /// Reads both clocks, and retries if the thread was descheduled between the two reads, which would look like a
+    /// clock step.
     fn read_together(&self) -> (Duration, Duration) {
         let mut before = self.origin.elapsed();
         for _ in 0..3 {
-            // A machine set to before 1970 reads as 1970: the boot wait and the peers say that it is wrong.
+            // A wall clock set before 1970 reads as 1970. The startup wait and the comparison with peers detect that.
             let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let mono = self.origin.elapsed();
             if mono - before < Duration::from_millis(2) {
@@ -167,18 +178,19 @@ impl NodeClock {
         (SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), self.origin.elapsed())
     }
 
-    /// Whether it must not be trusted from now on (leases 1.4): this node's readings may lie before what others were told.
+    /// Marks the clock as untrusted, or as trusted again. An untrusted clock may issue timestamps below those that
+    /// other nodes have already returned to clients (docs/design/leases.md, 1.4).
     pub(crate) fn distrust(&self, distrusted: bool) {
         self.distrusted.store(distrusted, Ordering::Release);
     }
 
-    /// Whether requests may rest on it.
+    /// Returns whether requests may take their timestamps from this clock.
     #[must_use]
     pub fn is_trusted(&self) -> bool {
         !self.distrusted.load(Ordering::Acquire)
     }
 
-    /// Lets the wall clock be wrong from now on; for tests.
+    /// Offsets the wall clock by `skew_ns` nanoseconds from now on. For tests.
     pub fn set_wrong_by_ns(&self, wrong_by: i64) {
         self.wrong_by.store(wrong_by, Ordering::Relaxed);
     }
@@ -213,7 +225,7 @@ impl flotilla_kv::Clock for NodeClock {
 
 impl State {
     fn physical(&mut self, Readings { wall, mono }: Readings) -> Duration {
-        // Another thread may have read later, and come first.
+        // `mono` may be stale if another thread read the clocks later but took the lock first.
         let went = mono.saturating_sub(self.at);
         self.physical = wall.max(self.physical + went / 4);
         self.at += went;

@@ -1,10 +1,10 @@
-//! What tests of several rooms begin with.
+//! Fixtures shared by the unit tests of this crate.
 
 use flotilla_types::{
     Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
 };
 
-/// Range 7: all keys, with a voter on each of the stores from 1 on.
+/// Returns the descriptor of range 7, which spans all keys and has a voter on each of the stores `1..=stores`.
 pub(crate) fn range_on(stores: u64) -> RangeDescriptor {
     let replica = |n| ReplicaDescriptor { replica: ReplicaId(n), store: StoreId(n), kind: ReplicaKind::Voter };
     RangeDescriptor {

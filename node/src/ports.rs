@@ -1,8 +1,8 @@
-//! What a store needs of the world. The peer layer and the cluster implement these; a test wires stores to each other
-//! with an implementation of a few lines.
+//! Interfaces through which a store reaches the rest of the node. The `peer` and `cluster` modules implement them;
+//! tests substitute in-memory implementations.
 //!
-//! All are called on threads of the store, which drive every replica: nothing here may wait, but for the snapshot
-//! outlet, which has a thread of its own.
+//! The methods are called on the store's own threads, which drive every replica, so they must not block. The exceptions
+//! are [`Network::open_snapshot`] and [`SnapshotSink`], which run on a thread dedicated to the transfer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,75 +16,80 @@ use thiserror::Error;
 
 use crate::clock::NodeClock;
 
-/// The way to other stores. Every frame that leaves carries a reading of this store's clock (leases 1.2).
+/// Sends messages to other stores. Every outgoing frame carries this store's HLC timestamp (docs/design/leases.md,
+/// 1.2).
 pub trait Network: Send + Sync + 'static {
-    /// Sends what one turn of the fleet wants sent, or one write to the log: one frame per peer and lane. What has no room is dropped and
-    /// told through `StoreHandle::unreachable`.
+    /// Sends the messages of one raftstore iteration or one log write, batched by peer and connection class. Messages
+    /// that do not fit in the send queue are dropped and reported through `StoreHandle::unreachable`.
     fn send(&self, turn: Vec<(StoreId, PeerMessage)>);
-    /// Sends on the heartbeat lane, ahead of the heartbeats of ranges.
+    /// Sends a store liveness message on the heartbeat connection, ahead of any queued Raft heartbeats.
     fn send_liveness(&self, to: StoreId, message: LivenessMessage);
-    /// Peers that owe an acknowledgement for messages of ranges, and since when (monotonic).
+    /// Returns the peers that have not acknowledged a frame on the Raft connection, each with the monotonic time since
+    /// which the acknowledgement has been outstanding.
     fn unacknowledged(&self) -> BTreeMap<StoreId, Duration>;
-    /// Other stores that answer at this moment.
+    /// Returns the other stores that are currently reachable.
     fn reached(&self) -> BTreeSet<StoreId>;
-    /// This store has given a peer up, which it heard nothing of for too long: others may lead what the peer led, so nobody should
-    /// wait on for its answers.
+    /// Reports that this store has withdrawn its support from `peer` after hearing nothing from it for too long. The
+    /// peer's ranges may elect new leaders, so requests forwarded to it should stop waiting for a response.
     fn given_up(&self, peer: StoreId);
-    /// Opens a transfer on the bulk lane. Called and fed on a thread that may wait.
+    /// Opens a snapshot transfer on a dedicated connection. The calling thread may block.
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet>;
 }
 
-/// A snapshot's frames on their way out.
+/// The destination of an outgoing snapshot's frames.
 pub trait SnapshotOutlet: Send {
-    /// Sends one frame; waits, with a deadline, while the peer is slower.
+    /// Sends one frame. Blocks, up to a deadline, while the receiver applies backpressure.
     ///
     /// # Errors
-    /// The transfer ended: send no more.
+    /// The transfer has failed, and no more frames may be sent.
     fn frame(&mut self, frame: Bytes) -> Result<(), Broken>;
-    /// Waits, with a deadline, for the receiver's word; true if it verified all frames.
+    /// Ends the transfer and waits, up to a deadline, for the response. Returns true if the receiver verified all
+    /// frames.
     fn finish(self: Box<Self>) -> bool;
 }
 
-/// A transfer ended before its time. It starts again, since a range is small.
+/// A snapshot transfer failed. Transfers are restarted and never resumed, because ranges are small.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("the snapshot's transfer ended: {0}")]
 pub struct Broken(pub String);
 
-/// What has to be done about ranges outside of their log. Queues behind it are bounded, and keep the newest per range.
+/// Asynchronous work that ranges need done outside their Raft logs. Implementations use bounded queues and keep only
+/// the latest request for each range.
 pub trait RangeTasks: Send + Sync + 'static {
-    /// This store leads the range, and the descriptor is new: keep the addressing records true.
+    /// Updates the range's addressing records. Called when this store becomes the leader, and when the descriptor of a
+    /// range that it leads changes.
     fn lead(&self, descriptor: RangeDescriptor);
-    /// Read the addressing record of the range that owns `key`, and tell `StoreHandle::confirmed`.
+    /// Reads the addressing record of the range that owns `key`, and reports it through `StoreHandle::confirmed`.
     fn confirm(&self, range: RangeId, key: Key);
-    /// A transaction stands in the way of a request of this store: ask its record, and tell `StoreHandle::pushed`. May be
-    /// dropped: the range pushes again.
+    /// Pushes a transaction that blocks a request on this store, and reports the result through `StoreHandle::pushed`.
+    /// The push may be dropped, because the range retries it.
     fn push(&self, push: Push);
-    /// A replica of this store is out of order and waits to be replaced.
+    /// Reports that this store's replica of `range` is quarantined and must be replaced.
     fn lost(&self, range: RangeId, why: &str);
 }
 
-/// What `Effect::Push` asks for.
+/// A request to push a conflicting transaction; the payload of `Effect::Push`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Push {
-    /// Whose request pushes.
+    /// The range on which a request is blocked.
     pub range: RangeId,
-    /// Names the push.
+    /// Identifies the push, so that the range can match the result to it.
     pub number: u64,
-    /// Where the transaction stands in the way.
+    /// The keys on which the conflicting transaction holds locks.
     pub keys: Vec<Key>,
-    /// What to ask.
+    /// The request to send to the range that holds the transaction record.
     pub push: Box<PushTxn>,
 }
 
-/// All of them.
+/// The external dependencies of a store.
 #[derive(Clone)]
 pub struct Ports {
-    /// The way to other stores.
+    /// Transport to other stores.
     pub network: Arc<dyn Network>,
-    /// Who cares for what is outside of the logs.
+    /// Runs the tasks that ranges request: addressing updates and transaction pushes.
     pub keeper: Arc<dyn RangeTasks>,
-    /// The node's clock, which the store starts at its durable bound. Until then it gives no reading.
+    /// The node's clock. The store initialises it from the durable HLC upper bound; until then it issues no timestamps.
     pub clock: Arc<NodeClock>,
-    /// Where those wait who ask the store.
+    /// The runtime on which the store's callers wait for responses.
     pub runtime: tokio::runtime::Handle,
 }

@@ -1,4 +1,4 @@
-//! Stores on real disks: what they do alone, what they refuse, and what three of them survive.
+//! Tests of stores on real disks: single-store behaviour, startup validation, and fault tolerance with three stores.
 
 use std::fs;
 use std::io::{Seek, SeekFrom, Write as _};
@@ -63,10 +63,10 @@ async fn old_versions_are_refused_after_their_time_and_then_go_from_the_disk() {
         world::write(&handle, put("k", &n.to_string())).await;
     }
     let last = world::ask(handles, world::get_request("k")).await.timestamp;
-    // What is written keeps the range awake.
+    // Writes keep the range awake.
     let threshold = loop {
         world::write(&handle, put("busy", "x")).await;
-        // Somebody has looked, and nothing is protected.
+        // The GC threshold only rises after the protected timestamps have been read. Report that there are none.
         let as_of = world::ask(handles, world::get_request("busy")).await.timestamp;
         handle.protections(Protections { as_of, list: Vec::new() });
         let threshold = handle.inspect_range(world::USER).await.unwrap().gc_threshold;
@@ -76,7 +76,7 @@ async fn old_versions_are_refused_after_their_time_and_then_go_from_the_disk() {
     };
     assert!(world::is_gone(&handle, "k", at).await);
     world::close(store).await;
-    // The threshold survives, and so does what it keeps.
+    // The GC threshold and the latest version both survive a restart.
     let (store, handle) = world::start_with(dir.path(), config()).await;
     assert_eq!(world::get(&handle, "k").await, Some("9".to_owned()));
     assert!(handle.inspect_range(world::USER).await.unwrap().gc_threshold >= threshold);
@@ -108,7 +108,7 @@ async fn a_restarted_store_is_mute_until_its_clock_has_passed_what_it_promised()
     world::close(store).await;
     let (store, handle) = start(dir.path()).await;
     let early = handle.request(world::get_request("k")).await;
-    // On a busy machine it may have taken so long to start.
+    // On a loaded machine, the restart itself may take until after the bound.
     let has_passed = handle.clock().physical() > promised;
     assert!(has_passed || matches!(early, Err(RangeError::StoreNotServing { .. })), "{early:?}");
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
@@ -144,7 +144,7 @@ async fn a_drained_store_leads_nothing() {
     let leader = cluster.leader().await;
     for _ in 0..3 {
         assert!(cluster.drain(leader, Duration::from_secs(20)).await, "every range has another voter to lead it");
-        // A store whose log stands still says at once that it leads nothing, since it soon will not.
+        // A store with a stalled log reports a completed drain while it still leads, so retry.
         if cluster.leader().await != leader {
             break;
         }
@@ -184,7 +184,7 @@ async fn a_cut_range_comes_back_whole_on_every_store() {
     assert_eq!(right.range, RangeId(101));
     cluster.write_in(RangeId(101), put("k15", "new")).await;
     for store in 1..=3 {
-        // The files of a running store: nothing of the cut is flushed in them, and the child's log is.
+        // In the copied files the split has not been flushed to the engine, but the right-hand range's log is durable.
         cluster.kill(StoreId(store)).await;
         cluster.restart(StoreId(store)).await;
         assert_eq!(cluster.get_in(RangeId(101), "k15").await, Some("new".to_owned()));
@@ -208,7 +208,7 @@ async fn a_clock_that_jumps_past_the_bound_takes_its_store_out_and_nobody_else()
         }
     };
     tokio::time::timeout(Duration::from_secs(60), refuses).await.unwrap();
-    // The others take no reading of its clock, and go on without it.
+    // The other stores reject its timestamps and continue without it.
     cluster.write(put("k", "after")).await;
     assert_eq!(cluster.get("k").await, Some("after".to_owned()));
     for other in cluster.handles().iter().filter(|other| other.store() != leader) {
@@ -309,7 +309,7 @@ fn a_uuid_stays_until_the_store_is_made() {
         Opened::Store(_) => panic!("no store was made"),
     };
     let first = uuid(StoreDir::open(dir.path()).unwrap());
-    // A crash in the midst of making it.
+    // Simulate a crash while the store is being created.
     fs::create_dir(dir.path().join("kv")).unwrap();
     fs::write(dir.path().join("FORMAT"), "half").unwrap();
     let Ok(Opened::Fresh(again)) = StoreDir::open(dir.path()) else { panic!("still fresh") };
@@ -355,7 +355,7 @@ async fn a_log_that_lost_synced_batches_fences_the_store() {
         world::write(&handle, put(&format!("k{n}"), "v")).await;
     }
     world::close(store).await;
-    // The last thousand bytes of what was written, as a disk that lies would lose them.
+    // Zero the last 1,000 bytes of the log, as if the disk had acknowledged a sync without performing it.
     let mut files: Vec<_> = fs::read_dir(dir.path().join("log")).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "raftlog"));
     files.sort();
@@ -372,7 +372,7 @@ async fn a_log_that_lost_synced_batches_fences_the_store() {
     assert_eq!(error.exit_code(), 3);
 }
 
-/// A disk that has as much room as it is told.
+/// A disk whose free space is set by the test.
 struct Told(std::sync::atomic::AtomicU64);
 
 impl SpaceProbe for Told {
@@ -463,7 +463,7 @@ async fn a_store_that_is_dropped_mid_way_answers_everybody() {
     tokio::task::yield_now().await;
     world::close(store).await;
     for caller in callers {
-        // Done, refused, or in doubt; never silent.
+        // Each request must complete, whether with success, a rejection or an ambiguous result.
         let _ = tokio::time::timeout(Duration::from_secs(60), caller).await.unwrap().unwrap();
     }
 }

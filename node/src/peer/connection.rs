@@ -1,4 +1,5 @@
-//! The lanes to one peer: dialled, and dialled again when they break. The heartbeat lane is fed and listened to here, the raft lane in `raft`.
+//! Dials peers and reconnects after failures. This module also runs the dialling side of the heartbeat connection; the
+//! Raft connection is in `raft`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,24 +24,24 @@ use super::link::{HeartbeatItem, Link};
 use super::metrics::Lane;
 use super::{Peers, convert, handshake};
 
-/// What one frame should hold: enough to be worth a system call, little enough to be soon done. Each end of a lane keeps a buffer as
-/// large as its largest frame.
+/// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
+/// connection keeps a buffer as large as its largest frame.
 pub(super) const FRAME_BYTES: usize = 128 << 10;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection over which nothing gets through for so long is made anew. TCP itself would try for a quarter of an hour, with pauses that
-/// double. The kernel watches over it, also while nothing is sent, and wakes nobody.
+/// TCP keepalive time and `TCP_USER_TIMEOUT`. The kernel closes a connection that makes no progress for this long, even
+/// an idle one, without waking the process. By default TCP would retransmit for about 15 minutes.
 const LOST_AFTER: Duration = Duration::from_secs(3);
-/// Pings find out what the kernel cannot see: that something between the nodes takes everything and passes nothing on. Whether a peer
-/// lives is for liveness to say, and sooner.
+/// Interval between application-level pings. They detect a middlebox that acknowledges data and discards it, which the
+/// kernel cannot see. Failed peers are detected sooner, by store liveness.
 pub(super) const PING_EVERY: Duration = Duration::from_secs(5);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Bytes that a stream may have under way before the other side has taken them in.
+/// HTTP/2 flow-control window of a stream, in bytes.
 pub(super) const STREAM_WINDOW: u32 = 8 << 20;
 
-/// A connection of its own to a peer, for gRPC.
+/// Opens a new gRPC connection to `address`.
 pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"));
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
@@ -54,12 +55,12 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
     endpoint.connect_with_connector(tcp()).await.map_err(|error| unreachable(address, &error))
 }
 
-/// A connection of its own to a peer, for a lane.
+/// Opens a new TCP connection to `peer`.
 pub(super) async fn dial(peers: &Peers, peer: StoreId) -> Result<TcpStream, Status> {
     let address = address(peers, peer)?;
     let uri = Uri::try_from(format!("http://{address}"));
     let uri = uri.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
-    // The lookup of its name included.
+    // Unlike the connector's own timeout, this one includes name resolution.
     match timeout(CONNECT_TIMEOUT, tcp().oneshot(uri)).await {
         Ok(connected) => connected.map(TokioIo::into_inner).map_err(|error| unreachable(&address, &error)),
         Err(late) => Err(unreachable(&address, &late)),
@@ -85,7 +86,7 @@ fn address(peers: &Peers, peer: StoreId) -> Result<String, Status> {
     Ok(contact.peer_address)
 }
 
-/// An error with its causes: tonic's own text is "transport error".
+/// Formats an error with its chain of causes, because tonic's own message is only "transport error".
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -102,7 +103,7 @@ pub(super) async fn client(peers: &Peers, peer: StoreId) -> Result<PeerClient<Ch
     Ok(PeerClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max))
 }
 
-/// Runs a lane until the node stops: dials, and dials again with growing pauses.
+/// Runs a connection until the node stops, and reconnects with exponential backoff whenever it fails.
 pub(super) async fn keep<F>(peers: Arc<Peers>, link: Arc<Link>, lane: Lane, run: impl Fn(Arc<Peers>, Arc<Link>) -> F)
 where
     F: Future<Output = Status>,
@@ -120,7 +121,7 @@ where
         if handshake::fences(&broke) {
             peers.fenced(broke.message());
         }
-        // Said once for each new reason, not once for each try.
+        // Log only when the reason changes, and not on every attempt.
         if told.as_deref() != Some(broke.message()) {
             tracing::info!(peer = %link.peer, lane = lane.name(), why = broke.message(), "no connection");
             told = Some(broke.message().to_owned());
@@ -135,14 +136,14 @@ where
     }
 }
 
-/// Waits before a peer is dialled again. One that calls has come back, and its ranges cannot do without this node's messages: it is
-/// dialled soon.
+/// Waits before reconnecting. An incoming connection from the peer cuts the wait short, because the peer is back and
+/// its replicas need this node's messages.
 async fn rest(pause: Duration, called: &mut watch::Receiver<()>) {
     tokio::time::sleep(BACKOFF_MIN.min(pause)).await;
     let _ = timeout(pause.saturating_sub(BACKOFF_MIN), called.changed()).await;
 }
 
-/// One life of the heartbeat lane.
+/// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
 pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let broke = heartbeats_until_broken(&peers, &link).await;
     link.up.store(false, Ordering::Release);
@@ -187,11 +188,11 @@ async fn heartbeats_until_broken(peers: &Arc<Peers>, link: &Arc<Link>) -> Status
     }
 }
 
-/// Makes the frames of one life of the heartbeat lane.
+/// Produces the frames of one heartbeat connection.
 struct HeartbeatSender {
     peers: Arc<Peers>,
     link: Arc<Link>,
-    /// Of liveness, and of the heartbeats of ranges.
+    /// The incarnations of the liveness outbox and the Raft heartbeat outbox.
     lives: (u64, u64),
     first: bool,
 }

@@ -1,4 +1,4 @@
-//! What ranges and liveness say to each other, as it stands on the wire.
+//! Conversions between Raft, liveness and consistency-check messages and their protobuf forms.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
     }
 }
 
-/// Raft's own bytes are checked by the range, before it parses them.
+/// The raft-rs payload is not decoded here. The receiving range validates it.
 pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
     Envelope {
         range: RangeId(envelope.range_id),
@@ -139,7 +139,7 @@ pub(super) fn survey_out(survey: &ChunkedHash) -> wire::HashResponse {
     }
 }
 
-/// `None`: no replica there hashed the range.
+/// Returns `None` if the peer has no hash for the range.
 pub(crate) fn survey_in(answer: wire::HashResponse) -> Option<ChunkedHash> {
     let hash = answer.hash?;
     Some(ChunkedHash {

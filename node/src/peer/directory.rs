@@ -1,6 +1,8 @@
-//! Which nodes there are, as this one knows, and the newest descriptor of meta1's range: what a node needs to find the
-//! cluster before it can read anything from it. Kept in a small file of the store's directory, so that a cluster that
-//! stopped as a whole finds itself again.
+//! This node's view of the cluster: its members and the newest known descriptor of meta1, called the *root*.
+//!
+//! A node needs both before it can read anything from the cluster. They are saved in a file in the store directory, so
+//! that the nodes find each other after a restart of the whole cluster. The directory also records each peer's boot
+//! count and log position, to detect a store directory that was copied or rolled back.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,11 +19,10 @@ use tokio::sync::watch;
 use super::member::{Contact, Member};
 use crate::lock::lock;
 
-/// The file's name.
 const FILE: &str = "peers.json";
 const VERSION: u32 = 1;
 
-/// The file cannot be used.
+/// The directory file cannot be read or parsed.
 #[derive(Debug, Error)]
 #[error(
     "{path} cannot be read: {why}. Restore it, or remove it and start the node with --join and the peer addresses of other nodes"
@@ -31,73 +32,74 @@ pub struct DirectoryError {
     why: String,
 }
 
-/// What is known of a node.
+/// The directory's record of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Known {
     member: Member,
-    /// The highest start number it presented.
+    /// The highest boot count seen in the node's handshakes.
     boot: u32,
-    /// What the process of that start drew; 0 if none presented itself.
+    /// The nonce of the process with that boot count, or 0 if there has been no handshake.
     nonce: u64,
-    /// The most batches of its log that it said were synced.
+    /// The highest log sequence number that the node has reported as synced.
     synced: LogSeq,
-    /// It presented itself to this process, so its addresses are newer than what anybody else says of them.
+    /// Whether the node has sent a valid handshake to this process. If so, its addresses are first-hand and take
+    /// precedence over other sources.
     presented: bool,
 }
 
-/// Why a node that presents itself is not believed.
+/// The reason why a node's handshake is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum HandshakeError {
-    /// The registry has not told of it (yet).
+    /// The store is not in the directory, possibly because it has only just joined.
     #[error("node {0} is not known here: it was removed, or it joined a moment ago; it may ask again")]
     Unknown(StoreId),
-    /// Two directories claim one number.
+    /// The store id belongs to a store directory with a different UUID.
     #[error(
         "store {store} belongs to the directory {known}, and {presented} presents itself as it: a node that was set up \
          by hand or restored under another name must join as a new node, with an empty store directory"
     )]
     OtherDirectory {
-        /// The number.
+        /// The store id.
         store: StoreId,
-        /// Whose it is.
+        /// The UUID registered for the store id.
         known: StoreUuid,
-        /// Who claims it.
+        /// The UUID in the handshake.
         presented: StoreUuid,
     },
-    /// A start that holds less than an earlier one had synced.
+    /// The store restarted with a shorter log than it had reported as synced.
     #[error(
         "the log of {store} holds {recovered} batches, and it said before that {synced} were synced: its disk was set back \
          to an older state (a restored image or snapshot), so it has forgotten votes and writes that it acknowledged. Do \
          not start it as itself: wipe the store directory and let the node join as a new one"
     )]
     Rewound {
-        /// The store.
+        /// The store id.
         store: StoreId,
-        /// What it had.
+        /// The highest log sequence number that the store reported as synced.
         synced: u64,
-        /// What it has.
+        /// The log sequence number that the store recovered at startup.
         recovered: u64,
     },
-    /// Another process uses a copy of the directory.
+    /// Another process has run on a copy of the store directory.
     #[error(
         "{store} presents its start number {presented}, and start {known} of another process was seen already: the store \
          directory was copied, or restored from a backup. Never start two copies of a store directory; wipe this one and \
          let the node join as a new one"
     )]
     Copy {
-        /// The store.
+        /// The store id.
         store: StoreId,
-        /// The highest start seen.
+        /// The highest boot count seen so far.
         known: u32,
-        /// What is presented.
+        /// The boot count in the handshake.
         presented: u32,
     },
 }
 
-/// See the module's page.
+/// A thread-safe cache of the cluster's members and the meta1 descriptor, backed by a file.
 pub struct Directory {
     state: Mutex<State>,
-    /// Told when anything changed that must be written.
+    /// Notified of every change that should be saved.
     changed: watch::Sender<u64>,
     file: PathBuf,
 }
@@ -111,7 +113,7 @@ struct State {
 #[derive(Serialize, Deserialize)]
 struct File {
     version: u32,
-    /// The record of meta1's descriptor, hexadecimal.
+    /// The encoded meta1 descriptor, in hexadecimal.
     root: Option<String>,
     nodes: Vec<Row>,
 }
@@ -132,10 +134,10 @@ struct Row {
 }
 
 impl Directory {
-    /// Reads the file of a store's directory, if there is one.
+    /// Loads the directory from its file in `dir`, or starts empty if the file does not exist.
     ///
     /// # Errors
-    /// It is there and cannot be read.
+    /// The file exists but cannot be read or parsed.
     pub fn open(dir: &Path) -> Result<Arc<Self>, DirectoryError> {
         let file = dir.join(FILE);
         let failed = |why: String| DirectoryError { path: file.clone(), why };
@@ -147,9 +149,10 @@ impl Directory {
         Ok(Arc::new(Self { state: Mutex::new(state), changed: watch::Sender::new(0), file }))
     }
 
-    /// Takes members in as the registry, or a peer, tells of them. Knows better what a node said of itself since this
-    /// process started. What is left from before may be wrong: two nodes that both moved while they were down cannot
-    /// tell each other.
+    /// Merges members reported by the node registry or by a peer.
+    ///
+    /// Addresses from a handshake with this process take precedence. Addresses loaded from the file do not, because two
+    /// nodes that both moved while they were down cannot reach each other to correct them.
     pub fn learn(&self, members: Vec<Member>) {
         let mut state = self.state();
         let mut new = false;
@@ -175,10 +178,10 @@ impl Directory {
         }
     }
 
-    /// A node presents itself: takes its start number, what its process drew, and its addresses in.
+    /// Validates a node's handshake, and records its boot count, nonce, log position and addresses.
     ///
     /// # Errors
-    /// It is not who it says.
+    /// The node is unknown, or its store directory is a different one, a copy, or rolled back.
     pub fn present(&self, member: Member, boot: u32, nonce: u64, recovered: LogSeq) -> Result<(), HandshakeError> {
         let (store, presented) = (member.store, member.uuid);
         let mut state = self.state();
@@ -190,7 +193,7 @@ impl Directory {
         if boot < known.boot || other {
             return Err(HandshakeError::Copy { store, known: known.boot, presented: boot });
         }
-        // Only of another start: within one, words overtake each other on different streams.
+        // Compare only across boots. Within one boot, `recovered` stays fixed while the synced position advances.
         if boot > known.boot && recovered < known.synced {
             return Err(HandshakeError::Rewound { store, synced: known.synced.0, recovered: recovered.0 });
         }
@@ -204,56 +207,58 @@ impl Directory {
         Ok(())
     }
 
-    /// A node said how far its log is synced. Kept in memory at once and on the disk with the next save.
+    /// Records the log position that a node reported as synced. This does not trigger a save; the value is written with
+    /// the next one.
     pub fn heard_synced(&self, store: StoreId, boot: u32, synced: LogSeq) {
         if let Some(known) = self.state().members.get_mut(&store).filter(|known| known.boot == boot) {
             known.synced = known.synced.max(synced);
         }
     }
 
-    /// The highest start that a node presented.
+    /// Returns the highest boot count seen for `store`, or 0 if there has been no handshake.
     #[must_use]
     pub fn boot(&self, store: StoreId) -> u32 {
         self.state().members.get(&store).map_or(0, |known| known.boot)
     }
 
-    /// Whether a node with this directory has presented itself: it has a store.
+    /// Returns whether the node with this UUID has ever sent a handshake, which proves that it has created its store.
     #[must_use]
     pub fn has_started(&self, uuid: StoreUuid) -> bool {
         self.state().members.values().any(|known| known.member.uuid == uuid && known.boot > 0)
     }
 
-    /// All nodes, ascending.
+    /// Returns all members, ordered by store id.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
         self.state().members.values().map(|known| known.member.clone()).collect()
     }
 
-    /// Those that presented themselves to this process.
+    /// Returns the stores that have sent a valid handshake to this process.
     #[must_use]
     pub fn presented(&self) -> Vec<StoreId> {
         self.state().members.values().filter(|known| known.presented).map(|known| known.member.store).collect()
     }
 
-    /// Where a node is.
+    /// Returns the addresses and locality of `store`, if it is known.
     #[must_use]
     pub fn contact(&self, store: StoreId) -> Option<Contact> {
         self.state().members.get(&store).map(|known| known.member.contact.clone())
     }
 
-    /// How little a node shares with a place.
+    /// Returns how much the locality of `store` differs from `from` (see [`Locality::diversity`]), if the store is
+    /// known.
     #[must_use]
     pub fn diversity(&self, store: StoreId, from: &Locality) -> Option<usize> {
         self.state().members.get(&store).map(|known| known.member.contact.locality.diversity(from))
     }
 
-    /// The newest descriptor of meta1's range that is known here.
+    /// Returns the newest known meta1 descriptor.
     #[must_use]
     pub fn root(&self) -> Option<RangeDescriptor> {
         self.state().root.clone()
     }
 
-    /// Takes a descriptor of meta1's range in, if it is newer.
+    /// Records a meta1 descriptor if it is newer than the known one.
     pub fn learn_root(&self, descriptor: RangeDescriptor) {
         let mut state = self.state();
         let known = state.root.as_ref().map_or(Generation(0), |root| root.generation);
@@ -265,16 +270,16 @@ impl Directory {
         self.tell();
     }
 
-    /// Hears of changes.
+    /// Subscribes to changes of the directory.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// Writes the file whole, then puts it in place. Blocks on the disk: never on a thread of the runtime.
+    /// Replaces the file atomically. This function blocks on disk I/O, so do not call it on a tokio thread.
     ///
     /// # Errors
-    /// The disk failed; the old file is still there.
+    /// A disk operation failed. The file holds either the old or the new contents.
     pub fn save(&self) -> io::Result<()> {
         let bytes = serde_json::to_vec_pretty(&self.to_file()).map_err(io::Error::other)?;
         let temporary = self.file.with_extension("tmp");

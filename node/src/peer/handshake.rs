@@ -1,4 +1,5 @@
-//! How nodes present themselves, and why one is turned away. Every stream begins with it.
+//! The handshake that opens every stream between nodes. It verifies that both nodes belong to the same cluster and use
+//! the same maximum clock offset, and that the caller's store directory was not copied or rolled back.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -15,23 +16,24 @@ use super::member::{Contact, Member};
 use crate::lock::lock;
 use crate::store::Identity;
 
-/// Marks a refusal that ends the process that is refused: another process uses its store's identity.
+/// Metadata key that marks a rejection as fencing. The rejected process must exit, because its store directory is a
+/// copy or was rolled back.
 const FENCED: &str = "flotilla-fenced";
 
-/// This node, as it presents itself.
+/// The information that this node sends in its handshakes.
 #[derive(Debug, Clone)]
 pub(super) struct LocalNode {
     pub(super) identity: Identity,
     pub(super) boot: u32,
-    /// Drawn at the start of the process.
+    /// Chosen at random at process start. It distinguishes two processes with the same boot count.
     pub(super) nonce: u64,
-    /// How far its log was synced when it started.
+    /// Sequence number of the last log batch that was recovered at startup.
     pub(super) recovered: LogSeq,
     pub(super) contact: Contact,
     pub(super) max_offset: Duration,
 }
 
-/// A node that presented itself and was believed.
+/// A peer whose handshake was accepted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Caller {
     pub(super) store: StoreId,
@@ -39,7 +41,7 @@ pub(super) struct Caller {
 }
 
 impl LocalNode {
-    /// For the node that is meant to be reached.
+    /// Builds the handshake for a connection to store `called`.
     pub(super) fn hello(&self, called: StoreId) -> wire::Handshake {
         wire::Handshake {
             cluster_id: self.identity.cluster.0.to_vec().into(),
@@ -58,7 +60,7 @@ impl LocalNode {
         Member { store: self.identity.store, uuid: self.identity.uuid, contact: self.contact.clone() }
     }
 
-    /// Believes a caller or says why not.
+    /// Validates a caller's handshake, and records it in `directory`.
     pub(super) fn admit(&self, hello: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
         let hello = hello.ok_or_else(|| malformed(&WireError::new("the first frame presents nobody")))?;
         let cluster = ClusterId::try_from(&hello.cluster_id[..]).map_err(|error| malformed(&error))?;
@@ -79,7 +81,8 @@ impl LocalNode {
                  an address of another node leads here"
             )));
         }
-        // Also of who means another node: if both have moved, this is how they find each other.
+        // Record the handshake even if it was meant for another node. If both nodes have changed addresses, this is how
+        // they find each other.
         directory
             .present(Member { store, uuid, contact }, hello.boot, hello.nonce, LogSeq(hello.recovered))
             .map_err(|stranger| refusal(&stranger))?;
@@ -96,7 +99,7 @@ impl LocalNode {
 
 #[cfg(test)]
 impl LocalNode {
-    /// A store of a test's cluster, on this machine.
+    /// Returns store `n` of a test cluster, listening on a loopback port.
     pub(super) fn local(n: u8, port: u16) -> Self {
         let identity = Identity { cluster: ClusterId([1; 16]), uuid: StoreUuid([n; 16]), store: StoreId(u64::from(n)) };
         let (contact, recovered) = (Contact::local(port), LogSeq(0));
@@ -104,17 +107,18 @@ impl LocalNode {
     }
 }
 
-/// Which refusals were logged: who is turned away calls again and again.
+/// The rejections that have been logged. A rejected caller keeps retrying, and would otherwise flood the log.
 #[derive(Default)]
 pub(super) struct Refusals(Mutex<BTreeSet<(StoreId, String)>>);
 
 impl Refusals {
-    /// When there are so many, all are forgotten, and logged once more.
+    /// Maximum number of entries. When it is reached the set is cleared, and rejections are logged again.
     const MAX: usize = 1024;
-    /// So much of a reason counts, in characters: it may name what the caller sent.
+    /// Number of characters of a reason that are kept. The limit bounds memory, because a reason may quote the caller's
+    /// input.
     const WHY_MAX: usize = 256;
 
-    /// Whether this was not logged yet.
+    /// Records a rejection, and returns whether it has not been logged yet.
     pub(super) fn is_new(&self, caller: StoreId, why: &str) -> bool {
         let mut logged = lock(&self.0);
         if logged.len() >= Self::MAX {
@@ -124,7 +128,8 @@ impl Refusals {
     }
 }
 
-/// All nodes of a cluster must be bound alike: uncertainty and leases rest on it.
+/// Verifies that a caller uses the same maximum clock offset. Uncertainty intervals and leases are only safe if all
+/// nodes agree on it.
 pub(crate) fn check_offset(theirs_ns: u64, ours: Duration) -> Result<(), Status> {
     if theirs_ns == nanoseconds(ours) {
         return Ok(());
@@ -135,7 +140,7 @@ pub(crate) fn check_offset(theirs_ns: u64, ours: Duration) -> Result<(), Status>
     )))
 }
 
-/// Why a stranger is turned away.
+/// Converts a handshake error to a gRPC status. Every error except an unknown store fences the caller.
 pub(super) fn refusal(stranger: &HandshakeError) -> Status {
     let code = match stranger {
         HandshakeError::Unknown(_) => Code::Unavailable,
@@ -154,12 +159,12 @@ fn mark_fenced(status: &mut Status) {
     status.metadata_mut().insert(FENCED, tonic::metadata::MetadataValue::from_static("1"));
 }
 
-/// A refusal, for a lane that is not gRPC's.
+/// Encodes a rejection for the Raft connection, which does not use gRPC.
 pub(super) fn told(status: &Status) -> wire::Rejection {
     wire::Rejection { code: status.code().into(), message: status.message().to_owned(), fenced: fences(status) }
 }
 
-/// What [`told`] was given.
+/// Decodes a rejection that [`rejection_to_wire`] encoded.
 pub(super) fn refused(refusal: wire::Rejection) -> Status {
     let mut status = Status::new(refusal.code.into(), refusal.message);
     if refusal.fenced {
@@ -168,7 +173,7 @@ pub(super) fn refused(refusal: wire::Rejection) -> Status {
     status
 }
 
-/// Whether a refusal says that this process must not go on.
+/// Returns whether `status` fences this process, which must then exit.
 pub(super) fn fences(status: &Status) -> bool {
     status.code() == Code::FailedPrecondition && status.metadata().contains_key(FENCED)
 }

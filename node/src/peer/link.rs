@@ -1,4 +1,5 @@
-//! What waits to be sent to one peer, and the forwarded requests whose answers it owes.
+//! The outgoing state for one peer: its send queues, the forwarded requests that await a response, and the frames that
+//! await an acknowledgement.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -16,23 +17,25 @@ use tokio::sync::{oneshot, watch};
 use super::outbox::{Outbox, Weighed};
 use crate::lock::lock;
 
-/// Messages that wait on the raft lane: some rounds of all ranges of a busy store. Raft sends again what was dropped.
+/// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
+/// Raft resends dropped messages.
 const RAFT_ITEMS_MAX: usize = 16 << 10;
-/// Their bytes: what a slow peer may hold of this node's memory.
+/// Maximum size of that queue, which bounds the memory that a slow peer can tie up.
 const RAFT_BYTES_MAX: usize = 64 << 20;
-/// From here on no requests are forwarded: what ranges say to each other needs the rest.
+/// Queue size above which requests are no longer forwarded. The remainder is reserved for Raft messages.
 const REQUESTS_BYTES_MAX: usize = RAFT_BYTES_MAX / 2;
-/// When a refused request may come again.
+/// Retry delay suggested for a request that is rejected as overloaded.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// Beats of all awake ranges, twice over.
+/// Maximum number of queued heartbeat batches: enough for two rounds from all awake ranges.
 const HEARTBEAT_ITEMS_MAX: usize = 64 << 10;
 const HEARTBEAT_BYTES_MAX: usize = 8 << 20;
-/// How often a peer that cannot be reached is reported while messages for it are dropped.
+/// Minimum interval between reports that a peer is unreachable while its messages are being dropped.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
-/// A lane on which nothing was sent for longer is no more taken for stuck: one that is stands again, and has work, within seconds.
+/// A link stops counting as stuck after this long without a sent frame. A link that is really stuck reconnects and
+/// sends again within seconds.
 const STUCK_REST_MAX: Duration = Duration::from_secs(60);
 
-/// What travels on the raft lane.
+/// An item queued for the Raft connection.
 pub(super) enum RaftItem {
     Envelope(Envelope),
     Release { range: RangeId, replica: ReplicaId, term: Term },
@@ -40,7 +43,7 @@ pub(super) enum RaftItem {
     Request(Box<ForwardedRequest>),
 }
 
-/// What travels on the heartbeat lane.
+/// An item queued for the heartbeat connection.
 pub(super) enum HeartbeatItem {
     Liveness(LivenessMessage),
     Beats(Vec<RaftHeartbeat>),
@@ -69,16 +72,18 @@ impl Weighed for HeartbeatItem {
 
 type Waiting = oneshot::Sender<Result<RangeReply, SendError>>;
 
-/// Frames that the peer has not taken in, as far as this node knows, with the times when they left.
+/// The numbers and send times of the frames that the peer has not acknowledged.
 #[derive(Default)]
 struct Unacknowledged {
-    /// Of the raft lane; 0 while it is broken. Each life numbers its frames anew, and the sender of a former one may still be at work.
+    /// The incarnation of the Raft connection, or 0 while it is down. Each incarnation restarts frame numbering, and
+    /// the sender of an earlier one may still be running.
     life: u64,
-    /// The peer has answered in this life.
+    /// Whether the peer has responded on the current connection.
     stands: bool,
     frames: VecDeque<(u64, Duration)>,
-    /// When the first and the last frame left for which former lives waited in vain. Where large packets are lost, one connection after the
-    /// other stands and gets stuck.
+    /// Send times of the first and last frames that earlier connections left unacknowledged. On a path that drops large
+    /// packets, each new connection completes its handshake and then gets stuck, so the wait must be measured across
+    /// connections.
     stuck: Option<(Duration, Duration)>,
 }
 
@@ -89,21 +94,21 @@ impl Unacknowledged {
             return stuck;
         }
         let (_, oldest) = self.frames.front()?;
-        // A peer that has not answered yet was away, perhaps.
+        // Until the peer responds on this connection it may simply have been down, so earlier connections do not count.
         stuck.filter(|_| self.stands).or(Some(*oldest))
     }
 }
 
-/// See the module's page.
+/// The send queues and pending requests for one peer. A link outlives the individual connections to the peer.
 pub(super) struct Link {
     pub(super) peer: StoreId,
     pub(super) raft: Outbox<RaftItem>,
     pub(super) heartbeats: Outbox<HeartbeatItem>,
-    /// Liveness goes ahead of what ranges say.
+    /// Store liveness messages, which are sent ahead of Raft heartbeats.
     pub(super) liveness: Outbox<HeartbeatItem>,
-    /// The peer has answered on the heartbeat lane, and the lane stands.
+    /// Whether the heartbeat connection is open and the peer has responded on it.
     pub(super) up: AtomicBool,
-    /// Told whenever the peer called this node, which then need not wait to call it.
+    /// Notified when the peer connects to this node, which cuts the reconnect backoff short.
     pub(super) called: watch::Sender<()>,
     next_request: AtomicU64,
     waiting: Mutex<HashMap<u64, Waiting>>,
@@ -127,12 +132,12 @@ impl Link {
         }
     }
 
-    /// Whether the peer answers on its heartbeat lane.
+    /// Returns whether the heartbeat connection is established.
     pub(super) fn is_up(&self) -> bool {
         self.up.load(Ordering::Acquire)
     }
 
-    /// Whether this is the time to tell the store that the peer cannot be reached.
+    /// Returns whether the peer should be reported as unreachable now, and if so records the report.
     pub(super) fn report_due(&self, mono: Duration) -> bool {
         let mut reported = lock(&self.reported);
         let due = reported.is_none_or(|at| mono.saturating_sub(at) >= REPORT_EVERY);
@@ -142,7 +147,8 @@ impl Link {
         due
     }
 
-    /// Queues a request for the peer. The answer comes when the peer gives it, or the lane breaks.
+    /// Queues a request for the peer. The returned channel yields the response, or an error if the request cannot be
+    /// queued or the connection fails.
     pub(super) fn forward(
         &self,
         request: RangeRequest,
@@ -164,16 +170,16 @@ impl Link {
         (Pending { link: self, id }, outcome)
     }
 
-    /// The peer's answer to a request.
+    /// Completes the pending request `id`. Does nothing if the request is no longer pending.
     pub(super) fn answer(&self, id: u64, result: Result<RangeReply, SendError>) {
         let waiting = lock(&self.waiting).remove(&id);
         if let Some(waiting) = waiting {
-            // Who does not wait any more has given up.
+            // The send fails if the caller has stopped waiting.
             let _ = waiting.send(result);
         }
     }
 
-    /// The raft lane broke: what was queued was not sent, what was sent is in doubt.
+    /// Handles a failure of the Raft connection. Queued requests fail as not sent, and sent requests fail as ambiguous.
     pub(super) fn raft_broke(&self, why: &str) {
         for item in self.raft.shut() {
             if let RaftItem::Request(request) = item {
@@ -183,12 +189,12 @@ impl Link {
         self.stop_waiting(why);
         let mut unacknowledged = lock(&self.unacknowledged);
         let last = unacknowledged.frames.back().map(|(_, left)| *left);
-        // A peer that does not answer at all is away, and trusted when it comes back.
+        // A peer that never responded on this connection is down and not stuck, so it starts afresh when it returns.
         let stuck = unacknowledged.since().zip(last).filter(|_| unacknowledged.stands);
         *unacknowledged = Unacknowledged { stuck, ..Unacknowledged::default() };
     }
 
-    /// Whoever waits for an answer learns that it may never come. Whether the peer does what it was asked is in doubt.
+    /// Fails all pending requests as ambiguous: the peer may or may not execute them.
     pub(super) fn stop_waiting(&self, why: &str) {
         let lost: Vec<_> = std::mem::take(&mut *lock(&self.waiting)).into_values().collect();
         for waiting in lost {
@@ -196,14 +202,14 @@ impl Link {
         }
     }
 
-    /// The raft lane stands: whatever is queued from now on is sent by who gives the number that this returns.
+    /// Opens the Raft queue for a new connection, and returns the incarnation that its sender must use.
     pub(super) fn open_raft(&self) -> u64 {
         let life = self.raft.open();
         lock(&self.unacknowledged).life = life;
         life
     }
 
-    /// A frame of one life of the raft lane left.
+    /// Records that frame `number` was sent. Frames of earlier incarnations are ignored.
     pub(super) fn sent(&self, life: u64, number: u64, mono: Duration) {
         let mut unacknowledged = lock(&self.unacknowledged);
         if unacknowledged.life == life {
@@ -213,7 +219,7 @@ impl Link {
         }
     }
 
-    /// The peer took in all frames up to this one.
+    /// Records the peer's acknowledgement of all frames up to and including `number`.
     pub(super) fn acknowledged(&self, number: u64) {
         let mut unacknowledged = lock(&self.unacknowledged);
         unacknowledged.stands = true;
@@ -223,17 +229,17 @@ impl Link {
         }
     }
 
-    /// Since when the raft lane waits for an acknowledgement.
+    /// Returns the monotonic time since which an acknowledgement has been outstanding, if one is.
     pub(super) fn unacknowledged_since(&self) -> Option<Duration> {
         lock(&self.unacknowledged).since()
     }
 
-    /// For how long the raft lane has waited for an acknowledgement.
+    /// Returns how long an acknowledgement has been outstanding, or zero if none is.
     pub(super) fn unacknowledged_for(&self, mono: Duration) -> Duration {
         self.unacknowledged_since().map_or(Duration::ZERO, |since| mono.saturating_sub(since))
     }
 
-    /// No more is sent.
+    /// Fails all pending requests and closes the queues permanently.
     pub(super) fn close(&self) {
         self.raft_broke("this node stops");
         self.raft.close();
@@ -242,7 +248,7 @@ impl Link {
     }
 }
 
-/// A request that somebody waits for; forgotten when dropped.
+/// A guard that removes a pending request from its link when dropped.
 pub(super) struct Pending<'a> {
     link: &'a Link,
     id: u64,

@@ -1,4 +1,5 @@
-//! The port where other nodes call: lanes and questions come to the same one, and are told apart by their first byte.
+//! Accepts connections on the peer port. Raft connections and gRPC share the port, and are distinguished by their first
+//! byte.
 
 use std::io;
 use std::sync::Arc;
@@ -17,13 +18,13 @@ use super::raft::server;
 use super::service::{HELLO_TIMEOUT, PeerService};
 use super::{Peers, connection};
 
-/// Connections between this module and gRPC's server, which takes them at once.
+/// Maximum number of accepted connections queued for the gRPC server, which normally takes them immediately.
 const WAITING_MAX: usize = 16;
 
-/// Serves other nodes until it is dropped. Standing lanes end with the peers' layer.
+/// Serves other nodes until the future is dropped. Established Raft connections stay open until [`Peers::close`].
 ///
 /// # Errors
-/// gRPC's server gives up.
+/// The gRPC server failed.
 pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), Error> {
     let bytes_max = peers.message_bytes_max;
     let service = PeerServer::new(PeerService::new(Arc::clone(&peers)))
@@ -38,7 +39,7 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
     let (grpc, incoming) = mpsc::channel(WAITING_MAX);
     let accept = async {
         loop {
-            // Waits when the process has no file left for another connection.
+            // axum's `accept` sleeps and retries if the process runs out of file descriptors.
             let (connection, _) = Listener::accept(&mut listener).await;
             peers.spawn(welcome(Arc::clone(&peers), connection, grpc.clone()));
         }
@@ -50,12 +51,12 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
 }
 
 async fn welcome(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<TcpStream>) {
-    // Fails if the caller has left already.
+    // Fails only if the caller has already disconnected.
     let _ = connection.set_nodelay(true);
     let mut first = [0];
     match timeout(HELLO_TIMEOUT, connection.peek(&mut first)).await {
         Ok(Ok(1..)) if first == *b"P" => {
-            // Nobody takes it while the node stops.
+            // The send fails if the node is stopping.
             let _ = grpc.send(connection).await;
         }
         Ok(Ok(1..)) => server::raft(peers, connection).await,

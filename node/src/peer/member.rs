@@ -1,27 +1,27 @@
-//! A node of the cluster, as the others know it.
+//! The description of a cluster member, and its protobuf conversions.
 
 use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_types::{Locality, StoreId, StoreUuid};
 
-/// Where a node is reached, and where it stands.
+/// The addresses, locality and version that a node advertises.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Contact {
-    /// Where other nodes reach it: host:port.
+    /// The `host:port` for other nodes.
     pub peer_address: String,
-    /// Where clients reach it.
+    /// The `host:port` for clients.
     pub client_address: String,
-    /// Where its pages are.
+    /// The `host:port` of the HTTP endpoints.
     pub http_address: String,
-    /// Its place in the failure domains.
+    /// The node's position in the hierarchy of failure domains.
     pub locality: Locality,
-    /// The version it runs.
+    /// The node's software version.
     pub version: String,
 }
 
 #[cfg(test)]
 impl Contact {
-    /// Of a node on this machine that listens on a port, and on others for clients and pages.
+    /// Returns a loopback contact with `port` as the peer port, and the other ports derived from it.
     pub(crate) fn local(port: u16) -> Self {
         let address = |more: u16| format!("127.0.0.1:{}", port.wrapping_add(more));
         Self {
@@ -34,14 +34,14 @@ impl Contact {
     }
 }
 
-/// A node that was taken into the cluster.
+/// A node that has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number, and that of its store.
+    /// The id of the node's store, which also identifies the node.
     pub store: StoreId,
-    /// Its store's directory, for ever.
+    /// The UUID of the node's store directory.
     pub uuid: StoreUuid,
-    /// Where it is.
+    /// The node's addresses and locality.
     pub contact: Contact,
 }
 
@@ -57,11 +57,11 @@ impl From<&Contact> for wire::Contact {
     }
 }
 
-/// The port of host:port; nothing if the text is anything else.
+/// Returns the port of a `host:port` address, or `None` if the address is malformed.
 pub(crate) fn port(address: &str) -> Option<u16> {
-    // Longer than any host name may be, and no room for anything but one.
+    // The length limit fits any valid host name and bounds untrusted input.
     let plain = address.len() <= 300 && !address.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/');
-    // What begins with a colon has no host, or is IPv6 without its brackets.
+    // An address that starts with a colon has no host, or is an IPv6 address without brackets.
     let (_, port) = address.rsplit_once(':').filter(|_| plain && !address.starts_with(':'))?;
     port.parse().ok()
 }

@@ -1,10 +1,11 @@
-//! What is counted of each peer and lane, as handles: looked up once per peer, so that a frame pays for no name.
+//! Metrics for each peer and connection class. Handles are resolved once per peer, so that counting a frame needs no
+//! registry lookup.
 
 use flotilla_types::StoreId;
 use metrics::{Counter, Gauge, counter, gauge};
 use prost::Message;
 
-/// The standing streams between two nodes; snapshots travel on streams of their own.
+/// The kinds of long-lived connection between two nodes. Each snapshot uses an additional connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     Raft,
@@ -12,7 +13,7 @@ pub(super) enum Lane {
 }
 
 impl Lane {
-    /// Its name in metrics and logs.
+    /// Returns the name used in metric labels and logs.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Raft => "raft",
@@ -21,24 +22,25 @@ impl Lane {
     }
 }
 
-/// Of one peer.
+/// The metrics of one peer.
 pub(super) struct PeerMeters {
     raft: LaneMeters,
     heartbeats: LaneMeters,
-    /// Bytes of snapshots sent.
+    /// Bytes of snapshot data sent.
     pub(super) snapshot_bytes: Counter,
-    /// Frames dropped because one of the two clocks is too far ahead of the other.
+    /// Frames dropped, by either node, because the sender's clock was too far ahead.
     pub(super) clock_ahead: Counter,
-    /// How far ahead the peer's clock seemed when its frame came, in seconds; the frame's way counts as lag.
+    /// The peer's timestamp minus the local wall clock when its last frame arrived, in seconds. Network delay lowers
+    /// the value.
     pub(super) clock_offset: Gauge,
 }
 
-/// Of one lane to and from a peer.
+/// The metrics of one connection class to and from one peer.
 pub(super) struct LaneMeters {
     sent: Counter,
     bytes_sent: Counter,
     pub(super) received: Counter,
-    /// Messages that had no room in the queue, or no connection.
+    /// Messages dropped because the queue was full or there was no connection.
     pub(super) dropped: Counter,
 }
 
@@ -70,7 +72,7 @@ impl PeerMeters {
 }
 
 impl LaneMeters {
-    /// A frame left.
+    /// Counts a sent frame and its size.
     pub(super) fn sent(&self, frame: &impl Message) {
         self.sent.increment(1);
         self.bytes_sent.increment(frame.encoded_len() as u64);

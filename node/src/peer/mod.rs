@@ -1,15 +1,20 @@
-//! How nodes talk to each other: standing streams on a port of its own (docs/design/cluster.md).
+//! Communication between nodes, over long-lived connections to a dedicated port (docs/design/cluster.md).
 //!
 //! ```text
-//!  fleet, liveness ──► Network ──► Outbox ──► lane (raft | heartbeats) ══ stream ══► port ─────────► StoreHandle
-//!  router ──► Transport ──► forward ──┘  ▲                                                │
-//!             answer ◄── waiting ◄───────┴──────────── answers on the same stream ◄───────┘
+//!  raftstore, liveness ──► Network ──► Outbox ══ connection (raft | heartbeats) ══► listener ──► StoreHandle
+//!  router ──► Transport ──► forward ─────┘                                                           │
+//!             response ◄── pending requests ◄════ responses on the Raft connection ◄─────────────────┘
 //! ```
 //!
-//! Promises: a frame carries this node's clock, and a receiver forwards its own before it looks at the rest; what a queue
-//! has no room for is dropped and told, never waited for; a forwarded request that was not sent and one whose answer
-//! never came are told apart; lanes break apart and are dialled again. How often two idle nodes talk depends on
-//! liveness alone, not on the number of ranges.
+//! A node opens two connections to each peer, one for each connection class, so that heartbeats never queue behind Raft
+//! entries. Snapshots and other RPCs use separate connections. The module guarantees that:
+//!
+//! - Every frame carries the sender's HLC timestamp, and the receiver forwards its clock before it processes the frame.
+//! - Sending never blocks. A message that does not fit in its queue is dropped and reported.
+//! - A forwarded request that was never sent (`SendError::NotSent`) is distinguished from one whose outcome is
+//!   ambiguous (`SendError::Lost`).
+//! - Connections fail independently and are re-established with backoff.
+//! - The traffic between two idle nodes depends only on store liveness, and not on the number of ranges.
 
 mod connection;
 pub(crate) mod convert;
@@ -60,23 +65,25 @@ use crate::store::StoreHandle;
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{check_offset, malformed};
 
-/// How long a peer may take to answer a question of this node.
+/// Timeout for a unary RPC to a peer.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long peers may take for what there is an answer to already: one may hang.
+/// Timeout for finding a newer meta1 descriptor when one is already known. It is short, because a peer or the local
+/// store may hang.
 const NEWER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Takes nodes into the cluster.
+/// Handles requests from nodes that want to join the cluster.
 #[tonic::async_trait]
 pub trait JoinHandler: Send + Sync + 'static {
-    /// A node asks to be taken in.
+    /// Adds the requesting node to the cluster.
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status>;
 }
 
-/// All peers of this node. See the module's page.
+/// The node's peer layer. It maintains the connections to all other nodes, accepts theirs, and owns the tasks that
+/// serve them.
 pub struct Peers {
-    /// Which nodes there are.
+    /// The known members of the cluster.
     pub directory: Arc<Directory>,
-    /// The cluster that this node belongs to, or is about to begin.
+    /// The cluster that this node belongs to or is about to initialise.
     cluster: Mutex<Option<ClusterId>>,
     clock: Arc<NodeClock>,
     links: DashMap<StoreId, Arc<Link>>,
@@ -85,10 +92,10 @@ pub struct Peers {
     store: OnceLock<StoreHandle>,
     desk: OnceLock<Arc<dyn JoinHandler>>,
     on_fenced: Box<dyn Fn(&str) + Send + Sync>,
-    /// The last node that called and is not in the directory, and where it says that it is.
+    /// Store id and advertised address of the latest caller that was not in the directory.
     unknown_caller: watch::Sender<(StoreId, String)>,
     refusals: Refusals,
-    /// The newest question where meta1 lies, cancelled once all have answered.
+    /// The latest lookup of the meta1 descriptor. The token is cancelled when all of its RPCs have finished.
     asked_for_root: Mutex<Option<CancellationToken>>,
     runtime: Handle,
     tasks: TaskTracker,
@@ -97,8 +104,10 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// A node that knows nobody yet. `on_fenced` is called if a peer knows a newer start of this store's directory: the
-    /// process must end. Call within a runtime.
+    /// Creates the peer layer with no connections. Must be called within a tokio runtime.
+    ///
+    /// `on_fenced` is called if a peer reports that this store's directory is a copy or was rolled back. The process
+    /// must then exit.
     #[must_use]
     pub fn new(
         directory: Arc<Directory>,
@@ -126,7 +135,7 @@ impl Peers {
         })
     }
 
-    /// What others are told from now on: this node belongs to a cluster, or is about to begin it.
+    /// Sets the cluster id that this node reports to others: the cluster that it belongs to or is about to initialise.
     pub fn name_cluster(&self, cluster: Option<ClusterId>) {
         *lock(&self.cluster) = cluster;
     }
@@ -135,7 +144,7 @@ impl Peers {
         *lock(&self.cluster)
     }
 
-    /// This node's store runs: from now on peers are dialled and listened to.
+    /// Attaches the node's running store, and starts connecting to peers and accepting their handshakes.
     pub fn attach(self: &Arc<Self>, store: StoreHandle, contact: Contact) {
         let me = LocalNode {
             identity: store.identity(),
@@ -146,18 +155,18 @@ impl Peers {
             max_offset: self.clock.max_offset(),
         };
         self.directory.learn(vec![me.member()]);
-        // Set once: a node has one store.
+        // A node has one store, so only the first call sets these.
         let _ = self.me.set(me);
         let _ = self.store.set(store);
         self.spawn(Arc::clone(self).follow_directory());
     }
 
-    /// Who takes nodes in.
+    /// Installs the handler for join requests.
     pub fn set_desk(&self, desk: Arc<dyn JoinHandler>) {
         let _ = self.desk.set(desk);
     }
 
-    /// Ends all streams and waits for the tasks.
+    /// Closes all connections and waits for their tasks to exit.
     pub async fn close(&self) {
         self.stop.cancel();
         self.links.iter().for_each(|link| link.close());
@@ -165,27 +174,29 @@ impl Peers {
         self.tasks.wait().await;
     }
 
-    /// Whether a peer answers on its heartbeat lane.
+    /// Returns whether the heartbeat connection to `peer` is established.
     #[must_use]
     pub fn is_up(&self, peer: StoreId) -> bool {
         self.links.get(&peer).is_some_and(|link| link.is_up())
     }
 
-    /// The other stores whose nodes answer on their heartbeat lanes.
+    /// Returns the other stores to which a heartbeat connection is established.
     #[must_use]
     pub fn reached(&self) -> BTreeSet<StoreId> {
         self.links.iter().filter(|link| link.is_up()).map(|link| link.peer).collect()
     }
 
-    /// Hears of nodes that call and that the directory does not know: their numbers and addresses.
+    /// Subscribes to the store ids and addresses of callers that are not in the directory.
     #[must_use]
     pub fn unknown_callers(&self) -> watch::Receiver<(StoreId, String)> {
         self.unknown_caller.subscribe()
     }
 
-    /// Presents this node to a caller that it does not know. If it was restored from an image of when it was alone, it
-    /// dials nobody, and hears only so of a later start of its directory. If it reaches others, it would have heard it
-    /// from them, and trusts no stranger.
+    /// Performs a handshake with an unknown caller, to find out whether this node is fenced.
+    ///
+    /// A node restored from an image taken before it had peers connects to no other node, so this is its only way to
+    /// learn that its directory has since been started again. A node that reaches any peer would learn that from the
+    /// peer, so it skips the handshake and does not trust the unknown caller.
     pub async fn present_to(&self, caller: StoreId, address: &str) {
         let Some(me) = self.me().filter(|_| self.reached().is_empty()) else { return };
         let frame = wire::HeartbeatFrame { handshake: Some(me.hello(caller)), ..wire::HeartbeatFrame::default() };
@@ -200,10 +211,10 @@ impl Peers {
         }
     }
 
-    /// Asks a peer something on a connection of its own.
+    /// Runs `rpc` against `peer` on a new gRPC connection.
     ///
     /// # Errors
-    /// It cannot be reached, or does not answer in time.
+    /// The peer is unreachable, returns an error, or does not respond within `timeout`.
     pub async fn ask<T, F>(
         &self,
         peer: StoreId,
@@ -219,7 +230,7 @@ impl Peers {
             .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not answer in {timeout:?}"))))
     }
 
-    /// The largest offset between two clocks of the cluster, as this node has it.
+    /// Returns the maximum clock offset with which this node is configured.
     #[must_use]
     pub fn max_offset(&self) -> Duration {
         self.clock.max_offset()
@@ -246,7 +257,7 @@ impl Peers {
         (self.on_fenced)(why);
     }
 
-    /// A task of this layer: it ends when the layer is closed.
+    /// Spawns a task that is cancelled when the peer layer closes.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let stop = self.stop.clone();
         self.tasks.spawn_on(
@@ -260,12 +271,13 @@ impl Peers {
         );
     }
 
-    /// This node's clock, for answers; absent while it may not be read.
+    /// Returns the timestamp for a response, or `None` while the store is unready.
     fn now(&self) -> Option<v1::Timestamp> {
         self.clock.now().ok().map(Into::into)
     }
 
-    /// Forwards the clock by what a frame carried (leases 1.2); false: the frame must be dropped.
+    /// Forwards the clock to a frame's timestamp (docs/design/leases.md, 1.2). Returns false if the frame must be
+    /// dropped.
     fn take_clock(&self, peer: StoreId, now: Option<v1::Timestamp>) -> bool {
         let Some(now) = now else { return false };
         let now = Timestamp::from(now);
@@ -282,12 +294,13 @@ impl Peers {
         }
     }
 
-    /// Whether a reading is too far ahead. Else a frame was dropped for this node's own sake.
+    /// Returns whether `reading` is ahead of this node's clock by more than the maximum offset. If a frame was dropped
+    /// and this is false, the cause was this node's own HLC upper bound.
     fn is_ahead(&self, reading: Timestamp) -> bool {
         reading.since(self.clock.physical()) > self.clock.max_offset()
     }
 
-    /// Dials every node of the directory, as it grows.
+    /// Connects to every member of the directory, including those that are added later.
     async fn follow_directory(self: Arc<Self>) {
         let mut changed = self.directory.watch();
         loop {
@@ -322,7 +335,8 @@ impl Peers {
         self.links.get(&peer).map(|link| Arc::clone(&link))
     }
 
-    /// Messages to a peer had no room: its ranges' leaders probe it instead of streaming.
+    /// Counts dropped messages. For the Raft connection, also reports the peer as unreachable, so that leaders probe it
+    /// instead of streaming entries to it.
     fn dropped(&self, lane: Lane, peer: StoreId, count: usize) {
         self.meters(peer).lane(lane).dropped.increment(count as u64);
         if lane == Lane::Raft
@@ -333,10 +347,10 @@ impl Peers {
         }
     }
 
-    /// The newest descriptor of meta1's range that this node knows: that of its replica, or what it heard.
+    /// Returns the newest meta1 descriptor that this node knows, from its own replica or from the directory.
     pub async fn own_root(&self) -> Option<RangeDescriptor> {
         let replica = match self.store() {
-            // A store whose disk hangs does not answer.
+            // A store with a stalled disk does not respond, hence the timeout.
             Some(store) => {
                 tokio::time::timeout(NEWER_TIMEOUT, store.inspect_range(RangeId::META1)).await.ok().flatten()
             }
@@ -364,8 +378,9 @@ impl Peers {
         self.directory.root().ok_or_else(|| "no node that is reached knows where meta1 lies".to_owned())
     }
 
-    /// Asks all others, and tells when all have answered. Whoever asked may have gone on by then: an answer from far away is for the
-    /// next one. Each question takes a connection to every member, so that all who ask meanwhile share it.
+    /// Requests the meta1 descriptor from all other members, and returns a token that is cancelled when all RPCs have
+    /// finished. The lookup continues if its caller stops waiting, so a slow response still updates the directory.
+    /// Concurrent callers share one lookup, because it opens a connection to every member.
     fn ask_for_root(self: Arc<Self>) -> CancellationToken {
         let all = {
             let mut asked = lock(&self.asked_for_root);
@@ -385,7 +400,7 @@ impl Peers {
                     client.root(wire::RootRequest {}).await
                 };
                 let answer = peers.ask(peer, ASK_TIMEOUT, ask).await.ok()?.into_inner();
-                // A node of another cluster may listen where a member was.
+                // A node of another cluster may have taken over a member's address.
                 peers.cluster().filter(|mine| answer.cluster_id == mine.0[..])?;
                 peers.directory.learn_root(RangeDescriptor::try_from(answer.descriptor?).ok()?);
                 Some(())
@@ -397,7 +412,7 @@ impl Peers {
     }
 }
 
-/// What comes of a request if the clocks of the two nodes differ by more than they may.
+/// Returns the error for a forwarded request when the offset between the two nodes' clocks exceeds the maximum.
 fn clocks_apart(store: StoreId) -> RangeError {
     RangeError::StoreNotServing { store, reason: "the clocks of the two nodes are too far apart".to_owned() }
 }
@@ -457,7 +472,7 @@ impl Network for PeerNetwork {
     }
 }
 
-/// The peers as the store's way to other stores, and as the router's to ranges.
+/// Adapts [`Peers`] to the store's [`Network`] trait and the router's `Transport` trait.
 #[derive(Clone)]
 pub struct PeerNetwork(pub Arc<Peers>);
 

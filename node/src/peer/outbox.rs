@@ -1,4 +1,4 @@
-//! A bounded queue between threads that must not wait and a task that sends. What has no room is refused, never waited for.
+//! A bounded send queue between producers that must not block and one sending task.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard};
@@ -7,50 +7,54 @@ use tokio::sync::Notify;
 
 use crate::lock::lock;
 
-/// What weighs something in a queue.
+/// An item whose size counts towards a queue's byte limit.
 pub(super) trait Weighed {
-    /// Bytes, about.
+    /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
 }
 
-/// See the module's page.
+/// A queue bounded by item count and total size. It rejects items instead of blocking.
+///
+/// The queue accepts items only while it is open, that is, while a connection exists. Each opening starts a new
+/// *incarnation*, so that the sender of a failed connection cannot take items meant for its successor.
 pub(super) struct Outbox<T> {
     state: Mutex<State<T>>,
-    /// Told when the queue was empty and is not any more, or is closed.
+    /// Notified when the queue becomes non-empty or is shut.
     filled: Notify,
     items_max: usize,
     bytes_max: usize,
 }
 
 struct State<T> {
-    /// With their weights: to weigh one may take a walk over all of it.
+    /// Items with their sizes, which are cached because computing one may traverse the whole item.
     items: VecDeque<(usize, T)>,
     bytes: usize,
     open: bool,
-    /// Counts the openings: a sender of a former one takes nothing any more.
+    /// Number of times that the queue has been opened.
     life: u64,
     closed_for_good: bool,
 }
 
 impl<T: Weighed> Outbox<T> {
-    /// A queue that takes nothing until it is opened.
+    /// Creates a queue that rejects all items until it is opened.
     pub(super) fn new(items_max: usize, bytes_max: usize) -> Self {
         let state = State { items: VecDeque::new(), bytes: 0, open: false, life: 0, closed_for_good: false };
         Self { state: Mutex::new(state), filled: Notify::new(), items_max, bytes_max }
     }
 
-    /// How many items wait, and their bytes.
+    /// Returns the number of queued items and their total size in bytes.
     pub(super) fn waiting(&self) -> (usize, usize) {
         let state = self.state();
         (state.items.len(), state.bytes)
     }
 
-    /// Whether somebody sends what is put in.
+    /// Returns whether the queue accepts items.
     pub(super) fn is_open(&self) -> bool {
         self.state().open
     }
 
-    /// From now on items are taken in, for the sender that gives the number that this returns.
+    /// Starts accepting items, unless the queue is closed permanently. Returns the incarnation to pass to
+    /// [`Outbox::take`].
     pub(super) fn open(&self) -> u64 {
         let mut state = self.state();
         state.open = !state.closed_for_good;
@@ -58,7 +62,7 @@ impl<T: Weighed> Outbox<T> {
         state.life
     }
 
-    /// Takes nothing in any more until it is opened again; gives what was not taken out.
+    /// Stops accepting items until the next [`Outbox::open`], and returns the items that were still queued.
     pub(super) fn shut(&self) -> Vec<T> {
         let mut state = self.state();
         state.open = false;
@@ -69,19 +73,19 @@ impl<T: Weighed> Outbox<T> {
         rest.into_iter().map(|(_, item)| item).collect()
     }
 
-    /// Shuts it for ever: `take` ends.
+    /// Shuts the queue permanently.
     pub(super) fn close(&self) {
         self.state().closed_for_good = true;
         self.shut();
     }
 
-    /// Puts items in; gives those that have no room, in order.
+    /// Queues items, and returns those that were rejected, in order.
     pub(super) fn push(&self, items: impl IntoIterator<Item = T>) -> Vec<T> {
         let (mut refused, mut state) = (Vec::new(), self.state());
         let was_empty = state.items.is_empty();
         for item in items {
             let weight = item.weight();
-            // One item always fits, however large: it would never be sent otherwise.
+            // An empty queue accepts an item of any size. Otherwise an oversized item could never be sent.
             let room = state.items.is_empty()
                 || (state.items.len() < self.items_max && state.bytes + weight <= self.bytes_max);
             if state.open && room {
@@ -99,8 +103,8 @@ impl<T: Weighed> Outbox<T> {
         refused
     }
 
-    /// Waits until something is there, then takes as much as a frame should hold, and at least one item. `None` once the
-    /// queue is shut, or opened for another sender.
+    /// Waits for items, and takes up to `bytes_max` bytes of them, but at least one. Returns `None` once the queue is
+    /// shut or has been reopened with a newer incarnation.
     pub(super) async fn take(&self, life: u64, bytes_max: usize) -> Option<Vec<T>> {
         loop {
             {

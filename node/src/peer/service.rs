@@ -1,4 +1,5 @@
-//! The service that other nodes dial: their streams in, what they ask for out.
+//! The gRPC service that a node offers to its peers: heartbeat streams, snapshots, joining, consistency checks and
+//! status queries.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,15 +18,15 @@ use super::metrics::Lane;
 use super::{Peers, convert};
 use crate::store::StoreHandle;
 
-/// A caller that presents itself must do so at once.
+/// Time within which a caller must send its handshake.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_IDLE: Duration = Duration::from_secs(60);
-/// Replicas in one page of an answer.
+/// Maximum number of replicas in one response message.
 const PAGE: usize = 1000;
-/// How long a hash may be waited for in one call; the caller asks again.
+/// How long one RPC waits for a replica hash. The caller retries if the hash is not ready.
 const HASH_WAIT: Duration = Duration::from_secs(10);
 
-/// The service.
+/// The implementation of the `Peer` gRPC service.
 #[derive(Clone)]
 pub(super) struct PeerService {
     peers: Arc<Peers>,
@@ -34,14 +35,13 @@ pub(super) struct PeerService {
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl PeerService {
-    /// Serves for this node.
     #[must_use]
     pub(super) const fn new(peers: Arc<Peers>) -> Self {
         Self { peers }
     }
 }
 
-/// The first message of a stream, which presents the caller.
+/// Waits for the first message of a stream, which carries the handshake.
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, stream.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("the caller did not present itself in time"))??;
@@ -64,11 +64,12 @@ impl Peer for PeerService {
         let peers = Arc::clone(&self.peers);
         let stalled = || Status::unavailable("this node may not read its clock: its log's disk does not answer");
         peers.now().ok_or_else(stalled)?;
-        // One answer at once, and then one for each frame that is dropped.
+        // Respond once immediately to confirm the stream, and afterwards only when a frame is dropped.
         let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false })]);
         let listened = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
             loop {
-                // Without this a node that stopped within a living process would go on listening, deaf, in its successor's place.
+                // End the stream when the node stops. If the process lives on, as in tests, the stream would otherwise
+                // stay open and keep the peer from connecting to the restarted node.
                 let frame = tokio::select! {
                     frame = frames.message() => frame,
                     () = peers.stop.cancelled() => return None,
@@ -81,13 +82,14 @@ impl Peer for PeerService {
                 if let Err(fenced) = peers.still_newest(caller) {
                     return Some((Err(fenced), (peers, store, frames)));
                 }
-                // Who cannot support anybody must not pass for alive.
+                // An unready store cannot support its peers, so it must not appear to be up.
                 if peers.now().is_none() {
                     return Some((Err(stalled()), (peers, store, frames)));
                 }
                 peers.meters(caller.store).lane(Lane::Heartbeats).received.increment(1);
                 if !peers.take_clock(caller.store, frame.now) {
-                    // It may be this node's clock that stood still, and then nothing else would tell.
+                    // This node's clock may be the wrong one, and the replies' clock measurements are its only way to
+                    // find out.
                     let replies =
                         frame.replies.into_iter().map(convert::reply_in).filter(HeartbeatResponse::has_clock_sample);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
@@ -183,7 +185,7 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::UnhealthyReplicasResponse>, Status> {
         let store = self.peers.serving_store()?;
         let (mut found, changes) = store.out_of_order().await;
-        // More are replaced when these are.
+        // The rest are reported once these have been replaced.
         found.truncate(PAGE);
         let replicas = found.into_iter();
         let replicas =
@@ -245,7 +247,7 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
 }
 
 impl Peers {
-    /// Believes a caller, who is expected to call again, or says why not.
+    /// Validates a caller's handshake. Success cuts this node's reconnect backoff to the caller short.
     pub(super) fn admit(&self, hello: Option<wire::Handshake>) -> Result<Caller, Status> {
         let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; ask again"))?;
         let from = StoreId(hello.as_ref().map_or(0, |hello| hello.store_id));
@@ -258,7 +260,7 @@ impl Peers {
                 }
             }
             Err(refused) => {
-                // Only a caller that is not known here gets this answer, and the registry may know it.
+                // `Unavailable` means that the caller is not in the directory. The node registry may already list it.
                 if refused.code() == tonic::Code::Unavailable {
                     self.unknown_caller.send_replace((from, contact.peer_address));
                 }
@@ -270,12 +272,12 @@ impl Peers {
         caller
     }
 
-    /// This node's store, once it serves.
+    /// Returns the node's store, or `Unavailable` if it has not been attached yet.
     pub(super) fn serving_store(&self) -> Result<StoreHandle, Status> {
         self.store().ok_or_else(|| Status::unavailable("this node does not serve yet; ask again"))
     }
 
-    /// A process with a higher start of the same directory shuts this caller out.
+    /// Fences `caller` if a process with a higher boot count for the same store has connected since its handshake.
     pub(super) fn still_newest(&self, caller: Caller) -> Result<(), Status> {
         let known = self.directory.boot(caller.store);
         if caller.boot >= known {

@@ -1,4 +1,4 @@
-//! Snapshots on their way to a peer: a connection and a stream of their own for each, so that they hold up nothing else.
+//! Streams snapshots to peers. Each transfer uses its own connection, so that it does not delay other traffic.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,14 +16,14 @@ use super::metrics::PeerMeters;
 use super::{Peers, connection, convert};
 use crate::ports::{Broken, SnapshotOutlet};
 
-/// Frames between the reading thread and the socket: one under way, one being read.
+/// Number of frames buffered between the reading thread and the socket, so that reading overlaps with sending.
 const FRAMES: usize = 2;
-/// A frame holds 1 MiB, so this is slower than any link that is worth it.
+/// Timeout for sending one frame of about 1 MiB. Any usable network is much faster.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// What is left behind the last frame: the receiver ends its last file, which may be large, and looks at its map.
+/// Timeout for the response after the last frame. The receiver must first finish its last SST, which may be large.
 const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// See the module's page.
+/// Connects the blocking thread that reads a snapshot to the task that streams it over gRPC.
 pub(super) struct SnapshotSender {
     runtime: Handle,
     meters: Arc<PeerMeters>,
@@ -42,7 +42,7 @@ impl SnapshotSender {
                     sent = send(&peers, to, header, parts) => sent,
                     () = peers.stop.cancelled() => Err(Status::cancelled("this node stops")),
                 };
-                // Nobody listens any more if the sending thread gave up.
+                // The send fails if the reading thread has abandoned the transfer.
                 let _ = done.send(sent);
             },
             &runtime,
@@ -101,7 +101,7 @@ impl SnapshotOutlet for SnapshotSender {
 }
 
 impl SnapshotSender {
-    /// Why the stream ended, if it said so.
+    /// Returns the reason why the stream ended, or a generic message if none is known.
     fn why(&mut self) -> String {
         match self.result.try_recv() {
             Ok(Err(status)) => status.message().to_owned(),

@@ -1,4 +1,4 @@
-//! Settings of a store.
+//! Store configuration.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,28 +12,29 @@ use flotilla_storage::writer::LogPriority;
 use super::disk::{RealSpace, SpaceProbe};
 use super::fatal::OnFailure;
 
-/// How a store runs.
+/// The settings of a store.
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// Cache and background threads of the engine.
+    /// RocksDB block cache size and background job count.
     pub engine: RocksOptions,
-    /// D and H of store liveness; the same on every store.
+    /// Support duration and heartbeat interval of store liveness. Must be the same on every store.
     pub liveness: LivenessConfig,
-    /// Of every range; its times are taken from `liveness`, its seed is drawn at the start if it is 0.
+    /// Raft settings for all ranges. The timing fields are overridden from `liveness` and the clock, and a seed of 0 is
+    /// replaced by a random one.
     pub group: GroupConfig,
-    /// When old versions go.
+    /// MVCC garbage collection settings.
     pub gc: GcConfig,
-    /// Whether the log writer goes before other threads.
+    /// Scheduling priority of the log writer thread.
     pub log_priority: LogPriority,
-    /// Snapshots, each way.
+    /// Rate limit for snapshot transfers, applied separately to each direction.
     pub snapshot_bytes_per_second: u64,
-    /// Consistency checks.
+    /// Rate limit for the reads of consistency checks.
     pub hash_bytes_per_second: u64,
-    /// Room kept for hard times; `None`: a share of the disk.
+    /// Size of the reserve file, which is released when the disk fills up. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
-    /// Who tells how much room the disk has.
+    /// Reports the free disk space.
     pub space: Arc<dyn SpaceProbe>,
-    /// What is done when the store cannot go on.
+    /// Handles fatal failures.
     pub on_failure: OnFailure,
 }
 

@@ -1,10 +1,10 @@
-//! The disk's room: a reserve for hard times, and a watch over what is left (docs/design/durability.md, "A full disk").
+//! Monitors free disk space and manages the reserve file (docs/design/durability.md, "A full disk").
 //!
 //! ```text
-//!  free ≥ watermark                 everything is allowed
-//!  free < watermark                 ranges that cannot do without this disk refuse what adds data; no new replicas
-//!  free < a quarter of the reserve  the reserve is given back, so that the log can go on while a person makes room
-//!  and again, without a reserve     the process stops (exit code 5) before a write of the log can fail
+//!  free ≥ watermark               all writes are allowed
+//!  free < watermark               no new replicas; ranges whose quorum needs this disk reject writes that add data
+//!  free < reserve / 4             the reserve is released, so the log stays writable while an operator frees space
+//!  the same, with no reserve left the process exits with code 5 before a log write can fail
 //! ```
 
 use std::io;
@@ -22,32 +22,32 @@ use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Inbox;
 
 const GIB: u64 = 1 << 30;
-/// While there is little room: short enough that a fast disk cannot fill the last part unseen.
+/// Shortest polling interval, used near the watermark so that a fast disk cannot fill up between two checks.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// While there is much.
+/// Longest polling interval, used while plenty of space is free.
 const CALM: Duration = Duration::from_secs(5);
-/// More bytes than a disk takes in a second.
+/// An upper bound on the write rate of any disk, in bytes per second.
 const FASTEST: u64 = 16 * GIB;
 
-/// The room of a disk.
+/// The free space and capacity of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes that can be written.
+    /// Bytes available for writing.
     pub free: u64,
-    /// All its bytes.
+    /// Capacity in bytes.
     pub total: u64,
 }
 
-/// Asks for the room of the disk under a directory; tests tell of any room they like.
+/// Reports disk space. Tests implement it to simulate a full disk.
 pub trait SpaceProbe: Send + Sync + 'static {
-    /// The room now.
+    /// Returns the current space of the file system that holds `dir`.
     ///
     /// # Errors
-    /// The disk cannot be asked.
+    /// The file system cannot be queried.
     fn space(&self, dir: &Path) -> io::Result<Space>;
 }
 
-/// The real disk.
+/// A probe that queries the file system with `statvfs`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RealSpace;
 
@@ -59,19 +59,20 @@ impl SpaceProbe for RealSpace {
     }
 }
 
-/// The reserve that suits a disk, if nobody says otherwise.
+/// Returns the default reserve size for a disk of `total` bytes: 1 %, clamped to between 1 and 8 GiB.
 #[must_use]
 pub fn default_reserve(total: u64) -> u64 {
     (total / 100).clamp(GIB, 8 * GIB)
 }
 
-/// Below this much free room, user writes are refused: 4 %, at most 8 GiB. What is acknowledged already has to fit into the
-/// rest, memtables and a compaction; whoever chooses a small reserve has a small store in mind.
+/// Returns the free space below which user writes are rejected: 4 % of the disk up to 8 GiB, clamped to between 3 and 8
+/// times the reserve. The remaining space must hold the acknowledged writes that are still in memtables, and one
+/// compaction. A small reserve implies a small store, and so lowers the watermark.
 fn watermark(total: u64, reserve: u64) -> u64 {
     (total / 25).min(8 * GIB).clamp(reserve.saturating_mul(3), reserve.saturating_mul(8))
 }
 
-/// Watches one disk.
+/// Monitors the free space of the store's disk.
 pub(crate) struct DiskWatch {
     pub(crate) dir: PathBuf,
     pub(crate) reserve: Reserve,
@@ -79,7 +80,7 @@ pub(crate) struct DiskWatch {
     pub(crate) probe: Arc<dyn SpaceProbe>,
 }
 
-/// What one look says.
+/// The result of a disk space check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Roomy,
@@ -88,8 +89,8 @@ pub(crate) enum Verdict {
 }
 
 impl DiskWatch {
-    /// Before anything is opened: gives the reserve back if there is hardly any room, since the log cannot even be
-    /// opened on a full disk.
+    /// Checks the disk before the engines are opened. Releases the reserve if very little space is free, because the
+    /// log cannot be opened on a full disk.
     pub(crate) fn before_boot(&self) -> io::Result<Verdict> {
         let space = self.probe.space(&self.dir)?;
         if space.free >= self.reserve_bytes / 2 {
@@ -100,7 +101,7 @@ impl DiskWatch {
         Ok(if free < self.reserve_bytes / 4 { Verdict::Out } else { Verdict::Tight })
     }
 
-    /// One look, and how long the next can wait; `tight` is what the last one said.
+    /// Checks the disk, and returns its state and the time until the next check. `low_space` is the previous result.
     pub(crate) fn look(&self, tight: bool) -> io::Result<(Verdict, Duration)> {
         let space = self.probe.space(&self.dir)?;
         let spare = space.free.saturating_sub(watermark(space.total, self.reserve_bytes));
@@ -119,7 +120,7 @@ impl DiskWatch {
             tracing::warn!(free = space.free, "the disk is nearly full: the reserve was given back; make room");
             return Ok(Verdict::Tight);
         }
-        // A little more room than the line is wanted to go back: else every file that comes and goes turns it.
+        // Hysteresis: without it, every file that is created or deleted near the watermark would flip the state.
         let enough = if tight { line + line / 8 } else { line };
         if space.free < enough {
             return Ok(Verdict::Tight);
@@ -130,7 +131,7 @@ impl DiskWatch {
         Ok(Verdict::Roomy)
     }
 
-    /// Runs until `stop` is dropped.
+    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `published`.
     pub(crate) fn run(self, stop: &Receiver<()>, inbox: &Inbox, shown: &AtomicBool, on_failure: &OnFailure) {
         let mut tight = false;
         loop {

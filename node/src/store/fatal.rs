@@ -1,4 +1,5 @@
-//! What ends the process: after a failed write nothing is retried and nothing limps on (docs/design/durability.md).
+//! Fatal failures. A failed write is never retried: the process exits and recovers from disk on the next start
+//! (docs/design/durability.md).
 
 use std::fmt;
 use std::io::Write as _;
@@ -11,38 +12,38 @@ use flotilla_storage::exit;
 use flotilla_storage::log::LogFatal;
 use thiserror::Error;
 
-/// What the last message of a process may take.
+/// Time allowed for logging the failure before the process exits regardless.
 const MESSAGE_TIME: Duration = Duration::from_secs(1);
 
-/// Why the process must stop.
+/// A failure after which the process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Failure {
-    /// The log could not be written or synced. Exit code 4.
+    /// A write or sync of the Raft log failed. Exit code 4.
     #[error("{0}; do not restart this node by itself: look at the disk first")]
     Log(LogFatal),
-    /// The engine could not be written, flushed or read. Exit code 4.
+    /// A write, flush or read of the KV engine failed. Exit code 4.
     #[error("{0}; do not restart this node by itself: look at the disk first")]
     Engine(EngineError),
     /// The disk is full. Exit code 5.
     #[error("the disk is full: make room, then start again; all that was acknowledged is there")]
     DiskFull,
-    /// The clock was wrong for too long. Exit code 6.
+    /// The clock disagreed with a majority of peers for too long. Exit code 6.
     #[error(
         "for ten minutes a majority of the other nodes has shown another time than this machine's clock ({0}): set it right, then start again"
     )]
     Clock(String),
-    /// A thread of the store panicked. Exit code 4.
+    /// A store thread panicked. Exit code 4.
     #[error("the thread '{thread}' panicked; this is a bug, please report it: {message}")]
     Panic {
         /// The thread's name.
         thread: &'static str,
-        /// What it said.
+        /// The panic message.
         message: String,
     },
 }
 
 impl Failure {
-    /// The exit code of the process.
+    /// Returns the process exit code for this failure.
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
@@ -71,13 +72,13 @@ impl From<LogFatal> for Failure {
     }
 }
 
-/// What is done about a failure. The default ends the process at once; tests look at the failure instead, and the
-/// thread that met it ends.
+/// The handler for fatal failures. The default handler exits the process immediately. Tests install a handler that
+/// returns, in which case the failing thread exits.
 #[derive(Clone)]
 pub struct OnFailure(Arc<dyn Fn(Failure) + Send + Sync>);
 
 impl OnFailure {
-    /// Calls `hear`, from the thread that met the failure.
+    /// Wraps `handler`, which is called on the thread that encountered the failure.
     pub fn new(hear: impl Fn(Failure) + Send + Sync + 'static) -> Self {
         Self(Arc::new(hear))
     }
@@ -91,7 +92,7 @@ impl Default for OnFailure {
     fn default() -> Self {
         Self::new(|failure| {
             let code = failure.exit_code();
-            // Nothing that goes wrong with the message may keep the process alive, nor may whoever does not read it.
+            // The watchdog ends the process even if logging blocks, for example on a full pipe.
             let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
                 std::thread::sleep(MESSAGE_TIME);
                 exit::immediately(code)
@@ -101,7 +102,7 @@ impl Default for OnFailure {
             }
             let _ = catch_unwind(AssertUnwindSafe(|| {
                 tracing::error!(%failure, "the store stops");
-                // Whoever keeps no log, or only a part of it, has to hear of this, too.
+                // Also write to stderr, in case logging is disabled or filtered.
                 let _ = writeln!(std::io::stderr(), "error: the store stops: {failure}");
             }));
             exit::immediately(code)

@@ -1,5 +1,4 @@
-//! What the rest of the node knows of its store. Cheap to clone; methods never wait for the disk, and the async ones
-//! wait for one answer only. It may outlive the store, and then says that the store stopped.
+//! The interface through which the rest of the node uses its store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +25,8 @@ use super::startup::identity::Identity;
 use super::workers::hash_results::Hashes;
 use crate::clock::NodeClock;
 
-/// The store, as its neighbours see it.
+/// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
+/// case requests fail with `StoreNotServing`.
 #[derive(Clone)]
 pub struct StoreHandle {
     pub(crate) shared: Arc<Shared>,
@@ -42,50 +42,51 @@ pub(crate) struct Shared {
     pub(crate) liveness: Arc<LivenessInbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) hashes: Arc<Hashes>,
-    /// Gone once the store is closed, so that a handle keeps no engine open.
+    /// Cleared when the store closes, so that a handle does not keep the engine open.
     pub(crate) incoming: arc_swap::ArcSwapOption<Incoming>,
     pub(crate) dropped: Counter,
     pub(crate) dropped_liveness: Counter,
 }
 
 impl StoreHandle {
-    /// Its number in the cluster.
+    /// Returns the store's id.
     #[must_use]
     pub fn store(&self) -> StoreId {
         self.shared.identity.store
     }
 
-    /// Who it is.
+    /// Returns the store's cluster id, UUID and store id.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity
     }
 
-    /// Counts its starts; durable before anything was said in this one.
+    /// Returns the boot count, which is incremented durably on every start before any message is sent.
     #[must_use]
     pub fn boot(&self) -> u32 {
         self.shared.boot
     }
 
-    /// How far its log was synced before this start.
+    /// Returns the sequence number of the last log batch that was recovered at startup.
     #[must_use]
     pub fn recovered(&self) -> LogSeq {
         self.shared.recovered
     }
 
-    /// How far its log is synced.
+    /// Returns the sequence number of the last synced log batch.
     #[must_use]
     pub fn synced(&self) -> LogSeq {
         LogSeq(self.shared.synced.load(Ordering::Acquire))
     }
 
-    /// The node's clock.
+    /// Returns the node's clock.
     #[must_use]
     pub fn clock(&self) -> &Arc<NodeClock> {
         &self.shared.clock
     }
 
-    /// Messages of a peer, whose clock reading was taken in already. Never waits; what has no room is dropped.
+    /// Queues messages from a peer without blocking, and drops those that do not fit in the mailbox. The caller must
+    /// already have forwarded the clock to the messages' timestamp.
     pub fn deliver(&self, from: StoreId, messages: Vec<PeerMessage>) {
         let dropped = self.shared.inbox.messages(from, messages);
         if dropped > 0 {
@@ -93,32 +94,34 @@ impl StoreHandle {
         }
     }
 
-    /// A liveness message of a peer, with the reading that its frame carried.
+    /// Queues a liveness message from a peer. `sent` is the timestamp of the frame that carried it.
     pub fn deliver_liveness(&self, from: StoreId, sent: Timestamp, message: LivenessMessage) {
         if !self.shared.liveness.message(from, sent, message) {
             self.shared.dropped_liveness.increment(1);
         }
     }
 
-    /// What a peer says of the two clocks, though its messages are dropped because its time is too far ahead of this node's.
+    /// Passes on the clock measurement in a heartbeat reply whose frame was dropped because the peer's HLC is too far
+    /// ahead.
     pub fn peer_is_ahead(&self, peer: StoreId, reply: HeartbeatResponse) {
         self.shared.liveness.ahead(peer, reply);
     }
 
-    /// A peer drops this store's messages, whose time is too far ahead for it.
+    /// Reports that `peer` drops this store's messages because their timestamps are too far ahead of its clock.
     pub fn refused_by(&self, peer: StoreId) {
         self.shared.liveness.refused(peer);
     }
 
-    /// A lane to the peer broke, or messages to it were dropped.
+    /// Reports that a connection to `peer` failed or that messages to it were dropped.
     pub fn unreachable(&self, peer: StoreId) {
         self.shared.inbox.unreachable(peer);
     }
 
-    /// One request to one range of this store.
+    /// Executes a request on this store's replica of a range.
     ///
     /// # Errors
-    /// The range's own, or that the store has no room, does not serve, or stopped before the outcome was known.
+    /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store is
+    /// unready or stopped, and `Ambiguous` if the store stopped while a request other than a read was in flight.
     pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
         let reads = matches!(request.command, Command::Read { .. });
         let (answer, outcome) = oneshot::channel();
@@ -131,38 +134,40 @@ impl StoreHandle {
         })
     }
 
-    /// Begins to take a snapshot in.
+    /// Starts receiving a snapshot.
     ///
     /// # Errors
-    /// Too many are under way, or the store stops.
+    /// Too many transfers are in flight, the engine is behind on compactions, the disk is nearly full, or the store is
+    /// stopping.
     pub fn intake(&self, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
         let incoming = self.shared.incoming.load_full().ok_or_else(|| self.shared.inbox.stopped())?;
         incoming.admit(header)
     }
 
-    /// The addressing record of the range that owns a key was read, as `RangeTasks::confirm` asked.
+    /// Reports the descriptor that was read for `RangeTasks::confirm`.
     pub fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
         self.shared.inbox.confirmed(range, current);
     }
 
-    /// A push that `RangeTasks::push` asked for was answered, or given up.
+    /// Reports the result of `RangeTasks::push`. `None` means that no response arrived in time.
     pub fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
         self.shared.inbox.pushed(range, number, result);
     }
 
-    /// The protected timestamps were read.
+    /// Reports the latest read of the cluster's protected timestamps.
     pub fn protections(&self, protections: Protections) {
         self.shared.inbox.protections(protections);
     }
 
-    /// Every range of the store; empty if it stopped or too many ask.
+    /// Returns the status of every range on the store. The result is empty if the store has stopped or too many queries
+    /// are queued.
     pub async fn inspect(&self) -> Vec<RangeStatus> {
         let (answer, status) = oneshot::channel();
         self.shared.inbox.ask(Ask::All(answer));
         status.await.unwrap_or_default()
     }
 
-    /// Every range of the store, with about how many bytes it takes (0 if that is not known).
+    /// Returns the status of every range on the store, with its approximate size in bytes (0 if unknown).
     pub async fn inspect_sizes(&self) -> Vec<(RangeStatus, u64)> {
         let ranges = self.inspect().await;
         let spans = ranges.iter().map(|status| status.descriptor.span.clone()).collect();
@@ -174,46 +179,49 @@ impl StoreHandle {
         ranges.into_iter().zip(sizes).collect()
     }
 
-    /// One range of the store.
+    /// Returns the status of one range, or `None` if the store has no replica of it or cannot run the query.
     pub async fn inspect_range(&self, range: RangeId) -> Option<RangeStatus> {
         let (answer, status) = oneshot::channel();
         self.shared.inbox.ask(Ask::One(range, answer));
         status.await.ok().flatten()
     }
 
-    /// How many replicas the store has, and how many of them lead; nothing if it stopped or too many ask.
+    /// Returns the number of replicas and the number of leaders on the store. Both are 0 if the store has stopped or
+    /// too many queries are queued.
     pub async fn counts(&self) -> (u64, u64) {
         let (answer, counts) = oneshot::channel();
         self.shared.inbox.ask(Ask::Counts(answer));
         counts.await.unwrap_or_default()
     }
 
-    /// Replicas to be replaced although their stores live, as far as this store sees (`RaftStore::unhealthy_replicas`), and how often a range
-    /// of the store changed since it started (`RaftStore::descriptor_changes`).
+    /// Returns the replicas that this store knows to need replacement although their stores are live, and the number of
+    /// descriptor changes on this store since it started.
     pub async fn out_of_order(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
         let (answer, found) = oneshot::channel();
         self.shared.inbox.ask(Ask::OutOfOrder(answer));
         found.await.unwrap_or_default()
     }
 
-    /// This store's hash of a range for a check, once it is made; `None` if it is not by the deadline (monotonic).
+    /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by
+    /// `deadline`, which is a monotonic time.
     pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<ChunkedHash>> {
         let left = deadline.saturating_sub(self.shared.clock.mono());
         tokio::time::timeout(left, self.shared.hashes.get(range, check)).await.ok()?.ok()
     }
 
-    /// A check found this store's replica of a range to be wrong: it is given up and waits to be replaced.
+    /// Quarantines a replica that a consistency check found to be inconsistent. The replica then waits to be replaced.
     pub fn give_up(&self, range: RangeId, replica: ReplicaId, why: String) {
         self.shared.inbox.rare(Event::Inconsistent { range, replica, reason: why });
     }
 
-    /// A check found the replicas of a range to differ without a majority, or to be the same again: whether the range is
-    /// served here depends on it.
+    /// Reports whether a consistency check found the replicas of `range` to differ with no majority. The store does not
+    /// serve the range while `diverged` is true.
     pub fn diverged(&self, range: RangeId, diverged: bool) {
         self.shared.inbox.rare(Event::Diverged { range, diverged });
     }
 
-    /// Hands all leaderships over; comes back when none is left or the deadline (monotonic) has passed. Says which.
+    /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if
+    /// `deadline`, a monotonic time, passes first.
     pub async fn drain(&self, deadline: Duration) -> bool {
         let (answer, drained) = oneshot::channel();
         self.shared.inbox.ask(Ask::Drain(answer));
@@ -221,7 +229,7 @@ impl StoreHandle {
         tokio::time::timeout(left, drained).await.is_ok_and(|drained| drained.is_ok())
     }
 
-    /// What store liveness looks like at this moment.
+    /// Returns the current view of store liveness.
     #[must_use]
     pub fn support(&self) -> Arc<SupportView> {
         self.shared.view.load_full()

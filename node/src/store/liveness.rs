@@ -1,9 +1,13 @@
-//! The liveness thread: drives `range::liveness` apart from the fleet, so that a busy turn cannot hold up support.
+//! The liveness thread, which drives `flotilla_range::liveness`. It is separate from the raftstore thread so that a
+//! long iteration cannot delay store support.
 //!
-//! Before its first step it waits until the physical clock has passed the durable bound (leases 2.7). The store needs no
-//! other gate: its clock gives no reading until the first new bound is durable, and that is written by the first step.
-//! It answers for the path that commits: its records are synced in one batch with entries, but wait behind none, and the
-//! fleet's loop stamps every turn. The same loop watches the machine's clock (leases 1.4).
+//! At startup the thread waits until the wall clock passes the durable HLC upper bound (docs/design/leases.md, 2.7).
+//! That wait gates the whole store: the clock issues no timestamp until a new bound is durable, and this thread writes
+//! the bounds.
+//!
+//! A store must only appear live while it can commit. Liveness records therefore go through the same log writer as Raft
+//! entries, although they skip its queue, and support is requested only while the raftstore keeps iterating. The thread
+//! also monitors the wall clock, and suspends the store if the clock cannot be trusted (docs/design/leases.md, 1.4).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -25,14 +29,15 @@ use crate::clock::{NodeClock, Readings};
 use crate::lock::lock;
 use crate::ports::Network;
 
-/// Liveness messages that wait: each peer has two under way in an interval, so that this is for hundreds of peers.
+/// Maximum number of queued liveness messages. Each peer sends two per heartbeat interval, so this suffices for
+/// hundreds of peers.
 const MESSAGES_MAX: usize = 1024;
-/// Whom a store that shares no range asks for the time: one of them may be wrong.
+/// Number of peers with which a store that shares no range compares its clock. With three, one of them may be wrong.
 const WITNESSES: usize = 3;
-/// After this long the boot wait is told to people: the wall clock was set back.
+/// A startup wait longer than this is logged, because it means that the wall clock was set back.
 const BOOT_WAIT_TOLD: Duration = Duration::from_secs(10);
 
-/// The mailbox of liveness. All but messages coalesces.
+/// The liveness thread's mailbox. Messages are queued, and all other inputs are coalesced.
 #[derive(Default)]
 pub(crate) struct LivenessInbox {
     state: Mutex<State>,
@@ -50,9 +55,9 @@ struct Waiting {
     durable: Option<LogWriteSeq>,
     peers: Option<BTreeSet<StoreId>>,
     messages: Vec<(StoreId, Timestamp, LivenessMessage)>,
-    /// Replies that say something about clocks alone, since their senders' time is too far ahead.
+    /// Replies from peers whose HLC is too far ahead. Only their clock measurements are used.
     ahead: BTreeMap<StoreId, HeartbeatResponse>,
-    /// Peers that say that this store's time is too far ahead.
+    /// Peers that rejected this store's timestamps as too far ahead.
     refused: BTreeSet<StoreId>,
 }
 
@@ -92,7 +97,7 @@ impl LivenessInbox {
         self.put(|waiting| waiting.peers = Some(peers));
     }
 
-    /// Says whether there was room.
+    /// Queues a message. Returns false if the queue is full and the message was dropped.
     pub(crate) fn message(&self, from: StoreId, sent: Timestamp, message: LivenessMessage) -> bool {
         let mut room = false;
         self.put(|waiting| {
@@ -104,14 +109,14 @@ impl LivenessInbox {
         room
     }
 
-    /// All that is believed of a peer is its wall clock.
+    /// Records a reply from a peer whose HLC is too far ahead. Only its wall clock reading is used.
     pub(crate) fn ahead(&self, from: StoreId, reply: HeartbeatResponse) {
         self.put(|waiting| {
             waiting.ahead.insert(from, reply);
         });
     }
 
-    /// A peer dropped what this store sent, since its time is too far ahead.
+    /// Records that a peer dropped a frame because this store's HLC is too far ahead.
     pub(crate) fn refused(&self, by: StoreId) {
         self.put(|waiting| {
             waiting.refused.insert(by);
@@ -123,7 +128,8 @@ impl LivenessInbox {
         self.filled.notify_one();
     }
 
-    /// Waits for something or until a time; `None` once closed.
+    /// Waits for input or until `until`, and takes everything that is queued. Returns `None` once the mailbox is
+    /// closed.
     fn take(&self, until: Instant) -> Option<Waiting> {
         let mut state = self.state();
         loop {
@@ -138,7 +144,7 @@ impl LivenessInbox {
         }
     }
 
-    /// Waits until a time; false once closed.
+    /// Sleeps until `until`. Returns false, possibly early, if the mailbox is closed.
     fn rest(&self, until: Instant) -> bool {
         let mut state = self.state();
         loop {
@@ -151,7 +157,7 @@ impl LivenessInbox {
     }
 }
 
-/// The process should stop; it was said why.
+/// A fatal failure has been reported, and the thread must exit.
 struct Stopped;
 
 fn words(why: SuspendReason) -> String {
@@ -161,7 +167,7 @@ fn words(why: SuspendReason) -> String {
     }
 }
 
-/// What the liveness thread works with.
+/// The state and dependencies of the liveness thread.
 pub(crate) struct LivenessLoop {
     pub(crate) liveness: Liveness,
     pub(crate) inbox: Arc<LivenessInbox>,
@@ -170,9 +176,9 @@ pub(crate) struct LivenessLoop {
     pub(crate) log: Arc<LogWriter>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
-    /// Counts the turns of the fleet's loop.
+    /// Number of raftstore iterations so far.
     pub(crate) turns: Arc<AtomicU64>,
-    /// The disk is nearly full.
+    /// Whether free disk space is below the watermark.
     pub(crate) tight: Arc<AtomicBool>,
     pub(crate) watch: ClockWatch,
     pub(crate) suspended: bool,
@@ -213,21 +219,24 @@ impl LivenessLoop {
         }
     }
 
-    /// Peers refuse what the hybrid clock says. After the wall clock was set back that is ahead, and says nothing about the wall clock.
+    /// Counts peers' rejections as evidence against the wall clock, but only while the HLC tracks the wall clock. After
+    /// the wall clock is set back the HLC stays ahead of it, and a rejected HLC timestamp then says nothing about the
+    /// wall clock.
     fn note_refusals(&mut self, by: &BTreeSet<StoreId>) {
         let Readings { wall, mono } = self.clock.readings();
         let follows = self.clock.peek().since(Timestamp::from_wall(nanoseconds(wall))) <= self.clock.max_offset() / 10;
         by.iter().filter(|_| follows).for_each(|peer| self.watch.on_rejection(*peer, mono));
     }
 
-    /// Holds the clock against itself and against the peers'. Fails if the process should stop.
+    /// Checks the wall clock against the monotonic clock and the peers' clocks, and suspends or resumes the store.
+    /// Fails if the process must exit.
     fn watch_clock(
         &mut self,
         ahead: &BTreeMap<StoreId, HeartbeatResponse>,
         events: &[LivenessEvent],
     ) -> Result<(), Stopped> {
         let Readings { wall, mono } = self.clock.readings();
-        // A step first: what others say is held against the clock as it is now.
+        // Check for a clock step first, so that peers' readings are compared with the clock after the step.
         let mut verdict = self.watch.check(wall, mono);
         for (peer, theirs) in ahead {
             self.watch.on_response(*peer, theirs.asked, theirs.wall, (wall, mono));
@@ -274,8 +283,8 @@ impl LivenessLoop {
         self.fleet.suspended(suspended);
     }
 
-    /// Leases 2.7: everything that this store was ever promised or promised lies below its bound. Says false if the store
-    /// was closed meanwhile.
+    /// Waits until the wall clock passes the durable HLC upper bound, which covers all support that this store gave or
+    /// received before the restart (docs/design/leases.md, 2.7). Returns false if the store is closed first.
     fn boot_wait(&self) -> bool {
         let bound = self.liveness.bound();
         let started = Instant::now();
@@ -293,7 +302,7 @@ impl LivenessLoop {
                      was set back; it will not be skipped"
                 );
             }
-            // The wall clock may be set right meanwhile.
+            // Check again every second, in case the wall clock is corrected.
             if !self.inbox.rest(Instant::now() + left.min(Duration::from_secs(1))) {
                 return false;
             }
@@ -318,7 +327,7 @@ impl LivenessLoop {
                 LivenessEffect::ViewChanged => changed = true,
             }
         }
-        // The view first: who hears that support was left must see it.
+        // Publish the view first, so that it already shows a withdrawal when the raftstore is notified of it.
         let mut told = false;
         if changed || !left.is_empty() {
             let view = self.liveness.view(self.clock.peek());
@@ -329,7 +338,7 @@ impl LivenessLoop {
         if told || !left.is_empty() {
             self.fleet.support(left, told);
         } else if raised {
-            // It may have waited for a readable clock.
+            // The raftstore may be unready and waiting for the bound to rise.
             self.fleet.poke();
         }
         if raised && self.liveness.is_alone() {
@@ -345,7 +354,8 @@ impl LivenessLoop {
         }
     }
 
-    /// A store that shares no range asks nobody for support, and would not find out that its clock is wrong (leases 1.4).
+    /// Returns heartbeats that only measure clock offsets. A store that shares no range requests no support, so it
+    /// would otherwise never detect that its clock is wrong (docs/design/leases.md, 1.4).
     fn ask_the_time(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
         let witnesses: BTreeSet<_> = self.network.reached().into_iter().take(WITNESSES).collect();
         self.watch.set_peers(&witnesses);
@@ -355,8 +365,8 @@ impl LivenessLoop {
     fn write(&self, ticket: LogWriteSeq, ops: Vec<LogOp>) {
         let inbox = Arc::clone(&self.inbox);
         let done = Box::new(move |_| inbox.durable(ticket));
-        // Behind a peak of appends a bound would be over before it is durable. A few are under way at most, and the queue has
-        // room for them. If the writer ended, the process is about to.
+        // Use the urgent queue: behind a burst of appends, a new bound could expire before it is durable. Only a few
+        // records are in flight, so the queue cannot fill up. If the writer has stopped, the process is about to exit.
         if let Err(error) = self.log.submit_urgent(Submission { ops, done }) {
             tracing::error!(%error, "a liveness record was not written");
         }

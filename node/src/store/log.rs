@@ -1,4 +1,5 @@
-//! The store's log writer: what it tells when it begins a batch, when it synced, and when it cannot any more.
+//! Adapters around the Raft log: an observer that tracks the log writer's progress and failures, and a reader for Raft
+//! groups.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -13,23 +14,23 @@ use super::fatal::OnFailure;
 use super::metrics::LogMeters;
 use crate::lock::lock;
 
-/// Since when the batch is being written that is under way.
+/// Start time of the log write in progress, if any.
 #[derive(Debug, Default)]
 pub(crate) struct Writing(Mutex<Option<Instant>>);
 
 impl Writing {
-    /// For how long that is; zero between two batches.
+    /// Returns how long the current write has taken so far, or zero if the writer is idle.
     pub(crate) fn lasts(&self) -> Duration {
         lock(&self.0).map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
-/// Hears of every batch.
+/// Publishes the log writer's progress, records its metrics, and treats its errors as fatal.
 pub(crate) struct Observer {
     pub(crate) meters: LogMeters,
     pub(crate) on_failure: OnFailure,
     pub(crate) log: Arc<dyn LogStore>,
-    /// The newest synced batch, for peers to remember (`peer::directory`).
+    /// Sequence number of the latest synced batch. Peers record it to detect a rolled-back disk (`peer::directory`).
     pub(crate) synced: Arc<AtomicU64>,
     pub(crate) writing: Arc<Writing>,
 }
@@ -52,7 +53,7 @@ impl LogObserver for Observer {
     }
 }
 
-/// The log as groups read it: old entries for a follower that lags.
+/// Gives Raft groups read access to the log, for example to send old entries to a lagging follower.
 pub(crate) struct LogReads(pub(crate) Arc<dyn LogStore>);
 
 impl LogRead for LogReads {
@@ -75,7 +76,7 @@ mod tests {
     use super::*;
     use crate::store::Failure;
 
-    /// A log whose disk reports an error at every sync.
+    /// A log on which every write fails.
     struct Broken(LogFatal);
 
     impl LogStore for Broken {

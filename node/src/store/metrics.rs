@@ -1,25 +1,25 @@
-//! The store's metrics, as handles: looked up once per thread, so that a turn pays for no name.
+//! The store's metrics. Each thread resolves its handles once, so that recording a value needs no registry lookup.
 //!
-//! A recorder has to be installed before the store starts. The steps of a write are sampled, one write per turn at
-//! most: at a hundred thousand writes a second the turn's write tells as much as all of them.
+//! The recorder must be installed before the store starts. The steps of a write are timed for at most one write per
+//! iteration, which is representative because the writes of an iteration are processed together.
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
-/// Of the fleet's thread.
+/// Metrics of the raftstore thread.
 pub(crate) struct FleetMeters {
     pub(crate) turn: Histogram,
     pub(crate) events: Histogram,
-    /// From the mailbox into the turn that proposed it.
+    /// Time from entering the mailbox to the start of the iteration that proposes the write.
     pub(crate) queue: Histogram,
-    /// That turn, until the log writer had its entry.
+    /// Time from the start of that iteration until the entry is submitted to the log writer.
     pub(crate) evaluate: Histogram,
-    /// From the log writer's queue to durable here.
+    /// Time from submission until the entry is durable locally.
     pub(crate) log_sync: Histogram,
-    /// From durable here to committed by a quorum and applied.
+    /// Time from local durability until the entry is committed and applied.
     pub(crate) quorum: Histogram,
-    /// One write of the engine: everything that a turn applied.
+    /// Duration of one engine write, which holds everything that an iteration applied.
     pub(crate) apply: Histogram,
-    /// All of it.
+    /// Total time from entering the mailbox to the response.
     pub(crate) write: Histogram,
     pub(crate) applied_bytes: Counter,
     pub(crate) mute_turns: Counter,
@@ -27,19 +27,19 @@ pub(crate) struct FleetMeters {
     pub(crate) replicas: Gauge,
     pub(crate) leaders: Gauge,
     pub(crate) asleep: Gauge,
-    /// Voters elsewhere that lack much of what is led here.
+    /// Number of remote voters that lag far behind in ranges led by this store.
     pub(crate) behind: Gauge,
-    /// How near the engine is to making writers wait, in percent.
+    /// How close the engine is to a write stall, in percent.
     pub(crate) backlog: Gauge,
-    /// Old versions that compactions dropped.
+    /// Number of MVCC versions that compactions have garbage-collected.
     pub(crate) collected: Counter,
     pub(crate) collected_bytes: Counter,
-    /// Of the oldest threshold in force.
+    /// Age of the oldest published GC threshold.
     pub(crate) gc_age: Gauge,
-    /// Locks in ranges that are led here, and the age of the oldest.
+    /// Number of locks in ranges led by this store.
     pub(crate) locks: Gauge,
     pub(crate) lock_age: Gauge,
-    /// How far back the closed timestamps of awake ranges lie that are led here; of the one that lies furthest.
+    /// Age of the oldest closed timestamp among the awake ranges led by this store.
     pub(crate) closed_age: Gauge,
 }
 
@@ -73,7 +73,7 @@ impl FleetMeters {
     }
 }
 
-/// Of the log writer.
+/// Metrics of the log writer.
 pub(crate) struct LogMeters {
     pub(crate) sync: Histogram,
     pub(crate) submissions: Histogram,
@@ -90,7 +90,7 @@ impl LogMeters {
     }
 }
 
-/// Of the flusher.
+/// Metrics of the flusher.
 pub(crate) struct FlushMeters {
     pub(crate) flush: Histogram,
     pub(crate) log_bytes: Gauge,
@@ -111,17 +111,17 @@ impl FlushMeters {
     }
 }
 
-/// Messages that found no room.
+/// Returns the counter of dropped incoming messages. `queue` names the full queue, or is `unready`.
 pub(crate) fn dropped(queue: &'static str) -> Counter {
     counter!("flotilla_messages_dropped_total", "queue" => queue)
 }
 
-/// Bytes of snapshots, one way.
+/// Returns the counter of snapshot bytes transferred in `direction` (`in` or `out`).
 pub(crate) fn snapshot_bytes(direction: &'static str) -> Counter {
     counter!("flotilla_snapshot_bytes_total", "direction" => direction)
 }
 
-/// Ends of snapshots, one way.
+/// Returns the counter of finished snapshot transfers with this direction and outcome.
 pub(crate) fn snapshots(direction: &'static str, outcome: &'static str) -> Counter {
     counter!("flotilla_snapshots_total", "direction" => direction, "outcome" => outcome)
 }

@@ -1,17 +1,19 @@
-//! The store: one directory, two engines, and the threads around the fleet.
+//! The store: a directory with a KV engine and a Raft log, and the threads that drive its replicas.
 //!
 //! ```text
-//!              StoreHandle (any thread, tokio's too)
-//!                 │ requests, messages      ▲ answers
+//!              StoreHandle (any thread, including tokio's)
+//!                 │ requests, messages      ▲ responses
 //!                 ▼                         │
-//!   liveness ─► mailbox ─────────► fleet ───┴──► Network, Keeper
+//!   liveness ─► mailbox ───────► raftstore ─┴──► Network, RangeTasks
 //!     │           ▲  ▲  ▲            │
-//!     │ records   │  │  └─ flusher ◄─┤ asks for a flush        disk: reserve and watermark
+//!     │ records   │  │  └─ flusher ◄─┤ flush requests          disk: reserve and watermark
 //!     ▼           │  │               │
 //!   log-writer ───┘  └─── io-N, snapshot-out, hasher ◄─┘
 //! ```
-//! All thinking is in `range`; here is what turns its effects into disk and network, and nothing here blocks a thread of
-//! the runtime. Every queue has a size. Every thread has this store as its owner, which waits for it in `close`.
+//!
+//! All protocol decisions are made in `flotilla_range`. This module is the I/O layer that executes the resulting
+//! effects on the disk and the network. Once the store has started, it never blocks a tokio thread. Every queue is
+//! bounded, and [`Store`] owns every thread and joins it on close.
 
 mod config;
 mod disk;
@@ -53,29 +55,31 @@ use workers::reclaim::Reclaim;
 use workers::threads::{self, Workers};
 use workers::{flusher, io};
 
-/// A running store. Dropping it closes it.
+/// A running store. It owns the store's threads and directory lock; dropping it shuts the store down.
 pub struct Store {
     shared: Arc<Shared>,
     outgoing: Arc<Outgoing>,
     reclaim: Arc<Reclaim>,
-    /// Dismissed after the fleet's thread ended, which feeds it.
+    /// Stopped after the raftstore thread, which submits their jobs.
     workers: Workers,
     flush: Option<flusher::FlushRequests>,
     log: Option<Arc<LogWriter>>,
     fleet: Option<JoinHandle<()>>,
     liveness: Option<JoinHandle<()>>,
     flusher: Option<JoinHandle<()>>,
-    /// Held until everything is closed.
+    /// Keeps the directory locked until everything else is closed.
     _dir: StoreDir,
 }
 
 impl Store {
-    /// Starts a store: opens its engines, checks that they belong together, and lets its threads go. It serves once its
-    /// clock has passed what it promised before (leases 2.7); until then it answers that it does not serve yet. Blocks on
-    /// the disk: not for a runtime's thread. Install the metrics recorder before.
+    /// Opens both engines, verifies that they belong to this store, and starts the store's threads.
+    ///
+    /// The store rejects requests with `StoreNotServing` until its clock passes the HLC upper bound of the previous run
+    /// (docs/design/leases.md, 2.7). This function blocks on disk I/O, so do not call it on a tokio thread. Install the
+    /// metrics recorder first.
     ///
     /// # Errors
-    /// See [`StartError`]; nothing was said to anybody.
+    /// See [`StartError`]. On error, the store has sent no messages.
     pub fn start(dir: StoreDir, config: StoreConfig, ports: Ports) -> Result<(Self, StoreHandle), StartError> {
         let booted = boot::open(&dir, &config)?;
         let (wiring, liveness) = Wiring::new(dir.identity(), &booted, config, ports)?;
@@ -110,7 +114,7 @@ impl Store {
             _dir: dir,
         };
 
-        // From here on an error drops `store`, which ends what was started.
+        // From here on, an early return drops `store`, which stops the threads started so far.
         let workers = &mut store.workers;
         for name in io::THREADS {
             let (jobs, stop) = (io_jobs.clone(), workers.stop());
@@ -145,25 +149,25 @@ impl Store {
         Ok((store, StoreHandle { shared }))
     }
 
-    /// Stops everything and waits for it, and flushes the engine, so that the next start has nothing to replay. Hand the
-    /// leaderships over before (`StoreHandle::drain`). Blocks: not for a runtime's thread.
+    /// Stops and joins all threads, and flushes the engine so that the next start has no log to replay. Transfer
+    /// leadership first with [`StoreHandle::drain`]. This function blocks, so do not call it on a tokio thread.
     pub fn close(self) {
         drop(self);
     }
 
     fn stop(&mut self) {
-        // No more work comes in; open transfers end.
+        // Stop accepting work, and abort snapshot transfers.
         self.shared.inbox.close();
         self.shared.incoming.store(None);
         self.outgoing.close();
-        // Who is behind them sees the store go silent, not wrong: liveness first, then the fleet.
+        // Stop liveness before the raftstore, so that the store never requests support for replicas that have stopped.
         self.shared.liveness.close();
         threads::join("liveness", self.liveness.take());
         threads::join("fleet", self.fleet.take());
-        // The fleet's thread held the last queues into these.
+        // The raftstore thread has exited, so no more background jobs are submitted.
         self.reclaim.end();
         self.workers.dismiss();
-        // Waits until everything submitted is synced.
+        // Dropping the log writer waits until all submissions are synced.
         self.log = None;
         self.flush = None;
         threads::join("flusher", self.flusher.take());

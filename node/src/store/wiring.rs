@@ -1,4 +1,4 @@
-//! What the threads of a store share, and what each of them is given.
+//! Creates the state that a store's threads share, and assembles each thread's dependencies from it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
@@ -32,12 +32,12 @@ use super::workers::io::IoQueue;
 use super::workers::rate_limiter::Bucket;
 use crate::ports::Ports;
 
-/// What is shared.
+/// The state shared between a store's threads.
 pub(crate) struct Wiring {
     pub(crate) identity: Identity,
     pub(crate) boot: u32,
     pub(crate) recovered: LogSeq,
-    /// The newest synced batch of the log.
+    /// Sequence number of the latest synced log batch.
     pub(crate) synced: Arc<AtomicU64>,
     pub(crate) writing: Arc<Writing>,
     pub(crate) config: StoreConfig,
@@ -49,14 +49,15 @@ pub(crate) struct Wiring {
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) hashes: Arc<Hashes>,
     pub(crate) marks: Arc<Marks>,
-    /// Counts the turns of the fleet's loop.
+    /// Number of raftstore iterations so far. The liveness thread uses it to detect a stuck raftstore.
     pub(crate) turns: Arc<AtomicU64>,
-    /// The disk is nearly full.
+    /// Whether free disk space is below the watermark.
     pub(crate) tight: Arc<AtomicBool>,
 }
 
 impl Wiring {
-    /// The pure core of liveness as its records left it, and what is shared around it. The node's clock starts here.
+    /// Restores store liveness from the log, initialises the node's clock from the recovered HLC upper bound, and
+    /// creates the shared state.
     pub(crate) fn new(
         identity: Identity,
         booted: &Booted,
@@ -88,7 +89,7 @@ impl Wiring {
         Ok((wiring, liveness))
     }
 
-    /// The fleet as both engines left it, with the first things that it wants.
+    /// Recovers the raftstore from the engine and the log. Returns it with its initial effects.
     pub(crate) fn fleet(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
         let group = Arc::new(GroupConfig {
             heartbeat_interval: self.config.liveness.interval,

@@ -1,4 +1,4 @@
-//! Stores in one process, wired to each other without sockets.
+//! A test harness that runs several stores in one process, connected by an in-memory network.
 
 #![allow(unreachable_pub)]
 
@@ -21,11 +21,11 @@ use flotilla_types::{
     RangeRequest, Read, ReadAt, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
 
-/// The range of applications' keys after a bootstrap.
+/// The range that holds all user keys after bootstrap.
 pub const USER: RangeId = RangeId(5);
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Short times, so that a test waits for seconds and not for minutes.
+/// Returns a configuration with short liveness intervals, so that tests finish quickly.
 pub fn config() -> StoreConfig {
     StoreConfig {
         engine: RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 },
@@ -40,7 +40,7 @@ fn clock() -> Arc<NodeClock> {
     Arc::new(NodeClock::new(Duration::from_millis(250)))
 }
 
-/// A network of one, and a keeper who keeps nothing.
+/// A network without peers, and a `RangeTasks` implementation that ignores all tasks but panics on a quarantine.
 pub struct Silent;
 
 impl Network for Silent {
@@ -68,7 +68,7 @@ impl RangeTasks for Silent {
     }
 }
 
-/// A new store in an empty directory.
+/// Creates store `here` of a new cluster in an empty directory.
 pub fn store_dir(dir: &Path, cluster: ClusterId, stores: &[u64], here: u64) -> StoreDir {
     let Ok(Opened::Fresh(fresh)) = StoreDir::open(dir) else { panic!("not a fresh directory") };
     let stores: Vec<_> = stores.iter().copied().map(StoreId).collect();
@@ -122,7 +122,7 @@ pub fn get_request(key: &str) -> RangeRequest {
     request(Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::user(key.as_bytes()) } })
 }
 
-/// Asks until somebody knows; the same request each time.
+/// Sends the same request to each store in turn until one succeeds.
 pub async fn ask(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
     let mut last = None;
     let asked = async {
@@ -141,7 +141,7 @@ pub async fn ask(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
     answer.unwrap_or_else(|_| panic!("never answered: {last:?}"))
 }
 
-/// Whether a store has let go of what was there then, once it says anything.
+/// Returns whether a read of `key` at `then` is rejected as below the GC threshold. Retries on other errors.
 pub async fn is_gone(handle: &StoreHandle, key: &str, then: Timestamp) -> bool {
     let told = async {
         loop {
@@ -175,13 +175,13 @@ pub async fn get(handle: &StoreHandle, key: &str) -> Option<String> {
     get_from(std::slice::from_ref(handle), USER, key).await
 }
 
-/// Who is up, for the wires between them.
+/// The running stores, shared by all endpoints of the in-memory network.
 #[derive(Default)]
 struct Wires {
     up: Mutex<BTreeMap<StoreId, StoreHandle>>,
 }
 
-/// One store's end of the wires: delivers at once, as if the network took no time.
+/// One store's endpoint of the in-memory network. It delivers messages synchronously.
 struct Wire {
     me: StoreId,
     wires: Arc<Wires>,
@@ -189,7 +189,8 @@ struct Wire {
 }
 
 impl Wire {
-    /// The receiver, with its clock forwarded first (leases 1.2); nothing if one of them is down or mute.
+    /// Forwards the receiver's clock (docs/design/leases.md, 1.2), and returns the receiver and the message's
+    /// timestamp. Returns `None` if either store is down or unready, or the receiver rejects the timestamp.
     fn to(&self, to: StoreId) -> Option<(StoreHandle, Timestamp)> {
         let up = self.wires.up.lock().unwrap();
         let sent = up.get(&self.me)?.clock().now().ok()?;
@@ -256,7 +257,7 @@ impl SnapshotOutlet for Direct {
     }
 }
 
-/// Several stores.
+/// A cluster of stores in one process.
 pub struct Cluster {
     wires: Arc<Wires>,
     dirs: BTreeMap<StoreId, (tempfile::TempDir, PathBuf)>,
@@ -281,7 +282,7 @@ impl Cluster {
         cluster
     }
 
-    /// An empty store beside the others.
+    /// Adds an empty store to the cluster.
     pub async fn join(&mut self, id: StoreId) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_owned();
@@ -302,7 +303,7 @@ impl Cluster {
         self.wires.up.lock().unwrap().insert(id, handle);
     }
 
-    /// The files as a killed process leaves them: copied from under the running store, before it is taken away.
+    /// Simulates a crash: copies the files of the running store, closes the store, and keeps the copy for the restart.
     pub async fn kill(&mut self, id: StoreId) {
         self.wires.up.lock().unwrap().remove(&id);
         let copy = tempfile::tempdir().unwrap();
@@ -337,12 +338,12 @@ impl Cluster {
         self.get_in(USER, key).await
     }
 
-    /// A request to whoever leads a range, once.
+    /// Sends a command to the range's leader, without retrying.
     pub async fn admin(&self, range: RangeId, command: Command) -> Result<RangeReply, RangeError> {
         self.leader_of(range).await.request(RangeRequest { range, ..request(command) }).await
     }
 
-    /// Until the range lives on these stores alone.
+    /// Changes the range's replicas until they are on exactly `stores`.
     pub async fn move_to(&self, range: RangeId, stores: &[u64]) {
         let moved = async {
             loop {
@@ -363,13 +364,13 @@ impl Cluster {
         tokio::time::timeout(PATIENCE, moved).await.unwrap();
     }
 
-    /// Cuts the range of applications' keys that holds the key; gives the right half.
+    /// Splits `range` at the user key `key`, and returns the descriptor of the right-hand range.
     pub async fn split(&self, range: RangeId, key: &str, right: u64) -> RangeDescriptor {
         let (key, right) = (keys::user(key.as_bytes()), RangeId(right));
         let cut = async {
             loop {
                 let leader = self.leader_of(range).await;
-                // One that was not answered may have been done.
+                // An attempt that returned an error may still have taken effect.
                 if let Some(there) = leader.inspect_range(right).await {
                     return there.descriptor;
                 }
@@ -382,12 +383,12 @@ impl Cluster {
         tokio::time::timeout(PATIENCE, cut).await.unwrap()
     }
 
-    /// Has all replicas of a range hashed, and compares.
+    /// Runs a consistency check, and asserts that all replicas of the range have the same hash.
     pub async fn compare(&self, range: RangeId, check: u64) {
         let mut check = CheckId(check);
         let checked = async {
             while self.admin(range, Command::Admin(Admin::Check { check })).await.is_err() {
-                // One that was not answered may have been done.
+                // The failed attempt may still have taken effect, so use a new check id.
                 check.0 += 1000;
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -405,12 +406,12 @@ impl Cluster {
         assert_eq!(hashes.len(), descriptor.replicas.len());
     }
 
-    /// Who leads the applications' keys.
+    /// Returns the store that leads the user range.
     pub async fn leader(&self) -> StoreId {
         self.leader_of(USER).await.store()
     }
 
-    /// Who leads a range.
+    /// Waits until a store leads `range`, and returns it.
     pub async fn leader_of(&self, range: RangeId) -> StoreHandle {
         let found = async {
             loop {
@@ -430,7 +431,7 @@ impl Cluster {
         handle.drain(handle.clock().mono() + time).await
     }
 
-    /// Waits until all replicas of the applications' keys have applied the same; gives their checksums.
+    /// Waits until all replicas of the user range have the same applied index, and returns their checksums.
     pub async fn settle(&self) -> Vec<u64> {
         let settled = async {
             loop {
@@ -455,14 +456,14 @@ impl Cluster {
     }
 }
 
-/// Every file below a directory, but the lock of who runs there.
+/// Reads every file under `dir` except lock files.
 fn files(dir: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() {
             files(&entry.path(), into);
         } else if entry.file_name() != "LOCK"
-            // One that goes meanwhile is not in the next reading.
+            // A file that was deleted concurrently is skipped. It will also be absent from the next pass.
             && let Ok(content) = std::fs::read(entry.path())
         {
             into.insert(entry.path(), content);
@@ -470,8 +471,8 @@ fn files(dir: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
     }
 }
 
-/// Copies a directory as it was at one moment: it is read until two readings are the same, since one alone may find a file
-/// older than what another file says of it.
+/// Copies a point-in-time image of a directory that is being written. A single pass could see files from different
+/// moments, so the directory is read until two passes agree.
 fn copy_dir(from: &Path, to: &Path) {
     let read = || {
         let mut found = BTreeMap::new();

@@ -1,4 +1,5 @@
-//! The dialler's side: messages and forwarded requests out, answers in.
+//! The dialling side of a Raft connection. It sends Raft messages and forwarded requests, and receives acknowledgements
+//! and responses.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::peer::link::{Link, RaftItem};
 use crate::peer::metrics::Lane;
 use crate::peer::{Peers, clocks_apart, convert, handshake};
 
-/// One life of the raft lane.
+/// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
 pub(in crate::peer) async fn raft(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let broke = until_broken(&peers, &link).await;
     link.raft_broke(broke.message());
@@ -35,7 +36,8 @@ async fn until_broken(peers: &Peers, link: &Link) -> Status {
     let life = link.open_raft();
     let (from, to) = connection.split();
     tokio::select! {
-        // First: of a peer that refuses, both break, and only its answer says why.
+        // Poll the reader first. When the peer rejects the connection both halves fail, but only the response has the
+        // reason.
         biased;
         broke = hear(peers, link, from) => broke,
         broke = send(peers, link, life, to) => broke,
@@ -47,11 +49,11 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
     let Some(me) = peers.me() else { return Status::unavailable("this node is not a member yet") };
     let mut frames = FramedWrite::new(to, Framing::new(usize::MAX));
     frames.write_buffer_mut().extend_from_slice(PREFACE);
-    // Goes alone and at once: the peer answers it, and so the lane is known to stand.
+    // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
     let mut frame = wire::RaftFrame { handshake: Some(me.hello(link.peer)), ..wire::RaftFrame::default() };
     loop {
-        // Taken last, so that the receiver's clock is moved above everything that the frame tells (leases 1.2). A store whose disk stalls
-        // has none for a while, and the frame waits: without this lane all requests on it would be lost.
+        // Read the clock last, so that the timestamp is above everything in the frame (docs/design/leases.md, 1.2).
+        // While the store is unready, wait for a timestamp: closing the connection would fail all requests in flight.
         frame.now = Some(peers.clock.reading().await.into());
         if frame.number > 0 {
             link.sent(life, frame.number, peers.clock.mono());
@@ -64,7 +66,7 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
         match timeout(PING_EVERY, link.raft.take(life, FRAME_BYTES)).await {
             Ok(Some(items)) => items.into_iter().for_each(|item| put(&mut frame, item)),
             Ok(None) => return Status::cancelled("the lane was closed"),
-            // Nothing to send: it goes empty, and its acknowledgement shows that the lane still stands.
+            // The queue is idle. Send an empty frame as a ping.
             Err(_) => {}
         }
     }
@@ -80,11 +82,11 @@ async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
             },
             Ok(Some(Err(error))) => return Status::unavailable(format!("the connection broke: {error}")),
             Ok(None) => return Status::unavailable("the peer ended the connection"),
-            // Something between the nodes takes everything and passes nothing on, perhaps.
+            // Frames were sent but not acknowledged. A middlebox may be accepting the bytes and discarding them.
             Err(_) if link.unacknowledged_for(peers.clock.mono()) >= PING_TIMEOUT => {
                 return Status::unavailable("it takes what it is sent, and does not answer");
             }
-            // This node has sent nothing: its log's disk stalls.
+            // No acknowledgement is overdue: this node has sent nothing, because its log disk is stalled.
             Err(_) => {}
         }
     }
@@ -106,7 +108,8 @@ fn put(frame: &mut wire::RaftFrame, item: RaftItem) {
 fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftFrameResponse) {
     let mut in_step = true;
     if !peers.take_clock(link.peer, answer.now) {
-        // What was done is done all the same. But a read at a time that this node chose may miss what was acknowledged long before.
+        // If the peer's clock is too far ahead, its writes have still taken effect. Its read results are discarded,
+        // because a read at a timestamp chosen by this node may miss writes that were acknowledged earlier.
         in_step = answer.now.is_some_and(|now| !peers.is_ahead(now.into()));
         tracing::debug!(peer = %link.peer, "its clock could not be taken in");
     }

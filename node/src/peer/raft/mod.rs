@@ -1,9 +1,13 @@
-//! The raft lane: frames behind their lengths, on a connection that speaks nothing else (docs/design/adr/0011-frames-without-http2.md).
+//! The Raft connection: length-delimited protobuf frames over plain TCP, without HTTP/2
+//! (docs/design/adr/0011-frames-without-http2.md).
 //!
 //! ```text
-//!  dialler ── PREFACE, hello, frame, frame … ──► listener
-//!          ◄──────── answer, answer … ──────────
+//!  client ── PREFACE, handshake, frame, frame … ──► server
+//!         ◄──────── response, response … ──────────
 //! ```
+//!
+//! Frames carry Raft messages and forwarded requests. Responses carry cumulative acknowledgements of frames, and the
+//! results of forwarded requests.
 
 pub(super) mod client;
 pub(super) mod server;
@@ -16,13 +20,12 @@ use flotilla_types::{RangeReply, Reply, TxnOpResult};
 use prost::Message;
 use tokio_util::codec::{Decoder, Encoder};
 
-/// What a dialler says first. HTTP/2 begins with a `P`, so that one byte tells the two apart. The number rises when nodes
-/// from before a change cannot replicate with those from after it.
+/// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so one byte distinguishes the protocols.
+/// Increment the version when old and new nodes can no longer replicate with each other.
 const PREFACE: &[u8; 8] = b"\x00raft/3\n";
 
-/// Messages as they stand on the connection: four bytes for the length, most significant first, and the message.
+/// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
 struct Framing<M> {
-    /// A longer message breaks the connection before there is room made for it.
     bytes_max: usize,
     message: PhantomData<fn() -> M>,
 }
@@ -48,7 +51,7 @@ impl<M: Message + Default> Decoder for Framing<M> {
     type Item = M;
     type Error = io::Error;
 
-    /// Bytes within the message are slices of what was read: nothing is copied.
+    /// Decodes the next message. Its `bytes` fields share the read buffer, so payloads are not copied.
     fn decode(&mut self, from: &mut BytesMut) -> io::Result<Option<M>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let Some(length) = from.first_chunk() else { return Ok(None) };
@@ -66,10 +69,10 @@ impl<M: Message + Default> Decoder for Framing<M> {
     }
 }
 
-/// Whether an answer tells what was read, and nothing was done for it.
+/// Returns whether `reply` is the result of a request that had no side effects, and so can be discarded and retried.
 fn only_reads(answer: &RangeReply) -> bool {
     use TxnOpResult::{Deleted, Row, Rows};
-    // A range delete that locked nothing saw nothing to remove.
+    // A range deletion that took no lock found nothing to delete.
     matches!(
         &answer.reply,
         Reply::Get(_) | Reply::Scan(_) | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }

@@ -1,4 +1,5 @@
-//! The listener's side: messages to the store, forwarded requests to its ranges, and their answers back.
+//! The accepting side of a Raft connection. It delivers messages to the store, executes forwarded requests, and sends
+//! back acknowledgements and responses.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,23 +29,26 @@ use crate::peer::service::HELLO_TIMEOUT;
 use crate::peer::{Peers, clocks_apart, convert};
 use crate::store::StoreHandle;
 
-/// Forwarded requests that one peer may have under way here, those included whose answers wait to be sent.
+/// Maximum number of forwarded requests in flight from one peer, including those whose responses are still queued.
 const REQUESTS_MAX: usize = 4096;
-/// While more bytes of answers wait for a peer, its requests are refused, and what it read with earlier ones.
+/// Limit on the size of the responses queued for one peer. Above it, new requests are rejected and the results of reads
+/// in flight are replaced by a retryable error.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;
-/// Answers and refusals that may wait: a peer that reads nothing comes to this, and its lane ends.
+/// Maximum number of queued responses, including rejections. Only a peer that has stopped reading reaches it, and its
+/// connection is then closed.
 const ANSWERS_MAX: usize = 4 * REQUESTS_MAX;
-/// A stranger gets room for no more.
+/// Maximum frame size before the caller's handshake has been accepted.
 const HELLO_BYTES_MAX: usize = 64 << 10;
-/// How long a frame may wait for its acknowledgement, so that many share one.
+/// How long an acknowledgement is delayed, so that one covers many frames.
 const ACKNOWLEDGE_AFTER: Duration = Duration::from_millis(20);
-/// A dialler from which nothing came for so long is gone. One whose log's disk stalls is silent, too, and waits for answers.
+/// A connection is closed after this long without a frame. The timeout is generous, because a client with a stalled log
+/// disk sends nothing but still waits for responses.
 const GONE_AFTER: Duration = Duration::from_secs(60);
 
 type Frames<'a> = FramedRead<ReadHalf<'a>, Framing<wire::RaftFrame>>;
 type Answers<'a> = FramedWrite<WriteHalf<'a>, Framing<wire::RaftFrameResponse>>;
 
-/// One life of a lane that a peer dialled.
+/// Serves a Raft connection until it fails or the caller is rejected.
 pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) {
     let (from, to) = connection.split();
     let mut frames = FramedRead::new(from, Framing::new(HELLO_BYTES_MAX));
@@ -64,7 +68,8 @@ pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) 
             rejection: Some(handshake::told(&refused)),
             ..wire::RaftFrameResponse::default()
         };
-        // Who is refused ends the connection. Ended from here, with bytes on their way, it might lose the reason.
+        // Let the caller close the connection. Closing it here with unread data would send a TCP reset, which could
+        // discard the rejection.
         let told = async {
             answers.send(&last).await?;
             answers.get_mut().shutdown().await?;
@@ -74,7 +79,8 @@ pub(in crate::peer) async fn raft(peers: Arc<Peers>, mut connection: TcpStream) 
     }
 }
 
-/// Hears who calls, and answers at once, so that the caller knows that the lane stands.
+/// Reads the preface and the handshake, and queues an immediate acknowledgement to confirm the connection to the
+/// caller.
 async fn admitted(peers: &Arc<Peers>, frames: &mut Frames<'_>) -> Result<Listener, Status> {
     let first = async {
         let mut preface = [0; PREFACE.len()];
@@ -95,7 +101,7 @@ async fn admitted(peers: &Arc<Peers>, frames: &mut Frames<'_>) -> Result<Listene
     Ok(Listener { peers: Arc::clone(peers), store, caller, answers, life, taken, told })
 }
 
-/// What goes back on the lane.
+/// An item queued for sending to the caller.
 enum Part {
     Acknowledged { clock_ahead: bool },
     Reply(Box<wire::ForwardedReply>),
@@ -110,23 +116,23 @@ impl Weighed for Part {
     }
 }
 
-/// Listens to one caller.
+/// The server's state for one accepted connection.
 struct Listener {
     peers: Arc<Peers>,
     store: StoreHandle,
     caller: Caller,
     answers: Outbox<Part>,
-    /// Of the outbox.
+    /// The incarnation of `responses`.
     life: u64,
-    /// The newest frame that was taken in. It is told with whatever is sent next: a peer that waits for it behind many answers would
-    /// take this node for deaf.
+    /// Number of the latest frame received. Every outgoing response carries it, so that an acknowledgement never waits
+    /// behind a backlog of responses and makes this node look unresponsive.
     taken: AtomicU64,
-    /// The newest frame that the caller knows to be taken in.
+    /// Number of the latest frame whose acknowledgement has been sent.
     told: AtomicU64,
 }
 
 impl Listener {
-    /// Takes frames in until the connection breaks, or the caller is refused.
+    /// Processes incoming frames until the connection fails or the caller is rejected.
     async fn listen(&self, frames: &mut Frames<'_>) -> Result<(), Status> {
         let mut requests = FuturesUnordered::new();
         let mut acknowledge = std::pin::pin!(sleep(Duration::ZERO));
@@ -135,7 +141,7 @@ impl Listener {
             let frame = tokio::select! {
                 frame = timeout(GONE_AFTER, frames.next()) => frame,
                 Some(first) = requests.next() => {
-                    // One turn of the store answers many.
+                    // One raftstore iteration completes many requests, so collect all that are ready.
                     let others = std::iter::from_fn(|| requests.next().now_or_never().flatten());
                     let room = self.answers.waiting().1 < ANSWERS_BYTES_MAX;
                     self.tell(std::iter::once(first).chain(others).map(|(id, result)| reply(id, kept(result, room))))?;
@@ -151,7 +157,7 @@ impl Listener {
             };
             let frame = match frame {
                 Ok(Some(frame)) => frame?,
-                // The dialler sees for itself that the connection ended, or has gone.
+                // The connection was closed or has timed out. The client needs no notification.
                 Ok(None) | Err(_) => return Ok(()),
             };
             self.peers.still_newest(self.caller)?;
@@ -164,7 +170,7 @@ impl Listener {
         }
     }
 
-    /// Sends what is told until the connection breaks.
+    /// Sends queued responses until the connection fails.
     async fn answer(&self, to: &mut Answers<'_>) {
         while let Some(parts) = self.answers.take(self.life, FRAME_BYTES).await {
             let acknowledged = self.taken.load(Ordering::Relaxed);
@@ -183,8 +189,8 @@ impl Listener {
         }
     }
 
-    /// Has something sent. None of it may be lost in silence, since somebody waits for it: what has no room ends the lane, and its
-    /// dialler tells them.
+    /// Queues items for sending. A response must not be dropped silently, because a request is waiting for it. If the
+    /// queue is full this returns an error that closes the connection, and the client fails its pending requests.
     fn tell(&self, parts: impl IntoIterator<Item = Part>) -> Result<(), Status> {
         if self.answers.push(parts).is_empty() {
             return Ok(());
@@ -192,7 +198,8 @@ impl Listener {
         Err(Status::resource_exhausted("the caller does not read its answers"))
     }
 
-    /// Takes a frame in, and gives the requests that are to be answered; `under_way` are already.
+    /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
+    /// the number of this peer's requests that are already executing.
     fn take(&self, frame: wire::RaftFrame, under_way: usize) -> Result<Vec<(u64, RangeRequest)>, Status> {
         self.peers.meters(self.caller.store).lane(Lane::Raft).received.increment(1);
         let in_step = self.peers.take_clock(self.caller.store, frame.now);
@@ -244,7 +251,8 @@ async fn answer(store: StoreHandle, id: u64, request: RangeRequest) -> (u64, Res
     (id, store.request(request).await)
 }
 
-/// What of an answer waits for a peer that reads slowly: what was only read may be read again, and takes no room when there is none.
+/// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes
+/// are always kept, because the writes have taken effect.
 fn kept(result: Result<RangeReply, RangeError>, room: bool) -> Result<RangeReply, RangeError> {
     if room || !result.as_ref().is_ok_and(only_reads) {
         return result;

@@ -1,4 +1,4 @@
-//! Who waits for an answer: a token is a place in a table, so that an answer finds its caller without a search.
+//! The callers that are waiting for a response from the raftstore.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 pub(crate) type Answer = Result<RangeReply, RangeError>;
 
-/// The open requests.
+/// The response channels of in-flight requests, indexed by [`CallerId`].
 #[derive(Default)]
 pub(crate) struct Callers {
     places: Vec<Option<oneshot::Sender<Answer>>>,
@@ -17,7 +17,7 @@ pub(crate) struct Callers {
 }
 
 impl Callers {
-    /// A token that is unique while it is open.
+    /// Registers a caller. The returned id is unique until it is removed.
     pub(crate) fn open(&mut self, caller: oneshot::Sender<Answer>) -> CallerId {
         let place = self.free.pop().unwrap_or(self.places.len() as u64);
         match self.places.get_mut(place as usize) {
@@ -27,7 +27,7 @@ impl Callers {
         CallerId(place)
     }
 
-    /// The caller behind a token, which may be given out again from now on.
+    /// Removes a caller and returns its response channel. The id may be reused afterwards.
     pub(crate) fn close(&mut self, token: CallerId) -> Option<oneshot::Sender<Answer>> {
         let caller = self.places.get_mut(token.0 as usize)?.take()?;
         self.free.push(token.0);
@@ -35,18 +35,19 @@ impl Callers {
     }
 }
 
-/// Follows one write through its steps, one at a time: a sample for the histograms.
+/// Timings of one write, for the `flotilla_write_step_seconds` histograms. Only one write is sampled at a time.
 #[derive(Debug)]
 pub(crate) struct Sample {
     pub(crate) token: CallerId,
     pub(crate) range: RangeId,
-    /// When it came into the mailbox.
+    /// When the request entered the mailbox.
     pub(crate) since: Instant,
-    /// When the turn began that proposed it, or the last one until then.
+    /// Start of the iteration that proposed the write, or of the latest iteration while it has not been proposed.
     pub(crate) begun: Instant,
-    /// When the next entry of its range was submitted: its own, unless another request has its keys.
+    /// When the range's next entry was submitted to the log writer. This is the write's own entry unless the write is
+    /// waiting for a latch.
     pub(crate) submitted: Option<Instant>,
-    /// When that was durable here: told by the log writer, since the fleet may hear of it later.
+    /// When that entry became durable locally. Set by the log writer, because the raftstore may learn of it later.
     pub(crate) durable: Arc<OnceLock<Instant>>,
 }
 

@@ -1,15 +1,17 @@
-//! The fleet's thread: the one loop that drives every replica of the store.
+//! The event loop that drives every replica of the store.
 //!
 //! ```text
-//!  mailbox ─► all events ─► clock ─► Fleet::step ─► effects, in order
-//!     ▲                                              │ Write: the engine, at once
+//!  mailbox ─► all events ─► clock ─► RaftStore::step ─► effects, in order
+//!     ▲                                              │ Write: applied to the engine synchronously
 //!     ├── Persisted ◄── log writer ◄─────────────────┤ Append
-//!     ├── ends of snapshots, ingests, hashes ◄── IO ◄┤
-//!     │                        network, one call ◄───┤ Send
-//!     │                        callers ◄─────────────┘ Reply
+//!     ├── snapshot, ingest, hash results ◄─ workers ◄┤
+//!     │                       network, one batch ◄───┤ Send
+//!     │                       callers ◄──────────────┘ Reply
 //! ```
-//! Nothing in a turn waits but the engine. A store whose clock may not be read is mute: it takes what concerns its own
-//! disk, refuses requests and drops messages until the bound has risen. What it has to send waits until then.
+//!
+//! An iteration blocks only on the engine, or on the log writer if the log disk is stalled. While the clock cannot
+//! issue a timestamp the store is *unready*: it rejects requests, drops peers' messages, and holds its internal events
+//! until the HLC upper bound rises.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,26 +43,26 @@ use crate::store::workers::background::Background;
 use crate::store::workers::flush_marks::Marks;
 use crate::store::workers::flusher::FlushRequests;
 
-/// A turn happens at least this often: liveness asks for nobody's support on behalf of a loop that hangs. It wakes the loop itself
-/// with each bound.
+/// Longest time between two iterations. Liveness stops requesting support for a raftstore that does not iterate. It
+/// also wakes the loop each time it raises the HLC upper bound.
 const TURN_EVERY: Duration = Duration::from_secs(1);
-/// Appends that may be under way. One per turn: so many only wait if the disk is stalled, and the writer's queue has
-/// room for more than these.
+/// Maximum number of appends in flight. An iteration submits one, so the limit is reached only if the disk stalls. The
+/// log writer's queue is larger than this.
 const APPENDS_MAX: u64 = 512;
-/// How often replicas are counted for metrics, and leaders while the store is drained.
+/// Interval between updates of the replica, GC and lock gauges.
 const COUNT_EVERY: Duration = Duration::from_secs(5);
-/// How often the engine is asked for its backlog: some memtables are not filled in this time.
+/// Interval between reads of the engine's backlog. It is too short for several memtables to fill up unnoticed.
 const BACKLOG_EVERY: Duration = Duration::from_millis(50);
-/// Requests that wait for a turn for longer on average wait for a processor.
+/// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
 const BUSY: Duration = Duration::from_micros(500);
 const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(20);
 
-/// What the fleet's thread works with.
+/// The raftstore and the dependencies of its thread.
 pub(crate) struct RaftStoreLoop {
     pub(crate) store: StoreId,
     pub(crate) fleet: RaftStore,
     pub(crate) engine: Arc<dyn Engine>,
-    /// The engine, for what a turn reads.
+    /// The engine reader that iterations use.
     pub(crate) point_reader: PointReader,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) clock: Arc<NodeClock>,
@@ -78,31 +80,32 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) answers: Answers,
 }
 
-/// What the loop remembers from turn to turn.
+/// State that the loop carries between iterations.
 struct Running {
     callers: Callers,
-    /// The last turn could not read the clock: nothing is due before the bound has risen, which wakes the loop.
+    /// Whether the last iteration could not get a timestamp. No timer can fire until the HLC upper bound rises, which
+    /// wakes the loop.
     mute: bool,
     sample: Option<Sample>,
     submitted: AppendSeq,
     persisted: AppendSeq,
-    /// Filled and emptied within a turn; kept for their room.
+    /// `sends` and `replies` collect the output of one iteration, and are empty between iterations.
     sends: Vec<(StoreId, PeerMessage)>,
     replies: Vec<(CallerId, Answer)>,
-    /// What `Effect::Count` has named, which it does for every proposal.
+    /// Cached handles for `Effect::Count`, which is emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
     draining: Vec<oneshot::Sender<()>>,
     counted_at: Instant,
     backlog_at: Instant,
     drain_looked_at: Instant,
-    /// Requests since the engine was last asked, and how long they had waited for their turns together.
+    /// Number of requests since the last backlog check. `waited` is their total time in the mailbox.
     requests: u32,
     waited: Duration,
     busy: bool,
 }
 
 impl Running {
-    /// Whether the store has become busy, or is not any more.
+    /// Resets the wait statistics. Returns the new state if the store became CPU-bound or stopped being so.
     fn busy_changed(&mut self) -> Option<bool> {
         let (requests, waited) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.waited));
         let busy = waited > BUSY * requests;
@@ -117,7 +120,7 @@ impl Running {
 }
 
 impl RaftStoreLoop {
-    /// Runs until the mailbox is closed. `first` are the effects of the boot.
+    /// Runs until the mailbox is closed or a fatal failure occurs. `first` holds the effects of recovery.
     pub(crate) fn run(mut self, first: Vec<Effect>) {
         let now = Instant::now();
         let mut running = Running {
@@ -167,10 +170,10 @@ impl RaftStoreLoop {
         self.fleet.next_wake().map_or(soonest, |mono| soonest.min(self.clock.instant_of(mono)))
     }
 
-    /// One turn: everything that waited, then everything that is wanted.
+    /// Runs one iteration: steps the raftstore with all queued input, and executes the resulting effects.
     fn turn(&mut self, batch: &mut Batch, events: &mut Vec<Event>, running: &mut Running) -> Result<(), Failure> {
         self.await_log(events, running);
-        // Read after the mailbox was emptied, so that it lies above every reading that came with a message.
+        // Read the clock after draining the mailbox, so that the timestamp is above that of every message in the batch.
         let reading = self.clock.now();
         running.mute = reading.is_err();
         let Ok(hlc) = reading else {
@@ -212,7 +215,8 @@ impl RaftStoreLoop {
         Ok(())
     }
 
-    /// A stalled disk stalls the fleet instead of filling the writer's queue. The mailbox fills up meanwhile, and says so.
+    /// Blocks while too many appends are in flight, so that a stalled disk stalls the raftstore instead of overflowing
+    /// the log writer's queue. The mailbox fills up in the meantime and rejects further requests.
     fn await_log(&self, events: &mut Vec<Event>, running: &mut Running) {
         while running.submitted.0 - running.persisted.0 >= APPENDS_MAX {
             let from = events.len();
@@ -223,7 +227,8 @@ impl RaftStoreLoop {
         }
     }
 
-    /// Leases 1.3: above its bound a store neither answers nor decides anything. What it told itself waits.
+    /// Rejects the batch's requests and drops its messages, because a store may not act above its HLC upper bound
+    /// (docs/design/leases.md, 1.3). Internal events stay queued for a later iteration.
     fn mute(&self, batch: &mut Batch) {
         self.meters.mute_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
@@ -232,7 +237,7 @@ impl RaftStoreLoop {
             let _ = asked.answer.send(Err(RangeError::StoreNotServing { store: self.store, reason: why }));
         }
         for ask in batch.asks.drain(..) {
-            // Nothing is led by a mute store for longer than its lease.
+            // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
             let _ = self.tell(ask).map(|drained| drained.send(()));
         }
     }
@@ -251,7 +256,7 @@ impl RaftStoreLoop {
         Event::Request { caller: token, request }
     }
 
-    /// Answers what only looks at the fleet. A drain is given back.
+    /// Responds to a read-only query. For a drain, returns the response channel to the caller instead.
     fn tell(&self, ask: Ask) -> Option<oneshot::Sender<()>> {
         match ask {
             Ask::All(answer) => drop(answer.send(self.fleet.status())),
@@ -347,7 +352,7 @@ impl RaftStoreLoop {
             }
             inbox.persisted(ticket);
         });
-        // Never full: `await_log` keeps it from it. The writer ends only after a failure, which ends the process.
+        // `await_log` keeps the queue from filling up. The writer stops only after a failure, which ends the process.
         self.log.submit(Submission { ops, done }).map_err(|error| {
             Failure::Log(flotilla_storage::log::LogFatal::Io(format!("submit to the log writer: {error}")))
         })
@@ -375,7 +380,7 @@ impl RaftStoreLoop {
         self.answers.give(answers);
     }
 
-    /// What is looked at now and then.
+    /// Runs periodic work: updates gauges, schedules space reclamation, and completes drains.
     fn look_around(&self, running: &mut Running) {
         if running.counted_at.elapsed() >= COUNT_EVERY {
             running.counted_at = Instant::now();

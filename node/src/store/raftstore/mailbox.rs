@@ -1,11 +1,12 @@
-//! The fleet's mailbox: everything that happens to it, bounded.
+//! The raftstore's mailbox, which holds all of its input in bounded memory.
 //!
-//! Requests and peers' messages have a room each with a size; past it a request is refused as overloaded, and a message
-//! is dropped and counted, since raft sends again. What the store tells itself must never be lost, and needs no queue:
-//! it coalesces into a slot (the newest ticket, the newest mark, "changed") or is bounded by what was asked for.
+//! Requests and peers' messages each have a bounded queue. When the request queue is full, the caller receives a
+//! retryable `Overloaded` error. When the message queue is full, the message is dropped and Raft resends it. Internal
+//! events from the store's other threads are never dropped. They either coalesce into one slot, such as the latest
+//! persisted append, or are bounded by the work that the raftstore has requested.
 //!
-//! The whole content is taken at once by swapping, so that an event costs one push; the fleet's thread is woken only if
-//! it waits.
+//! The raftstore takes the whole content with one swap, so an event costs a single push. Producers signal the condition
+//! variable only if the raftstore is waiting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -23,39 +24,39 @@ use tokio::sync::oneshot;
 
 use crate::lock::lock;
 
-/// Requests that wait for a turn. A turn takes all of them in well under a millisecond each thousand.
+/// Maximum number of queued requests.
 const REQUESTS_MAX: usize = 16 << 10;
-/// Their keys and values: four of the largest requests, or many small ones.
+/// Maximum total size of queued requests: enough for four requests of the largest size.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
-/// Peers' messages that wait for a turn.
+/// Maximum number of queued messages from peers.
 const MESSAGES_MAX: usize = 64 << 10;
-/// Their bytes: room for the largest append of the largest entry, and for a turn's worth of others.
+/// Maximum total size of queued messages: enough for the largest append and one iteration's worth of other messages.
 const MESSAGE_BYTES_MAX: usize = 96 << 20;
-/// Questions of people and metrics that wait for a turn.
+/// Maximum number of queued status queries.
 const ASKS_MAX: usize = 64;
-/// When a refused caller may come again: some turns later.
+/// Retry delay suggested to a rejected caller. It spans several iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// A request with its caller.
+/// A queued request, with its response channel and arrival time.
 pub(crate) struct Asked {
     pub(crate) request: RangeRequest,
     pub(crate) answer: oneshot::Sender<Result<RangeReply, RangeError>>,
     pub(crate) since: Instant,
 }
 
-/// A question about the fleet itself.
+/// A status query or control request for the raftstore as a whole.
 pub(crate) enum Ask {
     All(oneshot::Sender<Vec<RangeStatus>>),
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
-    /// How many replicas there are, and how many of them lead.
+    /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
-    /// Replicas to be replaced, and how often a range changed.
+    /// Returns the replicas that need replacement, and the number of range changes.
     OutOfOrder(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
-    /// Hand all leaderships over; answered when none is left.
+    /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
 }
 
-/// Everything that waited, in the order in which the fleet should take it.
+/// The contents of the mailbox. The fields are listed in the order in which the raftstore processes them.
 #[derive(Default)]
 pub(crate) struct Batch {
     pub(crate) persisted: Option<AppendSeq>,
@@ -67,14 +68,14 @@ pub(crate) struct Batch {
     pub(crate) unreachable: BTreeSet<StoreId>,
     pub(crate) confirmed: BTreeMap<RangeId, RangeDescriptor>,
     pub(crate) protections: Option<Protections>,
-    /// Ends of things that were asked for: bounded by them.
+    /// Internal events that do not coalesce. Their number is bounded by the background work in flight.
     pub(crate) rare: Vec<Event>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
     pub(crate) requests: Vec<Asked>,
     pub(crate) asks: Vec<Ask>,
     message_bytes: usize,
     request_bytes: usize,
-    /// Nothing to take, but a reason to look: the clock may have become readable.
+    /// Wakes the raftstore without an event, because the clock may be able to issue timestamps again.
     poked: bool,
 }
 
@@ -83,13 +84,13 @@ impl Batch {
         self.persisted.is_none() && !self.is_pressing(false)
     }
 
-    /// Whether there is something that cannot wait for the next.
+    /// Returns whether the batch holds anything that justifies waking the raftstore.
     fn is_pressing(&self, awaits_log: bool) -> bool {
         let quiet = self.messages.is_empty() && self.requests.is_empty() && self.asks.is_empty() && !self.poked;
         !quiet || self.has_own(awaits_log)
     }
 
-    /// Whether the store told itself something.
+    /// Returns whether the batch holds internal events. A persisted append counts only if `awaits_log` is set.
     fn has_own(&self, awaits_log: bool) -> bool {
         (awaits_log && self.persisted.is_some())
             || self.flushed.is_some()
@@ -103,14 +104,14 @@ impl Batch {
             || !self.rare.is_empty()
     }
 
-    /// After a swap: the counts belong to what was taken.
+    /// Resets the wake-up flag and the byte counts, so that the batch can be swapped back in once it is drained.
     fn taken(&mut self) {
         self.poked = false;
         self.message_bytes = 0;
         self.request_bytes = 0;
     }
 
-    /// Moves all that is no request, no message and no question into events.
+    /// Moves the internal events into `events`, and leaves requests, messages and queries in place.
     pub(crate) fn take_own(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
         events.extend(self.flushed.take().map(Event::Flushed));
@@ -128,7 +129,7 @@ impl Batch {
     }
 }
 
-/// The mailbox.
+/// The raftstore's input queue, with many producers and one consumer.
 pub(crate) struct Inbox {
     store: StoreId,
     state: Mutex<State>,
@@ -138,14 +139,14 @@ pub(crate) struct Inbox {
 #[derive(Default)]
 struct State {
     batch: Batch,
-    /// The fleet wants to know at once that its log is durable.
+    /// Whether a persisted append must wake the raftstore.
     awaits_log: bool,
-    /// The fleet's thread waits and must be woken.
+    /// Whether the raftstore thread is blocked on the condition variable.
     waiting: bool,
     closed: bool,
 }
 
-/// The mailbox was closed and everything in it taken.
+/// The mailbox is closed and has nothing more to take.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
@@ -184,7 +185,7 @@ impl Inbox {
         self.put(|batch| batch.flushed = batch.flushed.max(Some(mark)));
     }
 
-    /// What liveness has to tell, in one push.
+    /// Reports the peers and epochs from which support was withdrawn, and whether the support view changed.
     pub(crate) fn support(&self, left: Vec<(StoreId, u64)>, changed: bool) {
         self.put(|batch| {
             batch.support_withdrawn.extend(left);
@@ -206,34 +207,34 @@ impl Inbox {
         });
     }
 
-    /// The end of something that the fleet asked for, or a snapshot for which there was a permit.
+    /// Queues an internal event that does not coalesce, such as the result of background work or a received snapshot.
     pub(crate) fn rare(&self, event: Event) {
         self.put(|batch| batch.rare.push(event));
     }
 
-    /// What was asked for by `Effect::LookupDescriptor`; the newest per range.
+    /// Reports the result of `Effect::LookupDescriptor`. Only the latest result for each range is kept.
     pub(crate) fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
         self.put(|batch| {
             batch.confirmed.insert(range, current);
         });
     }
 
-    /// What is protected; the newest that was read.
+    /// Reports the cluster's protected timestamps. Only the latest report is kept.
     pub(crate) fn protections(&self, protections: Protections) {
         self.put(|batch| batch.protections = Some(protections));
     }
 
-    /// A push ended. As many are under way as the keeper carries out at once.
+    /// Reports the result of a push. The range worker's concurrency limit bounds the number of these events.
     pub(crate) fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
         self.put(|batch| batch.rare.push(Event::Pushed { range, number, result }));
     }
 
-    /// Looks again, though nothing happened.
+    /// Wakes the raftstore without queuing an event.
     pub(crate) fn poke(&self) {
         self.put(|batch| batch.poked = true);
     }
 
-    /// Takes a peer's messages as far as there is room; says how many were dropped.
+    /// Queues as many of a peer's messages as fit, and returns the number dropped.
     pub(crate) fn messages(&self, from: StoreId, messages: Vec<PeerMessage>) -> usize {
         let mut state = self.state();
         let mut dropped = 0;
@@ -253,7 +254,7 @@ impl Inbox {
         dropped
     }
 
-    /// Takes a request, or says why not.
+    /// Queues a request. Fails if the queue is full or the mailbox is closed.
     pub(crate) fn request(&self, asked: Asked) -> Result<(), RangeError> {
         let bytes = weight(&asked.request);
         let mut state = self.state();
@@ -270,7 +271,7 @@ impl Inbox {
         Ok(())
     }
 
-    /// Takes a question; a dropped one answers its asker by dropping the sender.
+    /// Queues a query. If the queue is full or closed, the query is dropped, which closes its response channel.
     pub(crate) fn ask(&self, ask: Ask) {
         let mut state = self.state();
         if !state.closed && state.batch.asks.len() < ASKS_MAX {
@@ -279,20 +280,20 @@ impl Inbox {
         }
     }
 
-    /// What a request to a stopped store is told.
+    /// Returns the error for a request to a stopped store.
     pub(crate) fn stopped(&self) -> RangeError {
         RangeError::StoreNotServing { store: self.store, reason: "it is stopping".to_owned() }
     }
 
-    /// Takes no more; the fleet's thread ends after what is there.
+    /// Rejects further requests, messages and queries. The raftstore thread exits after processing the queued input.
     pub(crate) fn close(&self) {
         let mut state = self.state();
         state.closed = true;
         self.wake(state);
     }
 
-    /// Waits until something is there or `until` has passed, and swaps all of it for `batch`, which must be empty. That the log is
-    /// durable is no reason to end the wait unless it `awaits_log`.
+    /// Waits for input or until `until`, and swaps the mailbox's contents with `batch`, which must be empty. A
+    /// persisted append ends the wait early only if `awaits_log` is set.
     ///
     /// # Errors
     /// The mailbox is closed and empty.
@@ -307,7 +308,7 @@ impl Inbox {
         })
     }
 
-    /// The same for what the store tells itself alone: the rest stays, and fills the mailbox.
+    /// Like [`Mailbox::take`], but takes only internal events. Requests, messages and queries stay queued.
     ///
     /// # Errors
     /// The mailbox is closed.
@@ -321,7 +322,7 @@ impl Inbox {
         })
     }
 
-    /// Waits until `take` has taken something, or `until` has passed. `take` is told when it is asked for the last time.
+    /// Waits until `take` returns true or `until` passes. The second argument of `take` is true on the last attempt.
     fn wait_for(
         &self,
         until: Instant,
@@ -363,7 +364,7 @@ fn weight_of_message(message: &PeerMessage) -> usize {
     }
 }
 
-/// Keys are bounded at the door and small; values are what fills a memory.
+/// Estimates the memory that a request occupies. Keys are small and limited at admission, so only values are measured.
 fn weight(request: &RangeRequest) -> usize {
     let values = match &request.command {
         Command::Write { write, .. } => weight_of_write(write),

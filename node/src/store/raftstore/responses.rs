@@ -1,20 +1,21 @@
-//! The way back of answers: from the fleet's thread to the callers' runtime, one hand-over for each turn.
+//! Delivers responses from the raftstore thread to the callers' runtime, in one batch per iteration.
 //!
-//! Waking each caller from the fleet's thread costs a queue's lock and often a sleeping thread's wake-up, for each of them. Here the
-//! runtime wakes them itself, one after the other, so that what they send leaves together, too.
+//! Waking each caller from the raftstore thread would take the runtime's queue lock, and often wake a sleeping thread,
+//! once per response. Instead, a task on the runtime wakes the callers back to back, which also lets their outgoing
+//! messages be batched.
 
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use super::callers::Answer;
 
-/// Turns whose answers wait. A runtime that is further behind is woken by each answer itself.
+/// Maximum number of queued batches. If the runtime falls further behind, the raftstore thread wakes callers directly.
 const TURNS_MAX: usize = 64;
 
-/// Answers and who waits for them.
+/// The responses of one iteration, each with its caller's channel.
 pub(crate) type Turn = Vec<(oneshot::Sender<Answer>, Answer)>;
 
-/// See the module's page. The task behind it ends with it.
+/// Hands batches of responses to a task on the runtime. The task exits when this value is dropped.
 pub(crate) struct Answers(mpsc::Sender<Turn>);
 
 impl Answers {
@@ -37,7 +38,7 @@ impl Answers {
 
 fn tell(turn: Turn) {
     for (caller, answer) in turn {
-        // Who gave up waiting is not told.
+        // The send fails if the caller has stopped waiting.
         let _ = caller.send(answer);
     }
 }

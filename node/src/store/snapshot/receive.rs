@@ -1,5 +1,5 @@
-//! Snapshots on their way in: frames are verified and written to sorted files on an IO thread, and the fleet hears of a
-//! snapshot only when all of it lies there.
+//! Receives snapshots. Frames are verified and written to SSTs on an I/O thread, and the raftstore is notified only
+//! when the whole snapshot is on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -22,28 +22,28 @@ use crate::store::workers::background::stands_back;
 use crate::store::workers::io::IoQueue;
 use crate::store::workers::rate_limiter::Bucket;
 
-/// Transfers at once: each holds some pairs and the index of a file in memory.
+/// Maximum number of concurrent incoming transfers. Each buffers some key-value pairs and an SST index in memory.
 const INCOMING_MAX: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Why a transfer was ended. Nothing of it stays; the leader starts another.
+/// The reason why an incoming transfer failed. Its files are deleted, and the leader sends a new snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum IntakeError {
-    /// A frame was refused, or a file could not be written.
+    /// A frame was invalid, or an SST could not be written.
     #[error(transparent)]
     Refused(#[from] receiver::ReceiveError),
     /// The transfer ended before its trailer.
     #[error("the snapshot ended before its last frame")]
     Short,
-    /// It would fill the disk.
+    /// Free disk space is below the watermark.
     #[error("the disk has no room for another replica")]
     Full,
-    /// The store stops, or its IO threads have more to do than they can.
+    /// The store is stopping, or the I/O queue is full.
     #[error("the store cannot take the snapshot now")]
     Busy,
 }
 
-/// Takes snapshots in. Shared by all transfers.
+/// Admits incoming snapshots, and holds the state that all of them share.
 pub(crate) struct Incoming {
     pub(crate) store: StoreId,
     pub(crate) engine: Arc<dyn Engine>,
@@ -51,12 +51,13 @@ pub(crate) struct Incoming {
     pub(crate) io: IoQueue,
     pub(crate) bucket: Bucket,
     pub(crate) open: AtomicUsize,
-    /// The disk has no room for another replica.
+    /// Whether free disk space is below the watermark.
     pub(crate) tight: Arc<AtomicBool>,
 }
 
 impl Incoming {
-    /// Admits a transfer, or says when to come again.
+    /// Admits a transfer. Fails with `DiskFull`, or with `Overloaded` if the engine is backlogged or too many transfers
+    /// are in flight.
     pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
         if self.tight.load(Ordering::Relaxed) {
             return Err(RangeError::DiskFull { store: self.store });
@@ -80,7 +81,8 @@ impl Incoming {
 }
 
 impl Incoming {
-    /// About how many bytes the values in each span take, told by an IO thread; dropped if there is no room for the question.
+    /// Estimates the size in bytes of each span's MVCC data on an I/O thread. The channel closes without a result if
+    /// the I/O queue is full.
     pub(crate) fn sizes(&self, spans: Vec<KeySpan>) -> oneshot::Receiver<Vec<u64>> {
         let (answer, sizes) = oneshot::channel();
         let engine = Arc::clone(&self.engine);
@@ -96,34 +98,34 @@ impl Incoming {
 }
 
 impl StoreHandle {
-    /// Whether the disk has no room for another replica: snapshots are refused.
+    /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.tight.load(Ordering::Relaxed))
     }
 }
 
-/// One transfer. Dropping it before `finish` ends it and deletes its files.
+/// A snapshot that is being received. Dropping it before `finish` aborts the transfer and deletes its files.
 pub struct SnapshotIntake {
     incoming: Arc<Incoming>,
     header: SnapshotHeader,
-    /// Away while an IO thread works on it.
+    /// `None` while an I/O thread is writing a frame.
     work: Option<Box<Work>>,
     handed_over: bool,
 }
 
 struct Work {
-    /// Gone once the fleet has the files.
+    /// `None` once the files have been handed to the raftstore.
     intake: Option<SnapshotReceiver>,
     prefix: String,
     engine: Arc<dyn Engine>,
 }
 
 impl SnapshotIntake {
-    /// Takes the next frame. Comes back when it is written, and no faster than snapshots may flow.
+    /// Verifies and writes the next frame, after waiting for the snapshot rate limit.
     ///
     /// # Errors
-    /// The transfer is over; report the failure to its sender.
+    /// The transfer has failed. Report the error to the sender.
     pub async fn frame(&mut self, frame: Bytes) -> Result<(), IntakeError> {
         if self.incoming.tight.load(Ordering::Relaxed) {
             return Err(IntakeError::Full);
@@ -137,7 +139,7 @@ impl SnapshotIntake {
         let (back, done) = oneshot::channel();
         let job = move || {
             let taken = work.take(&frame);
-            // If nobody waits any more, the work is dropped here, and its files with it.
+            // If the transfer was cancelled, the send fails and drops `staging`, which deletes its files.
             let _ = back.send((work, taken));
         };
         self.incoming.io.run(job).map_err(|_| IntakeError::Busy)?;
@@ -146,14 +148,14 @@ impl SnapshotIntake {
         taken
     }
 
-    /// Hands the snapshot over to the fleet.
+    /// Hands the complete snapshot to the raftstore.
     ///
     /// # Errors
-    /// Frames are missing.
+    /// The last frame has not arrived.
     pub fn finish(mut self) -> Result<(), IntakeError> {
         let work = self.work.as_mut().ok_or(IntakeError::Busy)?;
         let Some(files) = work.intake.take().and_then(SnapshotReceiver::finish) else {
-            // Dropped with a part of the files: they go, too.
+            // Restore a receiver, so that dropping `staging` deletes the partial files.
             work.intake = Some(SnapshotReceiver::new(&self.header));
             return Err(IntakeError::Short);
         };
@@ -167,7 +169,7 @@ impl Drop for SnapshotIntake {
     fn drop(&mut self) {
         self.incoming.open.fetch_sub(1, Ordering::AcqRel);
         metrics::snapshots("in", if self.handed_over { "delivered" } else { "broken" }).increment(1);
-        // Deleting files waits for a disk, and this may be a runtime's thread.
+        // Deleting files blocks on the disk, and this may be a tokio thread.
         if let Some(work) = self.work.take() {
             let _ = self.incoming.io.run(move || drop(work));
         }
@@ -182,7 +184,7 @@ impl Work {
     }
 }
 
-/// What was not handed over is deleted; what a crash leaves, the next boot deletes.
+/// Deletes the files unless they were handed to the raftstore. Files left by a crash are deleted at the next start.
 impl Drop for Work {
     fn drop(&mut self) {
         if self.intake.is_some()
@@ -193,7 +195,7 @@ impl Drop for Work {
     }
 }
 
-/// Deletes sorted files that nobody needs.
+/// Deletes the SSTs of a snapshot that will not be ingested.
 pub(crate) fn discard(engine: &dyn Engine, files: &[String]) {
     for file in files {
         if let Err(error) = engine.discard_ssts(&format!("{file}.sst")) {

@@ -1,4 +1,4 @@
-//! Snapshots on their way out: each has a thread while it runs, since it waits for its peer most of the time.
+//! Sends snapshots. Each transfer has its own thread, because it spends most of its time blocked on the receiver.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -18,12 +18,14 @@ use crate::store::metrics;
 use crate::store::raftstore::mailbox::Inbox;
 use crate::store::workers::rate_limiter::Bucket;
 
-/// Transfers at once: more would only share the same rate, and each holds an engine snapshot.
+/// Maximum number of concurrent outgoing transfers. More would share the same rate limit, and each pins an engine
+/// snapshot.
 const OUTGOING_MAX: usize = 4;
-/// A transfer may take so long, and a second more for each mebibyte: one that is slower pins too much of the engine, and starts again.
+/// A transfer may take this long, plus one second per MiB. A slower one is aborted, because its engine snapshot keeps
+/// obsolete data on disk.
 const TRANSFER_MIN: Duration = Duration::from_secs(600);
 
-/// Sends snapshots. Shared by the fleet's thread and the transfers.
+/// Starts, rate-limits and stops outgoing snapshot transfers. Shared by the raftstore thread and the transfer threads.
 pub(crate) struct Outgoing {
     network: Arc<dyn Network>,
     inbox: Arc<Inbox>,
@@ -55,7 +57,8 @@ impl Outgoing {
         lock(&self.state)
     }
 
-    /// Starts a transfer of what `snapshot` shows; the fleet hears of its end whatever happens.
+    /// Starts sending the range's data from `snapshot`. The raftstore always receives `Event::SnapshotSent`, even if
+    /// the transfer cannot start.
     pub(crate) fn start(self: &Arc<Self>, to: StoreId, header: SnapshotHeader, snapshot: Box<dyn Reader + Send>) {
         let id = header.id;
         let mut state = self.state();
@@ -122,7 +125,7 @@ impl Outgoing {
         }
     }
 
-    /// Waits for the bucket; false if the store stops.
+    /// Sleeps for `time`. Returns false, possibly early, if the store is stopping.
     fn rest(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state();
@@ -135,7 +138,7 @@ impl Outgoing {
         }
     }
 
-    /// Ends all transfers and waits for them; an outlet's own deadline bounds the wait.
+    /// Aborts all transfers and joins their threads. The deadlines of `SnapshotSink` bound the wait.
     pub(crate) fn close(&self) {
         let threads = {
             let mut state = self.state();

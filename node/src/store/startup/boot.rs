@@ -1,4 +1,5 @@
-//! The steps of a start, before any message leaves (docs/design/durability.md, "The directory, and a start").
+//! Opens and validates a store's engines. These steps complete before the store sends any message
+//! (docs/design/durability.md, "The directory, and a start").
 
 use std::sync::Arc;
 
@@ -19,62 +20,62 @@ use crate::store::disk::{DiskWatch, Verdict, default_reserve};
 
 const VERSION: u8 = 1;
 
-/// Why a store did not start. Nothing was said to anybody.
+/// The reason why a store failed to start. The store has sent no messages.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// The directory is refused.
+    /// The store directory is unusable.
     #[error(transparent)]
     Dir(#[from] DirError),
-    /// The log lost its end.
+    /// The Raft log has lost batches that were synced.
     #[error(
         "{store} is fenced: its log ends at batch {found:?} although batch {synced:?} was synced, so it may have \
          forgotten votes and acknowledged writes. It must not start as itself: replace the node: give it an empty \
          directory and let it join again; keep this directory until the cluster is whole"
     )]
     Fenced {
-        /// Which store.
+        /// The store's id.
         store: StoreId,
-        /// The newest batch found.
+        /// The last batch found in the log.
         found: LogSeq,
-        /// The newest batch that was synced.
+        /// The last batch known to have been synced.
         synced: LogSeq,
     },
-    /// The log is damaged or the disk failed.
+    /// The Raft log is corrupt, or the disk failed.
     #[error(
         "{0}; do not delete anything: if the disk is sound, replace the node: give it an empty directory and let it join again"
     )]
     Log(LogFatal),
-    /// The engine is damaged or the disk failed.
+    /// The KV engine is corrupt, or the disk failed.
     #[error(
         "{0}; do not delete anything: if the disk is sound, replace the node: give it an empty directory and let it join again"
     )]
     Engine(EngineError),
-    /// No room.
+    /// The disk is full. Holds the path of the store directory.
     #[error(
         "the disk under {0} is full, and the reserve is used up: make room, then start again; all that was acknowledged is there"
     )]
     DiskFull(String),
-    /// Log and engine contradict each other.
+    /// The Raft log and the KV engine are inconsistent with each other.
     #[error("the store contradicts itself: {0}; replace the node: give it an empty directory and let it join again")]
     Contradiction(#[from] BootError),
-    /// A record of liveness is damaged.
+    /// A store liveness record is corrupt.
     #[error("{0}; replace the node: give it an empty directory and let it join again")]
     Liveness(#[from] RestoreError),
-    /// A record of the store is damaged.
+    /// A store-local record, such as the boot count, is corrupt.
     #[error("{0}; replace the node: give it an empty directory and let it join again")]
     Record(#[from] RecordError),
-    /// The system refused a thread, or the disk could not be asked.
+    /// A thread could not be spawned, or the free disk space could not be read.
     #[error("{action}: {source}")]
     System {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// The system's word.
+        /// The operating system's error.
         source: std::io::Error,
     },
 }
 
 impl StartError {
-    /// The exit code of the process.
+    /// Returns the process exit code for this error.
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
@@ -87,19 +88,19 @@ impl StartError {
     }
 }
 
-/// A store whose parts are open and belong together, in its new boot.
+/// The opened and validated engines of a store.
 pub(crate) struct Booted {
     pub(crate) engine: Arc<dyn Engine>,
-    /// For the fleet's thread.
+    /// The engine reader for the raftstore thread.
     pub(crate) point_reader: PointReader,
     pub(crate) log: Arc<dyn LogStore>,
     pub(crate) boot: u32,
-    /// How far the log was synced before this boot.
+    /// Sequence number of the last log batch that was recovered at startup.
     pub(crate) recovered: LogSeq,
     pub(crate) disk: DiskWatch,
 }
 
-/// Opens everything, checks that it belongs together, and counts the boot.
+/// Opens the log and the engine, verifies that they belong to this store, and increments the boot count.
 pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
     let disk = watch(dir, config)?;
     let full = || StartError::DiskFull(dir.path().display().to_string());
@@ -117,11 +118,12 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     let engine = RocksEngine::open(&dir.path().join("kv"), config.engine).map_err(sort_engine)?;
     dir.check_copies(&engine, &log)?;
     dir.note_format()?;
-    // Files of snapshots that a crash left behind.
+    // Delete snapshot files left behind by a crash.
     engine.discard_ssts("").map_err(sort_engine)?;
     let recovered = log.seq();
     let boot = log.meta(MetaKey::Boot).map(|value| decode_boot(&value)).transpose()?.unwrap_or(0) + 1;
-    // Synced before the first message: peers accept only higher ones. It makes the recovered tail durable, too.
+    // The boot count must be durable before the first message, because peers reject a count that is reused. This sync
+    // also makes the recovered tail of the log durable.
     let op = LogOp::Meta { key: MetaKey::Boot, value: encode_boot(boot) };
     log.write(&LogBatch { ops: vec![op] }).map_err(sort_log)?;
     let engine = Arc::new(engine);

@@ -1,14 +1,17 @@
-//! The directory of one store: who may open it, and whether it is whole.
+//! Locks a store directory and validates its layout.
 //!
 //! ```text
-//! LOCK    held while a process uses the directory
-//! FORMAT  the version of this layout, as text
-//! IDENT   who the store is; written last, so that a directory with it is whole
-//! NEW     the uuid of a store that is about to be; gone once IDENT is there
-//! kv/     the engine        log/    the raft log        reserve    room for hard times
+//! LOCK     locked while a process uses the directory
+//! FORMAT   the layout version, as text
+//! IDENT    the store's identity; written last, so its presence means that the store is complete
+//! NEW      the UUID of a store that is being created; removed once IDENT exists
+//! kv/      the KV engine
+//! log/     the Raft log
+//! reserve  disk space that is released when the disk fills up
 //! ```
-//! A directory is never repaired and nothing is made over something that lies there: every refusal says what was found
-//! and what a person can do (docs/design/durability.md, "The directory, and a start").
+//!
+//! A directory is never repaired, and unknown files are never overwritten. Each error states what was found and what
+//! the operator can do (docs/design/durability.md, "The directory, and a start").
 
 use std::fs::{self, File};
 use std::io;
@@ -24,37 +27,37 @@ use super::fresh::FreshDir;
 use super::identity::Identity;
 
 pub(crate) const FORMAT: &str = "flotilla store, format 2\n";
-/// Read, too: heads of logs lay among their entries.
+/// The previous format, which is still readable. It stored each log's head among its entries.
 const FORMER: &str = "flotilla store, format 1\n";
-/// The name of the engine's copy of the identity.
+/// Name of the store-local key that holds the engine's copy of the identity.
 pub(crate) const IDENT_COPY: &str = "ident";
 
-/// Why a directory is refused. Exit code 3.
+/// The reason why a store directory cannot be used. Exit code 3.
 #[derive(Debug, Error)]
 pub enum DirError {
-    /// Another process uses it.
+    /// Another process holds the directory's lock.
     #[error("{dir} is in use by another process: stop that one first, or give this node a directory of its own")]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
-    /// It lies on another machine.
+    /// The directory is on a network file system.
     #[error("{dir} lies on {kind}, a network file system, which does not keep what a store syncs: use a local disk")]
     Network {
         /// The directory.
         dir: PathBuf,
-        /// Which file system.
+        /// The name of the file system.
         kind: &'static str,
     },
-    /// It holds other things.
+    /// The directory is not empty and is not a store.
     #[error("{dir} is not empty and is no Flotilla store (it holds '{found}'): give an empty directory")]
     Foreign {
         /// The directory.
         dir: PathBuf,
-        /// One thing that lies there.
+        /// The name of one unexpected entry.
         found: String,
     },
-    /// A part of the store is gone.
+    /// A required file or subdirectory is missing.
     #[error(
         "{dir} is a Flotilla store whose '{part}' is missing, and must not start without it: put it back, or replace \
          the node: give it an empty directory and let it join again"
@@ -62,18 +65,18 @@ pub enum DirError {
     Missing {
         /// The directory.
         dir: PathBuf,
-        /// What is gone.
+        /// The missing path, relative to the directory.
         part: &'static str,
     },
-    /// Another version wrote it.
+    /// The directory has a layout version that this binary cannot read.
     #[error("{dir} has another layout than this version reads ('{found}'): start it with the version that wrote it")]
     Format {
         /// The directory.
         dir: PathBuf,
-        /// What FORMAT says.
+        /// The contents of the `FORMAT` file.
         found: String,
     },
-    /// The identity is damaged, or not that of the parts.
+    /// A copy of the identity is corrupt, or belongs to another store.
     #[error(
         "{dir}: the identity in '{part}' does not fit ({what}): the directory was put together from several stores, or \
          is damaged; put its own parts back, or replace the node: give it an empty directory and let it join again"
@@ -81,46 +84,46 @@ pub enum DirError {
     Identity {
         /// The directory.
         dir: PathBuf,
-        /// Where the other identity was found.
+        /// The file or subdirectory that holds the bad copy.
         part: &'static str,
-        /// What is wrong.
+        /// A description of the problem.
         what: String,
     },
-    /// The disk failed.
+    /// A file system operation failed.
     #[error("{action} {path}: {source}")]
     Io {
-        /// What was being done, as a verb.
+        /// The operation that failed, as a verb phrase.
         action: &'static str,
-        /// To what.
+        /// The path on which it failed.
         path: PathBuf,
-        /// The system's word.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The engine failed.
+    /// The KV engine returned an error.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The log failed.
+    /// The Raft log returned an error.
     #[error(transparent)]
     Log(#[from] LogFatal),
 }
 
-/// What a directory holds.
+/// The result of opening a store directory.
 #[derive(Debug)]
 pub enum Opened {
-    /// Nothing yet: the node waits to be told to begin a cluster or to join one.
+    /// The directory holds no store yet. The node must first initialise or join a cluster.
     Fresh(FreshDir),
-    /// A store.
+    /// The directory holds a store.
     Store(StoreDir),
 }
 
-/// The directory of a store, locked and whole as far as files tell.
+/// A locked store directory in which all required files are present.
 #[derive(Debug)]
 pub struct StoreDir {
     pub(crate) place: Place,
     pub(crate) identity: Identity,
 }
 
-/// A locked directory.
+/// A directory path and the lock on it.
 #[derive(Debug)]
 pub(crate) struct Place {
     pub(crate) path: PathBuf,
@@ -128,10 +131,10 @@ pub(crate) struct Place {
 }
 
 impl StoreDir {
-    /// Opens a directory; makes it if it is not there.
+    /// Opens and locks a directory, and creates it if it does not exist.
     ///
     /// # Errors
-    /// See [`DirError`]: nothing was changed.
+    /// See [`DirError`]. No existing data is modified.
     pub fn open(path: &Path) -> Result<Opened, DirError> {
         fs::create_dir_all(path).map_err(failed("make the directory", path))?;
         refuse_network(path)?;
@@ -141,7 +144,7 @@ impl StoreDir {
             if held("FORMAT") || held("kv") || held("log") {
                 return Err(DirError::Missing { dir: path.to_owned(), part: "IDENT" });
             }
-            // A mounted disk brings `lost+found` along.
+            // The root of a mounted file system contains `lost+found`.
             if let Some(foreign) =
                 found.iter().find(|name| *name != "LOCK" && *name != "lost+found" && *name != "NEW.tmp")
             {
@@ -158,7 +161,7 @@ impl StoreDir {
 
     fn of_store(place: Place) -> Result<Self, DirError> {
         let dir = &place.path;
-        // An engine without CURRENT, or a log without files, would be made anew in silence.
+        // RocksDB without `CURRENT`, or raft-engine without log files, would silently create an empty database.
         for part in ["FORMAT", "kv", "kv/CURRENT", "log", "log/sync.mark"] {
             if !dir.join(part).exists() {
                 return Err(DirError::Missing { dir: dir.clone(), part });
@@ -175,24 +178,24 @@ impl StoreDir {
         let ident = fs::read(dir.join("IDENT")).map_err(failed("read", &dir.join("IDENT")))?;
         let refused = |what: String| DirError::Identity { dir: dir.clone(), part: "IDENT", what };
         let identity = Identity::decode(&ident).map_err(|error| refused(error.to_string()))?;
-        // What is left of making the store, if a crash came right after IDENT.
+        // `NEW` remains if the process crashed right after writing `IDENT`.
         remove_file(&dir.join("NEW"))?;
         Ok(Self { place, identity })
     }
 
-    /// Where it lies. Files of other rooms may lie there too, under names of their own.
+    /// Returns the directory's path. Other modules may keep their own files in it.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.place.path
     }
 
-    /// Who the store is.
+    /// Returns the store's identity.
     #[must_use]
     pub const fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Holds the copies of the identity against it.
+    /// Verifies that the copies of the identity in the engine and the log match `IDENT`.
     pub(crate) fn check_copies(&self, engine: &dyn Engine, log: &dyn LogStore) -> Result<(), DirError> {
         let in_engine = engine.get(&keys::store_local(IDENT_COPY))?;
         for (part, copy) in [("kv", in_engine), ("log", log.meta(MetaKey::Identity))] {
@@ -207,7 +210,7 @@ impl StoreDir {
         Ok(())
     }
 
-    /// Before the first write: versions that read only the former format must refuse the store from now on.
+    /// Writes the current `FORMAT`. Must precede the first write, so that older binaries reject the store from then on.
     pub(crate) fn note_format(&self) -> Result<(), DirError> {
         write_synced(self.path(), "FORMAT", FORMAT.as_bytes())
     }

@@ -1,4 +1,4 @@
-//! Small files of a store's directory, and what the file system under it must be.
+//! File system helpers for the store directory: locking, atomic writes, and detection of network file systems.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,7 +8,7 @@ use rustix::fs::{FlockOperation, flock, statfs};
 
 use super::dir::DirError;
 
-/// File systems of other machines, by the numbers of statfs(2): their locks, syncs and renames do not promise what a
+/// Network file systems, by their statfs(2) magic numbers. Their locks, syncs and renames lack the guarantees that a
 /// store relies on.
 const NETWORKS: [(u64, &str); 7] = [
     (0x6969, "NFS"),
@@ -20,13 +20,13 @@ const NETWORKS: [(u64, &str); 7] = [
     (0x0bd0_0bd0, "Lustre"),
 ];
 
-/// An error of the system, with what was being done.
+/// Returns a function that adds the action and the path to an I/O error.
 pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirError {
     let path = path.to_owned();
     move |source| DirError::Io { action, path, source }
 }
 
-/// Takes the directory for this process; the lock goes with the file, also when the process is killed.
+/// Locks the directory for this process. The lock is released when the returned file is closed or the process dies.
 pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
     let path = dir.join("LOCK");
     let file = File::options().write(true).create(true).truncate(false).open(&path).map_err(failed("open", &path))?;
@@ -37,10 +37,10 @@ pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
     }
 }
 
-/// Refuses what is not a disk of this machine.
+/// Fails if `dir` is on a known network file system.
 pub(crate) fn refuse_network(dir: &Path) -> Result<(), DirError> {
     let found = statfs(dir).map_err(|error| failed("ask the file system of", dir)(error.into()))?;
-    // The kernel gives 32 bits; the field's width and sign differ between machines.
+    // The magic number has 32 bits, but the field's width and signedness depend on the platform.
     let number = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
     match NETWORKS.iter().find(|(known, _)| *known == number) {
         Some((_, kind)) => Err(DirError::Network { dir: dir.to_owned(), kind }),
@@ -48,7 +48,7 @@ pub(crate) fn refuse_network(dir: &Path) -> Result<(), DirError> {
     }
 }
 
-/// The names in a directory.
+/// Returns the sorted names of the entries in `dir`.
 pub(crate) fn names(dir: &Path) -> Result<Vec<String>, DirError> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir).map_err(failed("read the directory", dir))? {
@@ -59,7 +59,7 @@ pub(crate) fn names(dir: &Path) -> Result<Vec<String>, DirError> {
     Ok(names)
 }
 
-/// Writes a small file so that a crash leaves the old content or the new one, never a part.
+/// Replaces a small file atomically and durably. A crash leaves either the old or the new content.
 pub(crate) fn write_synced(dir: &Path, name: &str, content: &[u8]) -> Result<(), DirError> {
     let (path, temporary) = (dir.join(name), dir.join(format!("{name}.tmp")));
     let write = || -> io::Result<()> {
@@ -72,17 +72,17 @@ pub(crate) fn write_synced(dir: &Path, name: &str, content: &[u8]) -> Result<(),
     sync_dir(dir)
 }
 
-/// Makes the names in a directory durable.
+/// Syncs a directory, which makes its entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), DirError> {
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync the directory", dir))
 }
 
-/// Removes a file, if it is there.
+/// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<(), DirError> {
     there(fs::remove_file(path)).map_err(failed("remove", path))
 }
 
-/// Removes a directory with all in it, if it is there.
+/// Removes a directory recursively if it exists.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), DirError> {
     there(fs::remove_dir_all(path)).map_err(failed("remove", path))
 }

@@ -1,4 +1,5 @@
-//! How a store comes to be: everything else first, durably, then IDENT, which makes it one.
+//! Creates a new store. `IDENT` is written only after everything else is durable, so a crash leaves either a complete
+//! store or a directory that is still fresh.
 
 use std::fs;
 use std::path::Path;
@@ -15,10 +16,10 @@ use super::dir::{DirError, FORMAT, IDENT_COPY, Place, StoreDir};
 use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
-/// Enough to make an engine that holds five empty ranges.
+/// Minimal RocksDB settings, sufficient for writing the five empty initial ranges.
 const SMALL: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
 
-/// A directory without a store, locked. Its uuid stays the same over restarts, so that joining twice is joining once.
+/// A locked directory that holds no store yet. Its UUID survives restarts, which makes joining a cluster idempotent.
 #[derive(Debug)]
 pub struct FreshDir {
     place: Place,
@@ -32,7 +33,7 @@ impl FreshDir {
         Ok(Self { place, uuid })
     }
 
-    /// A process ended between NEW and IDENT.
+    /// Reopens a directory in which an earlier process wrote `NEW` but not `IDENT`.
     pub(crate) fn again(place: Place) -> Result<Self, DirError> {
         let path = place.path.join("NEW");
         let text = fs::read_to_string(&path).map_err(failed("read", &path))?;
@@ -42,33 +43,33 @@ impl FreshDir {
         Ok(Self { place, uuid })
     }
 
-    /// Where it lies. Files of other rooms may lie there too, under names of their own.
+    /// Returns the directory's path. Other modules may keep their own files in it.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.place.path
     }
 
-    /// The uuid that the store will have.
+    /// Returns the UUID that the store will have.
     #[must_use]
     pub const fn uuid(&self) -> StoreUuid {
         self.uuid
     }
 
-    /// Makes one of the stores that a cluster begins on; it holds the whole keyspace. A cluster that begins on several
-    /// makes each store with the same list.
+    /// Creates store `here` as one of the initial `stores` of a new cluster, with a replica of every initial range. All
+    /// initial stores must be created with the same list.
     ///
     /// # Errors
-    /// The disk failed; opened again, the directory is fresh again.
+    /// A disk operation failed. The directory can be reopened to try again.
     pub fn begin_cluster(self, cluster: ClusterId, stores: &[StoreId], here: StoreId) -> Result<StoreDir, DirError> {
         let (batch, ops) = bootstrap(stores, here);
         let identity = Identity { cluster, uuid: self.uuid, store: here };
         self.create(identity, batch, ops)
     }
 
-    /// Makes an empty store of a cluster that gave it this number.
+    /// Creates an empty store with the id that an existing cluster assigned to it.
     ///
     /// # Errors
-    /// The disk failed; opened again, the directory is fresh again.
+    /// A disk operation failed. The directory can be reopened to try again.
     pub fn join_cluster(self, cluster: ClusterId, store: StoreId) -> Result<StoreDir, DirError> {
         let identity = Identity { cluster, uuid: self.uuid, store };
         self.create(identity, WriteBatch::default(), Vec::new())
@@ -78,7 +79,8 @@ impl FreshDir {
         let dir = self.place.path.clone();
         let (kv, raft_log) = (dir.join("kv"), dir.join("log"));
         for part in [&kv, &raft_log] {
-            // What an earlier try left: nobody was promised anything before IDENT was there.
+            // Remove the remains of an earlier attempt. This is safe, because a store acknowledges nothing before
+            // `IDENT` exists.
             remove_dir(part)?;
             fs::create_dir(part).map_err(failed("make the directory", part))?;
         }

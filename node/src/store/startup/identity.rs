@@ -1,24 +1,24 @@
-//! Who a store is: one record that lies in the directory, in the log and in the engine, and must be the same in all
-//! three, so that a directory put together from parts of two stores does not start.
+//! The identity record of a store. The `IDENT` file, the log and the engine each hold a copy, and all three must match,
+//! so a directory assembled from parts of two stores does not start.
 
 use bytes::Bytes;
 use flotilla_types::{ClusterId, RecordError, RecordReader, RecordWriter, StoreId, StoreUuid};
 
 const VERSION: u8 = 1;
 
-/// Who a store is; never changes.
+/// The immutable identity of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// Its cluster.
+    /// The cluster to which the store belongs.
     pub cluster: ClusterId,
-    /// The directory, for ever.
+    /// The random id of the store's directory.
     pub uuid: StoreUuid,
-    /// Its number in the cluster.
+    /// The store's id within the cluster.
     pub store: StoreId,
 }
 
 impl Identity {
-    /// The record's bytes, checksum included.
+    /// Encodes the record, followed by its CRC32C.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = RecordWriter::new(VERSION).bytes(&self.cluster.0).bytes(&self.uuid.0).u64(self.store.0);
@@ -28,10 +28,10 @@ impl Identity {
         bytes.into()
     }
 
-    /// Reads the record.
+    /// Decodes a record written by [`Identity::encode`].
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// The record is corrupt or has an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let (body, crc) = bytes.split_last_chunk::<4>().unwrap_or((&[], &[0; 4]));
         let mut record = RecordReader::new("identity", VERSION, body)?;

@@ -1,4 +1,5 @@
-//! Opening a store directory and recovering its engines.
+//! Store startup: locking and validating the directory, creating a new store, and opening the engines of an existing
+//! one.
 
 pub(super) mod boot;
 pub(super) mod dir;

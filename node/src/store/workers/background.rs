@@ -1,4 +1,5 @@
-//! What the fleet wants done beside its turns: snapshots out, ingests, deletions, hashes. Each ends with an event.
+//! Dispatches the raftstore's slow effects to background threads: sending, ingesting and discarding snapshots, and
+//! hashing replicas.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,15 +20,15 @@ use crate::store::raftstore::mailbox::Inbox;
 use crate::store::snapshot::receive::discard;
 use crate::store::snapshot::send::Outgoing;
 
-/// From this backlog on, in percent, the engine gets no work but what users and ranges want.
+/// Engine backlog, in percent, at or above which optional background work is deferred.
 const STANDS_BACK_AT: u8 = 50;
 
-/// Whether work that can wait has to.
+/// Returns whether the engine is too far behind on flushes and compactions to take optional work.
 pub(crate) fn stands_back(engine: &dyn Engine) -> bool {
     engine.backlog() >= STANDS_BACK_AT
 }
 
-/// Gives work to the IO threads. Nothing here waits.
+/// The raftstore thread's interface to the background workers. No method blocks.
 pub(crate) struct Background {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) inbox: Arc<Inbox>,
@@ -44,7 +45,8 @@ impl Background {
         self.outgoing.start(to, header, snapshot);
     }
 
-    /// Flushes, then ingests: law 1 holds for an ingest only behind a flush (docs/design/durability.md, "Snapshots").
+    /// Flushes the engine and then ingests a snapshot's SSTs. The ingest is durable at once, so without the flush a
+    /// crash could keep it and lose earlier writes (docs/design/durability.md, "Snapshots").
     pub(crate) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
         let (engine, inbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.inbox), Arc::clone(&self.marks));
         let on_failure = self.on_failure.clone();
@@ -56,13 +58,14 @@ impl Background {
             Err(error) => on_failure.meet(error),
         };
         if self.io.ingest(job).is_err() {
-            // The threads have ended, and the range could never go on: its raft waits for this ingest.
+            // The I/O threads have exited. This is fatal, because the range's Raft group cannot proceed without the
+            // ingest.
             self.on_failure
                 .meet(EngineError::Io { action: "ingest a snapshot", cause: "the IO threads have ended".to_owned() });
         }
     }
 
-    /// To be called now and then: work that can wait begins when there is time for it.
+    /// Starts deferred work if the engine has capacity for it. Must be called periodically.
     pub(crate) fn look(&self) {
         self.reclaim.look(&self.io, &self.engine);
     }

@@ -1,14 +1,15 @@
-//! How many engine changes of this boot were carried out, so that a flush can say which of them are durable.
+//! Counts the engine changes made since startup, so that a flush can report which of them are durable.
 //!
-//! Fleet and shell count alike: each `Effect::Write` and each `Effect::Ingest` in the order of the effects. A write has
-//! happened when it is counted; an ingest runs on an IO thread meanwhile, and holds the count back until it ends.
+//! The raftstore and this module number changes in the same way: each `Effect::Write` and `Effect::Ingest` takes the
+//! next number, in effect order. A write is complete when it is counted. An ingest runs on an I/O thread, and holds
+//! back the count of completed changes until it finishes.
 
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 
 use crate::lock::lock;
 
-/// The count.
+/// Thread-safe counters of started and completed engine changes.
 #[derive(Debug, Default)]
 pub(crate) struct Marks(Mutex<State>);
 
@@ -16,7 +17,7 @@ pub(crate) struct Marks(Mutex<State>);
 struct State {
     given: u64,
     running: BTreeSet<u64>,
-    /// Of writes.
+    /// Total size of all writes.
     bytes: u64,
 }
 
@@ -25,19 +26,19 @@ impl Marks {
         lock(&self.0)
     }
 
-    /// A write of so many bytes was done.
+    /// Records a completed write of `bytes` bytes.
     pub(crate) fn written(&self, bytes: usize) {
         let mut state = self.state();
         state.given += 1;
         state.bytes += bytes as u64;
     }
 
-    /// Bytes of all writes.
+    /// Returns the total size of all writes so far.
     pub(crate) fn bytes(&self) -> u64 {
         self.state().bytes
     }
 
-    /// An ingest was given to an IO thread; its number is needed at its end.
+    /// Records the start of an ingest. Returns the number to pass to [`FlushMarks::ingest_ended`].
     pub(crate) fn ingest_begins(&self) -> u64 {
         let mut state = self.state();
         state.given += 1;
@@ -46,12 +47,13 @@ impl Marks {
         number
     }
 
-    /// The ingest ended; it is durable by itself.
+    /// Records the end of an ingest.
     pub(crate) fn ingest_ended(&self, number: u64) {
         self.state().running.remove(&number);
     }
 
-    /// So many changes, from the first one on, were done: a flush that begins now makes them durable.
+    /// Returns the length of the longest prefix of changes that are complete. A flush that starts now makes them
+    /// durable.
     pub(crate) fn done(&self) -> u64 {
         let state = self.state();
         state.running.first().map_or(state.given, |number| number - 1)

@@ -1,9 +1,12 @@
-//! The flusher: makes engine changes durable, tells the fleet up to which one, and lets the log give up what that allows. It also says when
-//! few writes come, so that the engine has time for compactions that can wait.
+//! The flusher thread. It makes engine changes durable, reports the durable flush mark to the raftstore, and purges log
+//! files that are no longer needed. It also detects periods of low write load, in which the engine runs deferred
+//! compactions.
 //!
-//! While there are changes, a mark is written at least once a second; when the flushed tier shows it, RocksDB has flushed by itself. A flush of our own
-//! comes when something waits for one, when the log grows, and once no more changes come, so that a restart has little to replay and idle
-//! ranges keep no log.
+//! The engine has no write-ahead log, so a change is durable only after a memtable flush. While there are unflushed
+//! changes, the flusher writes a mark into the engine at least once a second. When a mark appears in the SSTs, RocksDB
+//! has flushed on its own. The flusher forces a flush when the raftstore requests one, when the log has grown too much,
+//! when changes have been unflushed for too long, and when writes stop. A restart then has little to replay, and idle
+//! ranges keep no log entries.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,51 +24,53 @@ use crate::store::metrics::FlushMeters;
 use crate::store::raftstore::mailbox::Inbox;
 
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often it looks whether there are changes at all.
+/// Polling interval while all changes are durable.
 const CALM: Duration = Duration::from_secs(5);
-/// How often it looks while many writes come: a pause of theirs is used for compactions.
+/// Polling interval under high write load. It is short, so that compactions can use brief pauses in the writes.
 const BUSY: Duration = Duration::from_millis(150);
-/// Writes that ceased because the store stood still are expected back for so long, with all that waited meanwhile. A compaction would take
-/// from a disk that is behind already, and from the processor when leaders are elected.
+/// How long the write load still counts as high after a stall, because the stalled writes are expected to return. A
+/// compaction would compete with them for a disk that is already behind, and with elections for the CPU.
 const RECOVERY: Duration = Duration::from_secs(10);
-/// Writes that are away for so long are not waited for any more.
+/// After this long without high write load, stalls no longer defer compactions.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// So many written bytes a second are many, for each processor: the compactions that they cause would take much of what it can do.
+/// Write rate, in bytes per second per CPU, above which the load counts as high. At this rate, compactions would use a
+/// large share of the CPU.
 const MANY_BYTES: f64 = (512 << 10) as f64;
-/// Changes are flushed when none has come after them for so long. While more come, RocksDB flushes them together: each flush makes a file,
-/// and after a few of them, however small, it writes a whole level anew.
+/// Changes are flushed after this long without a new one. While writes continue, RocksDB flushes them in bulk. Each
+/// flush creates an L0 file, and a few L0 files, however small, trigger the rewrite of a whole level.
 const REST: Duration = Duration::from_secs(30);
-/// Few changes that never end are flushed after so long: old versions go and logs are given up only behind a flush.
+/// Longest time that a change stays unflushed under a steady trickle of writes. MVCC garbage collection and log
+/// truncation both wait for a flush.
 const DIRTY_MAX: Duration = Duration::from_secs(120);
 const PURGE_EVERY: Duration = Duration::from_secs(10);
-/// By so much the log may grow between two flushes, a quarter of what it holds before raft-engine makes room in it: entries cannot go
-/// before the state is flushed.
+/// Maximum log growth between two flushes: a quarter of raft-engine's purge threshold. Entries cannot be truncated
+/// until the applied state is flushed.
 const LOG_GROWTH_MAX: u64 = 512 << 20;
-/// Requested flushes that come closer together than this become one: each makes a file.
+/// Minimum time between two flushes. Requests within it are coalesced, because each flush creates an SST.
 const FLUSH_GAP: Duration = Duration::from_millis(50);
 
-/// Asks for a flush. Requests coalesce.
+/// Requests flushes from the flusher thread. Pending requests are coalesced.
 #[derive(Clone)]
 pub(crate) struct FlushRequests(Sender<()>);
 
 impl FlushRequests {
     pub(crate) fn soon(&self) {
-        // Full: one is asked for already. Disconnected: the flusher flushes as it stops.
+        // If the channel is full, a flush is already pending. If it is disconnected, the flusher has stopped.
         let _ = self.0.try_send(());
     }
 }
 
-/// The requests' two ends. The flusher stops when the last sender is gone.
+/// Creates the channel for flush requests. The flusher stops when the last sender is dropped.
 pub(crate) fn requests() -> (FlushRequests, Receiver<()>) {
     let (sender, receiver) = bounded(1);
     (FlushRequests(sender), receiver)
 }
 
-/// What the flusher's thread works with.
+/// The dependencies of the flusher thread.
 pub(crate) struct Flusher {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: Arc<dyn LogStore>,
-    /// Tells whether the log's disk stands still.
+    /// Used to detect a stalled log disk.
     pub(crate) writing: Arc<Writing>,
     pub(crate) inbox: Arc<Inbox>,
     pub(crate) marks: Arc<Marks>,
@@ -75,36 +80,36 @@ pub(crate) struct Flusher {
     pub(crate) requests: Receiver<()>,
 }
 
-/// What tells a stall from a pause of the writes.
+/// Measurements that distinguish a stall from a real pause in the writes.
 #[derive(Debug, Clone, Copy, Default)]
 struct Delays {
-    /// For how long the log has been writing one batch.
+    /// How long the current log write has been running.
     log: Duration,
-    /// How much later than it wanted the flusher woke: the whole process was held up.
+    /// How late the flusher woke up. A large value means that the whole process was stalled.
     wake: Duration,
 }
 
-/// What it knows.
+/// State that the flusher carries between polls.
 struct Progress {
-    /// Count of the newest mark written.
+    /// The latest flush mark written into the engine.
     marked: u64,
-    /// Count told to the fleet as durable.
+    /// The latest flush mark reported to the raftstore as durable.
     told: u64,
-    /// Count of the newest change, and since when it is.
+    /// The number of the latest completed change, and when the flusher first saw it.
     newest: (u64, Instant),
-    /// Since when there are changes that are not known to be durable.
+    /// Since when there have been changes that are not known to be durable.
     dirty_since: Option<Instant>,
     purged_at: Instant,
     flushed_at: Instant,
-    /// Bytes that had been written when it last looked.
+    /// Total bytes written as of the last poll, and the time of that poll.
     written: (u64, Instant),
-    /// So many a second are many.
+    /// The threshold for high write load on this machine, in bytes per second.
     many_bytes: f64,
-    /// When it last saw so many come.
+    /// When high write load was last measured.
     many_at: Option<Instant>,
-    /// Until when they are taken to come, whatever is seen. None once that has passed: the store is at leisure.
+    /// The write load counts as high until this time, regardless of measurements. `None` under low write load.
     busy_until: Option<Instant>,
-    /// What the log held at the last flush, or less if it gave something up since.
+    /// Log size at the last flush, or the smallest size seen since then.
     log_bytes: u64,
 }
 
@@ -126,8 +131,9 @@ impl Progress {
         }
     }
 
-    /// Whether changes are to be flushed that RocksDB has not flushed by itself: they are old, or keep much of the log. A log that is
-    /// large stays large for long, so only its growth counts: each flush makes a file, and many of them hold up all writes.
+    /// Returns whether unflushed changes need a forced flush, because they are old or retain too much of the log. Only
+    /// log growth counts, not log size: a large log stays large for a while, and flushing it repeatedly would create
+    /// enough L0 files to stall writes.
     fn is_due(&mut self, log_bytes: u64, now: Instant) -> bool {
         self.log_bytes = self.log_bytes.min(log_bytes);
         let grown = log_bytes - self.log_bytes;
@@ -136,14 +142,15 @@ impl Progress {
             .is_some_and(|since| grown >= LOG_GROWTH_MAX || for_long(self.newest.1, REST) || for_long(since, DIRTY_MAX))
     }
 
-    /// Whether many writes come, by the bytes of all that were done, or are about to come back. One look that finds few may have met a
-    /// hiccup.
+    /// Returns whether the write load is high, or is expected to be high again after a stall. `written` is the total
+    /// number of bytes written so far. A single poll with few writes does not end a period of high load.
     fn is_busy(&mut self, written: u64, delays: Delays, now: Instant) -> bool {
         let (before, since) = std::mem::replace(&mut self.written, (written, now));
         let many = (written - before) as f64 > self.many_bytes * now.saturating_duration_since(since).as_secs_f64();
-        // A slow sync among many writes is no stall. A process that was held up may have written much just before.
+        // A slow sync is not a stall while throughput stays high. A late wake-up always is, because the writes may have
+        // happened just before the process stalled.
         let stood_still = delays.wake >= LOOK_EVERY || (delays.log >= BUSY && !many);
-        // A disk that is slow for good must not put compactions off for good.
+        // A permanently slow disk must not defer compactions forever.
         let expected = self.many_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
         if stood_still && expected && self.busy_until.is_some() {
             self.busy_until = Some(now + RECOVERY);
@@ -158,7 +165,7 @@ impl Progress {
 }
 
 impl Flusher {
-    /// Runs until nobody can ask any more, and flushes once more then.
+    /// Runs until all [`FlushRequests`] are dropped, and then flushes one last time.
     pub(crate) fn run(self) {
         let mut progress = Progress::new(Instant::now());
         loop {
@@ -177,8 +184,8 @@ impl Flusher {
                 return self.on_failure.meet(failure);
             }
         }
-        // Only spares the next start a part of the log's replay, and the process ends anyway: with a directory that was removed from
-        // under it, for example.
+        // The last flush only shortens log replay at the next start, so a failure is not fatal. It fails, for example,
+        // if the directory has been deleted.
         if let Err(error) = self.engine.flush() {
             tracing::warn!(%error, "the last flush failed; the next start replays the log");
         }
@@ -219,7 +226,7 @@ impl Flusher {
 
     fn flush(&self, progress: &mut Progress) -> Result<(), EngineError> {
         std::thread::sleep(FLUSH_GAP.saturating_sub(progress.flushed_at.elapsed()));
-        // Counted before the flush begins: what comes later may miss it.
+        // Read the count before the flush starts, because later changes may not be included in it.
         let done = self.marks.done();
         let started = Instant::now();
         self.engine.flush()?;
@@ -293,7 +300,8 @@ mod tests {
         assert!(!progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + 2 * BUSY));
     }
 
-    /// How long it takes until a store is at leisure whose looks find many writes, then so many more with a delay, and then no more.
+    /// Returns the time until the write load counts as low. The first poll sees high load, the second sees `more` times
+    /// as many bytes with `delays`, and all following polls see the `later` delays.
     fn leisure_after(more: u64, delays: Delays, later: Delays) -> Duration {
         let began = Instant::now();
         let mut progress = Progress::new(began);
@@ -301,7 +309,7 @@ mod tests {
         assert!(progress.is_busy(many, Delays::default(), began + BUSY));
         let stood = began + 2 * BUSY + delays.wake;
         assert!(progress.is_busy(many + more * many, delays, stood));
-        // What was under way is done first.
+        // The writes that were in flight complete in the first of these polls, and no more follow.
         let is_leisure = |on: &Duration| !progress.is_busy(2 * many + more * many, later, stood + *on);
         (1..1_000).map(|looks| BUSY * looks).find(is_leisure).unwrap()
     }

@@ -1,4 +1,4 @@
-//! Hashes of replicas: made in the background at a slow rate, kept for whoever asks for them.
+//! Holds the replica hashes that the hasher has computed, until the consistency checker fetches them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,21 +9,21 @@ use tokio::sync::oneshot;
 
 use crate::lock::lock;
 
-/// Results that are kept: a day's worth of checks on a few thousand ranges is asked for within seconds each.
+/// Maximum number of results kept. The checker fetches each result within seconds, so few are needed at once.
 const RESULTS_MAX: usize = 1024;
-/// Callers that wait.
+/// Maximum number of waiting callers.
 const WAITERS_MAX: usize = 256;
 
 type Which = (CheckId, RangeId);
 
-/// The results of checks on this store.
+/// Recent replica hashes, and the callers waiting for hashes that are not ready yet.
 #[derive(Default)]
 pub(crate) struct Hashes(Mutex<State>);
 
 #[derive(Default)]
 struct State {
     results: BTreeMap<Which, Arc<ChunkedHash>>,
-    /// In the order in which they came: the oldest go first when there are too many.
+    /// Keys of `results` in insertion order, so that the oldest is evicted first.
     order: VecDeque<Which>,
     waiters: Vec<(Which, oneshot::Sender<Arc<ChunkedHash>>)>,
 }
@@ -49,7 +49,8 @@ impl Hashes {
         }
     }
 
-    /// The result, now or once it is there. Dropped senders say that too many wait.
+    /// Returns a channel that yields the hash when it is ready. The channel closes without a result if too many callers
+    /// are waiting.
     pub(crate) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<ChunkedHash>> {
         let which = (check, range);
         let (waiter, result) = oneshot::channel();
@@ -68,7 +69,7 @@ impl Hashes {
         result
     }
 
-    /// Whether somebody waits for it at this moment.
+    /// Returns whether any caller is waiting for this hash.
     pub(crate) fn is_awaited(&self, range: RangeId, check: CheckId) -> bool {
         let which = (check, range);
         self.state().waiters.iter().any(|(wanted, waiter)| *wanted == which && !waiter.is_closed())
@@ -88,7 +89,7 @@ mod tests {
             hash: ReplicaHash { replica: ReplicaId(1), applied: LogIndex(1), hash: 7, pairs },
             chunks: Vec::new(),
         };
-        // Names of checks are drawn: here each is smaller than all before.
+        // Check ids are random, so eviction must not rely on their order. Here they decrease.
         let named = |n: u64| CheckId(u64::MAX - n);
         for n in 0..5000 {
             hashes.put(RangeId(1), named(n), survey(n));

@@ -1,4 +1,5 @@
-//! The thread that hashes replicas, one after the other and slowly: a check costs the disk a known share.
+//! The thread that hashes replicas for consistency checks. It hashes one replica at a time, under a rate limit that
+//! bounds the load on the disk.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,24 +14,25 @@ use super::hash_results::Hashes;
 use super::rate_limiter::Bucket;
 use crate::store::raftstore::mailbox::Inbox;
 
-/// Checks that wait, each with an engine snapshot; past it one is skipped, and whoever asks for it asks in vain.
+/// Maximum number of queued jobs, each of which pins an engine snapshot. Further checks are skipped, and their callers
+/// time out.
 const QUEUE: usize = 16;
-/// A hash that nobody has waited for in this time ends: its snapshot keeps the old versions of all ranges on the disk.
-/// Peers ask again and again, with less time in between.
+/// A job is abandoned if no caller has waited for it for this long, because its engine snapshot keeps obsolete data of
+/// all ranges on disk. The consistency checker polls more often than this.
 const UNAWAITED_MAX: Duration = Duration::from_secs(30);
 
-/// One replica to be hashed, as a snapshot shows it.
+/// A request to hash one replica as of an engine snapshot.
 pub(crate) struct HashJob {
     pub(crate) descriptor: RangeDescriptor,
     pub(crate) replica: ReplicaId,
     pub(crate) check: CheckId,
     pub(crate) applied: LogIndex,
     pub(crate) snapshot: Box<dyn Reader + Send>,
-    /// When the snapshot was taken.
+    /// When the engine snapshot was taken.
     pub(crate) since: Instant,
 }
 
-/// Gives jobs to the thread, which ends when this is gone.
+/// Submits jobs to the hasher thread. The thread exits when this value is dropped.
 pub(crate) struct HashQueue(Sender<HashJob>);
 
 impl HashQueue {
@@ -42,13 +44,13 @@ impl HashQueue {
     }
 }
 
-/// What the thread works with.
+/// The state and dependencies of the hasher thread.
 pub(crate) struct Hasher {
     jobs: Receiver<HashJob>,
     bucket: Bucket,
     hashes: Arc<Hashes>,
     inbox: Arc<Inbox>,
-    /// Disconnected: the store stops.
+    /// Disconnects when the store stops.
     stop: Receiver<()>,
 }
 
@@ -72,11 +74,11 @@ impl Hasher {
             if self.hashes.is_awaited(range, check) {
                 awaited = now;
             }
-            // A store that stops ends it, too.
+            // The rate-limit sleep also aborts the job if the store is stopping.
             now.duration_since(awaited) < UNAWAITED_MAX
                 && self.stop.recv_timeout(self.bucket.take(bytes, now)) == Err(RecvTimeoutError::Timeout)
         };
-        // It may have waited for long.
+        // The job may have expired in the queue.
         if !goes_on(0) {
             return;
         }

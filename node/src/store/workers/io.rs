@@ -1,41 +1,42 @@
-//! The IO threads: work that may wait for a disk for long and must not hold up a turn.
+//! A small thread pool for jobs that may block on the disk for a long time.
 
 use crossbeam::channel::{Receiver, Sender, TrySendError, bounded, unbounded};
 use crossbeam::select;
 
-/// Threads: one more than what a flush before an ingest can block.
+/// Names of the pool's threads. There are two, so that one stays available while the other is blocked in a flush.
 pub(crate) const THREADS: [&str; 2] = ["io-1", "io-2"];
-/// Jobs that wait.
+/// Maximum number of queued jobs, not counting ingests.
 const QUEUE: usize = 64;
 
 pub(crate) type Job = Box<dyn FnOnce() + Send>;
 
-/// Gives jobs to the IO threads.
+/// Submits jobs to the I/O threads.
 #[derive(Clone)]
 pub(crate) struct IoQueue {
     any: Sender<Job>,
-    /// Not bounded by itself: one for each range at most, a few names large. None may be refused, since its range could not go on.
+    /// Unbounded, because a range cannot make progress if its ingest is rejected. Each range has at most one ingest
+    /// queued, and the job holds little more than file names.
     ingests: Sender<Job>,
 }
 
-/// What the IO threads take jobs from.
+/// The receiving ends of the job queues.
 #[derive(Clone)]
 pub(crate) struct Jobs {
     any: Receiver<Job>,
     ingests: Receiver<Job>,
 }
 
-/// There was no room, or the threads ended.
+/// The queue is full, or the I/O threads have exited.
 #[derive(Debug)]
 pub(crate) struct NoRoom;
 
 impl IoQueue {
-    /// Gives a job without waiting.
+    /// Submits a job without blocking.
     pub(crate) fn run(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
         give(&self.any, job)
     }
 
-    /// Gives an ingest, which finds room however many wait.
+    /// Submits an ingest. Fails only if the I/O threads have exited.
     pub(crate) fn ingest(&self, job: impl FnOnce() + Send + 'static) -> Result<(), NoRoom> {
         give(&self.ingests, job)
     }
@@ -47,13 +48,13 @@ fn give(to: &Sender<Job>, job: impl FnOnce() + Send + 'static) -> Result<(), NoR
     })
 }
 
-/// The jobs' two ends, for one [`run`] per name in [`THREADS`].
+/// Creates the job queues. Call [`run`] with the receiving ends on one thread for each name in [`THREADS`].
 pub(crate) fn queue() -> (IoQueue, Jobs) {
     let ((to_any, any), (to_ingests, ingests)) = (bounded(QUEUE), unbounded());
     (IoQueue { any: to_any, ingests: to_ingests }, Jobs { any, ingests })
 }
 
-/// Runs jobs until the sender of `stop` is gone, whoever still holds a queue.
+/// Runs jobs until `stop` disconnects, even if an [`IoQueue`] still exists.
 pub(crate) fn run(jobs: &Jobs, stop: &Receiver<()>) {
     loop {
         let job = select! {

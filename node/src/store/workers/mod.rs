@@ -1,4 +1,5 @@
-//! Background threads.
+//! Background threads, which keep slow disk work off the raftstore thread: flushes, snapshot ingestion, compactions and
+//! consistency checks. They report results to the raftstore through its mailbox.
 
 pub(super) mod background;
 pub(super) mod flush_marks;

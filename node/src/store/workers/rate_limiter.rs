@@ -1,18 +1,19 @@
-//! A token bucket: how long to wait so that bytes flow at a rate.
+//! A token bucket that limits a byte rate.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::lock::lock;
 
-/// What may be taken at once after a rest, in time: enough to be worth a thread's wake-up.
+/// Burst size after an idle period, as a duration at the configured rate. It is large enough to amortise a thread
+/// wake-up.
 const BURST: Duration = Duration::from_millis(100);
 
-/// The bucket; shared by all that share the rate.
+/// A thread-safe token bucket. It computes delays and leaves the sleeping to its callers.
 #[derive(Debug)]
 pub(crate) struct Bucket {
     bytes_per_second: f64,
-    /// When everything taken so far will have flowed.
+    /// The time at which all bytes reserved so far will have been paid for.
     paid_until: Mutex<Instant>,
 }
 
@@ -21,7 +22,7 @@ impl Bucket {
         Self { bytes_per_second: bytes_per_second.max(1) as f64, paid_until: Mutex::new(Instant::now()) }
     }
 
-    /// Takes bytes, and says how long the taker has to wait for them.
+    /// Reserves `bytes`, and returns how long the caller must wait before using them.
     pub(crate) fn take(&self, bytes: usize, now: Instant) -> Duration {
         let cost = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
         let mut paid = lock(&self.paid_until);

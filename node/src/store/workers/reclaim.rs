@@ -1,8 +1,9 @@
-//! Gives back the room of destroyed replicas and of old versions, one job at a time: rewriting files keeps an IO thread for long,
-//! and another must stay for snapshots.
+//! Reclaims the disk space of destroyed replicas and MVCC garbage with manual compactions. Only one compaction runs at
+//! a time, because it occupies an I/O thread for long and the other must stay available for snapshots.
 //!
-//! A file holds many small ranges, and rewriting it for one of them lets the old versions of all go. So the old versions of
-//! neighbours go together, and after each such job the disk and the processor belong to others for nine times as long.
+//! An SST holds many small ranges, and rewriting it for one range collects the garbage of all of them. Adjacent ranges
+//! are therefore compacted together. After each garbage compaction the worker pauses for nine times its duration, which
+//! limits it to a tenth of the time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,23 +17,24 @@ use super::background::stands_back;
 use super::io::IoQueue;
 use crate::lock::lock;
 
-/// Spans that wait, of each kind; what is beyond comes back when RocksDB compacts by itself.
+/// Maximum number of pending spans of each kind. Further spans are left to RocksDB's automatic compactions.
 const WAITING_MAX: usize = 4096;
-/// When too many wait, the least of so many neighbours makes room: to look at all would hold up the fleet's thread.
+/// When too many spans are pending, the one with the least garbage among this many neighbours is evicted. Scanning all
+/// of them would delay the raftstore thread.
 const NEIGHBOURS: usize = 16;
-/// Less than this is not worth the reading: RocksDB comes by in time.
+/// Minimum number of reclaimable bytes that justifies a manual compaction.
 const WORTH: u64 = 4 << 20;
-/// Old versions are worth rewriting a range for if they are this part of it; what is less waits for more, or goes with
-/// RocksDB's own compactions.
+/// A range is compacted only if at least one in this many of its bytes is garbage. Otherwise it waits for more garbage
+/// or for an automatic compaction.
 const GARBAGE_PART: u64 = 5;
-/// About so many bytes of old versions go in one job.
+/// Approximate amount of garbage that one compaction covers, in bytes.
 const TOGETHER: u64 = 64 << 20;
-/// The rest after a job, in times that it took.
+/// Pause after a garbage compaction, as a multiple of its duration.
 const REST: u32 = 9;
-/// When nothing that waits is worth a job, it is looked at again so much later.
+/// Delay before checking again when no pending span justifies a compaction.
 const LOOK_AGAIN: Duration = Duration::from_secs(30);
 
-/// See the module's page.
+/// Queues spans with reclaimable space, and compacts them on an I/O thread.
 #[derive(Default)]
 pub(crate) struct Reclaim(Mutex<State>);
 
@@ -41,9 +43,9 @@ struct State {
     destroyed: VecDeque<KeySpan>,
     old: OldVersions,
     running: bool,
-    /// The store stops: what waits is left to RocksDB's own compactions.
+    /// Set when the store stops. Pending spans are then left to automatic compactions.
     ended: bool,
-    /// Old versions stay until then.
+    /// No garbage compaction starts before this time.
     rest_until: Option<Instant>,
 }
 
@@ -65,17 +67,17 @@ impl State {
 
 enum Job {
     Destroyed(KeySpan),
-    /// All that wait, and about how many bytes may go there.
+    /// All pending spans, each with its estimated garbage in bytes.
     Old(Vec<(KeySpan, u64)>),
 }
 
-/// Bytes of old versions that may go, by the spans of their ranges: start to end and bytes.
+/// Estimated garbage for each range. Maps the start key to the end key and the number of bytes.
 #[derive(Default)]
 struct OldVersions(BTreeMap<Key, (Key, u64)>);
 
 impl OldVersions {
     fn add(&mut self, span: KeySpan, bytes: u64) {
-        // A store that starts tells of every range's threshold, and of no bytes.
+        // At startup the raftstore publishes every range's GC threshold with an estimate of zero.
         if bytes == 0 {
             return;
         }
@@ -95,13 +97,14 @@ impl OldVersions {
         self.0.iter().map(|(start, (end, bytes))| (span(start, end), *bytes)).collect()
     }
 
-    /// What lies there goes now.
+    /// Removes the entries that start within `span`, which is about to be compacted.
     fn forget(&mut self, span: &KeySpan) {
         self.0.retain(|start, _| *start < span.start || *start >= span.end);
     }
 }
 
-/// The neighbours that have most, if that is worth a job. In key order.
+/// Merges adjacent spans into runs, and returns the run with the most garbage if it justifies a compaction. The input
+/// must be in key order.
 fn together(old: impl Iterator<Item = (KeySpan, u64)>) -> Option<(KeySpan, u64)> {
     let mut together: Vec<(KeySpan, u64)> = Vec::new();
     for (next, bytes) in old {
@@ -121,12 +124,12 @@ impl Reclaim {
         lock(&self.0)
     }
 
-    /// Nothing is begun any more.
+    /// Prevents further compactions from starting.
     pub(crate) fn end(&self) {
         self.state().ended = true;
     }
 
-    /// A replica of this span was destroyed.
+    /// Queues the span of a destroyed replica.
     pub(crate) fn destroyed(&self, span: KeySpan) {
         let waiting = &mut self.state().destroyed;
         if waiting.len() < WAITING_MAX {
@@ -134,12 +137,13 @@ impl Reclaim {
         }
     }
 
-    /// Old versions of this span may go, about so many bytes.
+    /// Records that `span` holds about `bytes` more bytes of garbage.
     pub(crate) fn old_versions(&self, span: KeySpan, bytes: u64) {
         self.state().old.add(span, bytes);
     }
 
-    /// Begins with what waits, if it is time. To be called now and then.
+    /// Starts processing the pending spans if any are due and the engine is not backlogged. Must be called
+    /// periodically.
     pub(crate) fn look(self: &Arc<Self>, io: &IoQueue, engine: &Arc<dyn Engine>) {
         let mut state = self.state();
         let waits = !state.destroyed.is_empty() || (!state.old.0.is_empty() && state.rested());
@@ -147,7 +151,7 @@ impl Reclaim {
             return;
         }
         let (this, engine) = (Arc::clone(self), Arc::clone(engine));
-        // If the threads have too much to do, the next look tries again.
+        // If the I/O queue is full, the next poll tries again.
         state.running = io.run(move || this.run(engine.as_ref())).is_ok();
     }
 
@@ -171,7 +175,8 @@ impl Reclaim {
                 Some(Job::Old(waiting)) => {
                     let spans: Vec<_> = waiting.iter().map(|(span, _)| keys::version_span(span)).collect();
                     let sized = waiting.into_iter().zip(engine.approximate_bytes(&spans));
-                    // Each for itself: beside a neighbour that has little, much would seem little, too.
+                    // Filter before merging, so that a large neighbour with little garbage does not dilute a range's
+                    // garbage ratio.
                     let worth = sized.filter(|((_, bytes), size)| *bytes >= size / GARBAGE_PART).map(|(old, _)| old);
                     let rest = if let Some((span, _)) = together(worth) {
                         self.state().old.forget(&span);
@@ -250,7 +255,7 @@ mod tests {
             reclaim.run(&engine);
             reclaim.state().old.0.keys().cloned().collect::<Vec<_>>()
         };
-        // Its neighbour has less, and little beside it.
+        // The neighbouring range has less garbage, but almost no live data.
         reclaim.old_versions(span(2, 3), WORTH);
         assert_eq!(waits(5 << 20), [span(1, 2).start], "an eighth of the span");
         assert!(waits(5 << 20).is_empty(), "a quarter");

@@ -1,4 +1,4 @@
-//! The threads of a store beside its two loops, and how they are told to end.
+//! Spawning, stopping and joining the store's threads.
 
 use std::thread::JoinHandle;
 
@@ -8,10 +8,10 @@ use flotilla_storage::writer::panic_message;
 use crate::store::StartError;
 use crate::store::fatal::{Failure, OnFailure};
 
-/// Threads that end when they are told to. Whoever starts one here waits for it in [`Workers::dismiss`].
+/// A group of background threads that [`Workers::shutdown`] stops and joins together.
 pub(crate) struct Workers {
     on_failure: OnFailure,
-    /// Their drop tells the threads behind them to end.
+    /// Dropping these senders signals the threads to stop.
     stops: Vec<Sender<()>>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -21,20 +21,20 @@ impl Workers {
         Self { on_failure, stops: Vec::new(), threads: Vec::new() }
     }
 
-    /// A receiver that is disconnected when the workers are dismissed.
+    /// Returns a receiver that disconnects on shutdown.
     pub(crate) fn stop(&mut self) -> Receiver<()> {
         let (stop, stopped) = bounded(0);
         self.stops.push(stop);
         stopped
     }
 
-    /// Starts one that ends on a [`Workers::stop`], or when the last who gives it work is gone.
+    /// Spawns a worker. `run` must return when a [`Workers::stop_signal`] fires or its job queue disconnects.
     pub(crate) fn hire(&mut self, name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
         self.threads.push(spawn(name, &self.on_failure, run)?);
         Ok(())
     }
 
-    /// Tells all to end, and waits.
+    /// Signals all workers to stop, and joins them.
     pub(crate) fn dismiss(&mut self) {
         self.stops.clear();
         for thread in self.threads.drain(..) {
@@ -43,7 +43,7 @@ impl Workers {
     }
 }
 
-/// A thread whose panic ends the process instead of leaving a store that limps.
+/// Spawns a thread whose panic is a fatal failure, so that the store never keeps running without one of its threads.
 pub(crate) fn spawn(
     name: &'static str,
     on_failure: &OnFailure,
@@ -59,7 +59,7 @@ pub(crate) fn spawn(
     started.map_err(|source| StartError::System { action: "start a thread", source })
 }
 
-/// Waits for a thread's end.
+/// Joins `thread`, if there is one, and logs an error if it panicked.
 pub(crate) fn join(name: &'static str, thread: Option<JoinHandle<()>>) {
     if thread.is_some_and(|thread| thread.join().is_err()) {
         tracing::error!(name, "a thread of the store panicked");
