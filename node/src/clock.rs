@@ -238,18 +238,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_mute_until_it_is_started_and_its_bound_is_durable() {
+    fn clock_issues_no_timestamp_until_its_bound_is_raised() {
         let clock = NodeClock::new(Duration::from_millis(250));
         assert!(matches!(clock.now(), Err(ClockError::BeyondBound { .. })));
         let bound = clock.peek();
         clock.start_at(bound);
-        assert!(clock.now().is_err(), "everything up to the bound may have been said before");
+        assert!(clock.now().is_err(), "timestamps up to the bound may have been issued before the restart");
         clock.raise_bound(bound.plus(Duration::from_secs(60)));
         assert!(clock.now().unwrap() > bound);
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_reading_has_it_once_the_bound_allows_for_it() {
+    async fn raising_the_bound_wakes_a_waiting_reader() {
         let clock = NodeClock::new(Duration::from_millis(250));
         let bound = clock.peek().plus(Duration::from_secs(60));
         let raise = async { clock.raise_bound(bound) };
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn physical_time_goes_on_while_the_wall_clock_is_behind_it() {
+    fn physical_time_advances_while_the_wall_clock_is_behind() {
         let clock = NodeClock::new(Duration::from_millis(250));
         let mut state = clock.state();
         let mut physical = |wall, mono| {
@@ -267,13 +267,13 @@ mod tests {
         assert_eq!(physical(5000, 10), 5000);
         assert_eq!(physical(5010, 20), 5010);
         assert_eq!(physical(4020, 32), 5013, "a step back by 1000 seconds");
-        assert_eq!(physical(4010, 20), 5013, "read before, and told later");
+        assert_eq!(physical(4010, 20), 5013, "a stale reading has no effect");
         assert_eq!(physical(5020, 1032), 5263);
         assert_eq!(physical(5420, 1432), 5420, "the wall clock has caught up");
     }
 
     #[test]
-    fn a_wall_clock_that_steps_back_does_not_take_the_readings_along() {
+    fn timestamps_increase_when_the_wall_clock_steps_back() {
         let clock = NodeClock::new(Duration::from_millis(250));
         clock.raise_bound(Timestamp::MAX);
         let before = clock.now().unwrap();

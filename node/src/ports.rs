@@ -50,7 +50,7 @@ pub trait SnapshotOutlet: Send {
 
 /// A snapshot transfer failed. Transfers are restarted and never resumed, because ranges are small.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the snapshot's transfer ended: {0}")]
+#[error("snapshot transfer failed: {0}")]
 pub struct Broken(pub String);
 
 /// Asynchronous work that ranges need done outside their Raft logs. Implementations use bounded queues and keep only

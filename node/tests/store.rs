@@ -25,7 +25,7 @@ use crate::world::{self, Cluster, config, put, start, store_dir};
 const CLUSTER: ClusterId = ClusterId([1; 16]);
 
 #[tokio::test]
-async fn a_store_keeps_what_it_acknowledged_over_restarts() {
+async fn acknowledged_writes_survive_restarts() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     for round in 1..=3u32 {
@@ -45,7 +45,7 @@ async fn a_store_keeps_what_it_acknowledged_over_restarts() {
 }
 
 #[tokio::test]
-async fn old_versions_are_refused_after_their_time_and_then_go_from_the_disk() {
+async fn expired_versions_are_unreadable_and_garbage_collected() {
     let gc = GcConfig {
         ttl: Duration::from_secs(4),
         interval: Duration::from_millis(100),
@@ -99,7 +99,7 @@ async fn old_versions_are_refused_after_their_time_and_then_go_from_the_disk() {
 }
 
 #[tokio::test]
-async fn a_restarted_store_is_mute_until_its_clock_has_passed_what_it_promised() {
+async fn restarted_store_is_unready_until_its_clock_passes_the_bound() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (store, handle) = start(dir.path()).await;
@@ -117,7 +117,7 @@ async fn a_restarted_store_is_mute_until_its_clock_has_passed_what_it_promised()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_stores_serve_on_when_one_is_gone_and_take_it_back() {
+async fn three_stores_survive_the_crash_and_restart_of_one() {
     let mut cluster = Cluster::start(3).await;
     for n in 0..50 {
         cluster.write(put(&format!("k{n:02}"), &format!("a{n}"))).await;
@@ -138,7 +138,7 @@ async fn three_stores_serve_on_when_one_is_gone_and_take_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drained_store_leads_nothing() {
+async fn drain_transfers_leadership() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "v")).await;
     let leader = cluster.leader().await;
@@ -155,7 +155,7 @@ async fn a_drained_store_leads_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_store_gets_its_replica_by_snapshot_and_keeps_it_over_a_kill() {
+async fn replica_from_a_snapshot_survives_a_crash() {
     let mut cluster = Cluster::start(3).await;
     let value = "v".repeat(50_000);
     for n in 0..60 {
@@ -175,7 +175,7 @@ async fn an_empty_store_gets_its_replica_by_snapshot_and_keeps_it_over_a_kill() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_range_comes_back_whole_on_every_store() {
+async fn unflushed_split_survives_a_crash_on_every_store() {
     let mut cluster = Cluster::start(3).await;
     for n in 0..20 {
         cluster.write(put(&format!("k{n:02}"), "old")).await;
@@ -196,7 +196,7 @@ async fn a_cut_range_comes_back_whole_on_every_store() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_jumps_past_the_bound_takes_its_store_out_and_nobody_else() {
+async fn clock_jump_suspends_only_its_own_store() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "before")).await;
     let leader = cluster.leader().await;
@@ -220,7 +220,7 @@ async fn a_clock_that_jumps_past_the_bound_takes_its_store_out_and_nobody_else()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clock_that_was_set_right_is_trusted_again() {
+async fn corrected_clock_is_trusted_again() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "before")).await;
     let leader = cluster.leader().await;
@@ -254,25 +254,25 @@ fn refused(dir: &Path) -> DirError {
 }
 
 async fn not_started(dir: &Path) -> StartError {
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the files alone should not tell") };
+    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the directory layout should be valid") };
     match world::try_start(opened, config()).await {
         Err(error) => error,
-        Ok(_) => panic!("started"),
+        Ok(_) => panic!("the store should not start"),
     }
 }
 
 #[test]
-fn a_directory_with_other_things_is_refused_and_left_alone() {
+fn foreign_directory_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
     let error = refused(dir.path());
     assert!(matches!(&error, DirError::Foreign { found, .. } if found == "thesis.tex"), "{error}");
-    assert!(error.to_string().contains("give an empty directory"));
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing was made there");
+    assert!(error.to_string().contains("use an empty directory"));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no file was created");
 }
 
 #[test]
-fn a_directory_in_use_is_refused() {
+fn locked_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let held = store_dir(dir.path(), CLUSTER, &[1], 1);
     assert!(matches!(refused(dir.path()), DirError::Locked { .. }));
@@ -281,7 +281,7 @@ fn a_directory_in_use_is_refused() {
 }
 
 #[test]
-fn a_store_with_a_missing_part_is_refused_by_name() {
+fn missing_part_is_reported_by_name() {
     for part in ["IDENT", "FORMAT", "kv", "log", "kv/CURRENT", "log/sync.mark"] {
         let dir = tempfile::tempdir().unwrap();
         drop(store_dir(dir.path(), CLUSTER, &[1], 1));
@@ -292,34 +292,34 @@ fn a_store_with_a_missing_part_is_refused_by_name() {
 }
 
 #[test]
-fn a_store_of_another_version_is_refused() {
+fn unknown_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 9\n").unwrap();
     assert!(matches!(refused(dir.path()), DirError::Format { .. }));
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 1\n").unwrap();
-    assert!(StoreDir::open(dir.path()).is_ok(), "the former one is read");
+    assert!(StoreDir::open(dir.path()).is_ok(), "the previous format is readable");
 }
 
 #[test]
-fn a_uuid_stays_until_the_store_is_made() {
+fn uuid_survives_a_crash_during_store_creation() {
     let dir = tempfile::tempdir().unwrap();
     let uuid = |opened| match opened {
         Opened::Fresh(fresh) => fresh.uuid(),
-        Opened::Store(_) => panic!("no store was made"),
+        Opened::Store(_) => panic!("the directory should hold no store"),
     };
     let first = uuid(StoreDir::open(dir.path()).unwrap());
     // Simulate a crash while the store is being created.
     fs::create_dir(dir.path().join("kv")).unwrap();
     fs::write(dir.path().join("FORMAT"), "half").unwrap();
-    let Ok(Opened::Fresh(again)) = StoreDir::open(dir.path()) else { panic!("still fresh") };
+    let Ok(Opened::Fresh(again)) = StoreDir::open(dir.path()) else { panic!("the directory should still be fresh") };
     assert_eq!(again.uuid(), first);
     let made = again.join_cluster(CLUSTER, StoreId(4)).unwrap();
     assert_eq!((made.identity().uuid, made.identity().store), (first, StoreId(4)));
 }
 
 #[tokio::test]
-async fn parts_of_two_stores_do_not_make_one() {
+async fn directory_mixing_two_stores_is_rejected() {
     let (one, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     drop(store_dir(one.path(), CLUSTER, &[1], 1));
     drop(store_dir(other.path(), CLUSTER, &[2], 2));
@@ -337,7 +337,7 @@ async fn parts_of_two_stores_do_not_make_one() {
 }
 
 #[test]
-fn a_damaged_identity_is_refused() {
+fn corrupt_identity_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let mut bytes = fs::read(dir.path().join("IDENT")).unwrap();
@@ -347,7 +347,7 @@ fn a_damaged_identity_is_refused() {
 }
 
 #[tokio::test]
-async fn a_log_that_lost_synced_batches_fences_the_store() {
+async fn losing_synced_log_batches_fences_the_store() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (store, handle) = start(dir.path()).await;
@@ -382,7 +382,7 @@ impl SpaceProbe for Told {
 }
 
 #[tokio::test]
-async fn a_full_disk_ends_the_process_with_its_own_code_and_refuses_the_next_start() {
+async fn full_disk_is_fatal_and_prevents_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let opened = store_dir(dir.path(), CLUSTER, &[1], 1);
     let told = Arc::new(Told((1 << 30).into()));
@@ -395,20 +395,20 @@ async fn a_full_disk_ends_the_process_with_its_own_code_and_refuses_the_next_sta
     told.0.store(1000, std::sync::atomic::Ordering::Relaxed);
     let met = tokio::time::timeout(Duration::from_secs(60), failures.recv()).await.unwrap().unwrap();
     assert_eq!((&met, met.exit_code()), (&Failure::DiskFull, 5));
-    assert!(!dir.path().join("reserve").exists(), "the reserve was given back before");
+    assert!(!dir.path().join("reserve").exists(), "the reserve was released first");
     world::close(store).await;
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("it is a store") };
-    let Err(error) = world::try_start(opened, config.clone()).await else { panic!("started") };
+    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
+    let Err(error) = world::try_start(opened, config.clone()).await else { panic!("the store should not start") };
     assert_eq!(error.exit_code(), 5, "{error}");
     told.0.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("it is a store") };
+    let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
     let (store, handle) = world::try_start(opened, config).await.unwrap();
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
     world::close(store).await;
 }
 
 #[tokio::test]
-async fn a_snapshot_that_would_fill_the_disk_is_given_up() {
+async fn snapshot_is_aborted_when_disk_space_is_low() {
     let dir = tempfile::tempdir().unwrap();
     let opened = store_dir(dir.path(), CLUSTER, &[1], 1);
     let told = Arc::new(Told((1 << 30).into()));
@@ -436,7 +436,7 @@ async fn a_snapshot_that_would_fill_the_disk_is_given_up() {
 }
 
 #[tokio::test]
-async fn a_store_whose_directory_was_removed_ends_in_good_order() {
+async fn store_closes_cleanly_after_its_directory_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (failure, mut failures) = tokio::sync::mpsc::channel(4);
@@ -449,7 +449,7 @@ async fn a_store_whose_directory_was_removed_ends_in_good_order() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_dropped_mid_way_answers_everybody() {
+async fn closing_a_store_completes_all_requests_in_flight() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (store, handle) = start(dir.path()).await;

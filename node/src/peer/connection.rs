@@ -82,7 +82,7 @@ fn unreachable(address: &str, error: &dyn std::error::Error) -> Status {
 }
 
 fn address(peers: &Peers, peer: StoreId) -> Result<String, Status> {
-    let contact = peers.directory.contact(peer).ok_or_else(|| Status::not_found("it is not known any more"))?;
+    let contact = peers.directory.contact(peer).ok_or_else(|| Status::not_found("the peer is not in the directory"))?;
     Ok(contact.peer_address)
 }
 
@@ -123,7 +123,7 @@ where
         }
         // Log only when the reason changes, and not on every attempt.
         if told.as_deref() != Some(broke.message()) {
-            tracing::info!(peer = %link.peer, lane = lane.name(), why = broke.message(), "no connection");
+            tracing::info!(peer = %link.peer, lane = lane.name(), why = broke.message(), "peer connection is down");
             told = Some(broke.message().to_owned());
         }
         let lasted = peers.clock.mono().saturating_sub(begun);
@@ -162,7 +162,7 @@ async fn heartbeats_until_broken(peers: &Arc<Peers>, link: &Arc<Link>) -> Status
     let frames = stream::unfold(sender, HeartbeatSender::next);
     let call = tokio::select! {
         call = client.heartbeats(frames) => call,
-        () = peers.stop.cancelled() => return Status::cancelled("this node stops"),
+        () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
     };
     let mut answers = match call {
         Ok(answers) => answers.into_inner(),
@@ -171,7 +171,7 @@ async fn heartbeats_until_broken(peers: &Arc<Peers>, link: &Arc<Link>) -> Status
     loop {
         let answer = tokio::select! {
             answer = answers.message() => answer,
-            () = peers.stop.cancelled() => return Status::cancelled("this node stops"),
+            () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
         };
         match answer {
             Ok(Some(answer)) => {
@@ -182,7 +182,7 @@ async fn heartbeats_until_broken(peers: &Arc<Peers>, link: &Arc<Link>) -> Status
                     peers.store().into_iter().for_each(|store| store.refused_by(link.peer));
                 }
             }
-            Ok(None) => return Status::unavailable("the peer ended the stream"),
+            Ok(None) => return Status::unavailable("the peer closed the stream"),
             Err(status) => return status,
         }
     }
@@ -237,7 +237,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_peer_that_called_is_not_made_to_wait() {
+    async fn incoming_connection_cuts_the_backoff_short() {
         let caller = watch::Sender::default();
         let mut called = caller.subscribe();
         caller.send_replace(());

@@ -101,7 +101,7 @@ pub(super) fn heartbeat_in(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbe
     let given = heartbeat.support_hints.into_iter();
     Ok(Heartbeat {
         epoch: heartbeat.epoch,
-        until: required(heartbeat.until, "a heartbeat's end")?.into(),
+        until: required(heartbeat.until, "a heartbeat's expiration")?.into(),
         support: Duration::from_nanos(heartbeat.support_ns),
         heard: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
         given: given.map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active }).collect(),

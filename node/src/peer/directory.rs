@@ -25,7 +25,7 @@ const VERSION: u32 = 1;
 /// The directory file cannot be read or parsed.
 #[derive(Debug, Error)]
 #[error(
-    "{path} cannot be read: {why}. Restore it, or remove it and start the node with --join and the peer addresses of other nodes"
+    "cannot read {path}: {why}. Restore the file, or remove it and pass other nodes' peer addresses to --join"
 )]
 pub struct DirectoryError {
     path: PathBuf,
@@ -51,11 +51,11 @@ struct Known {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum HandshakeError {
     /// The store is not in the directory, possibly because it has only just joined.
-    #[error("node {0} is not known here: it was removed, or it joined a moment ago; it may ask again")]
+    #[error("node {0} is not known to this node: it was removed, or it has only just joined and should retry")]
     Unknown(StoreId),
     /// The store id belongs to a store directory with a different UUID.
     #[error(
-        "store {store} belongs to the directory {known}, and {presented} presents itself as it: a node that was set up \
+        "{store} is registered with UUID {known}, but the caller has UUID {presented}: a node that was set up \
          by hand or restored under another name must join as a new node, with an empty store directory"
     )]
     OtherDirectory {
@@ -68,9 +68,9 @@ pub enum HandshakeError {
     },
     /// The store restarted with a shorter log than it had reported as synced.
     #[error(
-        "the log of {store} holds {recovered} batches, and it said before that {synced} were synced: its disk was set back \
-         to an older state (a restored image or snapshot), so it has forgotten votes and writes that it acknowledged. Do \
-         not start it as itself: wipe the store directory and let the node join as a new one"
+        "the log of {store} ends at batch {recovered}, but it reported batch {synced} as synced: its disk was set \
+         back to an older state (a restored image or snapshot), so it has lost votes and acknowledged writes. \
+         Wipe the store directory and let the node join as a new one"
     )]
     Rewound {
         /// The store id.
@@ -82,7 +82,7 @@ pub enum HandshakeError {
     },
     /// Another process has run on a copy of the store directory.
     #[error(
-        "{store} presents its start number {presented}, and start {known} of another process was seen already: the store \
+        "{store} has boot count {presented}, but another process already connected with boot count {known}: the store \
          directory was copied, or restored from a backup. Never start two copies of a store directory; wipe this one and \
          let the node join as a new one"
     )]
@@ -323,7 +323,7 @@ impl Directory {
 fn parse(bytes: &[u8]) -> Result<State, String> {
     let file: File = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
     if file.version != VERSION {
-        return Err(format!("it has version {}, and this program knows {VERSION}", file.version));
+        return Err(format!("unsupported version {} (expected {VERSION})", file.version));
     }
     let mut state = State::default();
     for row in file.nodes {
@@ -349,7 +349,7 @@ fn parse(bytes: &[u8]) -> Result<State, String> {
         );
     }
     if let Some(hex) = file.root {
-        let bytes = unhex(&hex).ok_or("the root is not hexadecimal")?;
+        let bytes = unhex(&hex).ok_or("the root descriptor is not hexadecimal")?;
         state.root = Some(RangeDescriptor::decode(&bytes).map_err(|error| error.to_string())?);
     }
     Ok(state)
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_known_is_known_after_a_restart() {
+    fn directory_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![member(1, 1), member(2, 2)]);
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_belongs_to_one_directory_and_to_its_newest_start() {
+    fn store_id_is_bound_to_one_uuid_and_its_latest_boot() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         assert!(matches!(directory.present(member(2, 2), 1, 10, LogSeq(10)), Err(HandshakeError::Unknown(_))));
@@ -403,14 +403,14 @@ mod tests {
         assert!(matches!(directory.present(member(2, 2), 4, 40, LogSeq(10)), Err(HandshakeError::Copy { .. })));
         assert!(
             matches!(directory.present(member(2, 2), 5, 51, LogSeq(10)), Err(HandshakeError::Copy { .. })),
-            "the same start twice"
+            "two processes with the same boot count"
         );
         directory.learn(vec![member(2, 2)]);
-        assert_eq!(directory.boot(StoreId(2)), 5, "the registry does not know of starts");
+        assert_eq!(directory.boot(StoreId(2)), 5, "the registry does not reset boot counts");
     }
 
     #[test]
-    fn the_registry_knows_where_a_node_moved_unless_it_said_so_itself() {
+    fn handshake_address_takes_precedence_over_the_registry() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         let at = |port: u16| {
@@ -425,11 +425,11 @@ mod tests {
         directory.save().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![at(3)]);
-        assert_eq!(directory.members(), [at(3)], "it moved while this node was down");
+        assert_eq!(directory.members(), [at(3)], "the peer moved while this node was down");
     }
 
     #[test]
-    fn a_start_that_holds_less_than_was_synced_is_of_an_older_disk() {
+    fn restart_with_a_shorter_log_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![member(2, 2)]);
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_file_is_told_and_not_overwritten() {
+    fn corrupt_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"{").unwrap();
         let error = Directory::open(dir.path()).err().unwrap().to_string();

@@ -62,14 +62,14 @@ impl LocalNode {
 
     /// Validates a caller's handshake, and records it in `directory`.
     pub(super) fn admit(&self, hello: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
-        let hello = hello.ok_or_else(|| malformed(&WireError::new("the first frame presents nobody")))?;
+        let hello = hello.ok_or_else(|| malformed(&WireError::new("the first frame has no handshake")))?;
         let cluster = ClusterId::try_from(&hello.cluster_id[..]).map_err(|error| malformed(&error))?;
         let uuid = StoreUuid::try_from(&hello.store_uuid[..]).map_err(|error| malformed(&error))?;
         let contact = hello.contact.ok_or_else(|| malformed(&WireError::new("the caller's contact is missing")))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
         if cluster != self.identity.cluster {
             return Err(Status::failed_precondition(format!(
-                "this node belongs to cluster {}, the caller to cluster {cluster}: --join must name nodes of its own cluster",
+                "this node belongs to cluster {}, the caller to cluster {cluster}; check the caller's --join",
                 self.identity.cluster
             )));
         }
@@ -77,8 +77,8 @@ impl LocalNode {
         let store = StoreId(hello.store_id);
         if store == self.identity.store && uuid == self.identity.uuid {
             return Err(Status::already_exists(format!(
-                "the caller presents itself as {store}, which is this node: it runs on a copy of this node's directory, or \
-                 an address of another node leads here"
+                "the caller claims to be {store}, which is this node: either it runs on a copy of this node's \
+                 directory, or another node's address points to this node"
             )));
         }
         // Record the handshake even if it was meant for another node. If both nodes have changed addresses, this is how
@@ -89,7 +89,7 @@ impl LocalNode {
         let called = StoreId(hello.called_store_id);
         if called != self.identity.store {
             return Err(Status::not_found(format!(
-                "{store} calls {called}, and this node is {}: it listens on an address that {called} had",
+                "{store} tried to reach {called}, but this address now belongs to {}",
                 self.identity.store
             )));
         }
@@ -187,9 +187,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_refusal_is_logged_once_for_each_caller_and_reason() {
+    fn rejection_is_logged_once_per_caller_and_reason() {
         let refusals = Refusals::default();
-        for (caller, why) in [(2, "unknown"), (3, "unknown"), (3, "astray")] {
+        for (caller, why) in [(2, "unknown"), (3, "unknown"), (3, "wrong address")] {
             assert!(refusals.is_new(StoreId(caller), why));
             assert!(!refusals.is_new(StoreId(caller), why));
         }

@@ -159,12 +159,12 @@ impl Link {
         let request = ForwardedRequest { id, request: Some((&request).into()) };
         if self.raft.waiting().1 > REQUESTS_BYTES_MAX {
             let error = RangeError::Overloaded {
-                queue: "what its leader still has to be sent".into(),
+                queue: "the send queue to the leaseholder".into(),
                 retry_after: RETRY_AFTER,
             };
             self.answer(id, Err(SendError::Range(error)));
         } else if !self.raft.push([RaftItem::Request(Box::new(request))]).is_empty() {
-            let why = if self.raft.is_open() { "its queue is full" } else { "there is no connection to it" };
+            let why = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
             self.answer(id, Err(SendError::NotSent(format!("{}: {why}", self.peer))));
         }
         (Pending { link: self, id }, outcome)
@@ -241,7 +241,7 @@ impl Link {
 
     /// Fails all pending requests and closes the queues permanently.
     pub(super) fn close(&self) {
-        self.raft_broke("this node stops");
+        self.raft_broke("this node is stopping");
         self.raft.close();
         self.heartbeats.close();
         self.liveness.close();
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_not_sent_and_what_is_in_doubt_are_told_apart() {
+    async fn unsent_and_ambiguous_requests_fail_differently() {
         let link = Link::new(StoreId(2));
         let (_pending, outcome) = link.forward(request());
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
@@ -285,13 +285,13 @@ mod tests {
         let taken = link.raft.take(life, 1).await.unwrap();
         assert_eq!(taken.len(), 1);
         let (_second, queued) = link.forward(request());
-        link.raft_broke("cut");
+        link.raft_broke("reset");
         assert!(matches!(sent.await.unwrap(), Err(SendError::Lost(_))));
         assert!(matches!(queued.await.unwrap(), Err(SendError::NotSent(_))));
     }
 
     #[tokio::test]
-    async fn an_answer_finds_its_request_and_a_late_one_nobody() {
+    async fn response_completes_its_request_and_late_response_is_ignored() {
         let link = Link::new(StoreId(2));
         link.open_raft();
         let (pending, outcome) = link.forward(request());
@@ -306,19 +306,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_peer_that_was_given_up_learns_it_and_the_lane_stays() {
+    async fn failing_pending_requests_keeps_the_connection_open() {
         let link = Link::new(StoreId(2));
         link.open_raft();
         let (_first, outcome) = link.forward(request());
         link.stop_waiting("silent");
         assert!(matches!(outcome.await.unwrap(), Err(SendError::Lost(_))));
         let (_second, outcome) = link.forward(request());
-        link.answer(2, Err(SendError::Lost("answered".to_owned())));
-        assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("answered".to_owned())));
+        link.answer(2, Err(SendError::Lost("response".to_owned())));
+        assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("response".to_owned())));
     }
 
     #[test]
-    fn the_oldest_frame_without_acknowledgement_counts() {
+    fn wait_is_measured_from_the_oldest_unacknowledged_frame() {
         let link = Link::new(StoreId(2));
         let at = Duration::from_millis;
         let life = link.open_raft();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lane_that_gets_stuck_after_every_reconnect_has_waited_since_the_first_time() {
+    fn wait_carries_over_connections_that_get_stuck() {
         let (link, at) = (Link::new(StoreId(2)), Duration::from_secs);
         let send_at = |seconds| {
             let life = link.open_raft();
@@ -340,29 +340,29 @@ mod tests {
         for seconds in [10, 14, 18] {
             send_at(seconds);
             assert_eq!(link.unacknowledged_since(), Some(at(10)));
-            link.raft_broke("nothing gets through");
-            assert_eq!(link.unacknowledged_since(), Some(at(10)), "it is dialled again");
+            link.raft_broke("timed out");
+            assert_eq!(link.unacknowledged_since(), Some(at(10)), "while reconnecting");
         }
         send_at(22);
         link.acknowledged(1);
-        assert_eq!(link.unacknowledged_since(), None, "the network was mended");
-        link.raft_broke("cut");
+        assert_eq!(link.unacknowledged_since(), None, "the network has recovered");
+        link.raft_broke("reset");
         send_at(30);
-        link.raft_broke("cut");
-        link.raft_broke("nobody listens there");
-        assert_eq!(link.unacknowledged_since(), None, "it is away");
+        link.raft_broke("reset");
+        link.raft_broke("connection refused");
+        assert_eq!(link.unacknowledged_since(), None, "the peer is down");
         send_at(60);
         assert_eq!(link.unacknowledged_since(), Some(at(60)));
-        link.raft_broke("cut");
+        link.raft_broke("reset");
         send_at(3600);
         assert_eq!(link.unacknowledged_since(), Some(at(3600)), "nothing was sent for an hour");
     }
 
     #[test]
-    fn a_frame_that_was_made_while_the_lane_broke_is_not_waited_for() {
+    fn frames_of_an_earlier_connection_are_ignored() {
         let link = Link::new(StoreId(2));
         let former = link.open_raft();
-        link.raft_broke("cut");
+        link.raft_broke("reset");
         link.sent(former, 5_000_000, Duration::ZERO);
         assert_eq!(link.unacknowledged_since(), None);
         let life = link.open_raft();
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_holds_as_many_large_requests_as_there_is_room_for() {
+    async fn frame_takes_requests_up_to_its_size_limit() {
         let link = Link::new(StoreId(2));
         let life = link.open_raft();
         let put = |value: usize| {
@@ -382,7 +382,7 @@ mod tests {
             RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), command }
         };
         let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20))).collect();
-        assert_eq!(link.raft.take(life, 1 << 20).await.unwrap().len(), 1, "one always fits");
+        assert_eq!(link.raft.take(life, 1 << 20).await.unwrap().len(), 1, "one item always fits");
         assert_eq!(link.raft.take(life, 3 << 20).await.unwrap().len(), 2);
     }
 }

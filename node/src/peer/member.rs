@@ -103,7 +103,7 @@ impl TryFrom<wire::Member> for Member {
         let uuid = StoreUuid::try_from(&member.store_uuid[..]).map_err(|error| WireError::new(error.to_string()))?;
         let contact = member.contact.ok_or_else(|| WireError::new("a member's contact is missing"))?.try_into()?;
         if member.store_id == 0 {
-            return Err(WireError::new("a member has no number"));
+            return Err(WireError::new("a member's store id is missing"));
         }
         Ok(Self { store: StoreId(member.store_id), uuid, contact })
     }

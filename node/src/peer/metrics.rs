@@ -47,17 +47,17 @@ pub(super) struct LaneMeters {
 impl PeerMeters {
     pub(super) fn new(peer: StoreId) -> Self {
         let peer = peer.0.to_string();
-        let bytes_sent = |lane| counter!("flotilla_peer_bytes_sent_total", "lane" => lane, "peer" => peer.clone());
+        let bytes_sent = |lane| counter!("flotilla_peer_bytes_sent_total", "class" => lane, "peer" => peer.clone());
         let lane = |lane: Lane| LaneMeters {
-            sent: counter!("flotilla_peer_frames_sent_total", "lane" => lane.name(), "peer" => peer.clone()),
+            sent: counter!("flotilla_peer_frames_sent_total", "class" => lane.name(), "peer" => peer.clone()),
             bytes_sent: bytes_sent(lane.name()),
-            received: counter!("flotilla_peer_frames_received_total", "lane" => lane.name(), "peer" => peer.clone()),
-            dropped: counter!("flotilla_peer_messages_dropped_total", "lane" => lane.name(), "peer" => peer.clone()),
+            received: counter!("flotilla_peer_frames_received_total", "class" => lane.name(), "peer" => peer.clone()),
+            dropped: counter!("flotilla_peer_messages_dropped_total", "class" => lane.name(), "peer" => peer.clone()),
         };
         Self {
             raft: lane(Lane::Raft),
             heartbeats: lane(Lane::Heartbeats),
-            snapshot_bytes: bytes_sent("bulk"),
+            snapshot_bytes: bytes_sent("snapshot"),
             clock_ahead: counter!("flotilla_peer_clock_ahead_total", "peer" => peer.clone()),
             clock_offset: gauge!("flotilla_peer_clock_offset_seconds", "peer" => peer.clone()),
         }

@@ -227,7 +227,7 @@ impl Peers {
         let asked = async { question(connection::client(self, peer).await?).await };
         tokio::time::timeout(timeout, asked)
             .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not answer in {timeout:?}"))))
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not respond within {timeout:?}"))))
     }
 
     /// Returns the maximum clock offset with which this node is configured.
@@ -245,7 +245,7 @@ impl Peers {
     }
 
     fn desk(&self) -> Result<Arc<dyn JoinHandler>, Status> {
-        let why = "this node belongs to no cluster yet: run 'flotilla init' on one node of a new cluster, once";
+        let why = "this node belongs to no cluster yet; to create one, run 'flotilla init' once on one node";
         self.desk.get().cloned().ok_or_else(|| Status::failed_precondition(why))
     }
 
@@ -287,7 +287,7 @@ impl Peers {
         match self.clock.forward(now) {
             Ok(()) => true,
             Err(error) => {
-                tracing::debug!(%peer, %error, "a frame was dropped");
+                tracing::debug!(%peer, %error, "dropped a frame because of its timestamp");
                 meters.clock_ahead.increment(1);
                 false
             }
@@ -375,7 +375,7 @@ impl Peers {
             while !self.directory.root().is_some_and(|root| newer(&root)) && learnt.changed().await.is_ok() {}
         };
         let _ = tokio::time::timeout(patience, select(pin!(found), pin!(asked.cancelled()))).await;
-        self.directory.root().ok_or_else(|| "no node that is reached knows where meta1 lies".to_owned())
+        self.directory.root().ok_or_else(|| "no reachable node knows the meta1 descriptor".to_owned())
     }
 
     /// Requests the meta1 descriptor from all other members, and returns a token that is cancelled when all RPCs have
@@ -414,7 +414,7 @@ impl Peers {
 
 /// Returns the error for a forwarded request when the offset between the two nodes' clocks exceeds the maximum.
 fn clocks_apart(store: StoreId) -> RangeError {
-    RangeError::StoreNotServing { store, reason: "the clocks of the two nodes are too far apart".to_owned() }
+    RangeError::StoreNotServing { store, reason: "the clock offset between the nodes exceeds --max-offset".to_owned() }
 }
 
 impl Network for PeerNetwork {
@@ -463,7 +463,7 @@ impl Network for PeerNetwork {
 
     fn given_up(&self, peer: StoreId) {
         if let Some(link) = self.0.link(peer) {
-            link.stop_waiting("it has given no sign of life for too long");
+            link.stop_waiting("store liveness support expired");
         }
     }
 
@@ -496,10 +496,10 @@ impl flotilla_kv::Transport for PeerNetwork {
                 return store.request(request).await.map_err(SendError::Range);
             }
             let Some(link) = peers.link(to) else {
-                return Err(SendError::NotSent(format!("{to} is not known here")));
+                return Err(SendError::NotSent(format!("{to} is not a known peer")));
             };
             let (_pending, outcome) = link.forward(request);
-            outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node stops".to_owned())))
+            outcome.await.unwrap_or_else(|_| Err(SendError::Lost("this node is stopping".to_owned())))
         })
     }
 
@@ -521,13 +521,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn all_who_look_for_the_first_range_at_once_share_one_question() {
+    async fn concurrent_root_lookups_are_shared() {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(NodeClock::new(Duration::ZERO));
         let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 0, |_| {});
         let asked: Vec<_> = (0..3).map(|_| Arc::clone(&peers).ask_for_root()).collect();
         assert_eq!(peers.tasks.len(), 1);
         join_all(asked.iter().map(CancellationToken::cancelled)).await;
-        assert!(!Arc::clone(&peers).ask_for_root().is_cancelled(), "who comes later asks anew");
+        assert!(!Arc::clone(&peers).ask_for_root().is_cancelled(), "a later caller starts a new lookup");
     }
 }

@@ -151,9 +151,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_queue_is_bounded_and_gives_back_what_it_did_not_send() {
+    async fn queue_is_bounded_and_returns_unsent_items() {
         let queue = Outbox::new(3, 10);
-        assert_eq!(queue.push([1]), [1], "nobody sends yet");
+        assert_eq!(queue.push([1]), [1], "the queue is not open yet");
         let life = queue.open();
         assert_eq!(queue.push([20, 1]), [1], "one item always fits");
         assert_eq!(queue.take(life, 5).await, Some(vec![20]));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_hears_of_the_first_item_and_of_the_end() {
+    async fn sender_is_woken_by_first_item_and_by_shut() {
         let queue = std::sync::Arc::new(Outbox::new(3, 10));
         let life = queue.open();
         let waiting = tokio::spawn({

@@ -44,8 +44,8 @@ impl PeerService {
 /// Waits for the first message of a stream, which carries the handshake.
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, stream.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("the caller did not present itself in time"))??;
-    first.ok_or_else(|| Status::invalid_argument("the stream ended before the caller presented itself"))
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the caller's handshake"))??;
+    first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))
 }
 
 #[tonic::async_trait]
@@ -62,7 +62,7 @@ impl Peer for PeerService {
         let caller = self.peers.admit(hello.handshake)?;
         let store = self.peers.serving_store()?;
         let peers = Arc::clone(&self.peers);
-        let stalled = || Status::unavailable("this node may not read its clock: its log's disk does not answer");
+        let stalled = || Status::unavailable("this node is starting, or its log disk is stalled");
         peers.now().ok_or_else(stalled)?;
         // Respond once immediately to confirm the stream, and afterwards only when a frame is dropped.
         let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false })]);
@@ -110,22 +110,22 @@ impl Peer for PeerService {
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
         let mut parts = request.into_inner();
         let Some(Part::Header(header)) = first(&mut parts).await?.part else {
-            return Err(Status::invalid_argument("a snapshot begins with its header"));
+            return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
         let caller = self.peers.admit(header.handshake.clone())?;
         if !self.peers.take_clock(caller.store, header.now) {
-            return Err(Status::failed_precondition("the two nodes' clocks are too far apart"));
+            return Err(Status::failed_precondition("the clock offset between the nodes exceeds --max-offset"));
         }
         let store = self.peers.serving_store()?;
         let header = snapshot_header(caller, header)?;
         let mut intake = store.intake(header).map_err(|error| Status::resource_exhausted(error.to_string()))?;
         loop {
             let part = tokio::time::timeout(SNAPSHOT_IDLE, parts.message()).await;
-            match part.map_err(|_| Status::deadline_exceeded("no frame came for a minute"))?? {
+            match part.map_err(|_| Status::deadline_exceeded("no snapshot frame arrived for a minute"))?? {
                 Some(wire::SnapshotPart { part: Some(Part::Frame(frame)) }) => {
                     intake.frame(frame).await.map_err(|error| Status::data_loss(error.to_string()))?;
                 }
-                Some(_) => return Err(Status::invalid_argument("only frames follow a snapshot's header")),
+                Some(_) => return Err(Status::invalid_argument("only frames may follow a snapshot's header")),
                 None => break,
             }
         }
@@ -226,7 +226,7 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
     for heartbeat in frame.heartbeats {
         match convert::heartbeat_in(heartbeat) {
             Ok(heartbeat) => store.deliver_liveness(caller.store, sent, LivenessMessage::Heartbeat(heartbeat)),
-            Err(error) => tracing::warn!(peer = %caller.store, %error, "a heartbeat was dropped"),
+            Err(error) => tracing::warn!(peer = %caller.store, %error, "dropped a malformed liveness heartbeat"),
         }
     }
     for reply in frame.replies {
@@ -249,7 +249,7 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
 impl Peers {
     /// Validates a caller's handshake. Success cuts this node's reconnect backoff to the caller short.
     pub(super) fn admit(&self, hello: Option<wire::Handshake>) -> Result<Caller, Status> {
-        let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; ask again"))?;
+        let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; retry later"))?;
         let from = StoreId(hello.as_ref().map_or(0, |hello| hello.store_id));
         let contact = hello.as_ref().and_then(|hello| hello.contact.clone()).unwrap_or_default();
         let caller = me.admit(hello, &self.directory);
@@ -265,7 +265,7 @@ impl Peers {
                     self.unknown_caller.send_replace((from, contact.peer_address));
                 }
                 if self.refusals.is_new(from, refused.message()) {
-                    tracing::info!(caller = %from, why = refused.message(), "a caller was turned away");
+                    tracing::info!(caller = %from, why = refused.message(), "rejected a handshake");
                 }
             }
         }
@@ -274,7 +274,7 @@ impl Peers {
 
     /// Returns the node's store, or `Unavailable` if it has not been attached yet.
     pub(super) fn serving_store(&self) -> Result<StoreHandle, Status> {
-        self.store().ok_or_else(|| Status::unavailable("this node does not serve yet; ask again"))
+        self.store().ok_or_else(|| Status::unavailable("this node is not serving yet; retry later"))
     }
 
     /// Fences `caller` if a process with a higher boot count for the same store has connected since its handshake.
@@ -301,7 +301,7 @@ mod tests {
     use crate::peer::handshake::LocalNode;
 
     #[tokio::test]
-    async fn who_is_known_and_means_another_node_is_learnt_from_and_brings_no_look_at_the_registry() {
+    async fn misdirected_handshake_updates_address_without_registry_refresh() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![LocalNode::local(2, 2).member()]);
@@ -313,11 +313,11 @@ mod tests {
         assert_eq!(directory.contact(StoreId(2)), Some(moved.contact));
         assert!(!unknown.has_changed().unwrap());
         peers.admit(Some(LocalNode::local(4, 4).hello(StoreId(1)))).unwrap_err();
-        assert!(unknown.has_changed().unwrap(), "it may have joined a moment ago");
+        assert!(unknown.has_changed().unwrap(), "an unknown caller may have just joined");
     }
 
     #[tokio::test]
-    async fn where_meta1_lies_is_learnt_from_nodes_of_the_same_cluster_alone() {
+    async fn root_descriptor_is_accepted_only_from_the_same_cluster() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there] = dirs.each_ref().map(|dir| {
             let clock = Arc::new(NodeClock::new(Duration::ZERO));
@@ -332,7 +332,7 @@ mod tests {
         here.name_cluster(Some(ClusterId([1; 16])));
         there.name_cluster(Some(ClusterId([2; 16])));
         Arc::clone(&here).ask_for_root().cancelled().await;
-        assert_eq!(here.directory.root(), None, "another cluster's node has its address");
+        assert_eq!(here.directory.root(), None, "the address belongs to a node of another cluster");
         there.name_cluster(Some(ClusterId([1; 16])));
         let learnt = async {
             while here.directory.root().is_none() {

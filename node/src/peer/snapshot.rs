@@ -40,7 +40,7 @@ impl SnapshotSender {
             async move {
                 let sent = tokio::select! {
                     sent = send(&peers, to, header, parts) => sent,
-                    () = peers.stop.cancelled() => Err(Status::cancelled("this node stops")),
+                    () = peers.stop.cancelled() => Err(Status::cancelled("this node is stopping")),
                 };
                 // The send fails if the reading thread has abandoned the transfer.
                 let _ = done.send(sent);
@@ -81,7 +81,7 @@ impl SnapshotOutlet for SnapshotSender {
         match sent {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(Broken(self.why())),
-            Err(_) => Err(Broken(format!("the peer took no frame for {FRAME_TIMEOUT:?}"))),
+            Err(_) => Err(Broken(format!("the peer accepted no frame for {FRAME_TIMEOUT:?}"))),
         }
     }
 
@@ -92,7 +92,7 @@ impl SnapshotOutlet for SnapshotSender {
         match result {
             Ok(Ok(Ok(()))) => true,
             Ok(Ok(Err(status))) => {
-                tracing::info!(why = status.message(), "a snapshot was not taken");
+                tracing::info!(why = status.message(), "snapshot transfer failed");
                 false
             }
             Ok(Err(_)) | Err(_) => false,

@@ -117,7 +117,7 @@ impl DiskWatch {
                 return Ok(Verdict::Out);
             }
             self.reserve.release()?;
-            tracing::warn!(free = space.free, "the disk is nearly full: the reserve was given back; make room");
+            tracing::warn!(free = space.free, "the disk is nearly full and the reserve was released; free some space");
             return Ok(Verdict::Tight);
         }
         // Hysteresis: without it, every file that is created or deleted near the watermark would flip the state.
@@ -126,7 +126,7 @@ impl DiskWatch {
             return Ok(Verdict::Tight);
         }
         if let Err(error) = self.reserve.hold() {
-            tracing::warn!(%error, "the reserve cannot be made: once this disk is full, the log has no room left");
+            tracing::warn!(%error, "failed to create the disk reserve; the Raft log will not be writable if the disk fills up");
         }
         Ok(Verdict::Roomy)
     }
@@ -144,15 +144,15 @@ impl DiskWatch {
                     if now != tight {
                         tight = now;
                         if tight {
-                            tracing::error!("the disk is nearly full: make room; ranges that need it refuse writes");
+                            tracing::error!("the disk is nearly full; ranges that need it reject writes until space is freed");
                         } else {
-                            tracing::info!("the disk has room again");
+                            tracing::info!("free disk space is above the watermark again");
                         }
                         shown.store(tight, Ordering::Relaxed);
                         inbox.disk_full(tight);
                     }
                 }
-                Err(error) => tracing::warn!(%error, "the disk's room cannot be asked for"),
+                Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
             }
             if !matches!(stop.recv_timeout(pause), Err(RecvTimeoutError::Timeout)) {
                 return;
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_stop_then_the_reserve_goes_then_the_process() {
+    fn filling_disk_rejects_writes_then_releases_reserve_then_fails() {
         let dir = tempfile::tempdir().unwrap();
         let told = Arc::new(Told(AtomicU64::new(50 * GIB)));
         let reserve_bytes = MIB;
@@ -193,13 +193,13 @@ mod tests {
         assert_eq!(look(50 * GIB, false), Verdict::Roomy);
         assert!(watch.reserve.is_held());
         assert_eq!(look(7 * MIB, false), Verdict::Tight);
-        assert_eq!(look(8 * MIB + MIB / 2, true), Verdict::Tight, "a little more than the line is wanted to go back");
+        assert_eq!(look(8 * MIB + MIB / 2, true), Verdict::Tight, "within the hysteresis margin");
         assert_eq!(look(50 * GIB, true), Verdict::Roomy);
         assert_eq!(look(100 << 10, true), Verdict::Tight);
-        assert!(!watch.reserve.is_held(), "given back");
+        assert!(!watch.reserve.is_held(), "the reserve was released");
         assert_eq!(look(100 << 10, true), Verdict::Out);
         assert_eq!(watch.before_boot().unwrap(), Verdict::Out);
-        assert_eq!(look(5 * GIB, true), Verdict::Roomy, "though it could be full within a second");
-        assert!(watch.reserve.is_held(), "and held again");
+        assert_eq!(look(5 * GIB, true), Verdict::Roomy, "above the watermark");
+        assert!(watch.reserve.is_held(), "the reserve was recreated");
     }
 }

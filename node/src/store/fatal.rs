@@ -19,21 +19,21 @@ const MESSAGE_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Failure {
     /// A write or sync of the Raft log failed. Exit code 4.
-    #[error("{0}; do not restart this node by itself: look at the disk first")]
+    #[error("{0}; check the disk before restarting this node")]
     Log(LogFatal),
     /// A write, flush or read of the KV engine failed. Exit code 4.
-    #[error("{0}; do not restart this node by itself: look at the disk first")]
+    #[error("{0}; check the disk before restarting this node")]
     Engine(EngineError),
     /// The disk is full. Exit code 5.
-    #[error("the disk is full: make room, then start again; all that was acknowledged is there")]
+    #[error("the disk is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull,
     /// The clock disagreed with a majority of peers for too long. Exit code 6.
     #[error(
-        "for ten minutes a majority of the other nodes has shown another time than this machine's clock ({0}): set it right, then start again"
+        "the clock has disagreed with a majority of peers for ten minutes ({0}); correct it and restart the node"
     )]
     Clock(String),
     /// A store thread panicked. Exit code 4.
-    #[error("the thread '{thread}' panicked; this is a bug, please report it: {message}")]
+    #[error("thread '{thread}' panicked; this is a bug, please report it: {message}")]
     Panic {
         /// The thread's name.
         thread: &'static str,
@@ -101,9 +101,9 @@ impl Default for OnFailure {
                 exit::immediately(code);
             }
             let _ = catch_unwind(AssertUnwindSafe(|| {
-                tracing::error!(%failure, "the store stops");
+                tracing::error!(%failure, "fatal store failure");
                 // Also write to stderr, in case logging is disabled or filtered.
-                let _ = writeln!(std::io::stderr(), "error: the store stops: {failure}");
+                let _ = writeln!(std::io::stderr(), "error: fatal store failure: {failure}");
             }));
             exit::immediately(code)
         })

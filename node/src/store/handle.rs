@@ -130,7 +130,7 @@ impl StoreHandle {
             if reads {
                 return Err(self.shared.inbox.stopped());
             }
-            Err(RangeError::Ambiguous { reason: "the store stopped before it knew".to_owned() })
+            Err(RangeError::Ambiguous { reason: "the store stopped while the request was in flight".to_owned() })
         })
     }
 

@@ -162,8 +162,8 @@ struct Stopped;
 
 fn words(why: SuspendReason) -> String {
     match why {
-        SuspendReason::Stepped(by) => format!("it moved by {by:?} against the monotonic clock"),
-        SuspendReason::Offset(by) => format!("it differs by at least {by:?} from a majority of the peers'"),
+        SuspendReason::Stepped(by) => format!("the wall clock stepped by {by:?} relative to the monotonic clock"),
+        SuspendReason::Offset(by) => format!("the wall clock is offset by at least {by:?} from a majority of peers"),
     }
 }
 
@@ -256,14 +256,14 @@ impl LivenessLoop {
         }
         match verdict {
             ClockVerdict::Trusted if self.suspended => {
-                tracing::warn!("the clock is trusted again: the store serves");
+                tracing::warn!("the clock is trusted again; store resumed");
                 self.suspend(false);
             }
             ClockVerdict::Suspended(why) if !self.suspended => {
                 let why = words(why);
                 tracing::error!(
                     why,
-                    "the clock is not trusted: the store serves nobody until a majority of its peers agrees with it"
+                    "the clock is not trusted; store suspended until it agrees with a majority of peers"
                 );
                 self.suspend(true);
             }
@@ -298,8 +298,8 @@ impl LivenessLoop {
                 told = true;
                 tracing::warn!(
                     ?left,
-                    "the store stays out until the wall clock has passed what it promised before its restart: the clock \
-                     was set back; it will not be skipped"
+                    "the wall clock was set back; the store cannot serve until the clock passes the HLC upper bound \
+                     of its previous run"
                 );
             }
             // Check again every second, in case the wall clock is corrected.
@@ -368,7 +368,7 @@ impl LivenessLoop {
         // Use the urgent queue: behind a burst of appends, a new bound could expire before it is durable. Only a few
         // records are in flight, so the queue cannot fill up. If the writer has stopped, the process is about to exit.
         if let Err(error) = self.log.submit_urgent(Submission { ops, done }) {
-            tracing::error!(%error, "a liveness record was not written");
+            tracing::error!(%error, "failed to submit a liveness record to the log writer");
         }
     }
 }

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_sync_acknowledges_nothing_and_ends_the_process_with_its_own_code() {
+    fn failed_sync_is_fatal_and_not_acknowledged() {
         for (error, code) in [(LogFatal::Io("fdatasync: EIO".to_owned()), 4), (LogFatal::DiskFull, 5)] {
             let (met, meets) = crossbeam::channel::bounded(1);
             let met = Mutex::new(met);

@@ -57,7 +57,7 @@ impl FleetMeters {
             write: step("total"),
             applied_bytes: counter!("flotilla_engine_written_bytes_total"),
             mute_turns: counter!("flotilla_raftstore_unready_iterations_total"),
-            mute_dropped: dropped("mute"),
+            mute_dropped: dropped("unready"),
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
             asleep: gauge!("flotilla_replicas_asleep"),

@@ -94,7 +94,7 @@ impl Store {
             writing: Arc::clone(&wiring.writing),
         };
         let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, observer);
-        let writer = Arc::new(writer.map_err(|source| StartError::System { action: "start a thread", source })?);
+        let writer = Arc::new(writer.map_err(|source| StartError::System { action: "cannot spawn a thread", source })?);
         let (flush, flush_requests) = flusher::requests();
         let (io, io_jobs) = io::queue();
         let snapshot_bytes = config.snapshot_bytes_per_second;
@@ -141,11 +141,11 @@ impl Store {
             on_failure: on_failure.clone(),
         };
         let fleet = wiring.fleet_loop(fleet, booted.point_reader, Arc::clone(&writer), background, flush);
-        store.fleet = Some(threads::spawn("fleet", &on_failure, move || fleet.run(first))?);
+        store.fleet = Some(threads::spawn("raftstore", &on_failure, move || fleet.run(first))?);
         let liveness = wiring.liveness_loop(liveness, writer);
         store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);
         let Identity { store: number, uuid, cluster } = wiring.identity;
-        tracing::info!(store = %number, %uuid, %cluster, boot = wiring.boot, "the store starts");
+        tracing::info!(store = %number, %uuid, %cluster, boot = wiring.boot, "store started");
         Ok((store, StoreHandle { shared }))
     }
 
@@ -163,7 +163,7 @@ impl Store {
         // Stop liveness before the raftstore, so that the store never requests support for replicas that have stopped.
         self.shared.liveness.close();
         threads::join("liveness", self.liveness.take());
-        threads::join("fleet", self.fleet.take());
+        threads::join("raftstore", self.fleet.take());
         // The raftstore thread has exited, so no more background jobs are submitted.
         self.reclaim.end();
         self.workers.dismiss();

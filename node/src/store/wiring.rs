@@ -124,7 +124,7 @@ impl Wiring {
             view: Arc::clone(&self.view),
             hashes: Arc::clone(&self.hashes),
             incoming: ArcSwapOption::new(Some(incoming)),
-            dropped: metrics::dropped("fleet"),
+            dropped: metrics::dropped("raftstore"),
             dropped_liveness: metrics::dropped("liveness"),
         })
     }

@@ -64,7 +64,7 @@ impl RangeTasks for Silent {
     fn push(&self, _: Push) {}
 
     fn lost(&self, range: RangeId, why: &str) {
-        panic!("{range} is lost: {why}");
+        panic!("{range} was quarantined: {why}");
     }
 }
 
@@ -86,7 +86,7 @@ pub async fn start(dir: &Path) -> (Store, StoreHandle) {
 }
 
 pub async fn start_with(dir: &Path, config: StoreConfig) -> (Store, StoreHandle) {
-    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("no store there") };
+    let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the directory should hold a store") };
     try_start(opened, config).await.unwrap()
 }
 
@@ -138,7 +138,7 @@ pub async fn ask(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
         }
     };
     let answer = tokio::time::timeout(PATIENCE, asked).await;
-    answer.unwrap_or_else(|_| panic!("never answered: {last:?}"))
+    answer.unwrap_or_else(|_| panic!("the request never succeeded: {last:?}"))
 }
 
 /// Returns whether a read of `key` at `then` is rejected as below the GC threshold. Retries on other errors.
@@ -163,7 +163,7 @@ async fn write_to(handles: &[StoreHandle], range: RangeId, write: Write) {
 async fn get_from(handles: &[StoreHandle], range: RangeId, key: &str) -> Option<String> {
     match ask(handles, RangeRequest { range, ..get_request(key) }).await.reply {
         Reply::Get(row) => row.map(|row| String::from_utf8(row.value.to_vec()).unwrap()),
-        other => panic!("a get was answered with {other:?}"),
+        other => panic!("unexpected reply to a get: {other:?}"),
     }
 }
 
@@ -248,7 +248,7 @@ struct Direct {
 
 impl SnapshotOutlet for Direct {
     fn frame(&mut self, frame: Bytes) -> Result<(), Broken> {
-        let intake = self.intake.as_mut().ok_or_else(|| Broken("it was not admitted".to_owned()))?;
+        let intake = self.intake.as_mut().ok_or_else(|| Broken("the snapshot was not admitted".to_owned()))?;
         self.runtime.block_on(intake.frame(frame)).map_err(|error| Broken(error.to_string()))
     }
 
@@ -293,7 +293,7 @@ impl Cluster {
     }
 
     pub async fn restart(&mut self, id: StoreId) {
-        let Ok(Opened::Store(dir)) = StoreDir::open(&self.dirs[&id].1) else { panic!("no store there") };
+        let Ok(Opened::Store(dir)) = StoreDir::open(&self.dirs[&id].1) else { panic!("the directory should hold a store") };
         let runtime = tokio::runtime::Handle::current();
         let network = Arc::new(Wire { me: id, wires: Arc::clone(&self.wires), runtime: runtime.clone() });
         let ports = Ports { network, keeper: Arc::new(Silent), clock: clock(), runtime };

@@ -45,7 +45,7 @@ async fn until_broken(peers: &Peers, link: &Link) -> Status {
 }
 
 async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Status {
-    let broke = |error: std::io::Error| Status::unavailable(format!("the connection broke: {error}"));
+    let broke = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
     let Some(me) = peers.me() else { return Status::unavailable("this node is not a member yet") };
     let mut frames = FramedWrite::new(to, Framing::new(usize::MAX));
     frames.write_buffer_mut().extend_from_slice(PREFACE);
@@ -65,7 +65,7 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
         frame = wire::RaftFrame { number: frame.number + 1, ..wire::RaftFrame::default() };
         match timeout(PING_EVERY, link.raft.take(life, FRAME_BYTES)).await {
             Ok(Some(items)) => items.into_iter().for_each(|item| put(&mut frame, item)),
-            Ok(None) => return Status::cancelled("the lane was closed"),
+            Ok(None) => return Status::cancelled("the send queue was closed"),
             // The queue is idle. Send an empty frame as a ping.
             Err(_) => {}
         }
@@ -80,11 +80,11 @@ async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
                 Some(refusal) => return handshake::refused(refusal),
                 None => take_answer(peers, link, answer),
             },
-            Ok(Some(Err(error))) => return Status::unavailable(format!("the connection broke: {error}")),
-            Ok(None) => return Status::unavailable("the peer ended the connection"),
+            Ok(Some(Err(error))) => return Status::unavailable(format!("connection failed: {error}")),
+            Ok(None) => return Status::unavailable("the peer closed the connection"),
             // Frames were sent but not acknowledged. A middlebox may be accepting the bytes and discarding them.
             Err(_) if link.unacknowledged_for(peers.clock.mono()) >= PING_TIMEOUT => {
-                return Status::unavailable("it takes what it is sent, and does not answer");
+                return Status::unavailable("the peer does not acknowledge frames");
             }
             // No acknowledgement is overdue: this node has sent nothing, because its log disk is stalled.
             Err(_) => {}
@@ -111,7 +111,7 @@ fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftFrameResponse) {
         // If the peer's clock is too far ahead, its writes have still taken effect. Its read results are discarded,
         // because a read at a timestamp chosen by this node may miss writes that were acknowledged earlier.
         in_step = answer.now.is_some_and(|now| !peers.is_ahead(now.into()));
-        tracing::debug!(peer = %link.peer, "its clock could not be taken in");
+        tracing::debug!(peer = %link.peer, "could not forward the clock to a response's timestamp");
     }
     if answer.clock_ahead {
         peers.meters(link.peer).clock_ahead.increment(1);
@@ -130,6 +130,6 @@ fn result_in(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply
     match result {
         Some(R::Reply(reply)) => RangeReply::try_from(reply).map_err(malformed),
         Some(R::Error(error)) => Err(RangeError::try_from(error).map_or_else(malformed, SendError::Range)),
-        None => Err(SendError::Lost("the answer is empty".to_owned())),
+        None => Err(SendError::Lost("the response is empty".to_owned())),
     }
 }

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_found_wherever_the_bytes_were_cut() {
+    fn frames_decode_from_input_split_at_any_byte() {
         let mut framing = Framing::new(1 << 10);
         let mut sent = BytesMut::new();
         (0..3).for_each(|number| framing.encode(&frame(number), &mut sent).unwrap());
@@ -113,12 +113,12 @@ mod tests {
                     found.push(frame);
                 }
             }
-            assert_eq!(found, [frame(0), frame(1), frame(2)], "cut at {cut}");
+            assert_eq!(found, [frame(0), frame(1), frame(2)], "split at {cut}");
         }
     }
 
     #[tokio::test]
-    async fn who_is_turned_away_hears_why() {
+    async fn rejected_caller_receives_the_reason() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -139,11 +139,11 @@ mod tests {
         there.directory.learn(vec![copy.clone()]);
         there.directory.present(copy, 2, 7, LogSeq(0)).unwrap();
         let refused = call().await;
-        assert!(fences(&refused), "a later start of the same directory was seen: {refused}");
+        assert!(fences(&refused), "a higher boot count was seen for this store: {refused}");
     }
 
     #[test]
-    fn no_room_is_made_for_what_is_too_long_and_garbage_is_an_error() {
+    fn oversized_and_malformed_frames_are_rejected() {
         let mut framing = Framing::<RaftFrame>::new(1 << 10);
         let too_long = framing.decode(&mut BytesMut::from(&[255; 4][..])).unwrap_err();
         assert!(too_long.to_string().contains("4294967295"), "{too_long}");

@@ -86,11 +86,11 @@ async fn admitted(peers: &Arc<Peers>, frames: &mut Frames<'_>) -> Result<Listene
         let mut preface = [0; PREFACE.len()];
         frames.get_mut().read_exact(&mut preface).await?;
         if &preface != PREFACE {
-            return Err(Status::invalid_argument("no node of this version speaks so"));
+            return Err(Status::invalid_argument("unknown protocol preface; the caller may run an incompatible version"));
         }
         frames.next().await.transpose().map_err(Status::from)
     };
-    let late = |_| Status::deadline_exceeded("the caller did not present itself in time");
+    let late = |_| Status::deadline_exceeded("timed out waiting for the caller's handshake");
     let first = timeout(HELLO_TIMEOUT, first).await.map_err(late)??;
     let caller = peers.admit(first.and_then(|frame| frame.handshake))?;
     let store = peers.serving_store()?;
@@ -195,7 +195,7 @@ impl Listener {
         if self.answers.push(parts).is_empty() {
             return Ok(());
         }
-        Err(Status::resource_exhausted("the caller does not read its answers"))
+        Err(Status::resource_exhausted("the response queue is full: the caller is not reading"))
     }
 
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
@@ -230,7 +230,7 @@ impl Listener {
         let mut admitted = Vec::with_capacity(frame.requests.len());
         for wire::ForwardedRequest { id, request } in frame.requests {
             if admitted.len() >= room {
-                let queue = "the node's requests".into();
+                let queue = "the node's forwarded request queue".into();
                 self.refuse(id, RangeError::Overloaded { queue, retry_after: RETRY_AFTER })?;
                 continue;
             }
@@ -257,7 +257,7 @@ fn kept(result: Result<RangeReply, RangeError>, room: bool) -> Result<RangeReply
     if room || !result.as_ref().is_ok_and(only_reads) {
         return result;
     }
-    Err(RangeError::Overloaded { queue: "the node's answers".into(), retry_after: RETRY_AFTER })
+    Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER })
 }
 
 fn reply(id: u64, result: Result<RangeReply, RangeError>) -> Part {
@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_what_finds_no_room_only_reads_are_asked_for_again() {
+    fn only_read_results_are_shed_when_the_queue_is_full() {
         let answer = |reply| Ok(RangeReply { timestamp: Timestamp::ZERO, reply });
         let (read, locked) = (TxnOpResult::Row(None), Some(Timestamp::ZERO));
         let again = [Reply::Get(None), Reply::Txn { result: read.clone(), locked: None }].map(answer);

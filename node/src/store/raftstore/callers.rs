@@ -56,15 +56,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_unique_while_it_is_open_and_answers_once() {
+    fn caller_id_is_unique_until_removed() {
         let mut callers = Callers::default();
         let (sender, _first) = oneshot::channel();
         let (other, _second) = oneshot::channel();
         let (a, b) = (callers.open(sender), callers.open(other));
         assert_ne!(a, b);
         assert!(callers.close(a).is_some());
-        assert!(callers.close(a).is_none(), "answered already");
+        assert!(callers.close(a).is_none(), "the caller was already removed");
         let (again, _third) = oneshot::channel();
-        assert_eq!(callers.open(again), a, "places are used again");
+        assert_eq!(callers.open(again), a, "ids are reused");
     }
 }

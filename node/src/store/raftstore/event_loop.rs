@@ -233,7 +233,7 @@ impl RaftStoreLoop {
         self.meters.mute_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
         for asked in batch.requests.drain(..) {
-            let why = "it just started, or its log disk is stalled".to_owned();
+            let why = "the store is starting, or its log disk is stalled".to_owned();
             let _ = asked.answer.send(Err(RangeError::StoreNotServing { store: self.store, reason: why }));
         }
         for ask in batch.asks.drain(..) {
@@ -301,7 +301,7 @@ impl RaftStoreLoop {
                 Effect::Push { range, number, keys, push } => self.keeper.push(Push { range, number, keys, push }),
                 Effect::Peers(peers) => self.liveness.peers(peers),
                 Effect::Quarantined { range, reason: why } => {
-                    tracing::error!(%range, why, "a replica is lost: it helps nobody and waits to be replaced");
+                    tracing::error!(%range, why, "replica quarantined; it does not vote and must be replaced");
                     self.keeper.lost(range, &why);
                 }
                 Effect::Count(name, by) => {
@@ -354,7 +354,7 @@ impl RaftStoreLoop {
         });
         // `await_log` keeps the queue from filling up. The writer stops only after a failure, which ends the process.
         self.log.submit(Submission { ops, done }).map_err(|error| {
-            Failure::Log(flotilla_storage::log::LogFatal::Io(format!("submit to the log writer: {error}")))
+            Failure::Log(flotilla_storage::log::LogFatal::Io(format!("cannot submit to the log writer: {error}")))
         })
     }
 

@@ -263,7 +263,7 @@ impl Inbox {
         }
         let batch = &mut state.batch;
         if batch.requests.len() >= REQUESTS_MAX || batch.request_bytes + bytes > REQUEST_BYTES_MAX {
-            return Err(RangeError::Overloaded { queue: "the store's requests".into(), retry_after: RETRY_AFTER });
+            return Err(RangeError::Overloaded { queue: "the store's request queue".into(), retry_after: RETRY_AFTER });
         }
         batch.request_bytes += bytes;
         batch.requests.push(asked);
@@ -282,7 +282,7 @@ impl Inbox {
 
     /// Returns the error for a request to a stopped store.
     pub(crate) fn stopped(&self) -> RangeError {
-        RangeError::StoreNotServing { store: self.store, reason: "it is stopping".to_owned() }
+        RangeError::StoreNotServing { store: self.store, reason: "the store is stopping".to_owned() }
     }
 
     /// Rejects further requests, messages and queries. The raftstore thread exits after processing the queued input.
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_store_tells_itself_coalesces() {
+    fn internal_events_coalesce() {
         let inbox = Inbox::new(StoreId(1));
         inbox.persisted(AppendSeq(4));
         inbox.persisted(AppendSeq(3));
@@ -421,24 +421,24 @@ mod tests {
         batch.take_own(&mut events);
         let told: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
         let expected =
-            ["Persisted(Ticket(4))", "SupportLeft { peer: s2, epoch: 7 }", "SupportChanged", "Unreachable(s2)"];
+            ["Persisted(AppendSeq(4))", "SupportWithdrawn { peer: s2, epoch: 7 }", "SupportChanged", "Unreachable(s2)"];
         assert_eq!(told, expected);
         assert!(batch.is_empty());
     }
 
     #[test]
-    fn messages_past_the_bound_are_dropped_and_counted() {
+    fn messages_over_the_limit_are_dropped_and_counted() {
         let inbox = Inbox::new(StoreId(1));
         let many = vec![PeerMessage::RaftHeartbeats(Vec::new()); MESSAGES_MAX + 3];
         assert_eq!(inbox.messages(StoreId(2), many), 3);
         let mut batch = Batch::default();
         inbox.take(soon(), true, &mut batch).unwrap();
         assert_eq!(batch.messages.len(), MESSAGES_MAX);
-        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 0, "taking makes room");
+        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 0, "taking empties the queue");
     }
 
     #[test]
-    fn a_closed_mailbox_gives_out_what_it_holds_and_then_ends() {
+    fn closed_mailbox_drains_before_reporting_closed() {
         let inbox = Inbox::new(StoreId(1));
         inbox.poke();
         inbox.close();
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_waiting_thread_is_woken() {
+    fn waiting_thread_is_woken() {
         let inbox = Inbox::new(StoreId(1));
         std::thread::scope(|scope| {
             scope.spawn(|| inbox.poke());

@@ -36,10 +36,10 @@ pub enum IntakeError {
     #[error("the snapshot ended before its last frame")]
     Short,
     /// Free disk space is below the watermark.
-    #[error("the disk has no room for another replica")]
+    #[error("the disk is too full for another replica")]
     Full,
     /// The store is stopping, or the I/O queue is full.
-    #[error("the store cannot take the snapshot now")]
+    #[error("the store is stopping or too busy to receive the snapshot")]
     Busy,
 }
 
@@ -63,13 +63,13 @@ impl Incoming {
             return Err(RangeError::DiskFull { store: self.store });
         }
         if stands_back(self.engine.as_ref()) {
-            let queue = "the engine's flushes and compactions".into();
+            let queue = "the engine's flush and compaction backlog".into();
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
         }
         let admitted =
             self.open.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < INCOMING_MAX).then_some(n + 1));
         if admitted.is_err() {
-            return Err(RangeError::Overloaded { queue: "incoming snapshots".into(), retry_after: RETRY_AFTER });
+            return Err(RangeError::Overloaded { queue: "the incoming snapshot queue".into(), retry_after: RETRY_AFTER });
         }
         let work = Work {
             intake: Some(SnapshotReceiver::new(&header)),
@@ -91,7 +91,7 @@ impl Incoming {
             let _ = answer.send(engine.approximate_bytes(&spans));
         };
         if self.io.run(job).is_err() {
-            tracing::debug!("sizes are not told: the IO threads are busy");
+            tracing::debug!("skipped estimating range sizes: the I/O queue is full");
         }
         sizes
     }
@@ -168,7 +168,7 @@ impl SnapshotIntake {
 impl Drop for SnapshotIntake {
     fn drop(&mut self) {
         self.incoming.open.fetch_sub(1, Ordering::AcqRel);
-        metrics::snapshots("in", if self.handed_over { "delivered" } else { "broken" }).increment(1);
+        metrics::snapshots("in", if self.handed_over { "delivered" } else { "failed" }).increment(1);
         // Deleting files blocks on the disk, and this may be a tokio thread.
         if let Some(work) = self.work.take() {
             let _ = self.incoming.io.run(move || drop(work));
@@ -190,7 +190,7 @@ impl Drop for Work {
         if self.intake.is_some()
             && let Err(error) = self.engine.discard_ssts(&self.prefix)
         {
-            tracing::warn!(%error, "files of a snapshot were not deleted; the next start does it");
+            tracing::warn!(%error, "failed to delete snapshot files; the next start will delete them");
         }
     }
 }
@@ -199,7 +199,7 @@ impl Drop for Work {
 pub(crate) fn discard(engine: &dyn Engine, files: &[String]) {
     for file in files {
         if let Err(error) = engine.discard_ssts(&format!("{file}.sst")) {
-            tracing::warn!(%error, file, "a file of a snapshot was not deleted; the next start does it");
+            tracing::warn!(%error, file, "failed to delete a snapshot file; the next start will delete it");
         }
     }
 }

@@ -81,14 +81,14 @@ impl Outgoing {
             }
             Err(error) => {
                 drop(state);
-                tracing::warn!(%error, "a snapshot was not sent: no thread could be started");
+                tracing::warn!(%error, "failed to spawn a thread to send a snapshot");
                 self.ended(id, false);
             }
         }
     }
 
     fn ended(&self, id: SnapshotId, delivered: bool) {
-        metrics::snapshots("out", if delivered { "delivered" } else { "broken" }).increment(1);
+        metrics::snapshots("out", if delivered { "delivered" } else { "failed" }).increment(1);
         self.inbox.rare(Event::SnapshotSent { id, delivered });
     }
 
@@ -104,14 +104,14 @@ impl Outgoing {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return outlet.finish(),
                 Err(error) => {
-                    let why = format!("send a snapshot of it: {error}");
+                    let why = format!("cannot read the replica for a snapshot: {error}");
                     self.inbox.rare(Event::Damaged { range, replica, reason: why });
                     return false;
                 }
             };
             mebibytes += frame.len() as f64 / f64::from(1 << 20);
             if started.elapsed() > TRANSFER_MIN + Duration::from_secs_f64(mebibytes) {
-                tracing::warn!(%range, %to, mebibytes, "a snapshot is sent too slowly and begins anew");
+                tracing::warn!(%range, %to, mebibytes, "aborted a slow snapshot transfer; it will be retried");
                 return false;
             }
             if !self.rest(self.bucket.take(frame.len(), Instant::now())) {
@@ -119,7 +119,7 @@ impl Outgoing {
             }
             sent.increment(frame.len() as u64);
             if let Err(broken) = outlet.frame(frame) {
-                tracing::info!(%range, %to, %broken, "a snapshot was not delivered");
+                tracing::info!(%range, %to, %broken, "failed to send a snapshot");
                 return false;
             }
         }
@@ -148,7 +148,7 @@ impl Outgoing {
         self.stopped.notify_all();
         for thread in threads {
             if thread.join().is_err() {
-                tracing::error!("a snapshot's thread panicked");
+                tracing::error!("snapshot sender thread panicked");
             }
         }
     }

@@ -29,8 +29,8 @@ pub enum StartError {
     /// The Raft log has lost batches that were synced.
     #[error(
         "{store} is fenced: its log ends at batch {found:?} although batch {synced:?} was synced, so it may have \
-         forgotten votes and acknowledged writes. It must not start as itself: replace the node: give it an empty \
-         directory and let it join again; keep this directory until the cluster is whole"
+         lost votes and acknowledged writes. Replace the node: start it with an empty directory so that it can \
+         join again. Keep this directory until all ranges are fully replicated"
     )]
     Fenced {
         /// The store's id.
@@ -42,27 +42,27 @@ pub enum StartError {
     },
     /// The Raft log is corrupt, or the disk failed.
     #[error(
-        "{0}; do not delete anything: if the disk is sound, replace the node: give it an empty directory and let it join again"
+        "{0}; keep this directory, check the disk, and start the node with an empty directory to join again"
     )]
     Log(LogFatal),
     /// The KV engine is corrupt, or the disk failed.
     #[error(
-        "{0}; do not delete anything: if the disk is sound, replace the node: give it an empty directory and let it join again"
+        "{0}; keep this directory, check the disk, and start the node with an empty directory to join again"
     )]
     Engine(EngineError),
     /// The disk is full. Holds the path of the store directory.
     #[error(
-        "the disk under {0} is full, and the reserve is used up: make room, then start again; all that was acknowledged is there"
+        "the disk that holds {0} is full; free some space and restart the node (no acknowledged write was lost)"
     )]
     DiskFull(String),
     /// The Raft log and the KV engine are inconsistent with each other.
-    #[error("the store contradicts itself: {0}; replace the node: give it an empty directory and let it join again")]
+    #[error("the Raft log and the engine are inconsistent: {0}; start the node with an empty directory to join again")]
     Contradiction(#[from] BootError),
     /// A store liveness record is corrupt.
-    #[error("{0}; replace the node: give it an empty directory and let it join again")]
+    #[error("{0}; start the node with an empty directory to join again")]
     Liveness(#[from] RestoreError),
     /// A store-local record, such as the boot count, is corrupt.
-    #[error("{0}; replace the node: give it an empty directory and let it join again")]
+    #[error("{0}; start the node with an empty directory to join again")]
     Record(#[from] RecordError),
     /// A thread could not be spawned, or the free disk space could not be read.
     #[error("{action}: {source}")]
@@ -104,7 +104,7 @@ pub(crate) struct Booted {
 pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
     let disk = watch(dir, config)?;
     let full = || StartError::DiskFull(dir.path().display().to_string());
-    let system = |source| StartError::System { action: "ask the disk for its room", source };
+    let system = |source| StartError::System { action: "cannot read the free disk space", source };
     if disk.before_boot().map_err(system)? == Verdict::Out {
         return Err(full());
     }
@@ -131,7 +131,7 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
 }
 
 fn watch(dir: &StoreDir, config: &StoreConfig) -> Result<DiskWatch, StartError> {
-    let system = |source| StartError::System { action: "ask the disk for its room", source };
+    let system = |source| StartError::System { action: "cannot read the free disk space", source };
     let reserve_bytes = match config.reserve_bytes {
         Some(bytes) => bytes,
         None => default_reserve(config.space.space(dir.path()).map_err(system)?.total),

@@ -36,13 +36,13 @@ pub(crate) const IDENT_COPY: &str = "ident";
 #[derive(Debug, Error)]
 pub enum DirError {
     /// Another process holds the directory's lock.
-    #[error("{dir} is in use by another process: stop that one first, or give this node a directory of its own")]
+    #[error("{dir} is in use by another process; stop that process, or use a different directory")]
     Locked {
         /// The directory.
         dir: PathBuf,
     },
     /// The directory is on a network file system.
-    #[error("{dir} lies on {kind}, a network file system, which does not keep what a store syncs: use a local disk")]
+    #[error("{dir} is on {kind}, a network file system without reliable locks and syncs; use a local disk")]
     Network {
         /// The directory.
         dir: PathBuf,
@@ -50,7 +50,7 @@ pub enum DirError {
         kind: &'static str,
     },
     /// The directory is not empty and is not a store.
-    #[error("{dir} is not empty and is no Flotilla store (it holds '{found}'): give an empty directory")]
+    #[error("{dir} is not empty and is not a Flotilla store (it contains '{found}'); use an empty directory")]
     Foreign {
         /// The directory.
         dir: PathBuf,
@@ -59,8 +59,8 @@ pub enum DirError {
     },
     /// A required file or subdirectory is missing.
     #[error(
-        "{dir} is a Flotilla store whose '{part}' is missing, and must not start without it: put it back, or replace \
-         the node: give it an empty directory and let it join again"
+        "the store in {dir} cannot start because '{part}' is missing; restore it, or start the node with an empty \
+         directory to join again"
     )]
     Missing {
         /// The directory.
@@ -69,7 +69,7 @@ pub enum DirError {
         part: &'static str,
     },
     /// The directory has a layout version that this binary cannot read.
-    #[error("{dir} has another layout than this version reads ('{found}'): start it with the version that wrote it")]
+    #[error("{dir} has an unsupported format ('{found}'); start it with the version of Flotilla that wrote it")]
     Format {
         /// The directory.
         dir: PathBuf,
@@ -78,8 +78,8 @@ pub enum DirError {
     },
     /// A copy of the identity is corrupt, or belongs to another store.
     #[error(
-        "{dir}: the identity in '{part}' does not fit ({what}): the directory was put together from several stores, or \
-         is damaged; put its own parts back, or replace the node: give it an empty directory and let it join again"
+        "{dir}: the identity in '{part}' is invalid ({what}). The directory is corrupt or mixes files from several \
+         stores; restore its original files, or start the node with an empty directory to join again"
     )]
     Identity {
         /// The directory.
@@ -90,7 +90,7 @@ pub enum DirError {
         what: String,
     },
     /// A file system operation failed.
-    #[error("{action} {path}: {source}")]
+    #[error("cannot {action} {path}: {source}")]
     Io {
         /// The operation that failed, as a verb phrase.
         action: &'static str,
@@ -136,7 +136,7 @@ impl StoreDir {
     /// # Errors
     /// See [`DirError`]. No existing data is modified.
     pub fn open(path: &Path) -> Result<Opened, DirError> {
-        fs::create_dir_all(path).map_err(failed("make the directory", path))?;
+        fs::create_dir_all(path).map_err(failed("create the directory", path))?;
         refuse_network(path)?;
         let found = names(path)?;
         let held = |part: &str| found.iter().any(|name| name == part);
@@ -200,11 +200,11 @@ impl StoreDir {
         let in_engine = engine.get(&keys::store_local(IDENT_COPY))?;
         for (part, copy) in [("kv", in_engine), ("log", log.meta(MetaKey::Identity))] {
             let refused = |what: String| DirError::Identity { dir: self.path().to_owned(), part, what };
-            let copy = copy.ok_or_else(|| refused("there is none".to_owned()))?;
+            let copy = copy.ok_or_else(|| refused("the record is missing".to_owned()))?;
             let found = Identity::decode(&copy).map_err(|error| refused(error.to_string()))?;
             if found != self.identity {
                 let Identity { cluster, uuid, store } = found;
-                return Err(refused(format!("it is that of {store}, uuid {uuid}, in cluster {cluster}")));
+                return Err(refused(format!("it belongs to {store}, uuid {uuid}, in cluster {cluster}")));
             }
         }
         Ok(())

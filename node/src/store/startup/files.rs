@@ -39,7 +39,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
 
 /// Fails if `dir` is on a known network file system.
 pub(crate) fn refuse_network(dir: &Path) -> Result<(), DirError> {
-    let found = statfs(dir).map_err(|error| failed("ask the file system of", dir)(error.into()))?;
+    let found = statfs(dir).map_err(|error| failed("query the file system of", dir)(error.into()))?;
     // The magic number has 32 bits, but the field's width and signedness depend on the platform.
     let number = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
     match NETWORKS.iter().find(|(known, _)| *known == number) {

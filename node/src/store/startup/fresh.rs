@@ -82,7 +82,7 @@ impl FreshDir {
             // Remove the remains of an earlier attempt. This is safe, because a store acknowledges nothing before
             // `IDENT` exists.
             remove_dir(part)?;
-            fs::create_dir(part).map_err(failed("make the directory", part))?;
+            fs::create_dir(part).map_err(failed("create the directory", part))?;
         }
         batch.put(keys::store_local(IDENT_COPY), identity.encode());
         let engine = RocksEngine::open(&kv, SMALL)?;

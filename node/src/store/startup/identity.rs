@@ -36,11 +36,11 @@ impl Identity {
         let (body, crc) = bytes.split_last_chunk::<4>().unwrap_or((&[], &[0; 4]));
         let mut record = RecordReader::new("identity", VERSION, body)?;
         if crc32c::crc32c(body).to_be_bytes() != *crc {
-            return record.reject("its checksum does not match");
+            return record.reject("checksum mismatch");
         }
         let (cluster, uuid) = (record.bytes()?, record.bytes()?);
         let (Ok(cluster), Ok(uuid)) = (ClusterId::try_from(cluster), StoreUuid::try_from(uuid)) else {
-            return record.reject("an id in it has the wrong length");
+            return record.reject("the cluster id or store UUID has the wrong length");
         };
         let store = StoreId(record.u64()?);
         record.end()?;
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_reads_back_and_every_flipped_bit_is_refused() {
+    fn identity_round_trips_and_corruption_is_detected() {
         let identity = Identity { cluster: ClusterId([7; 16]), uuid: StoreUuid([9; 16]), store: StoreId(3) };
         let bytes = identity.encode();
         assert_eq!(Identity::decode(&bytes), Ok(identity));
@@ -61,7 +61,7 @@ mod tests {
             let mut flipped = bytes.to_vec();
             flipped[at] ^= 1;
             assert!(Identity::decode(&flipped).is_err(), "byte {at}");
-            assert!(Identity::decode(&bytes[..at]).is_err(), "cut at {at}");
+            assert!(Identity::decode(&bytes[..at]).is_err(), "truncated at {at}");
         }
     }
 }

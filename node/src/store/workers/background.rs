@@ -61,7 +61,7 @@ impl Background {
             // The I/O threads have exited. This is fatal, because the range's Raft group cannot proceed without the
             // ingest.
             self.on_failure
-                .meet(EngineError::Io { action: "ingest a snapshot", cause: "the IO threads have ended".to_owned() });
+                .meet(EngineError::Io { action: "ingest a snapshot", cause: "the I/O threads have exited".to_owned() });
         }
     }
 
@@ -73,7 +73,7 @@ impl Background {
     pub(crate) fn discard(&self, files: Vec<String>) {
         let engine = Arc::clone(&self.engine);
         if self.io.run(move || discard(engine.as_ref(), &files)).is_err() {
-            tracing::debug!("files of a refused snapshot stay until the next start");
+            tracing::debug!("the I/O queue is full; files of a rejected snapshot remain until the next start");
         }
     }
 
@@ -86,7 +86,7 @@ impl Background {
         snapshot: Box<dyn Reader + Send>,
     ) {
         if stands_back(self.engine.as_ref()) {
-            tracing::info!(range = %descriptor.range, "a check was skipped: the engine is behind with its own work");
+            tracing::info!(range = %descriptor.range, "skipped a consistency check: the engine is backlogged");
             return;
         }
         self.hashes.add(HashJob { descriptor, replica, check, applied, snapshot, since: Instant::now() });

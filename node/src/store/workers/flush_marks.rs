@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ingest_holds_the_count_back_until_it_ends() {
+    fn running_ingest_holds_back_the_completed_count() {
         let marks = Marks::default();
         marks.written(1);
         let ingest = marks.ingest_begins();

@@ -187,7 +187,7 @@ impl Flusher {
         // The last flush only shortens log replay at the next start, so a failure is not fatal. It fails, for example,
         // if the directory has been deleted.
         if let Err(error) = self.engine.flush() {
-            tracing::warn!(%error, "the last flush failed; the next start replays the log");
+            tracing::warn!(%error, "the final flush failed; the next start will replay the log");
         }
     }
 
@@ -216,7 +216,7 @@ impl Flusher {
         let busy =
             progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), wake: late }, Instant::now());
         if let Err(error) = self.engine.set_low_write_load(!busy) {
-            tracing::warn!(%error, "the engine merges files later than it could");
+            tracing::warn!(%error, "failed to adjust the compaction trigger to the write load");
         }
         let memory = self.engine.memory();
         self.meters.cache_bytes.set(memory.cache as f64);
@@ -263,40 +263,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_are_flushed_when_no_more_come_and_not_every_while() {
+    fn flush_is_due_when_writes_stop_or_changes_get_old() {
         let began = Instant::now();
         let mut progress = Progress::new(began);
-        assert!(!progress.is_due(0, began + DIRTY_MAX), "there are none");
+        assert!(!progress.is_due(0, began + DIRTY_MAX), "there are no changes");
         progress.dirty_since = Some(began);
         assert!(!progress.is_due(0, began + REST / 2));
-        assert!(progress.is_due(0, began + REST), "no more came");
+        assert!(progress.is_due(0, began + REST), "writes have stopped");
         progress.newest.1 = began + DIRTY_MAX - REST / 2;
-        assert!(!progress.is_due(0, began + DIRTY_MAX - REST / 4), "they go on");
-        assert!(progress.is_due(0, began + DIRTY_MAX), "they never end");
+        assert!(!progress.is_due(0, began + DIRTY_MAX - REST / 4), "writes continue");
+        assert!(progress.is_due(0, began + DIRTY_MAX), "changes have been unflushed for too long");
     }
 
     #[test]
-    fn a_log_that_stays_large_asks_for_one_flush_and_not_for_one_after_the_other() {
+    fn flush_is_triggered_by_log_growth_not_log_size() {
         let now = Instant::now();
         let mut progress = Progress::new(now);
-        assert!(!progress.is_due(LOG_GROWTH_MAX, now), "all is flushed");
+        assert!(!progress.is_due(LOG_GROWTH_MAX, now), "everything is flushed");
         progress.dirty_since = Some(now);
         assert!(!progress.is_due(LOG_GROWTH_MAX - 1, now));
         assert!(progress.is_due(LOG_GROWTH_MAX, now));
         progress.log_bytes = 3 * LOG_GROWTH_MAX;
-        assert!(!progress.is_due(3 * LOG_GROWTH_MAX + 1, now), "it was flushed at that size");
-        assert!(!progress.is_due(LOG_GROWTH_MAX, now), "files went");
-        assert!(progress.is_due(2 * LOG_GROWTH_MAX, now), "it grows anew");
+        assert!(!progress.is_due(3 * LOG_GROWTH_MAX + 1, now), "the log has hardly grown since the flush");
+        assert!(!progress.is_due(LOG_GROWTH_MAX, now), "log files were purged");
+        assert!(progress.is_due(2 * LOG_GROWTH_MAX, now), "the log has grown again");
     }
 
     #[test]
-    fn many_writes_are_many_for_their_time() {
+    fn write_load_is_measured_as_a_rate() {
         let began = Instant::now();
         let mut progress = Progress::new(began);
         let many = 2 * progress.many_bytes as u64;
         assert!(!progress.is_busy(many, Delays::default(), began + Duration::from_secs(5)));
         assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6)));
-        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + BUSY), "a hiccup");
+        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + BUSY), "one idle poll");
         assert!(!progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + 2 * BUSY));
     }
 
@@ -315,15 +315,15 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_stood_still_is_not_at_leisure_until_its_writes_could_be_back() {
+    fn stall_does_not_count_as_low_write_load() {
         let none = Delays::default();
         let (disk, process) = (Delays { log: BUSY, ..none }, Delays { wake: 4 * LOOK_EVERY, ..none });
         let recovered = RECOVERY..RECOVERY + BUSY;
         assert!(leisure_after(0, none, none) < LOOK_EVERY);
-        assert!(leisure_after(1, disk, none) < LOOK_EVERY, "one slow sync among many writes");
+        assert!(leisure_after(1, disk, none) < LOOK_EVERY, "one slow sync under high load");
         assert!(recovered.contains(&leisure_after(0, disk, none)));
         assert!(recovered.contains(&leisure_after(0, process, none)));
-        assert!(recovered.contains(&leisure_after(10, process, none)), "much was written just before");
-        assert!((STALL_MAX..STALL_MAX + 2 * RECOVERY).contains(&leisure_after(0, disk, disk)), "it stays slow");
+        assert!(recovered.contains(&leisure_after(10, process, none)), "high load just before the stall");
+        assert!((STALL_MAX..STALL_MAX + 2 * RECOVERY).contains(&leisure_after(0, disk, disk)), "the disk stays slow");
     }
 }

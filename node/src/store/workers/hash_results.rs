@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_results_are_kept_whatever_their_checks_are_called() {
+    fn oldest_results_are_evicted_regardless_of_check_id() {
         let hashes = Arc::new(Hashes::default());
         let survey = |pairs| ChunkedHash {
             hash: ReplicaHash { replica: ReplicaId(1), applied: LogIndex(1), hash: 7, pairs },
@@ -96,7 +96,7 @@ mod tests {
             let found = hashes.get(RangeId(1), named(n)).try_recv().unwrap();
             assert_eq!(found.hash.pairs, n);
         }
-        assert!(hashes.get(RangeId(1), named(0)).try_recv().is_err(), "the oldest is gone");
+        assert!(hashes.get(RangeId(1), named(0)).try_recv().is_err(), "the oldest result was evicted");
         assert_eq!(hashes.state().results.len(), RESULTS_MAX);
     }
 }

@@ -39,7 +39,7 @@ impl HashQueue {
     pub(crate) fn add(&self, job: HashJob) {
         if let Err(refused) = self.0.try_send(job) {
             let range = refused.into_inner().descriptor.range;
-            tracing::warn!(%range, "a check was skipped: too many wait already");
+            tracing::warn!(%range, "skipped a consistency check: the hash queue is full");
         }
     }
 }
@@ -83,10 +83,10 @@ impl Hasher {
             return;
         }
         match hash_chunked(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut goes_on) {
-            Ok(None) => tracing::debug!(%range, "a hash was ended: nobody waits for it"),
+            Ok(None) => tracing::debug!(%range, "abandoned a replica hash: no caller is waiting, or the store is stopping"),
             Ok(Some(survey)) => self.hashes.put(range, check, survey),
             Err(error) => {
-                let why = format!("hash it: {error}");
+                let why = format!("cannot read the replica for a consistency check: {error}");
                 self.inbox.rare(Event::Damaged { range, replica: job.replica, reason: why });
             }
         }
@@ -103,7 +103,7 @@ mod tests {
     use crate::fixture::range_on;
 
     #[test]
-    fn a_hash_that_nobody_waits_for_is_not_made() {
+    fn hash_without_a_waiter_is_abandoned() {
         let (hashes, inbox, (_stop, stopped)) = (Arc::default(), Arc::new(Inbox::new(StoreId(1))), bounded(0));
         let (queue, hasher) = Hasher::new(Bucket::new(u64::MAX), Arc::clone(&hashes), inbox, stopped);
         let mut awaited = hashes.get(RangeId(7), CheckId(2));

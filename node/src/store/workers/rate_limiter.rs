@@ -37,12 +37,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_flow_at_the_rate_after_a_burst() {
+    fn rate_is_enforced_after_a_burst() {
         let bucket = Bucket::new(1000);
         let start = Instant::now() + Duration::from_secs(1);
         assert_eq!(bucket.take(100, start), Duration::ZERO);
         let waits = (0..10).map(|_| bucket.take(100, start)).max().unwrap();
         assert_eq!(waits.as_millis(), 1000);
-        assert_eq!(bucket.take(100, start + Duration::from_secs(60)), Duration::ZERO, "rest fills it again");
+        assert_eq!(bucket.take(100, start + Duration::from_secs(60)), Duration::ZERO, "idle time refills the bucket");
     }
 }

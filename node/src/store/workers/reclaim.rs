@@ -213,10 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_of_neighbours_go_together_and_most_of_them_first() {
+    fn adjacent_spans_are_merged_and_most_garbage_goes_first() {
         let mut old = OldVersions::default();
         old.add(span(1, 2), WORTH / 2);
-        assert_eq!(most(&mut old), None, "too little");
+        assert_eq!(most(&mut old), None, "too little garbage");
         old.add(span(2, 3), WORTH / 2);
         old.add(span(4, 5), WORTH * 3);
         old.add(span(1, 2), WORTH / 2);
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn one_job_takes_in_only_so_much() {
+    fn garbage_per_compaction_is_limited() {
         let mut old = OldVersions::default();
         (0..9).for_each(|n| old.add(span(n, n + 1), TOGETHER / 2));
         let jobs: Vec<_> = std::iter::from_fn(|| most(&mut old)).collect();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn when_too_many_wait_who_has_least_makes_room() {
+    fn span_with_least_garbage_is_evicted_when_full() {
         let mut old = OldVersions::default();
         let at = |n: usize| KeySpan::point(Key::new(n.to_be_bytes().to_vec()));
         (0..=WAITING_MAX).for_each(|n| old.add(at(n), if n == 7 { 1 } else { 2 }));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_little_for_its_span_waits_for_more_and_others_go_first() {
+    fn span_with_low_garbage_ratio_is_deferred() {
         let (engine, value) = (MemoryEngine::new(), Bytes::from(vec![7; 1 << 20]));
         let mut batch = WriteBatch::default();
         (0..40u8).for_each(|n| batch.put(keys::version(&Key::new(vec![1, n]), Timestamp::ZERO), value.clone()));
@@ -257,7 +257,7 @@ mod tests {
         };
         // The neighbouring range has less garbage, but almost no live data.
         reclaim.old_versions(span(2, 3), WORTH);
-        assert_eq!(waits(5 << 20), [span(1, 2).start], "an eighth of the span");
-        assert!(waits(5 << 20).is_empty(), "a quarter");
+        assert_eq!(waits(5 << 20), [span(1, 2).start], "an eighth of the span is garbage");
+        assert!(waits(5 << 20).is_empty(), "a quarter of the span is garbage");
     }
 }

@@ -38,7 +38,7 @@ impl Workers {
     pub(crate) fn dismiss(&mut self) {
         self.stops.clear();
         for thread in self.threads.drain(..) {
-            join("a worker", Some(thread));
+            join("worker", Some(thread));
         }
     }
 }
@@ -56,12 +56,12 @@ pub(crate) fn spawn(
         }
     };
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(guarded);
-    started.map_err(|source| StartError::System { action: "start a thread", source })
+    started.map_err(|source| StartError::System { action: "cannot spawn a thread", source })
 }
 
 /// Joins `thread`, if there is one, and logs an error if it panicked.
 pub(crate) fn join(name: &'static str, thread: Option<JoinHandle<()>>) {
     if thread.is_some_and(|thread| thread.join().is_err()) {
-        tracing::error!(name, "a thread of the store panicked");
+        tracing::error!(name, "store thread panicked");
     }
 }
