@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, RangeReply, Reply, StoreId};
 
-use crate::send::{Cut, Place};
+use crate::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// The two ranges on either side of a split key.
@@ -31,18 +31,18 @@ impl Router {
         let mut backoff = self.backoff();
         loop {
             let mut boundary = false;
-            let cut = |owner: &RangeDescriptor| {
+            let build = |owner: &RangeDescriptor| {
                 boundary = owner.span.start == *key;
                 let split = Admin::Split { generation: owner.generation, key: key.clone(), right };
-                if boundary { Cut::Refuse(is_boundary(key)) } else { Cut::Ask(Command::Admin(split)) }
+                if boundary { Action::Reject(is_boundary(key)) } else { Action::Send(Command::Admin(split)) }
             };
-            let answer = self.send(&Place::Of(key.clone()), deadline, cut).await.map_err(KvError::from);
+            let result = self.send(&Target::Key(key.clone()), deadline, build).await.map_err(KvError::from);
             if boundary {
                 return self.halves(key, deadline).await;
             }
-            match answer {
+            match result {
                 Ok((reply, _)) => {
-                    let halves = self.learn(&reply);
+                    let halves = self.cache_descriptors(&reply);
                     let mut halves = halves.into_iter();
                     return match (halves.next(), halves.next()) {
                         (Some(left), Some(right)) => Ok(Halves { left, right }),
@@ -52,7 +52,7 @@ impl Router {
                 Err(KvError::GenerationMismatch { .. } | KvError::Ambiguous { .. })
                     if self.shared.clock.mono() < deadline =>
                 {
-                    self.pause(backoff.pause(&self.shared.dice), deadline).await;
+                    self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
                 }
                 Err(error) => return Err(error),
             }
@@ -62,10 +62,10 @@ impl Router {
     /// Looks up the ranges on both sides of the range boundary `key`.
     async fn halves(&self, key: &Key, deadline: Duration) -> Result<Halves, KvError> {
         if *key == Key::MIN {
-            return Err(KvError::Invalid { what: "there is nothing to the left of the first key".to_owned() });
+            return Err(KvError::Invalid { message: "cannot split at the minimum key".to_owned() });
         }
-        let left = self.find(&Place::Below(key.clone()), deadline).await?;
-        let right = self.find(&Place::Of(key.clone()), deadline).await?;
+        let left = self.find(&Target::Before(key.clone()), deadline).await?;
+        let right = self.find(&Target::Key(key.clone()), deadline).await?;
         Ok(Halves { left: (*left).clone(), right: (*right).clone() })
     }
 
@@ -75,19 +75,19 @@ impl Router {
     /// Returns `Invalid` if the range has no replica on that store. See [`KvError`] for the rest.
     pub async fn transfer(&self, key: &Key, to: StoreId, deadline: Duration) -> Result<(), KvError> {
         let mut range = None;
-        let cut = |owner: &RangeDescriptor| {
+        let build = |owner: &RangeDescriptor| {
             range = Some(owner.range);
             match owner.on_store(to) {
-                Some(_) => Cut::Ask(Command::Admin(Admin::TransferLeader { to })),
-                None => Cut::Refuse(KvError::Invalid {
-                    what: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
+                Some(_) => Action::Send(Command::Admin(Admin::TransferLeader { to })),
+                None => Action::Reject(KvError::Invalid {
+                    message: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
                 }),
             }
         };
-        let (reply, _) = self.send(&Place::Of(key.clone()), deadline, cut).await?;
-        self.learn(&reply);
+        let (reply, _) = self.send(&Target::Key(key.clone()), deadline, build).await?;
+        self.cache_descriptors(&reply);
         if let Some(range) = range {
-            self.shared.replicas.leads(range, to);
+            self.shared.replicas.record_leader(range, to);
         }
         Ok(())
     }
@@ -105,13 +105,13 @@ impl Router {
     ) -> Result<RangeDescriptor, KvError> {
         let mut backoff = self.backoff();
         let mut last = None;
-        let mut told = None;
+        let mut confirmed = None;
         loop {
-            let descriptor = self.find(&Place::Of(key.clone()), deadline).await?;
+            let descriptor = self.find(&Target::Key(key.clone()), deadline).await?;
             if matches(&descriptor, &target) {
                 // The cached descriptor may be long outdated. Trust a match only if the range confirmed it during this
                 // call or the addressing record has nothing newer.
-                let recorded = match told {
+                let recorded = match confirmed {
                     Some(generation) if descriptor.generation >= generation => None,
                     _ => Some(self.owner(key, deadline).await?),
                 };
@@ -122,28 +122,31 @@ impl Router {
                 continue;
             }
             if self.shared.clock.mono() >= deadline {
-                let why = "the range has not reached its target yet; what was reached stays".to_owned();
-                return Err(last.unwrap_or(KvError::DeadlineExceeded { why }));
+                let message = "the replica change is incomplete: retry to continue it".to_owned();
+                return Err(last.unwrap_or(KvError::DeadlineExceeded { message }));
             }
-            let cut = |owner: &RangeDescriptor| {
-                Cut::Ask(Command::Admin(Admin::ChangeReplicas { generation: owner.generation, target: target.clone() }))
+            let build = |owner: &RangeDescriptor| {
+                Action::Send(Command::Admin(Admin::ChangeReplicas {
+                    generation: owner.generation,
+                    target: target.clone(),
+                }))
             };
-            match self.send(&Place::Of(key.clone()), deadline, cut).await.map_err(KvError::from) {
-                Ok((reply, asked)) => {
-                    let learnt = self.learn(&reply);
-                    told = learnt.iter().map(|now| now.generation).max().or(told);
-                    let moved = learnt.iter().any(|now| now.generation > asked.generation);
+            match self.send(&Target::Key(key.clone()), deadline, build).await.map_err(KvError::from) {
+                Ok((reply, used)) => {
+                    let learned = self.cache_descriptors(&reply);
+                    confirmed = learned.iter().map(|now| now.generation).max().or(confirmed);
+                    let moved = learned.iter().any(|now| now.generation > used.generation);
                     if moved {
                         backoff = self.backoff();
                         continue;
                     }
                     // The command succeeded but the generation did not advance. Check the addressing record.
-                    self.shared.cache.evict(&asked);
+                    self.shared.cache.evict(&used);
                 }
                 // The range is waiting for something, for example for a new replica to catch up.
                 Err(error @ KvError::Overloaded { retry_after, .. }) => {
                     last = Some(error);
-                    self.pause(self.shared.dice.jitter(retry_after), deadline).await;
+                    self.pause(self.shared.rng.jitter(retry_after), deadline).await;
                     continue;
                 }
                 Err(
@@ -154,7 +157,7 @@ impl Router {
                 ) => last = Some(error),
                 Err(error) => return Err(error),
             }
-            self.pause(backoff.pause(&self.shared.dice), deadline).await;
+            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
         }
     }
 
@@ -164,13 +167,13 @@ impl Router {
     /// # Errors
     /// See [`KvError`].
     pub async fn check(&self, key: &Key, check: CheckId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        let cut = |_: &RangeDescriptor| Cut::Ask(Command::Admin(Admin::Check { check }));
-        let (reply, asked) = self.send(&Place::Of(key.clone()), deadline, cut).await?;
-        Ok(self.learn(&reply).into_iter().next().unwrap_or_else(|| (*asked).clone()))
+        let build = |_: &RangeDescriptor| Action::Send(Command::Admin(Admin::Check { check }));
+        let (reply, used) = self.send(&Target::Key(key.clone()), deadline, build).await?;
+        Ok(self.cache_descriptors(&reply).into_iter().next().unwrap_or_else(|| (*used).clone()))
     }
 
     /// Caches the descriptors in an admin reply and returns them.
-    fn learn(&self, reply: &RangeReply) -> Vec<RangeDescriptor> {
+    fn cache_descriptors(&self, reply: &RangeReply) -> Vec<RangeDescriptor> {
         let Reply::Admin(descriptors) = &reply.reply else { return Vec::new() };
         descriptors.iter().for_each(|descriptor| drop(self.shared.cache.insert(descriptor.clone())));
         descriptors.clone()
@@ -194,5 +197,5 @@ fn matches(descriptor: &RangeDescriptor, target: &ConfTarget) -> bool {
 }
 
 fn is_boundary(key: &Key) -> KvError {
-    KvError::Invalid { what: format!("{key} is the first key of a range already") }
+    KvError::Invalid { message: format!("a range already starts at {key}") }
 }

@@ -7,15 +7,15 @@ use flotilla_types::nanoseconds;
 
 /// A seeded, lock-free random number generator for jitter, shared by all tasks.
 #[derive(Debug)]
-pub(crate) struct Dice(AtomicU64);
+pub(crate) struct JitterRng(AtomicU64);
 
-impl Dice {
+impl JitterRng {
     pub(crate) const fn new(seed: u64) -> Self {
         Self(AtomicU64::new(seed))
     }
 
     /// Returns the next SplitMix64 output (Steele, Lea, Flood: "Fast splittable pseudorandom number generators", 2014).
-    fn roll(&self) -> u64 {
+    fn next_u64(&self) -> u64 {
         let mut z = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed).wrapping_add(0x9e37_79b9_7f4a_7c15);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -27,7 +27,7 @@ impl Dice {
     pub(crate) fn jitter(&self, time: Duration) -> Duration {
         let half = time / 2;
         let spread = nanoseconds(half).max(1);
-        half + Duration::from_nanos(self.roll() % spread)
+        half + Duration::from_nanos(self.next_u64() % spread)
     }
 }
 
@@ -44,8 +44,8 @@ impl Backoff {
     }
 
     /// Returns the next delay, with jitter, and doubles the following one up to the maximum.
-    pub(crate) fn pause(&mut self, dice: &Dice) -> Duration {
-        let pause = dice.jitter(self.next);
+    pub(crate) fn next_delay(&mut self, rng: &JitterRng) -> Duration {
+        let pause = rng.jitter(self.next);
         self.next = (self.next * 2).min(self.max);
         pause
     }
@@ -56,11 +56,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_a_bound_and_a_seed_replays() {
+    fn backoff_is_bounded_and_deterministic() {
         let run = |seed| {
-            let (dice, mut backoff) =
-                (Dice::new(seed), Backoff::new(Duration::from_millis(10), Duration::from_millis(80)));
-            (0..8).map(|_| backoff.pause(&dice)).collect::<Vec<_>>()
+            let (rng, mut backoff) =
+                (JitterRng::new(seed), Backoff::new(Duration::from_millis(10), Duration::from_millis(80)));
+            (0..8).map(|_| backoff.next_delay(&rng)).collect::<Vec<_>>()
         };
         let pauses = run(7);
         assert_eq!(pauses, run(7));

@@ -93,20 +93,20 @@ impl RangeCache {
     }
 
     /// Removes a descriptor that proved stale, unless a newer one has already replaced it.
-    pub(crate) fn evict(&self, wrong: &RangeDescriptor) {
+    pub(crate) fn evict(&self, stale: &RangeDescriptor) {
         let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
-        let same = |found: &Arc<RangeDescriptor>| (found.range, found.generation) == (wrong.range, wrong.generation);
-        if ranges.by_end.get(&wrong.span.end).is_some_and(same) {
-            ranges.remove(&wrong.span.end);
+        let same = |found: &Arc<RangeDescriptor>| (found.range, found.generation) == (stale.range, stale.generation);
+        if ranges.by_end.get(&stale.span.end).is_some_and(same) {
+            ranges.remove(&stale.span.end);
         }
-        self.doubt(wrong);
+        self.mark_suspect(stale);
     }
 
     /// Notes that a descriptor may be stale. This matters only for the first range: it has no addressing record, so the
     /// next lookup must ask peers for a newer generation.
-    pub(crate) fn doubt(&self, wanting: &RangeDescriptor) {
-        if wanting.span.start == Key::MIN {
-            self.stale_root.fetch_max(wanting.generation.0, Ordering::Relaxed);
+    pub(crate) fn mark_suspect(&self, suspect: &RangeDescriptor) {
+        if suspect.span.start == Key::MIN {
+            self.stale_root.fetch_max(suspect.generation.0, Ordering::Relaxed);
         }
     }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_generations_displace_older_ones_and_never_the_other_way_round() {
+    fn newer_generation_wins() {
         let cache = RangeCache::default();
         cache.insert(range(1, b"a", b"z", 1));
         cache.insert(range(2, b"m", b"z", 2));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_replaced_is_not_evicted_by_who_saw_the_old_one() {
+    fn evicting_an_old_descriptor_keeps_its_replacement() {
         let cache = RangeCache::default();
         let old = cache.insert(range(1, b"a", b"z", 1));
         cache.insert(range(1, b"a", b"z", 2));
@@ -164,10 +164,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_two_overlap_and_all_are_found_by_their_ids(cuts in proptest::collection::vec((0u8..20, 1u8..20, 0u64..6), 1..60)) {
+        fn descriptors_never_overlap_and_both_indexes_agree(inserts in proptest::collection::vec((0u8..20, 1u8..20, 0u64..6), 1..60)) {
             let cache = RangeCache::default();
             // Reuse range ids with different spans.
-            for (id, (start, length, generation)) in (1..10).cycle().zip(cuts) {
+            for (id, (start, length, generation)) in (1..10).cycle().zip(inserts) {
                 cache.insert(range(id, &[start], &[start + length], generation));
                 let ranges = cache.ranges.read().unwrap();
                 let all: Vec<_> = ranges.by_end.values().collect();

@@ -22,7 +22,7 @@ pub enum RetryReason {
     /// Readers repeatedly pushed the transaction's commit timestamp.
     Pushed,
     /// The response to one of the transaction's operations was lost.
-    AnswerLost,
+    ResponseLost,
     /// A pipelined write was acknowledged but never applied.
     WriteLost,
 }
@@ -30,13 +30,13 @@ pub enum RetryReason {
 impl RetryReason {
     /// Returns the value of the `reason` label in metrics.
     #[must_use]
-    pub const fn word(self) -> &'static str {
+    pub const fn as_str(self) -> &'static str {
         match self {
             Self::RefreshFailed => "refresh_failed",
             Self::Uncertain => "uncertain",
             Self::WriteTooOld => "write_too_old",
             Self::Pushed => "pushed",
-            Self::AnswerLost => "answer_lost",
+            Self::ResponseLost => "response_lost",
             Self::WriteLost => "write_lost",
         }
     }
@@ -47,34 +47,34 @@ pub(crate) fn not_empty(span: &KeySpan) -> Result<(), KvError> {
     if span.start < span.end {
         return Ok(());
     }
-    Err(KvError::Invalid { what: format!("{span} is empty: its end must lie above its start") })
+    Err(KvError::Invalid { message: format!("the span {span} is empty: its end must be greater than its start") })
 }
 
 /// A failed request.
 ///
-/// Except after `Ambiguous` and `CommitUnknown`, the request had no effect and never will. For
-/// [`crate::Router::delete_range`], which is not atomic, this applies only to the piece that failed.
+/// Except after `Ambiguous` and `CommitUnknown`, the request had no effect and never will. For calls that take several
+/// steps, such as [`crate::Router::delete_range`], this applies only to the step that failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KvError {
     /// The request may or may not take effect. A retry with the same request id is safe and applies it at most once.
-    #[error("the outcome is unknown: {why}")]
+    #[error("the outcome is unknown: {message}")]
     Ambiguous {
         /// The reason the outcome is unknown.
-        why: String,
+        message: String,
     },
     /// No replica could serve the request, because the range has no quorum or is unreachable. Retry later.
-    #[error("unavailable: {why}")]
+    #[error("unavailable: {message}")]
     Unavailable {
         /// The range, if the lookup succeeded.
         range: Option<RangeId>,
         /// The failure of the last attempt.
-        why: String,
+        message: String,
     },
     /// The deadline passed before the request took effect.
-    #[error("the deadline passed and nothing was done: {why}")]
+    #[error("the deadline passed and the request had no effect: {message}")]
     DeadlineExceeded {
         /// A description of the step that ran out of time.
-        why: String,
+        message: String,
     },
     /// A queue stayed full over several attempts. Retry later.
     #[error("overloaded: too many requests in {queue}; try again in {retry_after:?}")]
@@ -85,16 +85,13 @@ pub enum KvError {
         retry_after: Duration,
     },
     /// The request is invalid, and a retry would fail too.
-    #[error("{what}")]
+    #[error("{message}")]
     Invalid {
         /// A description of the problem and how to fix it.
-        what: String,
+        message: String,
     },
     /// A write that must lie within one range spans several.
-    #[error(
-        "the batch has keys on both sides of {boundary}, where one range ends and another begins: a batch is atomic only \
-         within one range"
-    )]
+    #[error("the batch crosses the range boundary at {boundary}, but this operation must stay within one range")]
     CrossesRanges {
         /// The start key of the next range.
         boundary: Key,
@@ -106,13 +103,13 @@ pub enum KvError {
         store: StoreId,
     },
     /// The read timestamp, or the issue time of a write's request id, is ahead of the cluster's clocks.
-    #[error("the timestamp {timestamp} lies in the future")]
+    #[error("the timestamp {timestamp} is in the future")]
     FutureTimestamp {
         /// The rejected timestamp.
         timestamp: Timestamp,
     },
     /// The read timestamp is at or below the range's GC threshold.
-    #[error("versions at {timestamp} were already collected; the oldest readable timestamp is {threshold}")]
+    #[error("cannot read at {timestamp}: the timestamp must be above the GC threshold {threshold}")]
     BelowGcThreshold {
         /// The rejected timestamp.
         timestamp: Timestamp,
@@ -120,34 +117,34 @@ pub enum KvError {
         threshold: Timestamp,
     },
     /// The range's descriptor kept changing while an admin command was retried.
-    #[error("{} changed meanwhile", .current.range)]
+    #[error("the descriptor of {} changed concurrently: try again", .current.range)]
     GenerationMismatch {
         /// The current descriptor.
         current: Box<RangeDescriptor>,
     },
     /// The range's replicas are inconsistent, and no majority of them agrees.
-    #[error("the replicas of {range} have diverged; a person must decide")]
+    #[error("the replicas of {range} have diverged and no majority agrees: an operator must intervene")]
     Diverged {
         /// The affected range.
         range: RangeId,
     },
     /// The transaction cannot continue, usually because of a conflict. It has no effects and should be restarted.
-    #[error("the transaction must be tried again: {why}")]
+    #[error("the transaction must be retried: {message}")]
     RetryTxn {
         /// The category of the failure.
         reason: RetryReason,
         /// A description of the failure.
-        why: String,
+        message: String,
         /// The conflicting key, if there is one.
         key: Option<Key>,
         /// The conflicting transaction, if known.
         other: Option<TxnId>,
     },
     /// The transaction was aborted by a conflicting one or because its heartbeats expired. It should be restarted.
-    #[error("the transaction was aborted: {why}")]
+    #[error("the transaction was aborted: {message}")]
     TxnAborted {
         /// The reason for the abort.
-        why: String,
+        message: String,
         /// The transaction that aborted this one, if known.
         other: Option<TxnId>,
     },
@@ -155,58 +152,58 @@ pub enum KvError {
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
     /// Another transaction has already committed the same logical request.
-    #[error("it was done already, at {at}")]
+    #[error("an earlier attempt of this request committed at {at}")]
     AlreadyCommitted {
         /// The commit timestamp.
         at: Timestamp,
         /// For a conditional transaction, whether its comparisons succeeded, if known.
-        held: Option<bool>,
+        succeeded: Option<bool>,
     },
     /// An earlier operation of the transaction failed, so it can only be rolled back.
-    #[error("an earlier step of the transaction failed: roll back, to a savepoint or wholly")]
+    #[error("an earlier operation failed: roll back the transaction, or roll back to a savepoint")]
     TxnFailed,
     /// The transaction exceeded its limit on locks or written bytes.
-    #[error("the transaction is too large: {what}")]
+    #[error("the transaction is too large: {message}")]
     TxnTooLarge {
         /// The exceeded limit and the flag that controls it.
-        what: String,
+        message: String,
     },
     /// The transaction exceeded the maximum age and has no effects.
     #[error(
-        "the transaction is older than {max:?} and was rolled back: make it shorter, or raise --txn-age-max (which counts up to \
-         half of --gc-ttl)"
+        "the transaction is older than {max:?} and was rolled back: shorten it, or raise --txn-age-max \
+         (which is capped at half of --gc-ttl)"
     )]
     TxnTooOld {
         /// The maximum age.
         max: Duration,
     },
     /// The commit may or may not have succeeded. Pass the handle to [`crate::Router::outcome`] to find out.
-    #[error("whether transaction {} was committed is not known: {why}", .handle.id)]
+    #[error("the commit outcome of transaction {} is unknown: {message}", .handle.id)]
     CommitUnknown {
         /// Identifies the transaction's record.
         handle: Box<TxnHandle>,
         /// The reason the outcome is unknown.
-        why: String,
+        message: String,
     },
     /// The cluster has reached its limit on protected timestamps.
-    #[error("{there} timestamps are protected, and there is no room for more: release some, or wait until they expire")]
+    #[error("too many protected timestamps ({count}): release some, or wait until they expire")]
     TooManyProtections {
         /// The number of existing protections.
-        there: usize,
+        count: usize,
     },
     /// No protection has this id.
-    #[error("there is no protection {id}: it was released, or has expired")]
+    #[error("protection {id} does not exist: it may have been released or have expired")]
     NoSuchProtection {
         /// The requested id.
         id: RequestId,
     },
     /// No range has this id.
-    #[error("there is no range {range}")]
+    #[error("range {range} does not exist")]
     NoSuchRange {
         /// The requested id.
         range: RangeId,
     },
     /// This node's clock is temporarily unavailable.
-    #[error("this node's clock cannot be used now: {0}")]
+    #[error("this node's clock is temporarily unavailable: {0}")]
     Clock(#[from] ClockError),
 }

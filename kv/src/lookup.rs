@@ -11,19 +11,19 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::read::scanned;
-use crate::send::{Cut, Place};
+use crate::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Number of addressing records read per request when listing ranges.
-const PAGE: u64 = 512;
+const PAGE_RECORDS: u64 = 512;
 /// How long a listing waits for a gap in the addressing records to close. A healthy leader writes its record sooner.
-const HOLE_PATIENCE: Duration = Duration::from_secs(2);
-const HOLE_PAUSE: Duration = Duration::from_millis(50);
+const GAP_TIMEOUT: Duration = Duration::from_secs(2);
+const GAP_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Router {
     /// Returns the descriptor for `target`, from the cache if possible and otherwise from the addressing records.
-    pub(crate) async fn find(&self, place: &Place, deadline: Duration) -> Result<Arc<RangeDescriptor>, KvError> {
-        self.find_other(place, None, deadline).await
+    pub(crate) async fn find(&self, target: &Target, deadline: Duration) -> Result<Arc<RangeDescriptor>, KvError> {
+        self.find_unless_suspect(target, None, deadline).await
     }
 
     /// Looks up `target` like `find`, but reads the addressing record if the cache still holds the descriptor
@@ -31,23 +31,23 @@ impl Router {
     ///
     /// The suspect stays cached in the meantime. Other requests can still use it for follower reads, which work even
     /// when no range has a leader.
-    pub(crate) async fn find_other(
+    pub(crate) async fn find_unless_suspect(
         &self,
-        place: &Place,
-        wanting: Option<&Arc<RangeDescriptor>>,
+        target: &Target,
+        suspect: Option<&Arc<RangeDescriptor>>,
         deadline: Duration,
     ) -> Result<Arc<RangeDescriptor>, KvError> {
-        let cached = match place {
-            Place::Of(key) => self.shared.cache.owner(key),
-            Place::Below(end) => self.shared.cache.owner_below(end),
+        let cached = match target {
+            Target::Key(key) => self.shared.cache.owner(key),
+            Target::Before(end) => self.shared.cache.owner_below(end),
         };
-        if let Some(found) = cached.filter(|found| !wanting.is_some_and(|wanting| Arc::ptr_eq(wanting, found))) {
+        if let Some(found) = cached.filter(|found| !suspect.is_some_and(|suspect| Arc::ptr_eq(suspect, found))) {
             return Ok(found);
         }
-        if let Some(wanting) = wanting {
-            self.shared.cache.doubt(wanting);
+        if let Some(suspect) = suspect {
+            self.shared.cache.mark_suspect(suspect);
         }
-        Ok(self.shared.cache.insert(self.read_record(place.clone(), deadline).await?))
+        Ok(self.shared.cache.insert(self.read_record(target.clone(), deadline).await?))
     }
 
     /// Reads the addressing record of the range that contains `key`, bypassing the cache. The record may lag behind a
@@ -56,7 +56,7 @@ impl Router {
     /// # Errors
     /// Fails if the record is missing or cannot be read.
     pub async fn owner(&self, key: &Key, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        self.read_record(Place::Of(key.clone()), deadline).await
+        self.read_record(Target::Key(key.clone()), deadline).await
     }
 
     /// Lists the ranges that overlap `span`, in key order, from the addressing records.
@@ -67,13 +67,13 @@ impl Router {
     /// # Errors
     /// Fails if the records cannot be read.
     pub async fn ranges(&self, span: &KeySpan, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
-        let patience = deadline.min(self.shared.clock.mono() + HOLE_PATIENCE);
+        let retry_until = deadline.min(self.shared.clock.mono() + GAP_TIMEOUT);
         loop {
             let found = self.list(span, deadline).await?;
-            if is_whole(&found, span) || self.shared.clock.mono() >= patience {
+            if covers_without_gaps(&found, span) || self.shared.clock.mono() >= retry_until {
                 return Ok(found);
             }
-            self.pause(HOLE_PAUSE, patience).await;
+            self.pause(GAP_RETRY_INTERVAL, retry_until).await;
         }
     }
 
@@ -83,7 +83,7 @@ impl Router {
         while at < span.end {
             let page = match keys::meta_lookup(&at) {
                 None => vec![self.root(None).await?],
-                Some(records) => self.page(&records, PAGE, deadline).await?,
+                Some(records) => self.page(&records, PAGE_RECORDS, deadline).await?,
             };
             let before = at.clone();
             for descriptor in page {
@@ -99,8 +99,8 @@ impl Router {
                 }
             }
             if at == before {
-                let why = format!("no record names the owner of {at}");
-                return Err(KvError::Unavailable { range: None, why });
+                let message = format!("no addressing record covers key {at}");
+                return Err(KvError::Unavailable { range: None, message });
             }
         }
         Ok(found)
@@ -118,7 +118,7 @@ impl Router {
                 if recorded.range == range {
                     return Ok(recorded);
                 }
-                self.pause(HOLE_PAUSE, deadline).await;
+                self.pause(GAP_RETRY_INTERVAL, deadline).await;
             }
         }
         let all = self.ranges(&KeySpan::ALL, deadline).await?;
@@ -128,21 +128,21 @@ impl Router {
     }
 
     /// Reads the addressing record for `target`. The future is boxed because lookups and `send` are mutually recursive.
-    fn read_record(&self, place: Place, deadline: Duration) -> BoxFuture<'_, Result<RangeDescriptor, KvError>> {
+    fn read_record(&self, target: Target, deadline: Duration) -> BoxFuture<'_, Result<RangeDescriptor, KvError>> {
         async move {
-            let records = match &place {
-                Place::Of(key) => keys::meta_lookup(key),
-                Place::Below(end) => lookup_below(end),
+            let records = match &target {
+                Target::Key(key) => keys::meta_lookup(key),
+                Target::Before(end) => lookup_below(end),
             };
             let Some(records) = records else { return self.root(self.shared.cache.stale_root()).await };
             let found = self.page(&records, 1, deadline).await?.into_iter().next();
-            let holds = |found: &RangeDescriptor| match &place {
-                Place::Of(key) => found.span.contains(key),
-                Place::Below(end) => found.span.start < *end && *end <= found.span.end,
+            let holds = |found: &RangeDescriptor| match &target {
+                Target::Key(key) => found.span.contains(key),
+                Target::Before(end) => found.span.start < *end && *end <= found.span.end,
             };
             found.filter(holds).ok_or_else(|| KvError::Unavailable {
                 range: None,
-                why: format!("no record names the owner of {place:?}"),
+                message: format!("no addressing record found for {target:?}"),
             })
         }
         .boxed()
@@ -152,13 +152,13 @@ impl Router {
     async fn page(&self, records: &KeySpan, max: u64, deadline: Duration) -> Result<Vec<RangeDescriptor>, KvError> {
         let mut start = records.start.clone();
         loop {
-            let place = Place::Of(start.clone());
+            let target = Target::Key(start.clone());
             let read = |owner: &RangeDescriptor| {
                 let span = KeySpan { start: start.clone(), end: records.end.clone().min(owner.span.end.clone()) };
                 let read = Read::Scan { span, reverse: false, rows_max: max, bytes_max: 1 << 20 };
-                Cut::Ask(Command::Read { at: ReadAt::Leaseholder, read })
+                Action::Send(Command::Read { at: ReadAt::Leaseholder, read })
             };
-            let (reply, owner) = self.send(&place, deadline, read).await?;
+            let (reply, owner) = self.send(&target, deadline, read).await?;
             let result = scanned(reply.reply)?;
             if !result.rows.is_empty() {
                 return result.rows.iter().map(decode).collect();
@@ -172,7 +172,10 @@ impl Router {
 
     async fn root(&self, stale: Option<Generation>) -> Result<RangeDescriptor, KvError> {
         let found = self.shared.transport.root(stale).await;
-        found.map_err(|why| KvError::Unavailable { range: None, why: format!("the first range is not known: {why}") })
+        found.map_err(|message| KvError::Unavailable {
+            range: None,
+            message: format!("cannot locate the first range: {message}"),
+        })
     }
 }
 
@@ -190,11 +193,14 @@ fn lookup_below(end: &Key) -> Option<KeySpan> {
 
 fn decode(row: &Row) -> Result<RangeDescriptor, KvError> {
     let decoded = RangeDescriptor::decode(&row.value);
-    decoded.map_err(|error| KvError::Unavailable { range: None, why: format!("the record {}: {error}", row.key) })
+    decoded.map_err(|error| KvError::Unavailable {
+        range: None,
+        message: format!("cannot decode addressing record {}: {error}", row.key),
+    })
 }
 
 /// Returns whether the descriptors, which are sorted by key, cover `span` without gaps.
-fn is_whole(found: &[RangeDescriptor], span: &KeySpan) -> bool {
+fn covers_without_gaps(found: &[RangeDescriptor], span: &KeySpan) -> bool {
     let starts = found.first().is_some_and(|first| first.span.start <= span.start);
     let ends = found.last().is_some_and(|last| last.span.end >= span.end);
     starts && ends && found.windows(2).all(|pair| pair[0].span.end == pair[1].span.start)

@@ -34,7 +34,7 @@ pub enum SendError {
     #[error("the request was not sent: {0}")]
     NotSent(String),
     /// The request was sent but no response arrived, so its outcome is unknown.
-    #[error("no answer came: {0}")]
+    #[error("no response was received: {0}")]
     Lost(String),
 }
 

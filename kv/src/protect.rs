@@ -19,11 +19,11 @@ use flotilla_types::{
 use futures::{StreamExt, TryStreamExt, stream};
 
 use crate::error::not_empty;
-use crate::send::{Cut, Place};
+use crate::send::{Action, Target};
 use crate::{KvError, Router};
 
 /// Number of ranges contacted concurrently. At this rate, 10,000 ranges take a few seconds over a WAN.
-const RANGES_AT_ONCE: usize = 256;
+const CONCURRENT_RANGES: usize = 256;
 /// Maximum size of the protections record, which every node reads periodically.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
@@ -60,11 +60,11 @@ impl Router {
     /// # Errors
     /// Returns `BelowGcThreshold`, and protects nothing, if a range's GC threshold has already reached the timestamp.
     /// After `Ambiguous`, retry with the same id. See [`KvError`] for the rest.
-    pub async fn protect(&self, asked: ProtectRequest, deadline: Duration) -> Result<Protection, KvError> {
-        check(&asked)?;
+    pub async fn protect(&self, request: ProtectRequest, deadline: Duration) -> Result<Protection, KvError> {
+        check(&request)?;
         let now = self.shared.clock.now()?;
         let present = now.plus(self.shared.clock.max_offset());
-        let timestamp = match asked.timestamp {
+        let timestamp = match request.timestamp {
             Some(timestamp) if timestamp > present => return Err(KvError::FutureTimestamp { timestamp }),
             Some(timestamp) => timestamp,
             None => {
@@ -73,19 +73,23 @@ impl Router {
                 present
             }
         };
-        let expires = now.plus(asked.lifetime);
-        let enter = |protections: &mut Protections| {
-            if let Some(known) = protections.list.iter().find(|known| known.id == asked.id) {
-                let same = known.spans == asked.spans && asked.timestamp.is_none_or(|at| at == known.timestamp);
-                return if same { Ok(known.clone()) } else { Err(KvError::Invalid { what: other_use(asked.id) }) };
+        let expires = now.plus(request.lifetime);
+        let insert = |protections: &mut Protections| {
+            if let Some(known) = protections.list.iter().find(|known| known.id == request.id) {
+                let same = known.spans == request.spans && request.timestamp.is_none_or(|at| at == known.timestamp);
+                return if same {
+                    Ok(known.clone())
+                } else {
+                    Err(KvError::Invalid { message: id_conflict(request.id) })
+                };
             }
-            let (id, spans, owner) = (asked.id, asked.spans.clone(), asked.owner.clone());
+            let (id, spans, owner) = (request.id, request.spans.clone(), request.owner.clone());
             let protection = Protection { id, spans, timestamp, expires, owner };
             protections.list.push(protection.clone());
             Ok(protection)
         };
-        let (protection, recorded) = self.change_protections(deadline, enter).await?;
-        self.have_kept(protection, recorded, deadline).await
+        let (protection, recorded) = self.change_protections(deadline, insert).await?;
+        self.confirm_protection(protection, recorded, deadline).await
     }
 
     /// Extends a protection so that it expires no earlier than `lifetime` from now.
@@ -109,7 +113,7 @@ impl Router {
         };
         let (protection, recorded) = self.change_protections(deadline, renew).await?;
         // Always collect the acknowledgements again: the original call may have failed before it got all of them.
-        self.have_kept(protection, recorded, deadline).await
+        self.confirm_protection(protection, recorded, deadline).await
     }
 
     /// Releases a protection. Returns whether it existed.
@@ -133,7 +137,8 @@ impl Router {
         let as_of = read.timestamp;
         let Some(row) = read.row else { return Ok((Protections { as_of, list: Vec::new() }, None)) };
         let protections = Protections::decode(&row.value, as_of);
-        let protections = protections.map_err(|error| KvError::Unavailable { range: None, why: error.to_string() })?;
+        let protections =
+            protections.map_err(|error| KvError::Unavailable { range: None, message: error.to_string() })?;
         Ok((protections, Some(row)))
     }
 
@@ -145,17 +150,17 @@ impl Router {
         mut change: impl FnMut(&mut Protections) -> Result<T, KvError>,
     ) -> Result<(T, Timestamp), KvError> {
         let mut backoff = self.backoff();
-        let mut doubt = None;
+        let mut ambiguity = None;
         loop {
             let tried = self.try_change_protections(deadline, &mut change).await;
             match tried {
                 Ok(Some(done)) => return Ok(done),
                 Ok(None) => {}
                 // All changes are idempotent, so the next attempt resolves the ambiguity.
-                Err(KvError::Ambiguous { why }) => doubt = Some(why),
-                Err(error) => return Err(doubt.map_or(error, |why| KvError::Ambiguous { why })),
+                Err(KvError::Ambiguous { message }) => ambiguity = Some(message),
+                Err(error) => return Err(ambiguity.map_or(error, |message| KvError::Ambiguous { message })),
             }
-            self.pause(backoff.pause(&self.shared.dice), deadline).await;
+            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
         }
     }
 
@@ -174,7 +179,7 @@ impl Router {
         let record = protections.encode();
         let grows = protections.list.len() > before.len();
         if grows && (protections.list.len() > Protections::MAX || record.len() > RECORD_BYTES_MAX) {
-            return Err(KvError::TooManyProtections { there: before.len() });
+            return Err(KvError::TooManyProtections { count: before.len() });
         }
         let (expected, new) = (row.map(|row| row.value), Some(Bytes::from(record)));
         let write = Write::CompareAndSwap { key: key(), expected, new };
@@ -184,13 +189,13 @@ impl Router {
 
     /// Collects the acknowledgement of every range in the protection's spans. Releases the protection if a range's GC
     /// threshold has already reached its timestamp.
-    async fn have_kept(
+    async fn confirm_protection(
         &self,
         protection: Protection,
         recorded: Timestamp,
         deadline: Duration,
     ) -> Result<Protection, KvError> {
-        match self.ask_to_keep(&protection, recorded, deadline).await {
+        match self.collect_acks(&protection, recorded, deadline).await {
             Ok(()) => Ok(protection),
             Err(error @ KvError::BelowGcThreshold { .. }) => {
                 // Best effort: a leftover protection only delays GC until it expires.
@@ -198,13 +203,13 @@ impl Router {
                 Err(error)
             }
             Err(error) => {
-                let why = format!("it is recorded, and not every range has pledged to heed it yet: {error}");
-                Err(KvError::Ambiguous { why })
+                let message = format!("the protection is recorded, but not all ranges have acknowledged it: {error}");
+                Err(KvError::Ambiguous { message })
             }
         }
     }
 
-    async fn ask_to_keep(
+    async fn collect_acks(
         &self,
         protection: &Protection,
         recorded: Timestamp,
@@ -221,14 +226,14 @@ impl Router {
             }
             pieces.push(rest);
         }
-        let ask = |piece| self.ask_piece(piece, protection.timestamp, recorded, deadline);
-        let asked: Vec<_> = pieces.into_iter().map(ask).collect();
-        stream::iter(asked).buffer_unordered(RANGES_AT_ONCE).try_collect().await
+        let collect = |piece| self.collect_span_acks(piece, protection.timestamp, recorded, deadline);
+        let acks: Vec<_> = pieces.into_iter().map(collect).collect();
+        stream::iter(acks).buffer_unordered(CONCURRENT_RANGES).try_collect().await
     }
 
     /// Collects the acknowledgements for a span that lay in one range when it was listed, but may have been split
     /// since.
-    async fn ask_piece(
+    async fn collect_span_acks(
         &self,
         mut rest: KeySpan,
         timestamp: Timestamp,
@@ -238,38 +243,46 @@ impl Router {
         let at = ReadAt::Timestamp { timestamp: recorded, limit: recorded };
         while rest.start < rest.end {
             let mut end = rest.end.clone();
-            let ask = |owner: &RangeDescriptor| {
+            let build = |owner: &RangeDescriptor| {
                 end = rest.end.clone().min(owner.span.end.clone());
                 let span = KeySpan { start: rest.start.clone(), end: end.clone() };
-                Cut::Ask(Command::Read { at, read: Read::Protect { span, timestamp } })
+                Action::Send(Command::Read { at, read: Read::Protect { span, timestamp } })
             };
-            self.send(&Place::Of(rest.start.clone()), deadline, ask).await?;
+            self.send(&Target::Key(rest.start.clone()), deadline, build).await?;
             rest.start = end;
         }
         Ok(())
     }
 }
 
-fn check(asked: &ProtectRequest) -> Result<(), KvError> {
-    let invalid = |what: String| Err(KvError::Invalid { what });
-    if asked.spans.is_empty() || asked.spans.len() > Protection::SPANS_MAX {
-        return invalid(format!("a protection names 1 to {} spans, not {}", Protection::SPANS_MAX, asked.spans.len()));
+fn check(request: &ProtectRequest) -> Result<(), KvError> {
+    let invalid = |message: String| Err(KvError::Invalid { message });
+    if request.spans.is_empty() || request.spans.len() > Protection::SPANS_MAX {
+        return invalid(format!(
+            "a protection needs 1 to {} spans, got {}",
+            Protection::SPANS_MAX,
+            request.spans.len()
+        ));
     }
-    asked.spans.iter().try_for_each(not_empty)?;
-    if asked.owner.len() > Protection::OWNER_MAX {
-        return invalid(format!("the owner has {} bytes, more than {}", asked.owner.len(), Protection::OWNER_MAX));
+    request.spans.iter().try_for_each(not_empty)?;
+    if request.owner.len() > Protection::OWNER_MAX {
+        return invalid(format!(
+            "the owner is {} bytes long, but the limit is {}",
+            request.owner.len(),
+            Protection::OWNER_MAX
+        ));
     }
-    check_lifetime(asked.lifetime)
+    check_lifetime(request.lifetime)
 }
 
 fn check_lifetime(lifetime: Duration) -> Result<(), KvError> {
     if lifetime.is_zero() || lifetime > Protection::LIFETIME_MAX {
-        let what = "a protection must expire, at least a millisecond and at most 366 days from now".to_owned();
-        return Err(KvError::Invalid { what });
+        let message = "a protection's lifetime must be greater than zero and at most 366 days".to_owned();
+        return Err(KvError::Invalid { message });
     }
     Ok(())
 }
 
-fn other_use(id: RequestId) -> String {
-    format!("{id} protects something else already: make a new id")
+fn id_conflict(id: RequestId) -> String {
+    format!("protection {id} already exists with other spans or another timestamp: use a new id")
 }

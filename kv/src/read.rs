@@ -15,18 +15,18 @@ use std::time::Duration;
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Read, ReadAt, Reply, Row, ScanResult, Timestamp};
 
 use crate::error::not_empty;
-use crate::send::{Cut, Failed, Place};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
 /// Maximum number of uncertainty restarts, after which the scan waits out the whole uncertainty interval.
 const RESTARTS_MAX: u32 = 3;
 /// Maximum number of partial range responses in one chunk. Each may have examined thousands of keys without finding a
 /// row, and a client treats a long gap between chunks as a node failure.
-const PIECES_MAX: usize = 32;
+const PARTIAL_RESPONSES_MAX: usize = 32;
 
 /// The result of a get.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GetAnswer {
+pub struct GetResult {
     /// The row, or `None` if the key does not exist.
     pub row: Option<Row>,
     /// The timestamp at which the key was read.
@@ -77,7 +77,7 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. A read is never ambiguous.
-    pub async fn get(&self, key: Key, deadline: Duration) -> Result<GetAnswer, KvError> {
+    pub async fn get(&self, key: Key, deadline: Duration) -> Result<GetResult, KvError> {
         self.read_key(key, ReadAt::Leaseholder, deadline).await
     }
 
@@ -85,16 +85,16 @@ impl Router {
     ///
     /// # Errors
     /// Returns `BelowGcThreshold` if versions at `at` may have been garbage-collected. See [`KvError`] for the rest.
-    pub async fn get_at(&self, key: Key, at: Timestamp, deadline: Duration) -> Result<GetAnswer, KvError> {
+    pub async fn get_at(&self, key: Key, at: Timestamp, deadline: Duration) -> Result<GetResult, KvError> {
         self.read_key(key, ReadAt::Timestamp { timestamp: at, limit: at }, deadline).await
     }
 
-    async fn read_key(&self, key: Key, at: ReadAt, deadline: Duration) -> Result<GetAnswer, KvError> {
-        let read = |_: &RangeDescriptor| Cut::Ask(Command::Read { at, read: Read::Get { key: key.clone() } });
-        let (reply, _) = self.send(&Place::Of(key.clone()), deadline, read).await?;
+    async fn read_key(&self, key: Key, at: ReadAt, deadline: Duration) -> Result<GetResult, KvError> {
+        let read = |_: &RangeDescriptor| Action::Send(Command::Read { at, read: Read::Get { key: key.clone() } });
+        let (reply, _) = self.send(&Target::Key(key.clone()), deadline, read).await?;
         match reply.reply {
-            Reply::Get(row) => Ok(GetAnswer { row, timestamp: reply.timestamp }),
-            _ => Err(KvError::Unavailable { range: None, why: "a get was answered by something else".to_owned() }),
+            Reply::Get(row) => Ok(GetResult { row, timestamp: reply.timestamp }),
+            _ => Err(KvError::Unavailable { range: None, message: "unexpected reply type for a get".to_owned() }),
         }
     }
 
@@ -116,7 +116,7 @@ impl Router {
         let limit = began.plus(self.shared.clock.max_offset());
         let mut timestamp = began;
         for _ in 0..restarts {
-            match self.gather(&request, timestamp, limit, deadline).await {
+            match self.read_ranges(&request, timestamp, limit, deadline).await {
                 Ok(chunk) if request.ends_with(&chunk) => return Ok(chunk),
                 // Restart as high as possible, to also get above writes made to the rest of the span since.
                 Err(Failed::Uncertain(existing)) if existing <= limit => {
@@ -137,40 +137,46 @@ impl Router {
         let read = |owner: &RangeDescriptor| {
             crosses = !owner.span.covers(&request.span);
             if crosses {
-                Cut::Refuse(crossed())
+                Action::Reject(span_moved())
             } else {
-                Cut::Ask(piece(request, &request.span, ReadAt::Leaseholder, request.rows_max, request.bytes_max))
+                Action::Send(scan_command(
+                    request,
+                    &request.span,
+                    ReadAt::Leaseholder,
+                    request.rows_max,
+                    request.bytes_max,
+                ))
             }
         };
-        let answered = self.send(&begin(request, &request.span), deadline, read).await;
+        let sent = self.send(&start_target(request, &request.span), deadline, read).await;
         if crosses {
             return Ok(None);
         }
-        let (reply, _) = answered?;
-        let mut pieces = Pieces::of(request);
-        let done = pieces.take(&request.span, scanned(reply.reply)?);
-        Ok(done.then(|| pieces.into_chunk(reply.timestamp)))
+        let (reply, _) = sent?;
+        let mut builder = ChunkBuilder::new(request);
+        let done = builder.add(&request.span, scanned(reply.reply)?);
+        Ok(done.then(|| builder.into_chunk(reply.timestamp)))
     }
 
     /// Reads one chunk at `at`, with no uncertainty interval.
     async fn chunk(&self, request: &ScanRequest, at: Timestamp, deadline: Duration) -> Result<ScanChunk, KvError> {
-        Ok(self.gather(request, at, at, deadline).await?)
+        Ok(self.read_ranges(request, at, at, deadline).await?)
     }
 
     /// Reads from one range after another until the chunk is full, the span is exhausted or half of the time is used.
-    async fn gather(
+    async fn read_ranges(
         &self,
         request: &ScanRequest,
         timestamp: Timestamp,
         limit: Timestamp,
         deadline: Duration,
     ) -> Result<ScanChunk, Failed> {
-        let (at, mut pieces) = (ReadAt::Timestamp { timestamp, limit }, Pieces::of(request));
-        let late = self.half_time(deadline);
+        let (at, mut builder) = (ReadAt::Timestamp { timestamp, limit }, ChunkBuilder::new(request));
+        let cutoff = self.halfway_to(deadline);
         loop {
-            let (result, asked) = self.read_piece(&pieces, at, deadline).await?;
-            if pieces.take(&asked, result) || self.shared.clock.mono() >= late {
-                return Ok(pieces.into_chunk(timestamp));
+            let (result, requested) = self.read_piece(&builder, at, deadline).await?;
+            if builder.add(&requested, result) || self.shared.clock.mono() >= cutoff {
+                return Ok(builder.into_chunk(timestamp));
             }
         }
     }
@@ -179,7 +185,7 @@ impl Router {
     ///
     /// A span may contain more sparse ranges than can be read before the deadline. Without partial results, every retry
     /// would read the same ranges again and never make progress.
-    pub(crate) fn half_time(&self, deadline: Duration) -> Duration {
+    pub(crate) fn halfway_to(&self, deadline: Duration) -> Duration {
         let now = self.shared.clock.mono();
         now + deadline.saturating_sub(now) / 2
     }
@@ -191,28 +197,28 @@ impl Router {
     /// clock advances with every message it receives.
     async fn read_piece(
         &self,
-        pieces: &Pieces<'_>,
+        builder: &ChunkBuilder<'_>,
         at: ReadAt,
         deadline: Duration,
     ) -> Result<(ScanResult, KeySpan), Failed> {
-        let (request, rest, (rows_max, bytes_max)) = (pieces.request, &pieces.rest, pieces.bounds());
-        let patience = self.shared.clock.mono() + self.shared.clock.max_offset() * 2;
+        let (request, rest, (rows_max, bytes_max)) = (builder.request, &builder.rest, builder.bounds());
+        let retry_until = self.shared.clock.mono() + self.shared.clock.max_offset() * 2;
         let mut backoff = self.backoff();
         loop {
-            let mut asked = rest.clone();
+            let mut requested = rest.clone();
             let read = |owner: &RangeDescriptor| match owner.span.intersection(rest) {
                 Some(part) => {
-                    asked = part;
-                    Cut::Ask(piece(request, &asked, at, rows_max, bytes_max))
+                    requested = part;
+                    Action::Send(scan_command(request, &requested, at, rows_max, bytes_max))
                 }
-                None => Cut::Refuse(crossed()),
+                None => Action::Reject(span_moved()),
             };
-            match self.send(&begin(request, rest), deadline, read).await {
-                Ok((reply, _)) => return Ok((scanned(reply.reply)?, asked)),
+            match self.send(&start_target(request, rest), deadline, read).await {
+                Ok((reply, _)) => return Ok((scanned(reply.reply)?, requested)),
                 Err(Failed::Kv(KvError::FutureTimestamp { .. }))
-                    if self.shared.clock.mono() < patience.min(deadline) =>
+                    if self.shared.clock.mono() < retry_until.min(deadline) =>
                 {
-                    self.pause(backoff.pause(&self.shared.dice), deadline).await;
+                    self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
                 }
                 Err(failed) => return Err(failed),
             }
@@ -228,7 +234,9 @@ impl Router {
                 return Ok(());
             }
             if self.shared.clock.mono() >= deadline {
-                return Err(KvError::DeadlineExceeded { why: "waiting for the clock".to_owned() });
+                return Err(KvError::DeadlineExceeded {
+                    message: "timed out waiting for this node's clock".to_owned(),
+                });
             }
             // HAZARD: the wall clock may run slower than the monotonic clock, so check it again after sleeping.
             self.pause(timestamp.since(now) + Duration::from_millis(1), deadline).await;
@@ -237,19 +245,19 @@ impl Router {
 }
 
 /// Assembles one chunk from the responses of consecutive ranges.
-pub(crate) struct Pieces<'a> {
+pub(crate) struct ChunkBuilder<'a> {
     request: &'a ScanRequest,
     /// The span that remains to be read.
     pub(crate) rest: KeySpan,
     chunk: ScanChunk,
     bytes: u64,
-    cut_short: usize,
+    partial_responses: usize,
 }
 
-impl<'a> Pieces<'a> {
-    pub(crate) fn of(request: &'a ScanRequest) -> Self {
+impl<'a> ChunkBuilder<'a> {
+    pub(crate) fn new(request: &'a ScanRequest) -> Self {
         let chunk = ScanChunk { rows: Vec::new(), resume: None, timestamp: Timestamp::ZERO };
-        Self { request, rest: request.span.clone(), chunk, bytes: 0, cut_short: 0 }
+        Self { request, rest: request.span.clone(), chunk, bytes: 0, partial_responses: 0 }
     }
 
     /// Returns the row limit (0 for none) and the byte limit for the next range request.
@@ -260,14 +268,17 @@ impl<'a> Pieces<'a> {
 
     /// Adds a range's response for the span `requested`. Returns whether the chunk is complete. The caller may also
     /// finish the chunk earlier.
-    pub(crate) fn take(&mut self, asked: &KeySpan, result: ScanResult) -> bool {
+    pub(crate) fn add(&mut self, requested: &KeySpan, result: ScanResult) -> bool {
         let request = self.request;
         self.bytes += result.rows.iter().map(Row::size_bytes).sum::<u64>();
-        self.cut_short += usize::from(result.resume.is_some());
+        self.partial_responses += usize::from(result.resume.is_some());
         self.chunk.rows.extend(result.rows);
-        self.chunk.resume = result.resume.or_else(|| after(asked, &self.rest, request.reverse));
+        self.chunk.resume = result.resume.or_else(|| resume_after(requested, &self.rest, request.reverse));
         let Some(next) = self.chunk.resume.clone() else { return true };
-        if self.bytes >= request.bytes_max || request.has_all(&self.chunk) || self.cut_short >= PIECES_MAX {
+        if self.bytes >= request.bytes_max
+            || request.has_all(&self.chunk)
+            || self.partial_responses >= PARTIAL_RESPONSES_MAX
+        {
             return true;
         }
         if request.reverse {
@@ -291,17 +302,17 @@ impl<'a> Pieces<'a> {
 }
 
 /// Returns the routing target of the range in which a scan of `span` starts.
-pub(crate) fn begin(request: &ScanRequest, span: &KeySpan) -> Place {
-    if request.reverse { Place::Below(span.end.clone()) } else { Place::Of(span.start.clone()) }
+pub(crate) fn start_target(request: &ScanRequest, span: &KeySpan) -> Target {
+    if request.reverse { Target::Before(span.end.clone()) } else { Target::Key(span.start.clone()) }
 }
 
-fn piece(request: &ScanRequest, span: &KeySpan, at: ReadAt, rows_max: u64, bytes_max: u64) -> Command {
+fn scan_command(request: &ScanRequest, span: &KeySpan, at: ReadAt, rows_max: u64, bytes_max: u64) -> Command {
     let read = Read::Scan { span: span.clone(), reverse: request.reverse, rows_max, bytes_max };
     Command::Read { at, read }
 }
 
 /// Returns the resume key after `piece` was read completely, or `None` if nothing of `rest` remains.
-fn after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
+fn resume_after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
     if reverse {
         (piece.start > rest.start).then(|| piece.start.clone())
     } else {
@@ -313,10 +324,10 @@ fn after(piece: &KeySpan, rest: &KeySpan, reverse: bool) -> Option<Key> {
 pub(crate) fn scanned(reply: Reply) -> Result<ScanResult, KvError> {
     match reply {
         Reply::Scan(result) => Ok(result),
-        _ => Err(KvError::Unavailable { range: None, why: "a scan was answered by something else".to_owned() }),
+        _ => Err(KvError::Unavailable { range: None, message: "unexpected reply type for a scan".to_owned() }),
     }
 }
 
-fn crossed() -> KvError {
-    KvError::Unavailable { range: None, why: "the span begins in another range".to_owned() }
+fn span_moved() -> KvError {
+    KvError::Unavailable { range: None, message: "the range no longer contains the requested span".to_owned() }
 }

@@ -17,7 +17,7 @@ const PROBE_MIN: Duration = Duration::from_millis(100);
 const PROBE_MAX: Duration = Duration::from_secs(3);
 /// Interval between probes of an unresponsive store. A probe may time out, so only one request at a time takes that
 /// risk.
-const PROBE_SILENT: Duration = Duration::from_millis(500);
+const STORE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of leader hints, and of breakers. A full map is cleared; relearning an entry costs one extra hop.
 const HINTS_MAX: usize = 200_000;
 
@@ -44,9 +44,9 @@ pub(crate) struct Replicas {
     breakers: DashMap<(RangeId, StoreId), Breaker>,
     /// Stores that let a request time out and have not responded since, with the time of their next probe. A hung store
     /// leads many ranges, and tracking it as a whole avoids paying one timeout per range.
-    silent: DashMap<StoreId, Duration>,
+    unresponsive: DashMap<StoreId, Duration>,
     /// Whether `unresponsive` is non-empty. Lets the hot path skip the map lookup.
-    any_silent: AtomicBool,
+    any_unresponsive: AtomicBool,
 }
 
 impl Replicas {
@@ -54,16 +54,16 @@ impl Replicas {
     ///
     /// Skips stores in `tried` and replicas with an open breaker. An unresponsive store is chosen only as a last resort
     /// and as a probe, because the other replicas can name the new leader immediately.
-    pub(crate) fn choose(&self, descriptor: &RangeDescriptor, asked: &[StoreId], mono: Duration) -> Option<StoreId> {
+    pub(crate) fn choose(&self, descriptor: &RangeDescriptor, tried: &[StoreId], mono: Duration) -> Option<StoreId> {
         let leader = self.leader(descriptor.range);
         let leader = leader.filter(|store| descriptor.on_store(*store).is_some());
         let voters = descriptor.replicas.iter().filter(|replica| replica.kind.votes_incoming());
         let others = descriptor.replicas.iter().filter(|replica| !replica.kind.votes_incoming());
         let candidates = leader.into_iter().chain(voters.chain(others).map(|replica| replica.store));
-        let fresh = candidates.filter(|store| !asked.contains(store));
-        let passes = |store: &StoreId| self.passes(descriptor.range, *store, mono);
-        let answering = fresh.clone().filter(|store| !self.is_silent(*store)).find(passes);
-        answering.or_else(|| fresh.clone().find(|store| self.is_probe(*store, mono)))
+        let fresh = candidates.filter(|store| !tried.contains(store));
+        let breaker_allows = |store: &StoreId| self.breaker_allows(descriptor.range, *store, mono);
+        let responsive = fresh.clone().filter(|store| !self.is_unresponsive(*store)).find(breaker_allows);
+        responsive.or_else(|| fresh.clone().find(|store| self.claim_probe(*store, mono)))
     }
 
     /// Returns the cached leader of `range`.
@@ -83,16 +83,16 @@ impl Replicas {
         let stores = descriptor.replicas.iter().map(|replica| replica.store);
         let nearest = stores.min_by_key(|store| (distance(*store), Some(*store) != leader))?;
         // Without this check, a historical scan would wait for an unresponsive store once per range.
-        let may_answer = if self.is_silent(nearest) {
-            self.is_probe(nearest, mono)
+        let allowed = if self.is_unresponsive(nearest) {
+            self.claim_probe(nearest, mono)
         } else {
-            self.passes(descriptor.range, nearest, mono)
+            self.breaker_allows(descriptor.range, nearest, mono)
         };
-        may_answer.then_some(nearest)
+        allowed.then_some(nearest)
     }
 
     /// Returns whether the replica's breaker allows a request now. If a probe is due, this request becomes the probe.
-    fn passes(&self, range: RangeId, store: StoreId, mono: Duration) -> bool {
+    fn breaker_allows(&self, range: RangeId, store: StoreId, mono: Duration) -> bool {
         let Some(mut breaker) = self.breakers.get_mut(&(range, store)) else { return true };
         if mono < breaker.probe_at {
             return false;
@@ -102,30 +102,30 @@ impl Replicas {
     }
 
     /// Returns whether the store is marked unresponsive, in which case attempts use a short timeout.
-    pub(crate) fn is_silent(&self, store: StoreId) -> bool {
-        self.any_silent.load(Ordering::Relaxed) && self.silent.contains_key(&store)
+    pub(crate) fn is_unresponsive(&self, store: StoreId) -> bool {
+        self.any_unresponsive.load(Ordering::Relaxed) && self.unresponsive.contains_key(&store)
     }
 
     /// Claims the probe of an unresponsive store. Returns `false` if no probe is due.
-    fn is_probe(&self, store: StoreId, mono: Duration) -> bool {
-        let Some(mut probe_at) = self.silent.get_mut(&store).filter(|probe_at| **probe_at <= mono) else {
+    fn claim_probe(&self, store: StoreId, mono: Duration) -> bool {
+        let Some(mut probe_at) = self.unresponsive.get_mut(&store).filter(|probe_at| **probe_at <= mono) else {
             return false;
         };
-        *probe_at = mono + PROBE_SILENT;
+        *probe_at = mono + STORE_PROBE_INTERVAL;
         true
     }
 
     /// Marks a store as unresponsive after a request to it timed out.
-    pub(crate) fn fell_silent(&self, store: StoreId, mono: Duration) {
-        self.silent.insert(store, mono + PROBE_SILENT);
-        self.any_silent.store(true, Ordering::Relaxed);
+    pub(crate) fn mark_unresponsive(&self, store: StoreId, mono: Duration) {
+        self.unresponsive.insert(store, mono + STORE_PROBE_INTERVAL);
+        self.any_unresponsive.store(true, Ordering::Relaxed);
     }
 
     /// Records any response from a replica: closes its breaker and clears its store's unresponsive mark.
-    pub(crate) fn answered(&self, range: RangeId, store: StoreId) {
-        if self.is_silent(store) {
-            self.silent.remove(&store);
-            self.any_silent.store(!self.silent.is_empty(), Ordering::Relaxed);
+    pub(crate) fn record_response(&self, range: RangeId, store: StoreId) {
+        if self.is_unresponsive(store) {
+            self.unresponsive.remove(&store);
+            self.any_unresponsive.store(!self.unresponsive.is_empty(), Ordering::Relaxed);
         }
         // Check first, because `remove` takes the shard's write lock and this runs for every request.
         if self.breakers.contains_key(&(range, store)) {
@@ -134,7 +134,7 @@ impl Replicas {
     }
 
     /// Opens the replica's breaker, or lengthens its pause, after a failure to respond.
-    pub(crate) fn silent(&self, range: RangeId, store: StoreId, mono: Duration) {
+    pub(crate) fn open_breaker(&self, range: RangeId, store: StoreId, mono: Duration) {
         let first = Breaker { probe_at: mono + PROBE_MIN, pause: PROBE_MIN * 2 };
         let again = |breaker: &mut Breaker| {
             breaker.probe_at = mono + breaker.pause;
@@ -148,7 +148,7 @@ impl Replicas {
     }
 
     /// Records that `store` served a request that only the leader can serve.
-    pub(crate) fn leads(&self, range: RangeId, store: StoreId) {
+    pub(crate) fn record_leader(&self, range: RangeId, store: StoreId) {
         if self.leaders.get(&range).is_some_and(|hint| hint.store == store) {
             return;
         }
@@ -157,7 +157,7 @@ impl Replicas {
     }
 
     /// Records the leader hint that store `from` returned. Hints from a term older than the cached one are ignored.
-    pub(crate) fn hinted(&self, range: RangeId, from: StoreId, leader: Option<StoreId>, term: Term) {
+    pub(crate) fn record_hint(&self, range: RangeId, from: StoreId, leader: Option<StoreId>, term: Term) {
         let known = self.leaders.get(&range).map(|hint| *hint);
         if let Some(store) = leader.filter(|_| known.is_some_and(|known| term > known.term)) {
             // The store won a newer election, so it must be reachable again.
@@ -202,67 +202,75 @@ mod tests {
     }
 
     #[test]
-    fn an_open_breaker_lets_one_probe_through_at_a_time() {
+    fn open_breaker_allows_one_probe_at_a_time() {
         let (replicas, range) = (Replicas::default(), three());
-        replicas.leads(RANGE, S[1]);
+        replicas.record_leader(RANGE, S[1]);
         assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[1]));
-        replicas.silent(RANGE, S[1], Duration::ZERO);
+        replicas.open_breaker(RANGE, S[1], Duration::ZERO);
         assert_eq!(
             replicas.choose(&range, &[], Duration::ZERO),
             Some(S[0]),
-            "passed over although it is believed to lead"
+            "the cached leader is skipped while its breaker is open"
         );
         assert_eq!(replicas.choose(&range, &[], PROBE_MIN), Some(S[1]), "the probe");
         assert_eq!(replicas.choose(&range, &[], PROBE_MIN), Some(S[0]), "one at a time");
-        replicas.answered(RANGE, S[1]);
+        replicas.record_response(RANGE, S[1]);
         assert_eq!(replicas.choose(&range, &[], PROBE_MIN), Some(S[1]));
     }
 
     #[test]
-    fn a_silent_store_is_asked_by_one_request_now_and_then() {
+    fn unresponsive_store_is_probed_periodically() {
         let (replicas, range) = (Replicas::default(), three());
-        replicas.leads(RANGE, S[1]);
-        replicas.fell_silent(S[1], Duration::ZERO);
-        assert_eq!(replicas.choose(&range, &[], PROBE_SILENT), Some(S[0]), "the others come first");
+        replicas.record_leader(RANGE, S[1]);
+        replicas.mark_unresponsive(S[1], Duration::ZERO);
+        assert_eq!(replicas.choose(&range, &[], STORE_PROBE_INTERVAL), Some(S[0]), "responsive stores are preferred");
         let others = [S[0], S[2]];
-        assert_eq!(replicas.choose(&range, &others, Duration::ZERO), None, "not yet");
-        assert_eq!(replicas.choose(&range, &others, PROBE_SILENT), Some(S[1]), "the probe");
-        assert_eq!(replicas.choose(&range, &others, PROBE_SILENT), None, "one is enough");
+        assert_eq!(replicas.choose(&range, &others, Duration::ZERO), None, "no probe is due yet");
+        assert_eq!(replicas.choose(&range, &others, STORE_PROBE_INTERVAL), Some(S[1]), "the probe");
+        assert_eq!(replicas.choose(&range, &others, STORE_PROBE_INTERVAL), None, "only one probe per interval");
         // The breaker of one range must not block the store-wide probe.
-        replicas.silent(RANGE, S[1], PROBE_SILENT * 2);
-        assert_eq!(replicas.choose(&range, &others, PROBE_SILENT * 2), Some(S[1]), "the next one");
-        replicas.answered(RANGE, S[1]);
-        assert_eq!(replicas.choose(&range, &[], PROBE_SILENT), Some(S[1]));
+        replicas.open_breaker(RANGE, S[1], STORE_PROBE_INTERVAL * 2);
+        assert_eq!(replicas.choose(&range, &others, STORE_PROBE_INTERVAL * 2), Some(S[1]), "the next probe");
+        replicas.record_response(RANGE, S[1]);
+        assert_eq!(replicas.choose(&range, &[], STORE_PROBE_INTERVAL), Some(S[1]));
     }
 
     #[test]
-    fn a_silent_store_is_not_asked_for_the_past_of_each_range() {
+    fn follower_reads_skip_an_unresponsive_store() {
         let (replicas, range) = (Replicas::default(), three());
         let nearest = |mono| replicas.nearest(&range, mono, |store| usize::from(store != S[1]));
         assert_eq!(nearest(Duration::ZERO), Some(S[1]));
-        replicas.fell_silent(S[1], Duration::ZERO);
-        assert_eq!([Duration::ZERO, PROBE_SILENT, PROBE_SILENT].map(nearest), [None, Some(S[1]), None]);
+        replicas.mark_unresponsive(S[1], Duration::ZERO);
+        assert_eq!([Duration::ZERO, STORE_PROBE_INTERVAL, STORE_PROBE_INTERVAL].map(nearest), [None, Some(S[1]), None]);
     }
 
     #[test]
-    fn a_store_that_leads_again_is_asked_at_once() {
+    fn reelection_closes_the_breaker() {
         let (replicas, range) = (Replicas::default(), three());
-        replicas.hinted(RANGE, S[0], Some(S[1]), Term(7));
-        replicas.silent(RANGE, S[1], Duration::ZERO);
-        replicas.hinted(RANGE, S[0], Some(S[1]), Term(7));
-        assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[0]), "that is no news");
-        replicas.hinted(RANGE, S[0], Some(S[0]), Term(8));
-        replicas.hinted(RANGE, S[0], Some(S[1]), Term(9));
+        replicas.record_hint(RANGE, S[0], Some(S[1]), Term(7));
+        replicas.open_breaker(RANGE, S[1], Duration::ZERO);
+        replicas.record_hint(RANGE, S[0], Some(S[1]), Term(7));
+        assert_eq!(
+            replicas.choose(&range, &[], Duration::ZERO),
+            Some(S[0]),
+            "a hint from the same term keeps the breaker open"
+        );
+        replicas.record_hint(RANGE, S[0], Some(S[0]), Term(8));
+        replicas.record_hint(RANGE, S[0], Some(S[1]), Term(9));
         assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[1]));
     }
 
     #[test]
-    fn hints_of_older_terms_are_worth_nothing() {
+    fn hints_from_older_terms_are_ignored() {
         let (replicas, range) = (Replicas::default(), three());
-        replicas.hinted(RANGE, S[0], Some(S[2]), Term(7));
-        replicas.hinted(RANGE, S[0], Some(S[0]), Term(6));
+        replicas.record_hint(RANGE, S[0], Some(S[2]), Term(7));
+        replicas.record_hint(RANGE, S[0], Some(S[0]), Term(6));
         assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[2]));
-        replicas.hinted(RANGE, S[2], None, Term(7));
-        assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[0]), "the believed leader denied it");
+        replicas.record_hint(RANGE, S[2], None, Term(7));
+        assert_eq!(
+            replicas.choose(&range, &[], Duration::ZERO),
+            Some(S[0]),
+            "the cached leader reported that it no longer leads"
+        );
     }
 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use flotilla_types::{Key, RangeDescriptor, RequestId, StoreId};
 
-use crate::backoff::Dice;
+use crate::backoff::JitterRng;
 use crate::cache::RangeCache;
 use crate::replicas::Replicas;
-use crate::txn::pace::Pace;
+use crate::txn::limiter::CleanupLimiter;
 use crate::txn::registry::{Registry, Waits};
 use crate::{Clock, KvError, Tasks, Transport, TxnConfig};
 
@@ -26,7 +26,7 @@ pub struct RouterConfig {
     /// The maximum backoff. It bounds the delay in discovering a newly elected leader.
     pub backoff_max: Duration,
     /// How long to keep retrying a range that reports itself unavailable. Should be longer than an election.
-    pub patience: Duration,
+    pub unavailable_timeout: Duration,
     /// Seed for the backoff jitter and the instance part of request ids. Must be unique across all nodes and restarts.
     pub seed: u64,
     /// Transaction limits and optimisations.
@@ -40,7 +40,7 @@ impl Default for RouterConfig {
             admin_timeout: Duration::from_secs(5),
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(200),
-            patience: Duration::from_secs(8),
+            unavailable_timeout: Duration::from_secs(8),
             seed: 0,
             txn: TxnConfig::default(),
         }
@@ -61,15 +61,15 @@ pub(crate) struct Shared {
     pub(crate) config: RouterConfig,
     pub(crate) cache: RangeCache,
     pub(crate) replicas: Replicas,
-    pub(crate) dice: Dice,
+    pub(crate) rng: JitterRng,
     /// The transactions that this gateway coordinates.
     pub(crate) registry: Registry,
     /// Lock waits in ranges that this node leads.
     pub(crate) waits: Waits,
     /// Limits the background cleanup of ended transactions.
-    pub(crate) pace: Pace,
+    pub(crate) cleanup_limiter: CleanupLimiter,
     /// The counter part of the next request id.
-    made: AtomicU32,
+    request_counter: AtomicU32,
 }
 
 impl Router {
@@ -81,12 +81,24 @@ impl Router {
         tasks: Arc<dyn Tasks>,
         config: RouterConfig,
     ) -> Self {
-        let dice = Dice::new(config.seed);
+        let rng = JitterRng::new(config.seed);
         let replicas = Replicas::default();
         let cache = RangeCache::default();
-        let made = AtomicU32::new(0);
-        let (registry, waits, pace) = (Registry::default(), Waits::default(), Pace::default());
-        let shared = Shared { transport, clock, tasks, config, cache, replicas, dice, registry, waits, pace, made };
+        let request_counter = AtomicU32::new(0);
+        let (registry, waits, cleanup_limiter) = (Registry::default(), Waits::default(), CleanupLimiter::default());
+        let shared = Shared {
+            transport,
+            clock,
+            tasks,
+            config,
+            cache,
+            replicas,
+            rng,
+            registry,
+            waits,
+            cleanup_limiter,
+            request_counter,
+        };
         Self { shared: Arc::new(shared) }
     }
 
@@ -96,13 +108,13 @@ impl Router {
     /// Fails if the clock is currently unavailable.
     pub fn request_id(&self) -> Result<RequestId, KvError> {
         let issued_ms = self.shared.clock.now()?.wall / 1_000_000;
-        let counter = self.shared.made.fetch_add(1, Ordering::Relaxed);
+        let counter = self.shared.request_counter.fetch_add(1, Ordering::Relaxed);
         Ok(RequestId::new(issued_ms, self.shared.config.seed, counter))
     }
 
     /// Returns the cached descriptor and leader of the range that contains `key`, if both are cached. Sends no request.
     #[must_use]
-    pub fn believed_leader(&self, key: &Key) -> Option<(Arc<RangeDescriptor>, StoreId)> {
+    pub fn cached_leader(&self, key: &Key) -> Option<(Arc<RangeDescriptor>, StoreId)> {
         let descriptor = self.shared.cache.owner(key)?;
         let leader = self.shared.replicas.leader(descriptor.range)?;
         Some((descriptor, leader))

@@ -32,21 +32,21 @@ use crate::router::Shared;
 use crate::{KvError, RetryReason, Router, SendError};
 
 /// Network time allowed for a response, on top of the timeout that the replica is given for execution.
-const TRAVEL: Duration = Duration::from_millis(250);
+const RESPONSE_SLACK: Duration = Duration::from_millis(250);
 /// The attempt timeout for a store that is marked unresponsive.
-const SILENT_TIMEOUT: Duration = Duration::from_millis(250);
+const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Upper limit on the factor by which unanswered attempts lengthen the attempt timeout.
-const PATIENCE_FACTOR: u32 = 4;
+const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// Number of `Overloaded` responses after which the error is returned to the caller.
 const OVERLOADED_MAX: u32 = 5;
 
 /// Identifies the range that a request is routed to.
 #[derive(Debug, Clone)]
-pub(crate) enum Place {
+pub(crate) enum Target {
     /// The range that contains this key.
-    Of(Key),
+    Key(Key),
     /// The range that contains the keys just below this key. Reverse scans start there.
-    Below(Key),
+    Before(Key),
 }
 
 /// The error of [`Router::send`]. It keeps apart the failures that the calling layer may be able to handle.
@@ -57,7 +57,7 @@ pub(crate) enum Failed {
     /// The read found a version at this timestamp, within its uncertainty interval.
     Uncertain(Timestamp),
     /// The range rejected a transactional operation.
-    Refused(TxnRejection),
+    Rejected(TxnRejection),
     /// The request id is too old to deduplicate. The outcome is unknown, and no retry can determine it.
     TooOld(String),
 }
@@ -70,7 +70,7 @@ impl Failed {
     /// Returns any other failure, for which a refresh does not help.
     pub(crate) fn newer(self) -> Result<Timestamp, KvError> {
         match self {
-            Self::Uncertain(existing) | Self::Refused(TxnRejection::WriteTooOld { existing, .. }) => Ok(existing),
+            Self::Uncertain(existing) | Self::Rejected(TxnRejection::WriteTooOld { existing, .. }) => Ok(existing),
             failed => Err(failed.into()),
         }
     }
@@ -86,37 +86,37 @@ impl From<Failed> for KvError {
     fn from(failed: Failed) -> Self {
         match failed {
             Failed::Kv(error) => error,
-            Failed::TooOld(why) => Self::Ambiguous { why },
+            Failed::TooOld(message) => Self::Ambiguous { message },
             // Only reads at a gateway timestamp can be uncertain, and their callers normally restart them.
             Failed::Uncertain(at) => Self::FutureTimestamp { timestamp: at },
-            Failed::Refused(TxnRejection::LockHeld(by) | TxnRejection::LockTimeout(by)) => Self::Locked(by),
-            Failed::Refused(TxnRejection::AlreadyCommitted { at, succeeded: held }) => {
-                Self::AlreadyCommitted { at, held }
+            Failed::Rejected(TxnRejection::LockHeld(by) | TxnRejection::LockTimeout(by)) => Self::Locked(by),
+            Failed::Rejected(TxnRejection::AlreadyCommitted { at, succeeded }) => {
+                Self::AlreadyCommitted { at, succeeded }
             }
-            Failed::Refused(TxnRejection::Aborted) => {
-                Self::TxnAborted { why: TxnRejection::Aborted.to_string(), other: None }
+            Failed::Rejected(TxnRejection::Aborted) => {
+                Self::TxnAborted { message: TxnRejection::Aborted.to_string(), other: None }
             }
-            Failed::Refused(refusal) => Self::RetryTxn {
-                reason: match &refusal {
+            Failed::Rejected(rejection) => Self::RetryTxn {
+                reason: match &rejection {
                     TxnRejection::RefreshFailed { .. } => RetryReason::RefreshFailed,
                     TxnRejection::Pushed { .. } => RetryReason::Pushed,
                     TxnRejection::IntentMissing { .. } => RetryReason::WriteLost,
                     _ => RetryReason::WriteTooOld,
                 },
-                why: refusal.to_string(),
-                key: refusal.key().cloned(),
-                other: refusal.other(),
+                message: rejection.to_string(),
+                key: rejection.key().cloned(),
+                other: rejection.other(),
             },
         }
     }
 }
 
 /// The caller's decision about the range that `send` has looked up.
-pub(crate) enum Cut {
+pub(crate) enum Action {
     /// Send this command to the range.
-    Ask(Command),
+    Send(Command),
     /// Fail with this error. The descriptor may be stale, so `send` first looks it up again and asks once more.
-    Refuse(KvError),
+    Reject(KvError),
 }
 
 /// The retry loop's next step after a failed attempt.
@@ -130,50 +130,50 @@ enum Next {
 /// The retry state of one request.
 struct Attempts {
     /// The stores tried in the current round.
-    asked: SmallVec<[StoreId; 4]>,
+    tried: SmallVec<[StoreId; 4]>,
     /// The tried stores that hold a replica and did not name a leader outside the descriptor. If they form a quorum,
     /// the range is merely electing a leader and its descriptor need not be looked up again.
     electing: SmallVec<[StoreId; 4]>,
     backoff: Backoff,
     /// Set, with the reason, if an earlier attempt may have been applied.
-    maybe_done: Option<String>,
+    maybe_applied: Option<String>,
     /// The error of the last attempt, which is returned if the deadline passes.
     last: Option<KvError>,
     /// The start of the current run of `RangeUnavailable` responses.
     unavailable_since: Option<Duration>,
-    silences: u32,
+    unanswered: u32,
     overloads: u32,
     /// How long the last attempt was allowed to wait, if the caller's deadline shortened its timeout.
-    cut_to: Option<Duration>,
+    shortened_wait: Option<Duration>,
 }
 
 impl Attempts {
     fn new(backoff: Backoff) -> Self {
         Self {
-            asked: SmallVec::new(),
+            tried: SmallVec::new(),
             electing: SmallVec::new(),
             backoff,
-            maybe_done: None,
+            maybe_applied: None,
             last: None,
             unavailable_since: None,
-            silences: 0,
+            unanswered: 0,
             overloads: 0,
-            cut_to: None,
+            shortened_wait: None,
         }
     }
 
     /// Starts a new round, in which all replicas may be tried again.
-    fn rest(&mut self) {
-        self.asked.clear();
+    fn new_round(&mut self) {
+        self.tried.clear();
         self.electing.clear();
     }
 
     /// Returns the error to report when the deadline has passed.
-    fn ended(self) -> KvError {
-        match (self.maybe_done, self.last) {
-            (Some(why), _) => KvError::Ambiguous { why },
+    fn into_deadline_error(self) -> KvError {
+        match (self.maybe_applied, self.last) {
+            (Some(message), _) => KvError::Ambiguous { message },
             (None, Some(last)) => last,
-            (None, None) => KvError::DeadlineExceeded { why: "it was not sent yet".to_owned() },
+            (None, None) => KvError::DeadlineExceeded { message: "the request was never sent".to_owned() },
         }
     }
 
@@ -182,29 +182,29 @@ impl Attempts {
     /// For a single key, the rejection is definite: had the earlier attempt been applied, this one would have found the
     /// transaction's own lock first. A range deletion stays ambiguous, because other transactions can insert keys
     /// between the keys that it locked.
-    fn step_refused(&self, command: &Command, refusal: Failed) -> Next {
-        match (&self.maybe_done, command) {
-            (Some(why), Command::Txn { op: TxnOp::DeleteRange { .. }, .. }) => {
-                Next::Fail(KvError::Ambiguous { why: why.clone() }.into())
+    fn reject_txn_op(&self, command: &Command, rejection: Failed) -> Next {
+        match (&self.maybe_applied, command) {
+            (Some(message), Command::Txn { op: TxnOp::DeleteRange { .. }, .. }) => {
+                Next::Fail(KvError::Ambiguous { message: message.clone() }.into())
             }
-            _ => Next::Fail(refusal),
+            _ => Next::Fail(rejection),
         }
     }
 
     /// Handles an attempt that timed out at the range without effect: fails if the caller's deadline caused the
     /// timeout, and retries otherwise.
     fn out_of_time(&mut self, error: KvError) -> Next {
-        if self.cut_to.is_some() {
-            return self.refused(error);
+        if self.shortened_wait.is_some() {
+            return self.reject(error);
         }
         self.last = Some(error);
         Next::Route
     }
 
     /// Fails the request with `error`, or as ambiguous if an earlier attempt may have been applied.
-    fn refused(&self, error: KvError) -> Next {
-        Next::Fail(Failed::Kv(match &self.maybe_done {
-            Some(why) => KvError::Ambiguous { why: format!("{why}; a retry was refused: {error}") },
+    fn reject(&self, error: KvError) -> Next {
+        Next::Fail(Failed::Kv(match &self.maybe_applied {
+            Some(message) => KvError::Ambiguous { message: format!("{message}; a retry was rejected: {error}") },
             None => error,
         }))
     }
@@ -215,13 +215,13 @@ impl Attempts {
 /// A conditional write that wrote nothing leaves no record for deduplication, so a delayed copy may still succeed. The
 /// retry of a transactional range deletion may cover only part of the span after a split, so the keys that an earlier
 /// attempt deleted in the other part would go unreported.
-fn leaves_no_trace(command: &Command, reply: &Reply) -> bool {
+fn duplicate_may_contradict(command: &Command, reply: &Reply) -> bool {
     match (command, reply) {
         (_, Reply::Write(WriteResult::ConditionFailed { .. })) => true,
         (
-            Command::Write { write: Write::ConditionalTxn(whole), .. },
-            Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(held), rows: Some(_) }),
-        ) => !whole.branch(*held).iter().any(ConditionalOp::writes),
+            Command::Write { write: Write::ConditionalTxn(txn), .. },
+            Reply::Write(WriteResult::ConditionalTxn { succeeded: Some(succeeded), rows: Some(_) }),
+        ) => !txn.branch(*succeeded).iter().any(ConditionalOp::writes),
         (_, Reply::Txn { result: TxnOpResult::Deleted { .. }, .. }) => true,
         (_, Reply::Txn { result: TxnOpResult::Compared { swapped: false, .. }, .. }) => true,
         _ => false,
@@ -244,81 +244,83 @@ impl Router {
     /// `build` creates the command for the range's current descriptor. It is called again for every attempt.
     pub(crate) async fn send(
         &self,
-        place: &Place,
+        target: &Target,
         deadline: Duration,
-        mut cut: impl FnMut(&RangeDescriptor) -> Cut,
+        mut build: impl FnMut(&RangeDescriptor) -> Action,
     ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
         let shared = &self.shared;
         let mut attempts = Attempts::new(self.backoff());
-        let mut doubted = false;
+        let mut looked_up_again = false;
         // A descriptor that may be stale and must be looked up again.
-        let mut wanting: Option<Arc<RangeDescriptor>> = None;
+        let mut suspect: Option<Arc<RangeDescriptor>> = None;
         loop {
             let began = shared.clock.mono();
             if began >= deadline {
-                return Err(attempts.ended().into());
+                return Err(attempts.into_deadline_error().into());
             }
-            let descriptor = match self.find_other(place, wanting.as_ref(), deadline).await {
+            let descriptor = match self.find_unless_suspect(target, suspect.as_ref(), deadline).await {
                 Ok(found) => {
-                    wanting = None;
+                    suspect = None;
                     // A slow lookup acts like a backoff: a replica that was not the leader before it may be now.
                     if shared.clock.mono().saturating_sub(began) >= shared.config.backoff_max {
                         let electing = std::mem::take(&mut attempts.electing);
-                        attempts.asked.retain(|store| !electing.contains(store));
+                        attempts.tried.retain(|store| !electing.contains(store));
                     }
                     found
                 }
                 Err(error) => {
                     attempts.last.get_or_insert(error);
-                    self.pause(attempts.backoff.pause(&shared.dice), deadline).await;
+                    self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
                     continue;
                 }
             };
-            let command = match cut(&descriptor) {
-                Cut::Ask(command) => command,
-                Cut::Refuse(error) if doubted => match attempts.refused(error) {
+            let command = match build(&descriptor) {
+                Action::Send(command) => command,
+                Action::Reject(error) if looked_up_again => match attempts.reject(error) {
                     Next::Fail(failed) => return Err(failed),
                     _ => continue,
                 },
-                Cut::Refuse(_) => {
-                    doubted = true;
-                    wanting = Some(descriptor);
+                Action::Reject(_) => {
+                    looked_up_again = true;
+                    suspect = Some(descriptor);
                     continue;
                 }
             };
-            let near = if attempts.asked.is_empty() { self.nearest(&descriptor, &command) } else { None };
-            let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.asked, shared.clock.mono()));
+            let near = if attempts.tried.is_empty() { self.nearest(&descriptor, &command) } else { None };
+            let chosen = near.or_else(|| shared.replicas.choose(&descriptor, &attempts.tried, shared.clock.mono()));
             let Some(store) = chosen else {
                 // No replica is left to try. Unless an election explains that, the replicas may have moved.
                 if !descriptor.is_quorum(|replica| attempts.electing.contains(&replica.store)) {
-                    wanting = Some(Arc::clone(&descriptor));
+                    suspect = Some(Arc::clone(&descriptor));
                 }
-                attempts.rest();
+                attempts.new_round();
                 attempts.last.get_or_insert_with(|| KvError::Unavailable {
                     range: Some(descriptor.range),
-                    why: "none of its replicas answers".to_owned(),
+                    message: "no replica of the range responds".to_owned(),
                 });
-                self.pause(attempts.backoff.pause(&shared.dice), deadline).await;
+                self.pause(attempts.backoff.next_delay(&shared.rng), deadline).await;
                 continue;
             };
             let next = match self.attempt(store, &descriptor, command.clone(), deadline, &mut attempts).await {
                 Ok(reply) => {
-                    shared.replicas.answered(descriptor.range, store);
+                    shared.replicas.record_response(descriptor.range, store);
                     if command.historical_timestamp().is_none() {
-                        shared.replicas.leads(descriptor.range, store);
+                        shared.replicas.record_leader(descriptor.range, store);
                     }
                     // An unanswered attempt may still be in flight and find its condition satisfied.
-                    return match attempts.maybe_done {
-                        Some(why) if leaves_no_trace(&command, &reply.reply) => Err(KvError::Ambiguous { why }.into()),
+                    return match attempts.maybe_applied {
+                        Some(message) if duplicate_may_contradict(&command, &reply.reply) => {
+                            Err(KvError::Ambiguous { message }.into())
+                        }
                         _ => Ok((reply, descriptor)),
                     };
                 }
-                Err(error) => self.digest(error, store, &descriptor, &command, &mut attempts),
+                Err(error) => self.handle_failure(error, store, &descriptor, &command, &mut attempts),
             };
             match next {
-                Next::Replica => attempts.asked.push(store),
-                Next::Route => attempts.rest(),
-                Next::Pause(time) => self.pause(shared.dice.jitter(time * 2), deadline).await,
+                Next::Replica => attempts.tried.push(store),
+                Next::Route => attempts.new_round(),
+                Next::Pause(time) => self.pause(shared.rng.jitter(time * 2), deadline).await,
                 Next::Fail(failed) => return Err(failed),
             }
         }
@@ -346,25 +348,25 @@ impl Router {
         let shared = &self.shared;
         let longest = match command {
             Command::Admin(_) => shared.config.admin_timeout,
-            _ => shared.config.attempt_timeout * (1 << attempts.silences.min(2)).min(PATIENCE_FACTOR),
+            _ => shared.config.attempt_timeout * (1 << attempts.unanswered.min(2)).min(TIMEOUT_FACTOR_MAX),
         };
-        let longest = if shared.replicas.is_silent(store) { longest.min(SILENT_TIMEOUT) } else { longest };
+        let longest = if shared.replicas.is_unresponsive(store) { longest.min(UNRESPONSIVE_TIMEOUT) } else { longest };
         let left = deadline.saturating_sub(shared.clock.mono());
         // Reserve some of the remaining time for the response, which tells the caller whether anything was applied.
-        let (last, wait) = (left - (left / 8).min(TRAVEL), left.min(longest + TRAVEL));
+        let (last, wait) = (left - (left / 8).min(RESPONSE_SLACK), left.min(longest + RESPONSE_SLACK));
         let timeout = longest.min(last);
-        attempts.cut_to = (last < longest).then_some(wait);
+        attempts.shortened_wait = (last < longest).then_some(wait);
         let request = RangeRequest { range: descriptor.range, timeout, command };
         let sent = shared.transport.send(store, request);
-        let silence = shared.clock.sleep(wait);
-        match select(sent, silence).await {
-            Either::Left((answer, _)) => answer,
-            Either::Right(_) => Err(SendError::Lost(format!("{store} did not answer within {wait:?}"))),
+        let timer = shared.clock.sleep(wait);
+        match select(sent, timer).await {
+            Either::Left((response, _)) => response,
+            Either::Right(_) => Err(SendError::Lost(format!("{store} did not respond within {wait:?}"))),
         }
     }
 
     /// Updates the routing state after a failed attempt and decides how to continue.
-    fn digest(
+    fn handle_failure(
         &self,
         error: SendError,
         store: StoreId,
@@ -376,33 +378,33 @@ impl Router {
         let (range, mono) = (descriptor.range, shared.clock.mono());
         let error = match error {
             SendError::Range(error) => error,
-            SendError::NotSent(why) => {
-                shared.replicas.silent(range, store, mono);
-                attempts.last = Some(KvError::Unavailable { range: Some(range), why });
+            SendError::NotSent(message) => {
+                shared.replicas.open_breaker(range, store, mono);
+                attempts.last = Some(KvError::Unavailable { range: Some(range), message });
                 return Next::Replica;
             }
-            SendError::Lost(why) => {
+            SendError::Lost(message) => {
                 // A wait that the deadline cut short says nothing about the store: the response may be on its way.
-                if attempts.cut_to.is_none_or(|wait| wait >= 4 * TRAVEL) {
-                    shared.replicas.fell_silent(store, mono);
-                    shared.replicas.silent(range, store, mono);
+                if attempts.shortened_wait.is_none_or(|wait| wait >= 4 * RESPONSE_SLACK) {
+                    shared.replicas.mark_unresponsive(store, mono);
+                    shared.replicas.open_breaker(range, store, mono);
                 }
-                attempts.silences += 1;
-                attempts.last = Some(KvError::Unavailable { range: Some(range), why: why.clone() });
+                attempts.unanswered += 1;
+                attempts.last = Some(KvError::Unavailable { range: Some(range), message: message.clone() });
                 if !only_reads(command) {
-                    attempts.maybe_done = Some(why);
+                    attempts.maybe_applied = Some(message);
                 }
                 return Next::Replica;
             }
         };
-        shared.replicas.answered(range, store);
-        let unavailable = KvError::Unavailable { range: Some(range), why: error.to_string() };
+        shared.replicas.record_response(range, store);
+        let unavailable = KvError::Unavailable { range: Some(range), message: error.to_string() };
         if !matches!(error, RangeError::RangeUnavailable { .. }) {
             attempts.unavailable_since = None;
         }
         match error {
             RangeError::NotLeaseholder { leader, term, .. } => {
-                shared.replicas.hinted(range, store, leader, term);
+                shared.replicas.record_hint(range, store, leader, term);
                 if leader.is_none_or(|leader| descriptor.on_store(leader).is_some()) {
                     attempts.electing.push(store);
                 }
@@ -420,41 +422,41 @@ impl Router {
             }
             RangeError::RangeUnavailable { .. } => {
                 let since = *attempts.unavailable_since.get_or_insert(mono);
-                if mono.saturating_sub(since) >= shared.config.patience {
-                    return attempts.refused(unavailable);
+                if mono.saturating_sub(since) >= shared.config.unavailable_timeout {
+                    return attempts.reject(unavailable);
                 }
                 attempts.last = Some(unavailable);
                 Next::Replica
             }
             RangeError::RangeMismatch { known, .. } => {
                 known.into_iter().for_each(|known| drop(shared.cache.insert(known)));
-                let learnt = shared.cache.knows_newer(&descriptor.span.start, descriptor.generation);
+                let learned = shared.cache.knows_newer(&descriptor.span.start, descriptor.generation);
                 shared.cache.evict(descriptor);
                 attempts.last = Some(unavailable);
-                if learnt { Next::Route } else { Next::Replica }
+                if learned { Next::Route } else { Next::Replica }
             }
             RangeError::Overloaded { queue, retry_after } => {
                 attempts.overloads += 1;
                 let overloaded = KvError::Overloaded { queue, retry_after };
                 if attempts.overloads >= OVERLOADED_MAX {
-                    return attempts.refused(overloaded);
+                    return attempts.reject(overloaded);
                 }
                 attempts.last = Some(overloaded);
                 Next::Pause(retry_after)
             }
-            RangeError::Ambiguous { reason: why } => {
+            RangeError::Ambiguous { reason: message } => {
                 attempts.last = Some(unavailable);
                 if !only_reads(command) {
-                    attempts.maybe_done = Some(why);
+                    attempts.maybe_applied = Some(message);
                 }
                 Next::Replica
             }
             RangeError::DeadlineExceeded { .. } => {
-                let why = format!("{range} could not begin it in time");
-                attempts.out_of_time(KvError::DeadlineExceeded { why })
+                let message = format!("{range} could not start the request in time");
+                attempts.out_of_time(KvError::DeadlineExceeded { message })
             }
             error @ RangeError::TooOld { .. } => Next::Fail(Failed::TooOld(error.to_string())),
-            RangeError::Uncertain { existing, .. } => attempts.step_refused(command, Failed::Uncertain(existing)),
+            RangeError::Uncertain { existing, .. } => attempts.reject_txn_op(command, Failed::Uncertain(existing)),
             RangeError::GenerationMismatch { current } => {
                 shared.cache.evict(descriptor);
                 shared.cache.insert((*current).clone());
@@ -462,14 +464,14 @@ impl Router {
                 Next::Fail(KvError::GenerationMismatch { current }.into())
             }
             RangeError::Txn(TxnRejection::LockTimeout(by)) => attempts.out_of_time(KvError::Locked(by)),
-            RangeError::Txn(refusal) => attempts.step_refused(command, Failed::Refused(refusal)),
-            RangeError::DiskFull { store } => attempts.refused(KvError::DiskFull { store }),
-            RangeError::FutureTimestamp { timestamp } => attempts.refused(KvError::FutureTimestamp { timestamp }),
+            RangeError::Txn(rejection) => attempts.reject_txn_op(command, Failed::Rejected(rejection)),
+            RangeError::DiskFull { store } => attempts.reject(KvError::DiskFull { store }),
+            RangeError::FutureTimestamp { timestamp } => attempts.reject(KvError::FutureTimestamp { timestamp }),
             RangeError::BelowGcThreshold { timestamp, threshold } => {
-                attempts.refused(KvError::BelowGcThreshold { timestamp, threshold })
+                attempts.reject(KvError::BelowGcThreshold { timestamp, threshold })
             }
-            RangeError::Diverged { range } => attempts.refused(KvError::Diverged { range }),
-            RangeError::Invalid { message: what } => attempts.refused(KvError::Invalid { what }),
+            RangeError::Diverged { range } => attempts.reject(KvError::Diverged { range }),
+            RangeError::Invalid { message } => attempts.reject(KvError::Invalid { message }),
         }
     }
 
@@ -509,29 +511,29 @@ mod tests {
     }
 
     #[test]
-    fn a_range_delete_that_may_have_been_done_is_not_said_to_be_refused() {
+    fn rejected_retry_of_a_range_delete_stays_ambiguous() {
         let by = LockedBy { key: Key::MIN, holder: TxnId::from(RequestId::new(1, 1, 2)) };
-        let refused = || Failed::Refused(TxnRejection::LockHeld(by.clone()));
+        let reject = || Failed::Rejected(TxnRejection::LockHeld(by.clone()));
         let of_span = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let of_key = step(TxnOp::Get { key: Key::MIN, lock: Some(Strength::Exclusive) });
         let mut attempts = Attempts::new(Backoff::new(Duration::ZERO, Duration::ZERO));
-        let is_definite = |next: Next| matches!(next, Next::Fail(Failed::Refused(_)));
-        assert!(is_definite(attempts.step_refused(&of_span, refused())));
-        attempts.maybe_done = Some("no answer".to_owned());
-        assert!(is_definite(attempts.step_refused(&of_key, refused())));
+        let is_definite = |next: Next| matches!(next, Next::Fail(Failed::Rejected(_)));
+        assert!(is_definite(attempts.reject_txn_op(&of_span, reject())));
+        attempts.maybe_applied = Some("no response".to_owned());
+        assert!(is_definite(attempts.reject_txn_op(&of_key, reject())));
         assert!(matches!(
-            attempts.step_refused(&of_span, refused()),
+            attempts.reject_txn_op(&of_span, reject()),
             Next::Fail(Failed::Kv(KvError::Ambiguous { .. }))
         ));
     }
 
     #[test]
-    fn a_late_copy_may_change_what_the_answered_one_left() {
+    fn replies_that_a_duplicate_could_contradict_are_detected() {
         let compare = step(TxnOp::CompareAndSet { key: Key::MIN, expected: None, new: None });
-        let refused = Reply::Txn { result: TxnOpResult::Compared { swapped: false, actual: None }, locked: None };
-        assert!(leaves_no_trace(&compare, &refused));
+        let reject = Reply::Txn { result: TxnOpResult::Compared { swapped: false, actual: None }, locked: None };
+        assert!(duplicate_may_contradict(&compare, &reject));
         let delete = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let deleted = Reply::Txn { result: TxnOpResult::Deleted { keys: Vec::new(), resume: None }, locked: None };
-        assert!(leaves_no_trace(&delete, &deleted), "the rest of the span may have been another range's by then");
+        assert!(duplicate_may_contradict(&delete, &deleted), "a split may have narrowed the retried span");
     }
 }

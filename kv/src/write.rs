@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_types::{Command, Key, KeySpan, RangeDescriptor, Reply, RequestId, Timestamp, Write, WriteResult};
 
 use crate::error::not_empty;
-use crate::send::{Cut, Failed, Place};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
 /// Maximum number of keys that one piece of a range deletion removes. This bounds the size of the Raft entry.
@@ -14,11 +14,11 @@ const PIECE_KEYS: u64 = 1000;
 
 /// How long one `delete_range` call keeps starting new pieces. The pieces inherit the issue time of the request id, and
 /// a range with many dedup records keeps them for only five seconds.
-const PIECES_FOR: Duration = Duration::from_secs(3);
+const PIECES_DURATION_MAX: Duration = Duration::from_secs(3);
 
 /// The result of a range deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DeleteAnswer {
+pub struct DeleteResult {
     /// The number of keys deleted, or `None` if an earlier attempt with the same id committed and the count is unknown.
     pub keys: Option<u64>,
     /// The key to continue from, or `None` if the whole span was deleted.
@@ -41,7 +41,7 @@ impl Router {
         deadline: Duration,
     ) -> Result<(WriteResult, Timestamp), KvError> {
         let Some(span) = write.span() else {
-            return Err(KvError::Invalid { what: "a batch is empty: write at least one key".to_owned() });
+            return Err(KvError::Invalid { message: "the batch is empty: write at least one key".to_owned() });
         };
         // Box the transactional path, or the future of every put would be as large as that of a transaction.
         if let Write::Batch { ops } = &write
@@ -49,14 +49,14 @@ impl Router {
         {
             return Ok((WriteResult::Done, Box::pin(self.batch_over_ranges(id, ops, deadline)).await?));
         }
-        let cut = |owner: &RangeDescriptor| {
+        let build = |owner: &RangeDescriptor| {
             if owner.span.covers(&span) {
-                Cut::Ask(Command::Write { id, write: write.clone() })
+                Action::Send(Command::Write { id, write: write.clone() })
             } else {
-                Cut::Refuse(KvError::CrossesRanges { boundary: owner.span.end.clone() })
+                Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() })
             }
         };
-        let sent = self.send(&Place::Of(span.start.clone()), deadline, cut).await;
+        let sent = self.send(&Target::Key(span.start.clone()), deadline, build).await;
         let crosses = matches!(sent, Err(Failed::Kv(KvError::CrossesRanges { .. })));
         if let Write::Batch { ops } = &write
             && crosses
@@ -64,7 +64,7 @@ impl Router {
             return Ok((WriteResult::Done, Box::pin(self.batch_over_ranges(id, ops, deadline)).await?));
         }
         let (reply, _) = sent?;
-        Ok((written(reply.reply)?, reply.timestamp))
+        Ok((write_result(reply.reply)?, reply.timestamp))
     }
 
     /// Deletes up to `keys_max` keys (0 for no limit) in `span`, one piece at a time.
@@ -81,27 +81,27 @@ impl Router {
         span: KeySpan,
         keys_max: u64,
         deadline: Duration,
-    ) -> Result<DeleteAnswer, KvError> {
+    ) -> Result<DeleteResult, KvError> {
         not_empty(&span)?;
         let began = self.shared.clock.mono();
-        let half = began + (deadline.saturating_sub(began) / 2).min(PIECES_FOR);
+        let half = began + (deadline.saturating_sub(began) / 2).min(PIECES_DURATION_MAX);
         let mut removed = 0;
-        let mut answer = DeleteAnswer { keys: None, resume: Some(span.start.clone()), timestamp: Timestamp::ZERO };
-        while let Some(start) = answer.resume.take() {
+        let mut result = DeleteResult { keys: None, resume: Some(span.start.clone()), timestamp: Timestamp::ZERO };
+        while let Some(start) = result.resume.take() {
             let left = if keys_max == 0 { u64::MAX } else { keys_max - removed };
-            let late = answer.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= half;
+            let late = result.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= half;
             if left == 0 || late {
-                answer.resume = Some(start);
+                result.resume = Some(start);
                 break;
             }
             let rest = KeySpan { start, end: span.end.clone() };
             let (keys, next, timestamp) = self.delete_piece(id, &rest, left.min(PIECE_KEYS), deadline).await?;
             removed += keys;
-            answer.keys = Some(removed);
-            answer.timestamp = timestamp;
-            answer.resume = Some(next).filter(|next| *next < span.end);
+            result.keys = Some(removed);
+            result.timestamp = timestamp;
+            result.resume = Some(next).filter(|next| *next < span.end);
         }
-        Ok(answer)
+        Ok(result)
     }
 
     /// Deletes one piece. Returns the number of keys deleted, the start of the next piece, and the timestamp.
@@ -114,15 +114,15 @@ impl Router {
     ) -> Result<(u64, Key, Timestamp), KvError> {
         let id = piece_id(id, &rest.start);
         let mut end = rest.end.clone();
-        let cut = |owner: &RangeDescriptor| {
+        let build = |owner: &RangeDescriptor| {
             end = rest.end.clone().min(owner.span.end.clone());
             let span = KeySpan { start: rest.start.clone(), end: end.clone() };
-            Cut::Ask(Command::Write { id, write: Write::DeleteRange { span, keys_max } })
+            Action::Send(Command::Write { id, write: Write::DeleteRange { span, keys_max } })
         };
-        let (reply, _) = self.send(&Place::Of(rest.start.clone()), deadline, cut).await?;
-        match written(reply.reply)? {
+        let (reply, _) = self.send(&Target::Key(rest.start.clone()), deadline, build).await?;
+        match write_result(reply.reply)? {
             WriteResult::Deleted { keys, resume } => Ok((keys, resume.unwrap_or(end), reply.timestamp)),
-            _ => Err(strange()),
+            _ => Err(unexpected_reply()),
         }
     }
 
@@ -131,7 +131,7 @@ impl Router {
     ///
     /// # Errors
     /// See [`KvError`]. The call is idempotent and can be retried.
-    pub async fn keep_meta(&self, descriptor: RangeDescriptor, deadline: Duration) -> Result<(), KvError> {
+    pub async fn update_meta_record(&self, descriptor: RangeDescriptor, deadline: Duration) -> Result<(), KvError> {
         let Some(key) = flotilla_types::keys::meta_record(&descriptor.span.start, &descriptor.span.end) else {
             return Ok(());
         };
@@ -140,27 +140,27 @@ impl Router {
     }
 }
 
-fn written(reply: Reply) -> Result<WriteResult, KvError> {
+fn write_result(reply: Reply) -> Result<WriteResult, KvError> {
     match reply {
         Reply::Write(result) => Ok(result),
-        _ => Err(strange()),
+        _ => Err(unexpected_reply()),
     }
 }
 
-fn strange() -> KvError {
-    KvError::Ambiguous { why: "a write was answered by something else".to_owned() }
+fn unexpected_reply() -> KvError {
+    KvError::Ambiguous { message: "unexpected reply type for a write".to_owned() }
 }
 
 /// Derives the id of the range deletion piece that starts at `start`. It consists of the issue time of `parent` and the
 /// low 80 bits of a 128-bit FNV-1a hash over the rest of `parent` and the key.
 ///
 /// This function must never change, because a retry may go through a node that runs another version.
-fn piece_id(whole: RequestId, start: &Key) -> RequestId {
+fn piece_id(parent: RequestId, start: &Key) -> RequestId {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
-    let bytes = whole.0[6..].iter().chain(start.as_bytes());
+    let bytes = parent.0[6..].iter().chain(start.as_bytes());
     let hash = bytes.fold(OFFSET, |hash, byte| (hash ^ u128::from(*byte)).wrapping_mul(PRIME));
-    let mut piece = whole.0;
+    let mut piece = parent.0;
     piece[6..].copy_from_slice(&hash.to_be_bytes()[6..]);
     RequestId(piece)
 }
@@ -172,13 +172,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_have_ids_of_their_own_and_keep_the_birth() {
-        let whole = RequestId::new(1_790_000_000_123, 42, 7);
-        let (a, b) = (piece_id(whole, &keys::user(b"a")), piece_id(whole, &keys::user(b"b")));
+    fn piece_ids_are_distinct_and_keep_the_issue_time() {
+        let parent = RequestId::new(1_790_000_000_123, 42, 7);
+        let (a, b) = (piece_id(parent, &keys::user(b"a")), piece_id(parent, &keys::user(b"b")));
         assert_ne!(a, b);
         assert_ne!(a, piece_id(RequestId::new(1_790_000_000_123, 42, 8), &keys::user(b"a")));
-        assert_eq!(a.issued_ms(), whole.issued_ms());
-        assert_eq!(a, piece_id(whole, &keys::user(b"a")));
-        assert_eq!(a.to_string(), "01a0c4506c7b33811097e96122403901", "the same in all versions");
+        assert_eq!(a.issued_ms(), parent.issued_ms());
+        assert_eq!(a, piece_id(parent, &keys::user(b"a")));
+        assert_eq!(a.to_string(), "01a0c4506c7b33811097e96122403901", "the derivation must never change");
     }
 }

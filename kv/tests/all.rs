@@ -1,6 +1,6 @@
 //! Tests of the router against a fake cluster.
 
-#![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
+#![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
 mod faults;
 mod protect;

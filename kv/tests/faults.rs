@@ -47,7 +47,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn acknowledged_puts_are_not_lost_and_old_ones_do_not_come_back(
+    fn acknowledged_puts_are_not_lost_or_replayed(
         seed in 0u64..u64::MAX,
         steps in proptest::collection::vec((0u8..KEYS, 0u64..7), 1..60),
     ) {
@@ -79,19 +79,19 @@ proptest! {
         for which in 0..KEYS {
             let found = read(&world, &router, &key(which));
             let allowed = &allowed[usize::from(which)];
-            let doubted = found.as_ref().map(|found| Bytes::from([b"?", &found[..]].concat()));
-            prop_assert!(allowed.contains(&found) || allowed.contains(&doubted), "{found:?} is none of {allowed:?}");
+            let marked = found.as_ref().map(|found| Bytes::from([b"?", &found[..]].concat()));
+            prop_assert!(allowed.contains(&found) || allowed.contains(&marked), "{found:?} is none of {allowed:?}");
         }
     }
 
     #[test]
-    fn a_counter_counts_each_acknowledged_swap_once(
+    fn each_acknowledged_swap_applies_once(
         seed in 0u64..u64::MAX,
         steps in proptest::collection::vec(0u64..7, 1..40),
     ) {
         let world = World::new(seed);
         let router = world.router();
-        let (mut sure, mut doubtful) = (0u64, 0u64);
+        let (mut acknowledged, mut ambiguous) = (0u64, 0u64);
         for roll in steps {
             let before = read(&world, &router, &key(0));
             world.state().faults = Faults { not_sent: 50, lost_before: 80, lost_after: 80, late: 60, overloaded: 30 };
@@ -104,18 +104,18 @@ proptest! {
             };
             let id = router.request_id().unwrap();
             match world.run(router.write(id, write, world.deadline(8))) {
-                Ok((WriteResult::Done, _)) => sure += 1,
-                Err(KvError::Ambiguous { .. }) => doubtful += 1,
+                Ok((WriteResult::Done, _)) => acknowledged += 1,
+                Err(KvError::Ambiguous { .. }) => ambiguous += 1,
                 _ => {}
             }
         }
         let found = read(&world, &router, &key(0));
         let found: u64 = found.map_or(0, |value| std::str::from_utf8(&value).unwrap().parse().unwrap());
-        prop_assert!(sure <= found && found <= sure + doubtful, "{sure} <= {found} <= {sure} + {doubtful}");
+        prop_assert!(acknowledged <= found && found <= acknowledged + ambiguous, "{acknowledged} <= {found} <= {acknowledged} + {ambiguous}");
     }
 
     #[test]
-    fn a_range_delete_that_is_repeated_until_it_succeeds_counts_each_key_once(
+    fn retried_range_delete_counts_each_key_once(
         seed in 0u64..u64::MAX,
         rolls in proptest::collection::vec(0u64..7, 1..12),
     ) {
@@ -127,7 +127,7 @@ proptest! {
         }
         let id = router.request_id().unwrap();
         let span = KeySpan::new(key(1), key(KEYS - 1)).unwrap();
-        let mut answer = None;
+        let mut result = None;
         for roll in rolls.into_iter().cycle().take(200) {
             world.state().faults = Faults { not_sent: 50, lost_before: 100, lost_after: 200, late: 50, overloaded: 30 };
             disturb(&world, roll);
@@ -135,16 +135,16 @@ proptest! {
             if let Ok(done) = world.run(router.delete_range(id, span.clone(), 0, deadline))
                 && done.resume.is_none()
             {
-                answer = Some(done.keys);
+                result = Some(done.keys);
                 break;
             }
             world.state().down.clear();
             world.run(async { flotilla_kv::Clock::sleep(&world, Duration::from_millis(500)).await });
         }
-        prop_assert_eq!(answer, Some(Some(u64::from(KEYS) - 2)));
+        prop_assert_eq!(result, Some(Some(u64::from(KEYS) - 2)));
         for n in 0..KEYS {
-            let there = read(&world, &router, &key(n)).is_some();
-            prop_assert_eq!(there, n == 0 || n == KEYS - 1);
+            let exists = read(&world, &router, &key(n)).is_some();
+            prop_assert_eq!(exists, n == 0 || n == KEYS - 1);
         }
     }
 }

@@ -45,7 +45,7 @@ fn scan(world: &World, router: &flotilla_kv::Router, mut request: ScanRequest) -
             text.push(char::from(*row.key.as_bytes().last().unwrap()));
         }
         chunks += 1;
-        assert!(request.at.is_none_or(|at| at == chunk.timestamp), "one moment");
+        assert!(request.at.is_none_or(|at| at == chunk.timestamp), "all chunks share one timestamp");
         request.at = Some(chunk.timestamp);
         match chunk.resume {
             Some(key) if request.reverse => request.span.end = key,
@@ -56,7 +56,7 @@ fn scan(world: &World, router: &flotilla_kv::Router, mut request: ScanRequest) -
 }
 
 #[test]
-fn a_put_is_read_back_through_leaders_that_move_and_stores_that_are_down() {
+fn put_and_get_survive_leader_changes_and_store_failures() {
     let world = World::new(1);
     let router = world.router();
     for round in 0..30_u64 {
@@ -73,7 +73,7 @@ fn a_put_is_read_back_through_leaders_that_move_and_stores_that_are_down() {
 }
 
 #[test]
-fn once_the_leader_is_known_one_request_is_enough() {
+fn cached_leader_needs_one_request() {
     let world = World::new(1);
     world.state().move_leader(&key("a"), Some(STORES[2]));
     let router = world.router();
@@ -84,7 +84,7 @@ fn once_the_leader_is_known_one_request_is_enough() {
 }
 
 #[test]
-fn a_range_without_a_leader_is_unavailable_at_the_deadline_and_no_later() {
+fn leaderless_range_fails_as_unavailable_at_the_deadline() {
     let world = World::new(1);
     let router = world.router();
     world.state().move_leader(&key("a"), None);
@@ -97,7 +97,7 @@ fn a_range_without_a_leader_is_unavailable_at_the_deadline_and_no_later() {
 }
 
 #[test]
-fn who_runs_out_of_time_hears_that_nothing_was_done_and_blames_no_store() {
+fn deadline_expiry_is_definite_and_opens_no_breaker() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
@@ -111,11 +111,11 @@ fn who_runs_out_of_time_hears_that_nothing_was_done_and_blames_no_store() {
     world.run(router.get(key("a"), hurried)).unwrap_err();
     let before = world.state().requests;
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
-    assert_eq!(world.state().requests, before + 1, "its leader is asked, and at once");
+    assert_eq!(world.state().requests, before + 1, "the request goes straight to the leader");
 }
 
 #[test]
-fn who_waits_for_an_election_needs_no_addressing_records() {
+fn waiting_for_an_election_needs_no_range_lookup() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
@@ -131,7 +131,7 @@ fn who_waits_for_an_election_needs_no_addressing_records() {
 }
 
 #[test]
-fn a_write_whose_answers_are_all_lost_is_ambiguous_and_a_retry_resolves_it() {
+fn lost_responses_make_a_write_ambiguous_until_retried() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
@@ -145,7 +145,7 @@ fn a_write_whose_answers_are_all_lost_is_ambiguous_and_a_retry_resolves_it() {
 }
 
 #[test]
-fn a_failed_condition_after_a_lost_answer_stays_in_doubt() {
+fn failed_condition_after_a_lost_response_stays_ambiguous() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("a"), world.deadline(10))).unwrap();
@@ -155,8 +155,8 @@ fn a_failed_condition_after_a_lost_answer_stays_in_doubt() {
         expected: Some(Bytes::from_static(expected.as_bytes())),
         new: None,
     });
-    let answer = world.run(router.write(id, swap("no such value"), world.deadline(60)));
-    assert!(matches!(answer, Err(KvError::Ambiguous { .. })), "{answer:?}");
+    let result = world.run(router.write(id, swap("no such value"), world.deadline(60)));
+    assert!(matches!(result, Err(KvError::Ambiguous { .. })), "{result:?}");
     world.state().faults = Faults::default();
     let id = router.request_id().unwrap();
     let (result, _) = world.run(router.write(id, swap("no such value"), world.deadline(10))).unwrap();
@@ -164,7 +164,7 @@ fn a_failed_condition_after_a_lost_answer_stays_in_doubt() {
 }
 
 #[test]
-fn splits_that_are_not_recorded_yet_are_found_out_by_asking() {
+fn unrecorded_split_affects_only_the_right_half() {
     let world = World::new(1);
     let router = world.router();
     world.run(router.get(key("x"), world.deadline(10))).unwrap();
@@ -178,7 +178,7 @@ fn splits_that_are_not_recorded_yet_are_found_out_by_asking() {
 }
 
 #[test]
-fn scans_go_over_ranges_in_both_directions_in_chunks_of_bounded_size() {
+fn scans_cross_ranges_in_both_directions_in_bounded_chunks() {
     let world = World::new(1);
     let router = letters(&world);
     let all = ScanRequest { span: span("a", "zz"), reverse: false, rows_max: 0, bytes_max: 50, at: None };
@@ -196,7 +196,7 @@ fn scans_go_over_ranges_in_both_directions_in_chunks_of_bounded_size() {
 }
 
 #[test]
-fn a_scan_of_a_few_rows_waits_for_no_clock_whatever_its_span() {
+fn limited_scan_skips_the_uncertainty_wait() {
     let world = World::new(1);
     let router = letters(&world);
     for (reverse, rows) in [(false, "abcde"), (true, "zyxwv")] {
@@ -210,10 +210,10 @@ fn a_scan_of_a_few_rows_waits_for_no_clock_whatever_its_span() {
 }
 
 #[test]
-fn a_scan_goes_on_behind_deleted_keys_and_waits_for_no_clock() {
+fn scan_past_deleted_keys_skips_the_uncertainty_wait() {
     let world = World::new(1);
     let router = letters(&world);
-    world.state().looks_max = Some(1);
+    world.state().scan_keys_max = Some(1);
     for (reverse, deleted) in [(false, "d"), (true, "f")] {
         let id = router.request_id().unwrap();
         world.run(router.write(id, Write::Delete { key: key(deleted) }, world.deadline(10))).unwrap();
@@ -226,7 +226,7 @@ fn a_scan_goes_on_behind_deleted_keys_and_waits_for_no_clock() {
 }
 
 #[test]
-fn a_scan_that_met_a_newer_version_begins_again_above_all_that_were_written_meanwhile() {
+fn uncertain_scan_restarts_above_all_intervening_writes() {
     let world = World::new(1);
     let router = letters(&world);
     let began = world.deadline(0);
@@ -242,12 +242,12 @@ fn a_scan_that_met_a_newer_version_begins_again_above_all_that_were_written_mean
 }
 
 #[test]
-fn a_chunk_without_rows_is_not_the_end_of_a_scan() {
+fn empty_chunk_does_not_end_a_scan() {
     let world = World::new(1);
     let router = letters(&world);
     let ops = (0..100).map(|n| BatchOp::Delete { key: key(&format!("k{n:02}")) }).collect();
     world.run(router.write(router.request_id().unwrap(), Write::Batch { ops }, world.deadline(10))).unwrap();
-    world.state().looks_max = Some(1);
+    world.state().scan_keys_max = Some(1);
     let request = ScanRequest { span: span("k0", "m"), reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
     let first = world.run(router.scan(request.clone(), world.deadline(10))).unwrap();
     assert!(first.rows.is_empty() && first.resume.is_some(), "{first:?}");
@@ -255,7 +255,7 @@ fn a_chunk_without_rows_is_not_the_end_of_a_scan() {
 }
 
 #[test]
-fn a_scan_of_more_ranges_than_there_is_time_for_gets_on_with_each_chunk() {
+fn scan_makes_progress_under_short_deadlines() {
     let world = World::new(1);
     let router = letters(&world);
     let at = Some(world.state().hlc());
@@ -273,7 +273,7 @@ fn a_scan_of_more_ranges_than_there_is_time_for_gets_on_with_each_chunk() {
 }
 
 #[test]
-fn a_scan_of_many_chunks_sees_one_moment() {
+fn all_chunks_of_a_scan_see_one_snapshot() {
     let world = World::new(1);
     let router = letters(&world);
     let request = ScanRequest { span: span("a", "zz"), reverse: false, rows_max: 0, bytes_max: 50, at: None };
@@ -287,7 +287,7 @@ fn a_scan_of_many_chunks_sees_one_moment() {
 }
 
 #[test]
-fn a_scan_over_ranges_sees_what_was_acknowledged_before_it_by_a_clock_that_is_ahead() {
+fn multi_range_scan_sees_earlier_write_from_a_fast_clock() {
     let world = World::new(1);
     let router = letters(&world);
     // A leaseholder whose clock is ahead, within the maximum offset, acknowledged this write before the scan began.
@@ -306,11 +306,15 @@ fn a_scan_over_ranges_sees_what_was_acknowledged_before_it_by_a_clock_that_is_ah
         at: Some(Timestamp { wall: ahead.wall - 1, logical: 0 }),
     };
     let chunk = world.run(router.scan(past, world.deadline(10))).unwrap();
-    assert_eq!(chunk.rows.iter().find(|row| row.key == key("k")).unwrap().value, "k".repeat(10), "the past is certain");
+    assert_eq!(
+        chunk.rows.iter().find(|row| row.key == key("k")).unwrap().value,
+        "k".repeat(10),
+        "a historical scan has no uncertainty"
+    );
 }
 
 #[test]
-fn a_scan_of_several_chunks_misses_nothing_that_was_acknowledged_before_it_in_one_range_either() {
+fn multi_chunk_scan_of_one_range_sees_earlier_write_from_a_fast_clock() {
     let world = World::new(1);
     let router = letters(&world);
     // This write committed together with a key in another range, whose clock is ahead.
@@ -326,13 +330,13 @@ fn a_scan_of_several_chunks_misses_nothing_that_was_acknowledged_before_it_in_on
 }
 
 #[test]
-fn a_range_delete_goes_over_ranges_and_its_repetition_removes_nothing_new() {
+fn retried_range_delete_removes_no_newer_keys() {
     let world = World::new(1);
     let router = letters(&world);
     let id = router.request_id().unwrap();
     let delete = |keys_max| router.delete_range(id, span("b", "y"), keys_max, world.deadline(30));
-    let answer = world.run(delete(0)).unwrap();
-    assert_eq!((answer.keys, answer.resume), (Some(23), None));
+    let result = world.run(delete(0)).unwrap();
+    assert_eq!((result.keys, result.resume), (Some(23), None));
     let all = ScanRequest { span: span("a", "zz"), reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
     assert_eq!(scan(&world, &router, all.clone()).0, "ayz");
     // After new writes and a split, the retry must still recognise its completed pieces.
@@ -347,7 +351,7 @@ fn a_range_delete_goes_over_ranges_and_its_repetition_removes_nothing_new() {
 }
 
 #[test]
-fn a_range_delete_that_takes_long_ends_before_ranges_forget_its_id_and_says_where_to_go_on() {
+fn slow_range_delete_returns_a_resume_key_before_its_id_expires() {
     let world = World::new(1);
     let router = letters(&world);
     world.state().move_leader(&key("m"), None);
@@ -356,23 +360,23 @@ fn a_range_delete_that_takes_long_ends_before_ranges_forget_its_id_and_says_wher
         world.state().move_leader(&key("m"), Some(STORES[1]));
     };
     let id = router.request_id().unwrap();
-    let (answer, ()) = world.run(join(router.delete_range(id, span("b", "y"), 0, world.deadline(30)), elected));
-    let answer = answer.unwrap();
-    assert_eq!((answer.keys, answer.resume), (Some(14), Some(key("p"))));
+    let (result, ()) = world.run(join(router.delete_range(id, span("b", "y"), 0, world.deadline(30)), elected));
+    let result = result.unwrap();
+    assert_eq!((result.keys, result.resume), (Some(14), Some(key("p"))));
 }
 
 #[test]
-fn a_bounded_range_delete_says_where_to_go_on() {
+fn limited_range_delete_returns_a_resume_key() {
     let world = World::new(1);
     let router = letters(&world);
     let id = router.request_id().unwrap();
-    let answer = world.run(router.delete_range(id, span("a", "zz"), 10, world.deadline(30))).unwrap();
-    assert_eq!(answer.keys, Some(10));
-    assert_eq!(answer.resume, Some(key("j").next()));
+    let result = world.run(router.delete_range(id, span("a", "zz"), 10, world.deadline(30))).unwrap();
+    assert_eq!(result.keys, Some(10));
+    assert_eq!(result.resume, Some(key("j").next()));
 }
 
 #[test]
-fn splits_are_done_once_and_repeated_without_harm() {
+fn split_is_idempotent() {
     let world = World::new(1);
     let router = world.router();
     let halves = world.run(router.split(&key("m"), RangeId(50), world.deadline(10))).unwrap();
@@ -389,7 +393,7 @@ fn splits_are_done_once_and_repeated_without_harm() {
 }
 
 #[test]
-fn a_range_that_was_just_cut_off_is_not_taken_for_its_parent() {
+fn lookup_by_id_waits_for_the_record_of_a_split_child() {
     let world = World::new(1);
     let router = world.router();
     world.state().lagging = Some(Vec::new());
@@ -416,11 +420,11 @@ fn replicas_are_changed_step_by_step_until_they_match() {
         Err(KvError::Invalid { .. })
     ));
     world.run(router.check(&key("a"), CheckId(1), world.deadline(10))).unwrap();
-    world.run(router.keep_meta(changed, world.deadline(10))).unwrap();
+    world.run(router.update_meta_record(changed, world.deadline(10))).unwrap();
 }
 
 #[test]
-fn ids_are_fresh_and_born_now() {
+fn request_ids_are_unique_and_carry_the_current_time() {
     let router = World::new(1).router();
     let ids: Vec<RequestId> = (0..3).map(|_| router.request_id().unwrap()).collect();
     assert!(ids[0] != ids[1] && ids[1] != ids[2]);
@@ -428,7 +432,7 @@ fn ids_are_fresh_and_born_now() {
 }
 
 #[test]
-fn a_listing_waits_a_moment_for_records_that_lag_and_then_tells_what_there_is() {
+fn listing_waits_briefly_for_lagging_records() {
     let world = World::new(1);
     let router = world.router();
     world.state().lagging = Some(Vec::new());
@@ -446,7 +450,7 @@ fn a_listing_waits_a_moment_for_records_that_lag_and_then_tells_what_there_is() 
 }
 
 #[test]
-fn a_hung_store_costs_one_timeout_and_not_one_for_each_of_its_ranges() {
+fn hung_store_costs_one_timeout_for_all_its_ranges() {
     let world = World::new(1);
     let router = letters(&world);
     world.run(router.get(key("zz"), world.deadline(10))).unwrap();
@@ -467,7 +471,7 @@ fn a_hung_store_costs_one_timeout_and_not_one_for_each_of_its_ranges() {
 }
 
 #[test]
-fn a_read_of_the_past_goes_to_the_nearest_replica_and_from_there_to_the_leaseholder() {
+fn historical_read_tries_the_nearest_replica_then_the_leaseholder() {
     let world = World::new(1);
     let router = world.router();
     let (leader, near) = (STORES[0], STORES[2]);
@@ -475,29 +479,29 @@ fn a_read_of_the_past_goes_to_the_nearest_replica_and_from_there_to_the_leasehol
     let id = router.request_id().unwrap();
     let (_, wrote) = world.run(router.write(id, put("a", "1"), world.deadline(10))).unwrap();
     let read = |at: Option<Timestamp>| {
-        world.state().asked.clear();
+        world.state().contacted.clear();
         let deadline = world.deadline(10);
-        let answer = match at {
+        let result = match at {
             Some(at) => world.run(router.get_at(key("a"), at, deadline)),
             None => world.run(router.get(key("a"), deadline)),
         };
-        assert_eq!(answer.unwrap().row.unwrap().value, "1");
-        std::mem::take(&mut world.state().asked)
+        assert_eq!(result.unwrap().row.unwrap().value, "1");
+        std::mem::take(&mut world.state().contacted)
     };
     world.state().closed = wrote;
-    assert_eq!(read(Some(wrote)), [leader], "nobody closes so early");
+    assert_eq!(read(Some(wrote)), [leader], "the timestamp is too recent to be closed");
     world.run(flotilla_kv::Clock::sleep(&world, Duration::from_secs(4)));
     assert_eq!(read(Some(wrote)), [near]);
-    assert_eq!(read(None), [leader], "what a follower answered says nothing of who leads");
+    assert_eq!(read(None), [leader], "a follower read does not change the cached leader");
     world.state().closed = Timestamp::ZERO;
     assert_eq!(read(Some(wrote)), [near, leader]);
     world.state().down = vec![near];
     assert_eq!(read(Some(wrote)), [near, leader]);
-    assert_eq!(read(Some(wrote)), [leader], "who does not answer is passed over");
+    assert_eq!(read(Some(wrote)), [leader], "an unreachable replica is skipped");
 }
 
 #[test]
-fn who_is_cut_off_reads_the_past_also_after_a_request_that_failed() {
+fn partitioned_gateway_serves_follower_reads_after_a_failed_request() {
     let world = World::new(1);
     let router = world.router();
     let id = router.request_id().unwrap();
@@ -513,7 +517,7 @@ fn who_is_cut_off_reads_the_past_also_after_a_request_that_failed() {
 }
 
 #[test]
-fn what_callers_wait_for_is_small() {
+fn get_and_write_futures_are_small() {
     let (world, deadline) = (World::new(1), Duration::from_secs(1));
     let router = world.router();
     let get = size_of_val(&router.get(key("a"), deadline));

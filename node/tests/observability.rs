@@ -171,12 +171,12 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     reader.put("account/1", "too late").await.unwrap_err();
     drop(reader);
     at_least(&one, "flotilla_txn_refreshes_total{outcome=\"failed\"}", 1.0).await;
-    at_least(&one, "flotilla_txn_restarts_total{why=\"refresh_failed\"}", 1.0).await;
-    at_least(&one, "flotilla_txn_aborts_total{why=\"restart\"}", 1.0).await;
+    at_least(&one, "flotilla_txn_restarts_total{reason=\"refresh_failed\"}", 1.0).await;
+    at_least(&one, "flotilla_txn_aborts_total{reason=\"restart\"}", 1.0).await;
     let idle = first.begin(TxnOptions::default()).await.unwrap();
     idle.put("account/1", "taken back").await.unwrap();
     idle.rollback().await.unwrap();
-    at_least(&one, "flotilla_txn_aborts_total{why=\"rollback\"}", 1.0).await;
+    at_least(&one, "flotilla_txn_aborts_total{reason=\"rollback\"}", 1.0).await;
 
     // A deadlock: one of the two transactions is aborted.
     let (a, b) =
@@ -188,7 +188,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     },);
     assert_ne!(ends.0, ends.1, "one of them gives way");
     at_least(&one, "flotilla_txn_deadlocks_total", 1.0).await;
-    at_least(&one, "flotilla_txn_restarts_total{why=\"aborted\"}", 1.0).await;
+    at_least(&one, "flotilla_txn_restarts_total{reason=\"aborted\"}", 1.0).await;
 
     // With one node down, the listing shows the live node's transactions and names the missing node.
     let left = first.begin(TxnOptions::default()).await.unwrap();

@@ -337,7 +337,7 @@ async fn delete_range(router: &Router, op: &Op, span: &KeySpan) -> Outcome {
     };
     let deadline = router.clock().mono() + PATIENCE * 2;
     if id.0[15].is_multiple_of(2) {
-        return match router.delete_at_once(id, span.clone(), 0, deadline).await {
+        return match router.delete_range_atomically(id, span.clone(), 0, deadline).await {
             Ok(_) => (in_doubt(op), true, router.clock().mono(), None),
             Err(why @ KvError::Ambiguous { .. }) => (in_doubt(op), false, router.clock().mono(), Some(why.to_string())),
             Err(why) => nothing(router, &why),

@@ -92,8 +92,9 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
             router.transact(id, &whole, deadline).await
         };
         // What found nothing to do leaves no trace: an earlier try may still come and do something.
-        let may_change =
-            |done: &TxnResult| !whole.compares.is_empty() && !whole.branch(done.held).iter().any(ConditionalOp::writes);
+        let may_change = |done: &TxnResult| {
+            !whole.compares.is_empty() && !whole.branch(done.succeeded).iter().any(ConditionalOp::writes)
+        };
         if record.doubted && done.as_ref().is_ok_and(may_change) {
             continue;
         }
@@ -111,10 +112,10 @@ fn one_of(
     first: Result<TxnResult, KvError>,
     second: Result<TxnResult, KvError>,
 ) -> Result<TxnResult, KvError> {
-    let wrote = |done: &TxnResult| whole.branch(done.held).iter().any(ConditionalOp::writes);
+    let wrote = |done: &TxnResult| whole.branch(done.succeeded).iter().any(ConditionalOp::writes);
     match (first, second) {
         (Ok(first), Ok(second)) => {
-            if wrote(&first) && wrote(&second) && (first.at, first.held) != (second.at, second.held) {
+            if wrote(&first) && wrote(&second) && (first.at, first.succeeded) != (second.at, second.succeeded) {
                 record.wrong = Some(format!("two copies were told {first:?} and {second:?}"));
             }
             // Whoever did it knows what it read.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_check::transactions::{Ended, Level, Transaction, TxnOp, violation_of_levels};
-use flotilla_kv::{KvError, Past, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
+use flotilla_kv::{AsOf, KvError, Router, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_types::{
     ConditionalTxn, Isolation, Key, KeySpan, Outcome, Priority, RequestId, Strength, Timestamp, Wait, keys, nanoseconds,
 };
@@ -337,7 +337,8 @@ pub(crate) async fn perform(
     let past = (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
     let oldest = past.and_then(|ago| Some(router.clock().now().ok()?.minus(ago)));
     let isolation = if oldest.is_some() { Isolation::Serializable } else { isolation };
-    let past = oldest.zip(past).map(|(at, ago)| if random.random_bool(0.5) { Past::At(at) } else { Past::Within(ago) });
+    let past =
+        oldest.zip(past).map(|(at, ago)| if random.random_bool(0.5) { AsOf::At(at) } else { AsOf::MaxStaleness(ago) });
     let priority = match random.random_range(0..10) {
         0 => Priority::Low,
         1..4 => Priority::High,
@@ -345,7 +346,7 @@ pub(crate) async fn perform(
     };
     let strict = strict || random.random_bool(0.05);
     let durable_locks = random.random_bool(0.3);
-    let options = TxnOptions { isolation, strict, priority, durable_locks, past, ..TxnOptions::default() };
+    let options = TxnOptions { isolation, strict, priority, durable_locks, as_of: past, ..TxnOptions::default() };
     let record = opened(client, router.clock().mono(), isolation);
     let Ok(txn) = router.begin(options) else {
         return end(&log, index, &router, Record { fate: Fate::Aborted, ..record });

@@ -669,7 +669,7 @@ impl World {
             loop {
                 let Some(newest) = crate::time::lock(&kept).get(&range).cloned() else { return };
                 let deadline = router.clock().mono() + Duration::from_secs(10);
-                let done = router.keep_meta(newest.clone(), deadline).await.is_ok();
+                let done = router.update_meta_record(newest.clone(), deadline).await.is_ok();
                 if done && is_kept(&kept, &newest) {
                     return;
                 }

@@ -235,7 +235,7 @@ fn two_answers_to_one_request_name_the_same_branch() {
     cluster.run_for(Duration::from_secs(5));
     let z = counter(&mut cluster, "z");
     if let Ok(second) = &second {
-        assert!(second.held == (z == 1), "told {second:?} (first: {first:?}), and z is {z}");
+        assert!(second.succeeded == (z == 1), "told {second:?} (first: {first:?}), and z is {z}");
     }
 }
 
@@ -271,7 +271,7 @@ fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
     // Somebody reads a little ahead, as a causality token of a clock that is ahead makes him.
     let ahead = |router: Router, deadline: Duration| async move {
         let token = Some(router.clock().now()?.plus(Duration::from_millis(220)));
-        let mut txn = router.begin(TxnOptions { token, ..TxnOptions::default() })?;
+        let mut txn = router.begin(TxnOptions { causality_token: token, ..TxnOptions::default() })?;
         txn.get(key("a"), Wait::Block, deadline).await.map(drop)
     };
     let _reader = cluster.start(1, LONG, ahead).unwrap();
@@ -384,7 +384,7 @@ fn a_range_delete_that_found_nothing_removes_nothing_when_it_is_repeated() {
     let id = id(&mut cluster, 0);
     let delete = move |router: Router, deadline: Duration| async move {
         let span = KeySpan::new(key("a"), key("z")).unwrap();
-        router.delete_at_once(id, span, 0, deadline).await.map(|answer| answer.keys)
+        router.delete_range_atomically(id, span, 0, deadline).await.map(|answer| answer.keys)
     };
     let first = cluster.start(1, LONG, delete).unwrap();
     assert_eq!(wait(&mut cluster, &first), Some(Ok(Some(0))));

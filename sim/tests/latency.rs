@@ -128,7 +128,7 @@ async fn batch(router: &Router, keys: Vec<Key>, round: usize, deadline: Duration
 
 async fn transact(router: &Router, whole: ConditionalTxn, deadline: Duration) -> Result<(), KvError> {
     let done = router.transact(router.request_id()?, &whole, deadline).await?;
-    assert!(done.held, "its comparisons hold");
+    assert!(done.succeeded, "its comparisons hold");
     assert_eq!(done.rows.len(), whole.success.len(), "one try did it");
     Ok(())
 }

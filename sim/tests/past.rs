@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{KvError, Past, RetryReason, Router, Txn, TxnOptions};
+use flotilla_kv::{AsOf, KvError, RetryReason, Router, Txn, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Key, Timestamp, Wait, keys};
 
@@ -146,9 +146,9 @@ fn a_read_of_the_past_waits_for_no_other_datacenter() {
     cluster.put(1, &key("a"), "1", LONG).unwrap().result.unwrap();
     cluster.put(1, &key("z"), "1", LONG).unwrap().result.unwrap();
     others_write(&mut cluster, Duration::from_secs(6));
-    let reads = |past: Option<Past>| {
+    let reads = |past: Option<AsOf>| {
         move |router: Router, deadline| async move {
-            let mut txn = router.begin(TxnOptions { past, ..TxnOptions::default() })?;
+            let mut txn = router.begin(TxnOptions { as_of: past, ..TxnOptions::default() })?;
             let mut rows = Vec::new();
             for name in ["a", "z"] {
                 rows.extend(txn.get(key(name), Wait::Block, deadline).await?.map(|row| row.value));
@@ -163,14 +163,14 @@ fn a_read_of_the_past_waits_for_no_other_datacenter() {
     call(&mut cluster, 2, reads(None)).0.unwrap();
     let (present, took_present) = call(&mut cluster, 2, reads(None));
     let began = now(&mut cluster);
-    let (past, took_past) = call(&mut cluster, 2, reads(Some(Past::Within(Duration::from_secs(10)))));
+    let (past, took_past) = call(&mut cluster, 2, reads(Some(AsOf::MaxStaleness(Duration::from_secs(10)))));
     let ((here, at), (there, _)) = (past.unwrap(), present.unwrap());
     println!("two keys of two ranges: {took_present:?} now, {took_past:?} at most ten seconds ago");
     assert_eq!(here, there);
     assert!(took_past < Duration::from_millis(2), "{took_past:?}");
     assert!(took_present > Duration::from_millis(39), "{took_present:?}");
     assert!(at > began.minus(Duration::from_secs(10)));
-    let strict = Past::Within(Duration::from_secs(1));
+    let strict = AsOf::MaxStaleness(Duration::from_secs(1));
     let (fresh, took_fresh) = call(&mut cluster, 2, reads(Some(strict)));
     assert!(fresh.unwrap().1 > began.minus(Duration::from_secs(1)));
     assert!(took_fresh > Duration::from_millis(39), "{took_fresh:?}");

@@ -13,13 +13,13 @@ use flotilla_types::{
 use super::TxnHandle;
 use super::heartbeat::spans;
 use crate::backoff::Backoff;
-use crate::send::{Cut, Failed, Place};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
 /// How long a cleanup task keeps retrying.
-const PATIENCE: Duration = Duration::from_secs(60);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for one attempt.
-const TRY: Duration = Duration::from_secs(10);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of keys that one request resolves.
 const KEYS_MAX: usize = 256;
 
@@ -27,11 +27,11 @@ impl Router {
     /// Resolves the locks of a committed transaction and collects its record, in the background.
     pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
-        self.behind(async move {
-            let until = router.shared.clock.mono() + PATIENCE;
+        self.spawn_cleanup(async move {
+            let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
             if router.resolve_keys(&meta, outcome, &ignored, &locks, until).await.is_ok() {
                 let collect = RecordOp::Collect { meta: meta.clone() };
-                let collected = router.ask_record(collect, until).await;
+                let collected = router.send_to_record(collect, until).await;
                 // On failure, the record stays until the leader's scan for old records finds it.
                 drop(collected);
             }
@@ -49,8 +49,8 @@ impl Router {
         may_be_local: bool,
     ) {
         let router = self.clone();
-        self.behind(async move {
-            let until = router.shared.clock.mono() + PATIENCE;
+        self.spawn_cleanup(async move {
+            let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
             let lock_spans = spans(&locks.iter().cloned().collect());
             let mut local = false;
             let end = |owner: &RangeDescriptor| {
@@ -75,15 +75,16 @@ impl Router {
     /// commit. If the record shows that the transaction has committed, the locks are resolved as committed instead.
     pub(crate) fn abandon(&self, meta: TxnMeta, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
-        self.behind_commits(async move {
-            let until = router.shared.clock.mono() + PATIENCE;
+        self.spawn_rollback(async move {
+            let until = router.shared.clock.mono() + CLEANUP_TIMEOUT;
             let end = EndTxn::new(meta.clone(), EndKind::Abort, spans(&locks.iter().cloned().collect()));
             let ended = router.end_record(&meta.anchor, until, |_: &RangeDescriptor| end.clone()).await;
             match ended {
                 Some(outcome @ Outcome::Committed { .. }) => router.clean_up(meta, outcome, ignored, locks),
                 Some(Outcome::Aborted) => {
                     // Other requests resolve any leftovers. Only rate-limited large transactions get the full time.
-                    let until = if locks.len() > KEYS_MAX { until } else { router.shared.clock.mono() + TRY };
+                    let until =
+                        if locks.len() > KEYS_MAX { until } else { router.shared.clock.mono() + ATTEMPT_TIMEOUT };
                     drop(router.resolve_keys(&meta, Outcome::Aborted, &ignored, &locks, until).await);
                 }
                 None => {}
@@ -101,13 +102,13 @@ impl Router {
     ) -> Option<Outcome> {
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
         while self.shared.clock.mono() < until {
-            let deadline = self.shared.clock.mono() + TRY;
-            let cut = |owner: &RangeDescriptor| Cut::Ask(Command::Record(Box::new(RecordOp::End(end(owner)))));
-            let ended = self.send(&Place::Of(anchor.clone()), deadline, cut).await;
+            let deadline = self.shared.clock.mono() + ATTEMPT_TIMEOUT;
+            let build = |owner: &RangeDescriptor| Action::Send(Command::Record(Box::new(RecordOp::End(end(owner)))));
+            let ended = self.send(&Target::Key(anchor.clone()), deadline, build).await;
             if let Ok((RangeReply { reply: Reply::Ended(outcome), .. }, _)) = ended {
                 return Some(outcome);
             }
-            self.pause(backoff.pause(&self.shared.dice), until).await;
+            self.pause(backoff.next_delay(&self.shared.rng), until).await;
         }
         None
     }
@@ -121,10 +122,13 @@ impl Router {
     /// # Errors
     /// See [`KvError`]. The call is idempotent and can be retried.
     pub async fn outcome(&self, handle: &TxnHandle, deadline: Duration) -> Result<Option<Outcome>, KvError> {
-        let query = RecordOp::Query(QueryTxn { meta: described(handle), abort_if_open: true, waits_for: None });
+        let query = RecordOp::Query(QueryTxn { meta: meta_from_handle(handle), abort_if_open: true, waits_for: None });
         loop {
-            let Reply::Queried { status, .. } = self.ask_record(query.clone(), deadline).await? else {
-                return Err(KvError::Unavailable { range: None, why: "its record was not settled".to_owned() });
+            let Reply::Queried { status, .. } = self.send_to_record(query.clone(), deadline).await? else {
+                return Err(KvError::Unavailable {
+                    range: None,
+                    message: "unexpected reply type for a transaction query".to_owned(),
+                });
             };
             match status {
                 None => return Ok(None),
@@ -134,13 +138,15 @@ impl Router {
                         && !self.await_clocks(at, true, deadline).await
                     {
                         return Err(KvError::DeadlineExceeded {
-                            why: "waiting for all clocks to pass a commit".into(),
+                            message: "timed out waiting for all clocks to pass the commit".into(),
                         });
                     }
                     return Ok(Some(outcome));
                 }
                 // Recovery decides the staged record. The next iteration reads the result.
-                Some(TxnState::Staging(staged)) => drop(self.recover(&described(handle), &staged, deadline).await?),
+                Some(TxnState::Staging(staged)) => {
+                    self.recover(&meta_from_handle(handle), &staged, deadline).await?;
+                }
                 Some(TxnState::Open { .. }) => {}
             }
         }
@@ -152,18 +158,18 @@ impl Router {
         handle: &TxnHandle,
         deadline: Duration,
     ) -> Result<Option<TxnState>, KvError> {
-        let query = QueryTxn { meta: described(handle), abort_if_open: false, waits_for: None };
-        match self.ask_record(RecordOp::Query(query), deadline).await? {
+        let query = QueryTxn { meta: meta_from_handle(handle), abort_if_open: false, waits_for: None };
+        match self.send_to_record(RecordOp::Query(query), deadline).await? {
             Reply::Queried { status, .. } => Ok(status),
             _ => Ok(None),
         }
     }
 
     /// Sends an operation to the range that holds the transaction record.
-    pub(crate) async fn ask_record(&self, op: RecordOp, deadline: Duration) -> Result<Reply, Failed> {
-        let place = Place::Of(op.meta().anchor.clone());
-        let cut = |_: &RangeDescriptor| Cut::Ask(Command::Record(Box::new(op.clone())));
-        let (reply, _) = self.send(&place, deadline, cut).await?;
+    pub(crate) async fn send_to_record(&self, op: RecordOp, deadline: Duration) -> Result<Reply, Failed> {
+        let target = Target::Key(op.meta().anchor.clone());
+        let build = |_: &RangeDescriptor| Action::Send(Command::Record(Box::new(op.clone())));
+        let (reply, _) = self.send(&target, deadline, build).await?;
         Ok(reply.reply)
     }
 
@@ -181,7 +187,7 @@ impl Router {
         let mut rest = &sorted[..];
         while let Some(first) = rest.first() {
             let mut done = 1;
-            let cut = |owner: &RangeDescriptor| {
+            let build = |owner: &RangeDescriptor| {
                 let here: Vec<Key> = rest
                     .iter()
                     .take(KEYS_MAX)
@@ -189,16 +195,16 @@ impl Router {
                     .map(|key| (*key).clone())
                     .collect();
                 done = here.len().max(1);
-                Cut::Ask(resolve(meta, outcome, ignored, ResolveTarget::Keys(here)))
+                Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(here)))
             };
-            let (reply, _) = self.send(&Place::Of((*first).clone()), deadline, cut).await?;
+            let (reply, _) = self.send(&Target::Key((*first).clone()), deadline, build).await?;
             if let Reply::Resolved { resume: Some(next) } = reply.reply {
                 // The range stopped early because the values are large.
                 done = rest.partition_point(|key| **key < next).clamp(1, done);
             }
             rest = &rest[done..];
             if rest.len() > KEYS_MAX {
-                self.keep_pace(KEYS_MAX, deadline).await;
+                self.throttle(KEYS_MAX, deadline).await;
             }
         }
         Ok(())
@@ -214,21 +220,21 @@ impl Router {
         deadline: Duration,
     ) -> Result<(), KvError> {
         while rest.start < rest.end {
-            let mut asked = rest.clone();
-            let cut = |owner: &RangeDescriptor| match owner.span.intersection(&rest) {
+            let mut requested = rest.clone();
+            let build = |owner: &RangeDescriptor| match owner.span.intersection(&rest) {
                 Some(span) => {
-                    asked = span.clone();
-                    Cut::Ask(resolve(meta, outcome, ignored, ResolveTarget::Span(span)))
+                    requested = span.clone();
+                    Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Span(span)))
                 }
-                None => Cut::Refuse(KvError::Unavailable { range: None, why: "it was cut meanwhile".to_owned() }),
+                None => Action::Reject(KvError::Unavailable { range: None, message: "the range was split".to_owned() }),
             };
-            let (reply, _) = self.send(&Place::Of(rest.start.clone()), deadline, cut).await?;
+            let (reply, _) = self.send(&Target::Key(rest.start.clone()), deadline, build).await?;
             rest.start = match reply.reply {
                 Reply::Resolved { resume: Some(next) } => {
-                    self.keep_pace(KEYS_MAX, deadline).await;
+                    self.throttle(KEYS_MAX, deadline).await;
                     next
                 }
-                _ => asked.end,
+                _ => requested.end,
             };
         }
         Ok(())
@@ -236,7 +242,7 @@ impl Router {
 }
 
 /// Builds transaction metadata from a handle, with defaults for the fields that the handle lacks.
-fn described(handle: &TxnHandle) -> TxnMeta {
+fn meta_from_handle(handle: &TxnHandle) -> TxnMeta {
     TxnMeta {
         id: handle.id,
         anchor: handle.anchor.clone(),

@@ -18,17 +18,17 @@ use flotilla_types::{
 };
 
 use super::heartbeat::spans;
-use super::{Phase, STEP_BYTES, Txn, TxnHandle, meters};
-use crate::send::{Cut, Failed, Place};
+use super::{Phase, REQUEST_BYTES_MAX, Txn, TxnHandle, metrics};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason, Router};
 
 /// Maximum number of commit attempts. Each push by a reader requires another attempt at a higher timestamp.
-const PUSHED_MAX: u32 = 10;
+const COMMIT_ATTEMPTS_MAX: u32 = 10;
 /// Maximum number of locks that a local commit resolves.
 const LOCAL_MAX: usize = 256;
 
 /// Time limit for asking the record why the transaction was aborted. After it, the error is returned without details.
-const ASKS_FOR: Duration = Duration::from_millis(500);
+const EXPLAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of a successful commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Router {
             };
             if reading >= target {
                 if let Some(since) = since {
-                    meters::waited_for_clock(clock.mono().saturating_sub(since));
+                    metrics::record_commit_wait(clock.mono().saturating_sub(since));
                 }
                 return true;
             }
@@ -74,8 +74,8 @@ impl Txn {
     pub async fn commit(mut self, deadline: Duration) -> Result<Committed, KvError> {
         match self.commit_now(deadline).await {
             Err(error) => {
-                self.fails_by(&error);
-                Err(self.explain(error).await)
+                self.record_cause(&error);
+                Err(self.explain_abort(error).await)
             }
             done => done,
         }
@@ -87,12 +87,12 @@ impl Txn {
         }
         let at = match self.meta.clone() {
             None => {
-                super::count_commit("read_only");
-                self.stamps()?.read
+                metrics::count_commit("read_only");
+                self.timestamps()?.read
             }
             Some(meta) => match self.commit_record(&meta, deadline).await {
                 Err(error) if !matches!(error, KvError::CommitUnknown { .. }) => {
-                    self.give_up_staged(error, deadline).await?
+                    self.abort_or_confirm_commit(error, deadline).await?
                 }
                 done => done?,
             },
@@ -105,7 +105,7 @@ impl Txn {
     /// Rolls the transaction back. Its locks are released in the background.
     pub async fn rollback(mut self) {
         self.phase = Phase::Ended;
-        self.give_up("rollback");
+        self.abort("rollback");
     }
 
     /// Delays the acknowledgement until this node's clock has reached `at`, or all clocks for a strict transaction.
@@ -113,20 +113,20 @@ impl Txn {
         if self.router.await_clocks(at, self.options.strict, deadline).await {
             return Ok(());
         }
-        let why = format!("it is committed at {at}, which this node's clock has not reached in time");
+        let message = format!("the transaction committed at {at}, but the commit wait timed out");
         Err(match self.handle() {
-            Some(handle) => KvError::CommitUnknown { handle: Box::new(handle), why },
-            None => KvError::DeadlineExceeded { why: "waiting for the clock".to_owned() },
+            Some(handle) => KvError::CommitUnknown { handle: Box::new(handle), message },
+            None => KvError::DeadlineExceeded { message: "timed out waiting for this node's clock".to_owned() },
         })
     }
 
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
-        for _ in 0..PUSHED_MAX {
-            if self.beating.is_aborted() {
+        for _ in 0..COMMIT_ATTEMPTS_MAX {
+            if self.heartbeat.is_aborted() {
                 return Err(self.aborted());
             }
-            let stamps = self.stamps()?;
-            let at = stamps.write.max(stamps.read);
+            let timestamps = self.timestamps()?;
+            let at = timestamps.write.max(timestamps.read);
             self.check_age(at)?;
             if self.is_serializable() {
                 self.refresh_to(at, deadline).await?;
@@ -134,8 +134,8 @@ impl Txn {
             if !self.in_flight.is_empty() && !self.is_in_one_range(deadline).await? {
                 let committed = self.commit_in_parallel(meta, at, deadline).await?;
                 if let Some(at) = committed {
-                    self.committed_by_stage(at);
-                    super::count_commit("parallel");
+                    self.finish_parallel_commit(at);
+                    metrics::count_commit("parallel");
                     return Ok(at);
                 }
                 continue;
@@ -144,56 +144,56 @@ impl Txn {
             match self.end(meta, EndKind::Commit(at), deadline).await {
                 Err(Failed::Kv(KvError::CrossesRanges { .. })) => {
                     // The range has split since the check, so the in-flight writes must be verified separately.
-                    self.prove_in(&KeySpan::ALL, deadline).await?;
+                    self.verify_writes_in(&KeySpan::ALL, deadline).await?;
                 }
                 Ok(Outcome::Committed { at }) => {
-                    self.beating.stop();
+                    self.heartbeat.stop();
                     return Ok(at);
                 }
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
-                Err(Failed::Refused(TxnRejection::Pushed { above })) => {
-                    if let Some(clock) = &mut self.clock {
-                        clock.write = clock.write.max(above.next());
+                Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
+                    if let Some(timestamps) = &mut self.timestamps {
+                        timestamps.write = timestamps.write.max(above.next());
                     }
                 }
-                Err(Failed::Kv(KvError::Ambiguous { why }) | Failed::TooOld(why)) => {
+                Err(Failed::Kv(KvError::Ambiguous { message }) | Failed::TooOld(message)) => {
                     self.phase = Phase::Ended;
-                    return Err(self.settle(meta, why));
+                    return Err(self.commit_unknown(meta, message));
                 }
                 Err(failed) => return Err(failed.into()),
             }
         }
-        let why = "others of higher priority read what it writes, at ever later timestamps".to_owned();
-        Err(KvError::RetryTxn { reason: RetryReason::Pushed, why, key: None, other: None })
+        let message = "higher-priority readers repeatedly pushed its commit timestamp".to_owned();
+        Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None })
     }
 
     /// Commits or aborts the record. A commit resolves the locks in the same request if it is local, and in the
     /// background otherwise.
     pub(super) async fn end(&mut self, meta: &TxnMeta, kind: EndKind, deadline: Duration) -> Result<Outcome, Failed> {
-        let locks: Vec<_> = self.beating.locks().iter().cloned().collect();
-        let lock_spans = spans(&self.beating.locks());
+        let locks: Vec<_> = self.heartbeat.locks().iter().cloned().collect();
+        let lock_spans = spans(&self.heartbeat.locks());
         let all = locks.first().zip(locks.last());
         let all = all.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
         let (few, mut local) = (self.may_be_local(), false);
-        let proofs = if matches!(kind, EndKind::Commit(_)) { self.claims() } else { Vec::new() };
-        let cut = |owner: &RangeDescriptor| {
+        let unverified = if matches!(kind, EndKind::Commit(_)) { self.in_flight_writes() } else { Vec::new() };
+        let build = |owner: &RangeDescriptor| {
             local = few && all.as_ref().is_some_and(|all| owner.span.covers(all));
-            if !local && !proofs.is_empty() {
-                return Cut::Refuse(KvError::CrossesRanges { boundary: owner.span.end.clone() });
+            if !local && !unverified.is_empty() {
+                return Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() });
             }
             let end = EndTxn {
-                unverified_writes: proofs.clone(),
-                succeeded: self.held,
+                unverified_writes: unverified.clone(),
+                succeeded: self.succeeded,
                 ignored: self.ignored.clone(),
                 local: if local { locks.clone() } else { Vec::new() },
                 ..EndTxn::new(meta.clone(), kind.clone(), lock_spans.clone())
             };
-            Cut::Ask(Command::Record(Box::new(RecordOp::End(end))))
+            Action::Send(Command::Record(Box::new(RecordOp::End(end))))
         };
-        let (reply, _) = self.router.send(&Place::Of(meta.anchor.clone()), deadline, cut).await?;
-        let Reply::Ended(outcome) = reply.reply else { return Err(self.strange().into()) };
+        let (reply, _) = self.router.send(&Target::Key(meta.anchor.clone()), deadline, build).await?;
+        let Reply::Ended(outcome) = reply.reply else { return Err(self.unexpected_reply().into()) };
         if matches!(outcome, Outcome::Committed { .. }) {
-            super::count_commit(if local { "local" } else { "explicit" });
+            metrics::count_commit(if local { "local" } else { "explicit" });
             if !local {
                 self.router.clean_up(meta.clone(), outcome, self.ignored.clone(), locks);
             }
@@ -203,7 +203,7 @@ impl Txn {
 
     /// Returns whether local commits are enabled and the transaction is small enough for one.
     pub(super) fn may_be_local(&self) -> bool {
-        let few = self.beating.locks().len() <= LOCAL_MAX && self.bytes <= STEP_BYTES;
+        let few = self.heartbeat.locks().len() <= LOCAL_MAX && self.bytes <= REQUEST_BYTES_MAX;
         few && self.router.shared.config.txn.local
     }
 
@@ -211,7 +211,7 @@ impl Txn {
     async fn is_in_one_range(&self, deadline: Duration) -> Result<bool, KvError> {
         let few = self.may_be_local();
         let hull = {
-            let locks = self.beating.locks();
+            let locks = self.heartbeat.locks();
             let (Some(first), Some(last)) = (locks.first(), locks.last()) else { return Ok(true) };
             few.then(|| KeySpan { start: first.clone(), end: last.next() })
         };
@@ -222,14 +222,14 @@ impl Txn {
     }
 
     /// Returns the error for a commit with an unknown outcome, and starts a background task that settles the record.
-    pub(super) fn settle(&self, meta: &TxnMeta, why: String) -> KvError {
-        meters::count_abort(None, "unknown");
+    pub(super) fn commit_unknown(&self, meta: &TxnMeta, message: String) -> KvError {
+        metrics::count_abort(None, "unknown");
         self.abandon();
-        KvError::CommitUnknown { handle: Box::new(TxnHandle::from(meta)), why }
+        KvError::CommitUnknown { handle: Box::new(TxnHandle::from(meta)), message }
     }
 
     /// Records `error` as the cause of the abort, for metrics. A rollback to a savepoint clears it.
-    pub(super) fn fails_by(&mut self, error: &KvError) {
+    pub(super) fn record_cause(&mut self, error: &KvError) {
         // `TxnFailed` only follows from an earlier error, which is the real cause.
         if *error != KvError::TxnFailed {
             self.cause = Some(error.into());
@@ -238,48 +238,44 @@ impl Txn {
 
     /// Adds the cause from the record to a `TxnAborted` error, and passes other errors through. Also releases the
     /// aborted transaction's locks immediately, because the client may be slow to roll back.
-    pub(super) async fn explain(&self, error: KvError) -> KvError {
+    pub(super) async fn explain_abort(&self, error: KvError) -> KvError {
         let (KvError::TxnAborted { .. }, Some(meta)) = (&error, &self.meta) else { return error };
-        self.beating.tell_aborted();
+        self.heartbeat.mark_aborted();
         self.abandon();
         if meta.is_one_shot() {
             // A one-shot is retried automatically, so the details are not needed.
             return error;
         }
-        let deadline = self.router.shared.clock.mono() + ASKS_FOR;
+        let deadline = self.router.shared.clock.mono() + EXPLAIN_TIMEOUT;
         match self.router.peek_outcome(&TxnHandle::from(meta), deadline).await {
             Ok(Some(TxnState::Ended { aborted_by: Some(by), .. })) => {
-                let by_whom = by.other.map(|other| format!(" by {other}")).unwrap_or_default();
-                let why = match by.cause {
-                    AbortCause::HeartbeatExpired => {
-                        format!("its heartbeats did not arrive, and it was given up{by_whom}")
-                    }
-                    AbortCause::Deadlock => {
-                        format!("it was one of several that waited for each other, and was chosen to give way{by_whom}")
-                    }
-                    AbortCause::Priority => format!("somebody more urgent needed its locks, and took them{by_whom}"),
+                let aborter = by.other.map(|other| format!(" (aborted by {other})")).unwrap_or_default();
+                let message = match by.cause {
+                    AbortCause::HeartbeatExpired => format!("its heartbeats expired{aborter}"),
+                    AbortCause::Deadlock => format!("it was chosen as a deadlock victim{aborter}"),
+                    AbortCause::Priority => format!("a higher-priority request needed its locks{aborter}"),
                 };
-                KvError::TxnAborted { why, other: by.other }
+                KvError::TxnAborted { message, other: by.other }
             }
             _ => error,
         }
     }
 
     /// Counts the abort and rolls back in the background. `default_reason` is the metric label if there was no error.
-    pub(super) fn give_up(&self, otherwise: &'static str) {
-        if self.clock.is_some() {
-            meters::count_abort(self.cause, otherwise);
+    pub(super) fn abort(&self, default_reason: &'static str) {
+        if self.timestamps.is_some() {
+            metrics::count_abort(self.cause, default_reason);
         }
         self.abandon();
     }
 
     fn abandon(&self) {
-        if self.beating.stop() {
+        if self.heartbeat.stop() {
             return;
         }
         let sending = self.sending.as_ref();
         if let Some(meta) = self.meta.as_ref().or(sending.map(|(meta, _)| meta)) {
-            let locks = self.beating.locks().iter().chain(sending.map(|(_, key)| key)).cloned().collect();
+            let locks = self.heartbeat.locks().iter().chain(sending.map(|(_, key)| key)).cloned().collect();
             self.router.abandon(meta.clone(), self.ignored.clone(), locks);
         }
     }

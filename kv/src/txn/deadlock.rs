@@ -16,7 +16,7 @@ use flotilla_types::{QueryTxn, RecordOp, Reply, TxnId, TxnMeta, WaitsFor};
 use crate::Router;
 
 /// Maximum number of transactions that one search visits. A longer cycle lasts until one of its members gives up.
-const LOOKED_AT_MAX: usize = 256;
+const VISITED_MAX: usize = 256;
 
 /// One breadth-first search of the wait-for graph.
 struct Search {
@@ -24,38 +24,38 @@ struct Search {
     /// For each transaction reached, the waiter and the edge that led to it.
     reached: BTreeMap<TxnId, (TxnId, WaitsFor)>,
     /// The transactions reached whose records have not been queried yet.
-    ahead: VecDeque<TxnMeta>,
+    queue: VecDeque<TxnMeta>,
 }
 
 impl Search {
     fn new(from: TxnId) -> Self {
-        Self { from, reached: BTreeMap::new(), ahead: VecDeque::new() }
+        Self { from, reached: BTreeMap::new(), queue: VecDeque::new() }
     }
 
     /// Adds the outgoing edges of `waiter`. If one closes a cycle, returns the cycle's edge that points to the victim.
-    fn waits(&mut self, who: TxnId, on: Vec<WaitsFor>) -> Option<WaitsFor> {
+    fn waits(&mut self, waiter: TxnId, on: Vec<WaitsFor>) -> Option<WaitsFor> {
         for wait in on {
             let next = wait.holder.id;
             if next == self.from {
-                return Some(self.victim(who, wait));
+                return Some(self.victim(waiter, wait));
             }
-            if self.reached.len() < LOOKED_AT_MAX && !self.reached.contains_key(&next) {
-                self.ahead.push_back(wait.holder.clone());
-                self.reached.insert(next, (who, wait));
+            if self.reached.len() < VISITED_MAX && !self.reached.contains_key(&next) {
+                self.queue.push_back(wait.holder.clone());
+                self.reached.insert(next, (waiter, wait));
             }
         }
         None
     }
 
     /// Chooses the cycle's victim: the lowest priority, then the youngest, then the largest id.
-    fn victim(&self, mut who: TxnId, last: WaitsFor) -> WaitsFor {
-        let weight = |wait: &WaitsFor| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id);
+    fn victim(&self, mut waiter: TxnId, last: WaitsFor) -> WaitsFor {
+        let rank = |wait: &WaitsFor| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id);
         let mut weakest = last;
-        while let Some((before, wait)) = self.reached.get(&who) {
-            if weight(wait) > weight(&weakest) {
+        while let Some((before, wait)) = self.reached.get(&waiter) {
+            if rank(wait) > rank(&weakest) {
                 weakest = wait.clone();
             }
-            who = *before;
+            waiter = *before;
         }
         weakest
     }
@@ -63,10 +63,10 @@ impl Search {
 
 impl Router {
     /// Registers a wait at the waiter's own record. Returns whether the waiter has already ended.
-    pub(super) async fn tell_wait(&self, waiter: &TxnMeta, wait: WaitsFor, deadline: Duration) -> bool {
+    pub(super) async fn register_wait(&self, waiter: &TxnMeta, wait: WaitsFor, deadline: Duration) -> bool {
         let query = QueryTxn { meta: waiter.clone(), abort_if_open: false, waits_for: Some(wait) };
         // If this fails, a later push detects the deadlock.
-        let Ok(Reply::Queried { status, .. }) = self.ask_record(RecordOp::Query(query), deadline).await else {
+        let Ok(Reply::Queried { status, .. }) = self.send_to_record(RecordOp::Query(query), deadline).await else {
             return false;
         };
         // A missing status does not mean aborted: a transaction that has written nothing has no record, and may wait
@@ -86,14 +86,14 @@ impl Router {
         let (mut search, holder) = (Search::new(waiter.id), wait.holder.id);
         search.waits(waiter.id, vec![wait]);
         // The push has already queried the holder's record.
-        search.ahead.clear();
+        search.queue.clear();
         let mut found = search.waits(holder, on);
         while found.is_none()
-            && let Some(next) = search.ahead.pop_front()
+            && let Some(next) = search.queue.pop_front()
         {
             let id = next.id;
             let query = QueryTxn { meta: next, abort_if_open: false, waits_for: None };
-            let Ok(Reply::Queried { waits_for: on, .. }) = self.ask_record(RecordOp::Query(query), deadline).await
+            let Ok(Reply::Queried { waits_for: on, .. }) = self.send_to_record(RecordOp::Query(query), deadline).await
             else {
                 continue;
             };
@@ -109,10 +109,10 @@ mod tests {
 
     use super::*;
 
-    fn wait(holder: u8, born: u64) -> WaitsFor {
+    fn wait(holder: u8, started: u64) -> WaitsFor {
         let id = TxnId([holder; 16]);
         let (key, priority) = (keys::user(&[holder]), if holder == 9 { Priority::High } else { Priority::Normal });
-        let (anchored, min_ts) = (Timestamp::from_wall(born), Timestamp::from_wall(born));
+        let (anchored, min_ts) = (Timestamp::from_wall(started), Timestamp::from_wall(started));
         let isolation = Isolation::default();
         let holder = TxnMeta { id, anchor: key.clone(), anchored, min_ts, isolation, priority, commit_id: id.into() };
         assert_eq!(RequestId::from(id), holder.commit_id);
@@ -121,21 +121,24 @@ mod tests {
 
     /// Searches from transaction `from`. Each edge is given as the holder's id and start time.
     fn search(from: u8, waits: &[(u8, &[(u8, u64)])]) -> Option<u8> {
-        let on = |who: TxnId| {
-            let mine = waits.iter().find(|(waiter, _)| TxnId([*waiter; 16]) == who);
-            mine.map_or(&[][..], |(_, on)| on).iter().map(|(holder, born)| wait(*holder, *born)).collect::<Vec<_>>()
+        let on = |waiter: TxnId| {
+            let mine = waits.iter().find(|(waiter, _)| TxnId([*waiter; 16]) == waiter);
+            mine.map_or(&[][..], |(_, on)| on)
+                .iter()
+                .map(|(holder, started)| wait(*holder, *started))
+                .collect::<Vec<_>>()
         };
         let from = TxnId([from; 16]);
         let mut search = Search::new(from);
         let mut found = search.waits(from, on(from));
-        while let (None, Some(next)) = (&found, search.ahead.pop_front()) {
+        while let (None, Some(next)) = (&found, search.queue.pop_front()) {
             found = search.waits(next.id, on(next.id));
         }
         found.map(|victim| victim.holder.id.0[0])
     }
 
     #[test]
-    fn all_members_of_a_circle_name_the_same_victim_and_bystanders_are_spared() {
+    fn all_members_of_a_cycle_choose_the_same_victim() {
         // The cycle is 1 → 2 → 3 → 4 → 5 → 1, and 4 is its youngest member. Outside the cycle, 6 waits for 3, and 5
         // also waits for the even younger 7.
         let waits: [(u8, &[(u8, u64)]); 6] = [
@@ -150,11 +153,11 @@ mod tests {
             assert_eq!(search(member, &waits), Some(4), "from {member}");
         }
         assert_eq!(search(6, &waits), None);
-        assert_eq!(search(1, &waits[..4]), None, "an open chain is no circle");
+        assert_eq!(search(1, &waits[..4]), None, "an open chain is not a cycle");
     }
 
     #[test]
-    fn who_is_urgent_is_spared() {
+    fn high_priority_transaction_is_not_the_victim() {
         let waits: [(u8, &[(u8, u64)]); 2] = [(9, &[(2, 10)]), (2, &[(9, 90)])];
         assert_eq!((search(9, &waits), search(2, &waits)), (Some(2), Some(2)));
     }

@@ -18,7 +18,7 @@ use super::TxnHandle;
 use crate::Router;
 
 /// The heartbeat interval. A transaction that misses five heartbeats is considered abandoned.
-const EVERY: Duration = Duration::from_secs(1);
+const INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for rolling back a transaction that exceeded the maximum age. If that fails, its heartbeats expire.
 const ROLLBACK_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of lock spans stored in a transaction record.
@@ -26,21 +26,21 @@ const SPANS_MAX: usize = 64;
 
 /// The state that a transaction shares with its heartbeat task and the registry.
 #[derive(Debug, Default)]
-pub(super) struct Beating {
+pub(super) struct Heartbeat {
     /// Set when the transaction has ended or is about to, which stops the heartbeats.
     stopped: AtomicBool,
     /// Wakes the heartbeat task when `stopped` is set.
-    stops: AtomicWaker,
+    stop_waker: AtomicWaker,
     /// Set when the transaction is known to be aborted.
     aborted: AtomicBool,
     /// Wakes the running operation when `aborted` is set.
-    told: AtomicWaker,
+    abort_waker: AtomicWaker,
     locks: Mutex<BTreeSet<Key>>,
     /// The key of the transaction record, once it is fixed.
     anchor: OnceLock<Key>,
 }
 
-impl Beating {
+impl Heartbeat {
     pub(super) fn is_aborted(&self) -> bool {
         self.aborted.load(Ordering::Acquire)
     }
@@ -49,7 +49,7 @@ impl Beating {
     /// pending at a time, because there is only one waker.
     pub(super) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let aborts = poll_fn(|context| {
-            self.told.register(context.waker());
+            self.abort_waker.register(context.waker());
             if self.is_aborted() { Poll::Ready(()) } else { Poll::Pending }
         });
         match select(pin!(work), pin!(aborts)).await {
@@ -61,13 +61,13 @@ impl Beating {
     /// Stops the heartbeats. Returns whether they were already stopped.
     pub(super) fn stop(&self) -> bool {
         let before = self.stopped.swap(true, Ordering::AcqRel);
-        self.stops.wake();
+        self.stop_waker.wake();
         before
     }
 
     async fn stopped(&self) {
         poll_fn(|context| {
-            self.stops.register(context.waker());
+            self.stop_waker.register(context.waker());
             if self.stopped.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
@@ -83,27 +83,27 @@ impl Beating {
         self.anchor.get().cloned()
     }
 
-    pub(super) fn begin(self: &Arc<Self>, router: &Router, meta: TxnMeta) {
+    pub(super) fn start(self: &Arc<Self>, router: &Router, meta: TxnMeta) {
         self.anchor.get_or_init(|| meta.anchor.clone());
         let (shared, router_of_task) = (Arc::clone(self), router.clone());
-        router.shared.tasks.spawn(async move { shared.beat(&router_of_task, &meta).await }.boxed());
+        router.shared.tasks.spawn(async move { shared.run(&router_of_task, &meta).await }.boxed());
     }
 
-    async fn beat(&self, router: &Router, meta: &TxnMeta) {
+    async fn run(&self, router: &Router, meta: &TxnMeta) {
         loop {
-            if let Either::Right(_) = select(router.shared.clock.sleep(EVERY), pin!(self.stopped())).await {
+            if let Either::Right(_) = select(router.shared.clock.sleep(INTERVAL), pin!(self.stopped())).await {
                 return;
             }
             let too_old = meta.min_ts.plus(router.shared.config.txn.age_max);
             if router.shared.clock.now().is_ok_and(|now| now > too_old) {
                 return self.roll_back(router, meta).await;
             }
-            let deadline = router.shared.clock.mono() + EVERY * 2;
-            let beat = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: spans(&self.locks()) };
+            let deadline = router.shared.clock.mono() + INTERVAL * 2;
+            let op = RecordOp::Heartbeat { meta: meta.clone(), lock_spans: spans(&self.locks()) };
             // Ignore errors: the next heartbeat follows soon.
-            if let Ok(Reply::Ended(outcome)) = router.ask_record(beat, deadline).await {
+            if let Ok(Reply::Ended(outcome)) = router.send_to_record(op, deadline).await {
                 if outcome == Outcome::Aborted {
-                    self.tell_aborted();
+                    self.mark_aborted();
                 }
                 return;
             }
@@ -111,9 +111,9 @@ impl Beating {
     }
 
     /// Marks the transaction as aborted and interrupts its running operation.
-    pub(super) fn tell_aborted(&self) {
+    pub(super) fn mark_aborted(&self) {
         self.aborted.store(true, Ordering::Release);
-        self.told.wake();
+        self.abort_waker.wake();
     }
 
     /// Rolls back a transaction that exceeded the maximum age, without waiting for its possibly idle client. If a
@@ -121,7 +121,7 @@ impl Beating {
     async fn roll_back(&self, router: &Router, meta: &TxnMeta) {
         let until = router.shared.clock.mono() + ROLLBACK_TIME;
         if let Ok(Some(Outcome::Aborted)) = router.outcome(&TxnHandle::from(meta), until).await {
-            self.tell_aborted();
+            self.mark_aborted();
             let locks: Vec<Key> = self.locks().iter().cloned().collect();
             // Any remaining locks are resolved by the requests that run into them.
             drop(router.resolve_keys(meta, Outcome::Aborted, &[], &locks, until).await);

@@ -16,15 +16,15 @@
 //! only as long as its [`Txn`]: dropping that without a commit rolls the transaction back. If the node dies, the
 //! heartbeats stop, and a request that runs into the transaction's locks ends it.
 
-mod at_once;
 mod cleanup;
 mod commit;
 mod deadlock;
 mod heartbeat;
-mod meters;
+pub(crate) mod limiter;
+mod metrics;
 mod one_shot;
-mod operate;
-pub(crate) mod pace;
+mod operations;
+mod parallel;
 mod pipeline;
 mod push;
 mod refresh;
@@ -37,8 +37,8 @@ use std::time::Duration;
 use flotilla_types::{Isolation, Key, KeySpan, Priority, RequestId, Seq, SeqRange, Timestamp, TxnId, TxnMeta, Wait};
 
 use crate::{KvError, RetryReason, Router};
-use heartbeat::Beating;
-use meters::Cause;
+use heartbeat::Heartbeat;
+use metrics::Cause;
 
 pub use commit::Committed;
 pub use one_shot::TxnResult;
@@ -55,9 +55,9 @@ pub struct TxnOptions {
     /// afterwards, on any node, is then ordered after this one.
     pub strict: bool,
     /// A timestamp returned by an earlier operation. The transaction sees everything that the operation saw.
-    pub token: Option<Timestamp>,
+    pub causality_token: Option<Timestamp>,
     /// Makes this a read-only historical transaction.
-    pub past: Option<Past>,
+    pub as_of: Option<AsOf>,
     /// Whether the locks of locking reads are replicated, so that they survive a leader change, at the cost of one
     /// consensus round each. SERIALIZABLE transactions need this only to avoid a restart. The weaker isolation levels
     /// depend on their locks and always replicate them.
@@ -67,12 +67,12 @@ pub struct TxnOptions {
 /// The timestamp of a historical transaction. All reads use that one timestamp and go to the nearest replica that has
 /// closed it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Past {
+pub enum AsOf {
     /// Read at exactly this timestamp.
     At(Timestamp),
     /// Bounded staleness: read at a timestamp no older than this duration and not below the causality token. The
     /// replica that serves the first read chooses a recent timestamp that it can serve.
-    Within(Duration),
+    MaxStaleness(Duration),
 }
 
 /// Per-node transaction limits, and switches that let tests disable individual optimisations.
@@ -114,12 +114,7 @@ impl Default for TxnConfig {
 }
 
 /// Maximum bytes that one request may write to a range. The Raft entry must fit in one message.
-const STEP_BYTES: usize = 8 << 20;
-
-/// Counts a commit, labelled with its commit path.
-fn count_commit(path: &'static str) {
-    metrics::counter!("flotilla_txn_commits_total", "path" => path).increment(1);
-}
+const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// Identifies a transaction's record, so that [`Router::outcome`] can resolve an ambiguous commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,7 +163,7 @@ pub struct Txn {
     /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
     cause: Option<Cause>,
     /// Set by the first operation, which also adds the transaction to the registry.
-    clock: Option<Stamps>,
+    timestamps: Option<Timestamps>,
     /// Set when the first lock is acquired.
     meta: Option<TxnMeta>,
     seq: Seq,
@@ -176,11 +171,11 @@ pub struct Txn {
     ignored: Vec<SeqRange>,
     reads: Reads,
     /// The resume key of the last scan, if that scan is incomplete.
-    unfinished: Option<Key>,
+    scan_resume: Option<Key>,
     bytes: usize,
     /// The anchor key, if it was chosen before `meta` was set. The first request that may lock fixes it at the latest.
     anchor: Option<Key>,
-    beating: Arc<Beating>,
+    heartbeat: Arc<Heartbeat>,
     /// Pipelined writes that have not been verified yet.
     in_flight: BTreeMap<Key, Seq>,
     /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
@@ -192,15 +187,16 @@ pub struct Txn {
     commit_sent: bool,
     /// Whether the response to a write was lost. If the key was written before, its lock may now have a higher
     /// timestamp than the coordinator knows.
-    doubted: bool,
+    lost_write_response: bool,
     /// For a conditional transaction, whether its comparisons succeeded.
-    held: Option<bool>,
+    succeeded: Option<bool>,
 }
 
 /// The timestamps of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Stamps {
-    born: Timestamp,
+struct Timestamps {
+    /// The initial read timestamp, from which the transaction's age is measured.
+    started: Timestamp,
     /// The read timestamp.
     read: Timestamp,
     /// The lowest timestamp at which the transaction can commit.
@@ -220,7 +216,7 @@ struct Reads {
 const READS_BYTES: usize = 256 << 10;
 
 /// Number of most recent read spans that a write checks for its key. A read-modify-write usually read it recently.
-const LOOKS_BACK: usize = 64;
+const RECENT_READS: usize = 64;
 
 impl Reads {
     fn insert(&mut self, span: KeySpan) {
@@ -235,8 +231,8 @@ impl Reads {
     }
 
     /// Returns whether `key` is in one of the most recently read spans.
-    fn may_hold(&self, key: &Key) -> bool {
-        self.spans.iter().rev().take(LOOKS_BACK).any(|span| span.contains(key))
+    fn recently_read(&self, key: &Key) -> bool {
+        self.spans.iter().rev().take(RECENT_READS).any(|span| span.contains(key))
     }
 
     /// Merges overlapping spans. If the result is still too large, replaces it with a single covering span.
@@ -249,15 +245,15 @@ impl Reads {
                 _ => joined.push(span),
             }
         }
-        let weigh = |spans: &[KeySpan]| -> usize {
+        let size_of_spans = |spans: &[KeySpan]| -> usize {
             spans.iter().map(|span| span.start.as_bytes().len() + span.end.as_bytes().len()).sum()
         };
-        if weigh(&joined) > READS_BYTES / 2
+        if size_of_spans(&joined) > READS_BYTES / 2
             && let (Some(first), Some(last)) = (joined.first(), joined.last())
         {
             joined = vec![KeySpan { start: first.start.clone(), end: last.end.clone() }];
         }
-        self.bytes = weigh(&joined);
+        self.bytes = size_of_spans(&joined);
         self.spans = joined;
     }
 }
@@ -270,12 +266,12 @@ impl Router {
     /// the maximum clock offset.
     pub fn begin(&self, options: TxnOptions) -> Result<Txn, KvError> {
         let (id, latest) = (self.request_id()?, self.latest()?);
-        if let Some(Past::At(timestamp)) = options.past
+        if let Some(AsOf::At(timestamp)) = options.as_of
             && timestamp > latest
         {
             return Err(KvError::FutureTimestamp { timestamp });
         }
-        options.token.map_or(Ok(()), |token| not_ahead(token, latest))?;
+        options.causality_token.map_or(Ok(()), |token| check_token(token, latest))?;
         Ok(self.begin_as(id, options, id.into()))
     }
 
@@ -290,8 +286,8 @@ impl Router {
     ///
     /// # Errors
     /// Fails if the token is too far ahead to come from this cluster, the clock is unavailable, or the deadline passes.
-    pub async fn reach(&self, token: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        not_ahead(token, self.latest()?)?;
+    pub async fn wait_for_token(&self, token: Timestamp, deadline: Duration) -> Result<(), KvError> {
+        check_token(token, self.latest()?)?;
         self.wait_for(token, deadline).await
     }
 
@@ -304,22 +300,22 @@ impl Router {
             commit_id,
             phase: Phase::Active,
             cause: None,
-            clock: None,
+            timestamps: None,
             meta: None,
             seq: Seq::default(),
             savepoints: Vec::new(),
             ignored: Vec::new(),
             reads: Reads::default(),
-            unfinished: None,
+            scan_resume: None,
             bytes: 0,
             anchor: None,
-            beating: Arc::default(),
+            heartbeat: Arc::default(),
             in_flight: BTreeMap::new(),
             sending: None,
             staged: false,
             commit_sent: false,
-            doubted: false,
-            held: None,
+            lost_write_response: false,
+            succeeded: None,
         }
     }
 }
@@ -340,7 +336,7 @@ impl Txn {
     /// Returns the read timestamp, or `None` before the first operation.
     #[must_use]
     pub fn read_timestamp(&self) -> Option<Timestamp> {
-        self.clock.map(|clock| clock.read)
+        self.timestamps.map(|timestamps| timestamps.read)
     }
 
     /// Creates a savepoint.
@@ -366,16 +362,16 @@ impl Txn {
     /// Returns `RetryTxn` if the response to a write was lost, and `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has(savepoint) || self.phase == Phase::Ended {
-            return Err(KvError::Invalid { what: "the transaction has no such savepoint".to_owned() });
+            return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
         }
-        if self.beating.is_aborted() {
+        if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        if self.doubted {
+        if self.lost_write_response {
             // The lost write may have moved its lock up. A commit below that lock would discard it as a stray
             // duplicate, together with the earlier write to the key.
-            let why = "the answer to one of its writes was lost".to_owned();
-            return Err(KvError::RetryTxn { reason: RetryReason::AnswerLost, why, key: None, other: None });
+            let message = "the response to one of its writes was lost".to_owned();
+            return Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: None, other: None });
         }
         self.savepoints.truncate(savepoint.depth + 1);
         // Writes that are rolled back need no verification.
@@ -404,38 +400,40 @@ impl Txn {
     }
 
     /// Returns the transaction's timestamps. The first call reads the clock and registers the transaction.
-    fn stamps(&mut self) -> Result<Stamps, KvError> {
-        if let Some(stamps) = self.clock {
-            return Ok(stamps);
+    fn timestamps(&mut self) -> Result<Timestamps, KvError> {
+        if let Some(timestamps) = self.timestamps {
+            return Ok(timestamps);
         }
         let (now, limit) = (self.router.shared.clock.now()?, self.router.latest()?);
-        let floor = self.options.token.map_or(now, |token| now.max(token.next()));
+        let floor = self.options.causality_token.map_or(now, |token| now.max(token.next()));
         // A historical read has no uncertainty interval.
-        let past = |at| Stamps { born: at, read: at, write: at, limit: at };
-        let stamps = match self.options.past {
-            Some(Past::At(at)) => past(at),
-            Some(Past::Within(bound)) => past(now.minus(bound).max(self.options.token.unwrap_or_default())),
-            None => Stamps { born: floor, read: floor, write: floor, limit: limit.max(floor) },
+        let as_of = |at| Timestamps { started: at, read: at, write: at, limit: at };
+        let timestamps = match self.options.as_of {
+            Some(AsOf::At(at)) => as_of(at),
+            Some(AsOf::MaxStaleness(bound)) => {
+                as_of(now.minus(bound).max(self.options.causality_token.unwrap_or_default()))
+            }
+            None => Timestamps { started: floor, read: floor, write: floor, limit: limit.max(floor) },
         };
-        self.clock = Some(stamps);
+        self.timestamps = Some(timestamps);
         let (shared, options) = (&self.router.shared, &self.options);
-        shared.registry.insert(self.id, options.isolation, options.priority, &self.beating, shared.clock.mono());
-        Ok(stamps)
+        shared.registry.insert(self.id, options.isolation, options.priority, &self.heartbeat, shared.clock.mono());
+        Ok(timestamps)
     }
 
     /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`. Historical transactions are
     /// exempt: they block nothing, and can run until GC reaches their timestamp.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
         let max = self.router.shared.config.txn.age_max;
-        let Some(stamps) = self.clock.filter(|_| self.options.past.is_none()) else { return Ok(()) };
+        let Some(timestamps) = self.timestamps.filter(|_| self.options.as_of.is_none()) else { return Ok(()) };
         let now = self.router.shared.clock.now().unwrap_or_default();
-        if now.max(at) <= stamps.born.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
+        if now.max(at) <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }
     }
 
     /// Returns the error for a transaction whose record is aborted: `TxnTooOld` if that applies, else `TxnAborted`.
     fn aborted(&self) -> KvError {
-        let why = "another transaction needed its locks, or its heartbeats did not arrive".to_owned();
-        self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { why, other: None })
+        let message = "another transaction needed its locks, or its heartbeats expired".to_owned();
+        self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { message, other: None })
     }
 
     /// Fixes the key of the transaction record, regardless of which key is locked first.
@@ -449,12 +447,12 @@ impl Txn {
 }
 
 /// Rejects a causality token that is too far in the future to have come from this cluster.
-fn not_ahead(token: Timestamp, latest: Timestamp) -> Result<(), KvError> {
+fn check_token(token: Timestamp, latest: Timestamp) -> Result<(), KvError> {
     if token <= latest {
         return Ok(());
     }
-    let what = format!("the causality token {token} lies further ahead than clocks may differ: it is not ours");
-    Err(KvError::Invalid { what })
+    let message = format!("the causality token {token} is too far in the future to come from this cluster");
+    Err(KvError::Invalid { message })
 }
 
 /// Options for executing one operation of a transaction.
@@ -471,7 +469,7 @@ struct Call {
 }
 
 impl Call {
-    const fn of(wait: Wait, deadline: Duration) -> Self {
+    const fn new(wait: Wait, deadline: Duration) -> Self {
         Self { wait, deadline, locks: false, is_piece: false, pipelined: false }
     }
 }
@@ -480,9 +478,9 @@ impl Drop for Txn {
     fn drop(&mut self) {
         if self.phase != Phase::Ended {
             self.phase = Phase::Ended;
-            self.give_up("dropped");
+            self.abort("dropped");
         }
-        if self.clock.is_some() {
+        if self.timestamps.is_some() {
             self.router.shared.registry.remove(self.id);
         }
     }

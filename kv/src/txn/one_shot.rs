@@ -18,21 +18,21 @@ use flotilla_types::{
     RequestId, Row, Timestamp, TxnState, Wait, Write, WriteResult,
 };
 
-use super::at_once::Writes;
+use super::parallel::Writes;
 use super::{Committed, Txn, TxnHandle, TxnOptions};
 use crate::backoff::Backoff;
 use crate::error::not_empty;
-use crate::send::{Cut, Place};
-use crate::{DeleteAnswer, KvError, Router};
+use crate::send::{Action, Target};
+use crate::{DeleteResult, KvError, Router};
 
 /// Number of attempts that write concurrently. Under contention, taking the locks one by one works better.
-const AT_ONCE_TRIES: u32 = 2;
+const PARALLEL_ATTEMPTS: u32 = 2;
 
 /// The result of a conditional transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {
     /// Whether all comparisons succeeded.
-    pub held: bool,
+    pub succeeded: bool,
     /// One entry per operation of the executed branch: the row for a get, the new value for an increment, and `None`
     /// for a write or an absent key. Empty if an earlier attempt with the same id had committed.
     pub rows: Vec<Option<Row>>,
@@ -47,7 +47,7 @@ struct Plan {
 }
 
 impl Plan {
-    fn of(branch: &[ConditionalOp]) -> Option<Self> {
+    fn new(branch: &[ConditionalOp]) -> Option<Self> {
         let (mut seen, mut plan) = (BTreeSet::new(), Self { reads: Vec::new(), writes: Writes::default() });
         for step in branch {
             if !seen.insert(step.key()) {
@@ -78,8 +78,8 @@ impl Router {
             BatchOp::Put { key, value } => ConditionalOp::Write(key.clone(), Some(value.clone())),
             BatchOp::Delete { key } => ConditionalOp::Write(key.clone(), None),
         });
-        let whole = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
-        Ok(self.over_ranges(id, &whole, deadline).await?.at)
+        let conditional = ConditionalTxn { success: steps.collect(), ..ConditionalTxn::default() };
+        Ok(self.over_ranges(id, &conditional, deadline).await?.at)
     }
 
     /// Executes a conditional transaction atomically: the `success` branch if all comparisons succeed, and the
@@ -90,12 +90,12 @@ impl Router {
     pub async fn transact(
         &self,
         id: RequestId,
-        whole: &ConditionalTxn,
+        conditional: &ConditionalTxn,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let write = Write::ConditionalTxn(Box::new(whole.clone()));
+        let write = Write::ConditionalTxn(Box::new(conditional.clone()));
         let Some(span) = write.span() else {
-            return Err(KvError::Invalid { what: "a transaction is empty: name at least one key".to_owned() });
+            return Err(KvError::Invalid { message: "the transaction is empty: include at least one key".to_owned() });
         };
         if self.shared.config.txn.one_phase && self.is_one_range(&span, deadline).await? {
             match self.in_one_range(id, write, &span, deadline).await {
@@ -103,12 +103,12 @@ impl Router {
                 done => return done,
             }
         }
-        self.over_ranges(id, whole, deadline).await
+        self.over_ranges(id, conditional, deadline).await
     }
 
     /// Returns whether `span` lies in one range according to the cache. A `false` is final, because ranges never merge.
     pub(crate) async fn is_one_range(&self, span: &KeySpan, deadline: Duration) -> Result<bool, KvError> {
-        Ok(self.find(&Place::Of(span.start.clone()), deadline).await?.span.covers(span))
+        Ok(self.find(&Target::Key(span.start.clone()), deadline).await?.span.covers(span))
     }
 
     async fn in_one_range(
@@ -118,44 +118,44 @@ impl Router {
         span: &KeySpan,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let cut = |owner: &RangeDescriptor| {
+        let build = |owner: &RangeDescriptor| {
             if owner.span.covers(span) {
-                Cut::Ask(Command::Write { id, write: write.clone() })
+                Action::Send(Command::Write { id, write: write.clone() })
             } else {
-                Cut::Refuse(KvError::CrossesRanges { boundary: owner.span.end.clone() })
+                Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() })
             }
         };
-        let (reply, _) = self.send(&Place::Of(span.start.clone()), deadline, cut).await?;
-        let Reply::Write(WriteResult::ConditionalTxn { succeeded: held, rows }) = reply.reply else {
-            return Err(KvError::Ambiguous { why: "a transaction was answered by something else".to_owned() });
+        let (reply, _) = self.send(&Target::Key(span.start.clone()), deadline, build).await?;
+        let Reply::Write(WriteResult::ConditionalTxn { succeeded, rows }) = reply.reply else {
+            return Err(KvError::Ambiguous { message: "unexpected reply type for a transaction".to_owned() });
         };
-        super::count_commit("one_phase");
-        Ok(TxnResult { held: held.unwrap_or(true), rows: rows.unwrap_or_default(), at: reply.timestamp })
+        super::metrics::count_commit("one_phase");
+        Ok(TxnResult { succeeded: succeeded.unwrap_or(true), rows: rows.unwrap_or_default(), at: reply.timestamp })
     }
 
     async fn over_ranges(
         &self,
         id: RequestId,
-        whole: &ConditionalTxn,
+        conditional: &ConditionalTxn,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let Some(anchor) = whole.keys().min() else {
-            return Err(KvError::Invalid { what: "a transaction is empty: name at least one key".to_owned() });
+        let Some(anchor) = conditional.keys().min() else {
+            return Err(KvError::Invalid { message: "the transaction is empty: include at least one key".to_owned() });
         };
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
-        for tries in 1.. {
+        for attempt in 1.. {
             let own = self.request_id()?;
             let mut txn = self.begin_as(id, TxnOptions::default(), own.into());
             txn.anchor_at(anchor.clone());
-            let done = txn.do_whole(whole, tries <= AT_ONCE_TRIES, deadline).await;
+            let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
             if let Err(error) = &done {
-                txn.fails_by(error);
+                txn.record_cause(error);
             }
             let error = match done {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
-                Err(KvError::CommitUnknown { why, .. }) => return Err(KvError::Ambiguous { why }),
-                Err(KvError::AlreadyCommitted { at, held }) => {
-                    return self.done_before(id, anchor, whole, at, held, deadline).await;
+                Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
+                Err(KvError::AlreadyCommitted { at, succeeded }) => {
+                    return self.duplicate_result(id, anchor, conditional, at, succeeded, deadline).await;
                 }
                 done => return done,
             };
@@ -164,34 +164,34 @@ impl Router {
                 return Err(error);
             }
             metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
-            self.pause(backoff.pause(&self.shared.dice), deadline).await;
+            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
         }
-        Err(KvError::DeadlineExceeded { why: "it was tried too often".to_owned() })
+        Err(KvError::DeadlineExceeded { message: "too many attempts".to_owned() })
     }
 
     /// Atomically deletes up to `keys_max` keys (0 for no limit) in `span`.
     ///
     /// # Errors
     /// Returns `TxnTooLarge` if that exceeds a transaction's lock limit. See [`KvError`] for the rest.
-    pub async fn delete_at_once(
+    pub async fn delete_range_atomically(
         &self,
         id: RequestId,
         span: KeySpan,
         keys_max: u64,
         deadline: Duration,
-    ) -> Result<DeleteAnswer, KvError> {
+    ) -> Result<DeleteResult, KvError> {
         not_empty(&span)?;
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
         loop {
             let error = match self.try_to_delete(id, &span, keys_max, deadline).await {
                 Err(error @ (KvError::RetryTxn { .. } | KvError::TxnAborted { .. })) => error,
-                Err(KvError::CommitUnknown { why, .. }) => return Err(KvError::Ambiguous { why }),
+                Err(KvError::CommitUnknown { message, .. }) => return Err(KvError::Ambiguous { message }),
                 // The record shows that an earlier attempt committed, but not how far it got. With a key limit, the
                 // caller resumes from the start of the span.
                 Err(KvError::AlreadyCommitted { at, .. }) => {
                     self.await_commit(at, deadline).await?;
                     let resume = (keys_max > 0).then_some(span.start);
-                    return Ok(DeleteAnswer { keys: None, resume, timestamp: at });
+                    return Ok(DeleteResult { keys: None, resume, timestamp: at });
                 }
                 done => return done,
             };
@@ -199,7 +199,7 @@ impl Router {
                 return Err(error);
             }
             metrics::counter!("flotilla_txn_auto_retries_total").increment(1);
-            self.pause(backoff.pause(&self.shared.dice), deadline).await;
+            self.pause(backoff.next_delay(&self.shared.rng), deadline).await;
         }
     }
 
@@ -209,52 +209,51 @@ impl Router {
         span: &KeySpan,
         keys_max: u64,
         deadline: Duration,
-    ) -> Result<DeleteAnswer, KvError> {
-        if let Some((at, held)) = self.peek(id, &span.start, deadline).await? {
-            return Err(KvError::AlreadyCommitted { at, held });
+    ) -> Result<DeleteResult, KvError> {
+        if let Some((at, succeeded)) = self.peek(id, &span.start, deadline).await? {
+            return Err(KvError::AlreadyCommitted { at, succeeded });
         }
         let mut txn = self.begin_as(id, TxnOptions::default(), self.request_id()?.into());
         txn.anchor_at(span.start.clone());
         let (keys, resume) = txn.delete_range(span.clone(), keys_max, Wait::Block, deadline).await?;
         if keys == 0 {
             // Write a record anyway, or a delayed duplicate could delete keys that are written later.
-            txn.leaves_record(&span.start)?;
+            txn.force_record(&span.start)?;
         }
         let Committed { at: timestamp } = txn.commit(deadline).await?;
-        Ok(DeleteAnswer { keys: Some(keys), resume, timestamp })
+        Ok(DeleteResult { keys: Some(keys), resume, timestamp })
     }
 
     /// Builds the result for a request that an earlier attempt committed, which requires knowing the branch it took.
-    async fn done_before(
+    async fn duplicate_result(
         &self,
         id: RequestId,
         anchor: &Key,
-        whole: &ConditionalTxn,
+        conditional: &ConditionalTxn,
         at: Timestamp,
-        held: Option<bool>,
+        succeeded: Option<bool>,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let held = if whole.compares.is_empty() { Some(true) } else { held };
-        let held = match held {
-            Some(held) => held,
+        let succeeded = if conditional.compares.is_empty() { Some(true) } else { succeeded };
+        let succeeded = match succeeded {
+            Some(succeeded) => succeeded,
             None => match self.peek(id, anchor, deadline).await? {
-                Some((_, Some(held))) => held,
+                Some((_, Some(succeeded))) => succeeded,
                 _ => {
-                    let why =
-                        format!("an earlier try was committed at {at}; which branch it took is not known any more");
-                    return Err(KvError::Ambiguous { why });
+                    let message = format!("an earlier attempt committed at {at}, but its branch is no longer recorded");
+                    return Err(KvError::Ambiguous { message });
                 }
             },
         };
         self.await_commit(at, deadline).await?;
-        Ok(TxnResult { held, rows: Vec::new(), at })
+        Ok(TxnResult { succeeded, rows: Vec::new(), at })
     }
 
     /// Waits until this node's clock has passed an earlier attempt's commit timestamp, before that commit is reported.
     async fn await_commit(&self, at: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        let done = self.reach(at, deadline).await;
+        let done = self.wait_for_token(at, deadline).await;
         done.map_err(|error| KvError::Ambiguous {
-            why: format!("it is committed at {at}, which is not reached: {error}"),
+            message: format!("the request committed at {at}, but the commit wait failed: {error}"),
         })
     }
 
@@ -266,14 +265,14 @@ impl Router {
         anchor: &Key,
         deadline: Duration,
     ) -> Result<Option<(Timestamp, Option<bool>)>, KvError> {
-        let born = Timestamp::from_wall(id.issued_ms().saturating_mul(1_000_000));
-        let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored: born, commit_id: id };
+        let issued = Timestamp::from_wall(id.issued_ms().saturating_mul(1_000_000));
+        let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored: issued, commit_id: id };
         Ok(match self.peek_outcome(&handle, deadline).await? {
-            Some(TxnState::Ended { outcome: Outcome::Committed { at }, succeeded: held, .. }) => Some((at, held)),
+            Some(TxnState::Ended { outcome: Outcome::Committed { at }, succeeded, .. }) => Some((at, succeeded)),
             // The request may have committed so long ago that its record was removed.
             None => {
-                let why = "the request is so old that its record may have been forgotten".to_owned();
-                return Err(KvError::Ambiguous { why });
+                let message = "the request id is too old: its dedup record may have been removed".to_owned();
+                return Err(KvError::Ambiguous { message });
             }
             _ => None,
         })
@@ -282,55 +281,56 @@ impl Router {
 
 impl Txn {
     /// Makes one attempt to execute a conditional transaction.
-    async fn do_whole(
+    async fn run_conditional(
         &mut self,
-        whole: &ConditionalTxn,
-        at_once: bool,
+        conditional: &ConditionalTxn,
+        parallel: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let compared: BTreeSet<Key> = whole.compares.iter().map(|compare| compare.key.clone()).collect();
-        let found = self.read_at_once(compared.into_iter().collect(), deadline).await?;
+        let compared: BTreeSet<Key> = conditional.compares.iter().map(|compare| compare.key.clone()).collect();
+        let found = self.read_parallel(compared.into_iter().collect(), deadline).await?;
         let value = |key: &Key| found.get(key).and_then(Option::as_ref).map(|row| &row.value);
-        let held = whole.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
-        self.held = (!whole.compares.is_empty()).then_some(held);
-        let branch = whole.branch(held);
-        if self.held.is_some() && !branch.iter().any(ConditionalOp::writes) {
+        let succeeded = conditional.compares.iter().all(|compare| value(&compare.key) == compare.expected.as_ref());
+        self.succeeded = (!conditional.compares.is_empty()).then_some(succeeded);
+        let branch = conditional.branch(succeeded);
+        if self.succeeded.is_some() && !branch.iter().any(ConditionalOp::writes) {
             // Another attempt may take the other branch, before or after this one. The record decides which counts.
-            self.leaves_record(&whole.keys().min().cloned().unwrap_or_default())?;
+            self.force_record(&conditional.keys().min().cloned().unwrap_or_default())?;
         }
-        match Plan::of(branch) {
-            Some(plan) if at_once => self.do_at_once(plan, branch, held, deadline).await,
-            _ => self.do_in_order(branch, held, deadline).await,
+        match Plan::new(branch) {
+            Some(plan) if parallel => self.run_parallel(plan, branch, succeeded, deadline).await,
+            _ => self.run_in_order(branch, succeeded, deadline).await,
         }
     }
 
     /// Makes the transaction write a record at commit, even though it locks nothing.
-    fn leaves_record(&mut self, anchor: &Key) -> Result<(), KvError> {
+    fn force_record(&mut self, anchor: &Key) -> Result<(), KvError> {
         let header = self.header(anchor, self.seq, Wait::Block)?;
-        self.anchor(header.meta);
+        self.start_heartbeat(header.meta);
         Ok(())
     }
 
-    async fn do_at_once(
+    async fn run_parallel(
         &mut self,
         plan: Plan,
         branch: &[ConditionalOp],
-        held: bool,
+        succeeded: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
-        let found = self.read_at_once(plan.reads, deadline).await?;
-        let stage = self.router.shared.config.txn.parallel_commit && self.held.is_none() && plan.writes.may_stage();
-        let laid = match self.write_at_once(plan.writes, stage, deadline).await {
-            Ok(laid) => laid,
+        let found = self.read_parallel(plan.reads, deadline).await?;
+        let stage =
+            self.router.shared.config.txn.parallel_commit && self.succeeded.is_none() && plan.writes.may_stage();
+        let outcome = match self.write_parallel(plan.writes, stage, deadline).await {
+            Ok(outcome) => outcome,
             Err(error) => {
-                let at = self.give_up_staged(error, deadline).await?;
-                return Ok(TxnResult { held, rows: Vec::new(), at });
+                let at = self.abort_or_confirm_commit(error, deadline).await?;
+                return Ok(TxnResult { succeeded, rows: Vec::new(), at });
             }
         };
-        let at = match laid.committed {
+        let at = match outcome.committed {
             Some(at) => {
-                self.committed_by_stage(at);
-                super::count_commit("parallel");
+                self.finish_parallel_commit(at);
+                super::metrics::count_commit("parallel");
                 self.await_clock(at, deadline).await?;
                 at
             }
@@ -339,15 +339,15 @@ impl Txn {
         let rows = branch.iter().map(|step| match step {
             ConditionalOp::Get(key) => found.get(key).cloned().flatten(),
             ConditionalOp::Write(..) => None,
-            ConditionalOp::Increment(key, _) => laid.numbers.get(key).map(|value| counter(key, *value, at)),
+            ConditionalOp::Increment(key, _) => outcome.numbers.get(key).map(|value| counter(key, *value, at)),
         });
-        Ok(TxnResult { held, rows: rows.collect(), at })
+        Ok(TxnResult { succeeded, rows: rows.collect(), at })
     }
 
-    async fn do_in_order(
+    async fn run_in_order(
         &mut self,
         branch: &[ConditionalOp],
-        held: bool,
+        succeeded: bool,
         deadline: Duration,
     ) -> Result<TxnResult, KvError> {
         let mut rows = Vec::new();
@@ -365,7 +365,7 @@ impl Txn {
             });
         }
         let at = self.commit_now(deadline).await?.at;
-        Ok(TxnResult { held, rows, at })
+        Ok(TxnResult { succeeded, rows, at })
     }
 }
 

@@ -11,16 +11,16 @@ use flotilla_types::{
     Wait, WaitsFor,
 };
 
-use crate::send::Place;
+use crate::send::Target;
 use crate::{KvError, Router};
 
 /// Time limit for one push. A request that is still waiting pushes again.
-const PATIENCE: Duration = Duration::from_secs(3);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for resolving the remaining locks of an abandoned transaction.
-const CLEARED_WITHIN: Duration = Duration::from_secs(60);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request that runs into this many locks of one transaction suggests that the range contains more of them.
-const MANY: usize = 8;
+const MANY_LOCKS: usize = 8;
 
 impl Router {
     /// Pushes the transaction that holds locks on `keys`. If it has ended, those locks are resolved before this
@@ -30,16 +30,16 @@ impl Router {
     /// See [`KvError`]. The push can be retried.
     pub async fn push(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
         let waits = &self.shared.waits;
-        let edge = waits.begins(&push, &keys, self.shared.clock.mono());
-        let result = self.ask_to_pass(push, keys).await;
+        let edge = waits.record_push(&push, &keys, self.shared.clock.mono());
+        let result = self.push_and_resolve(push, keys).await;
         if let Some(edge) = edge {
-            waits.ends(&edge, &result);
+            waits.record_result(&edge, &result);
         }
         result
     }
 
-    async fn ask_to_pass(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
-        let deadline = self.shared.clock.mono() + PATIENCE;
+    async fn push_and_resolve(&self, push: PushTxn, keys: Vec<Key>) -> Result<PushResult, KvError> {
+        let deadline = self.shared.clock.mono() + PUSH_TIMEOUT;
         let pushee = push.pushee.clone();
         let wait = |key: &Key| WaitsFor { holder: pushee.clone(), key: key.clone(), kind: push.kind };
         let waits = push.pusher.clone().zip(keys.first().map(wait));
@@ -51,7 +51,7 @@ impl Router {
         if matches!(result, PushResult::Waiting { .. })
             && let Some((pusher, wait)) = waits
         {
-            if self.tell_wait(&pusher, wait.clone(), deadline).await {
+            if self.register_wait(&pusher, wait.clone(), deadline).await {
                 return Ok(PushResult::PusherAborted);
             }
             result = self.push_record(push.clone(), deadline).await?;
@@ -59,14 +59,14 @@ impl Router {
                 && let Some(victim) = self.find_victim(&pusher, wait, std::mem::take(on), deadline).await
             {
                 if victim.holder.id != pushee.id {
-                    return self.break_at(push, victim, deadline).await;
+                    return self.break_deadlock(push, victim, deadline).await;
                 }
                 result = self.push_record(PushTxn { victim: true, ..push }, deadline).await?;
             }
         }
         if let PushResult::Final { outcome, ignored, lock_spans } = &result {
             self.resolve_keys(&pushee, *outcome, ignored, &keys, deadline).await?;
-            let spans = self.left_behind(lock_spans, &keys, deadline).await?;
+            let spans = self.remaining_lock_spans(lock_spans, &keys, deadline).await?;
             self.clear_spans(pushee, *outcome, ignored.clone(), spans);
         }
         Ok(result)
@@ -75,25 +75,25 @@ impl Router {
     /// Sends a push to the pushee's record. Runs recovery if the record is staged and its coordinator is unresponsive.
     async fn push_record(&self, push: PushTxn, deadline: Duration) -> Result<PushResult, KvError> {
         let pushee = push.pushee.clone();
-        let result = self.ask_record_to_pass(push.clone(), deadline).await?;
+        let result = self.send_push(push.clone(), deadline).await?;
         let PushResult::Indeterminate(staged) = result else { return Ok(result) };
         if self.recover(&pushee, &staged, deadline).await?.is_none() {
             return Ok(PushResult::Waiting { waits_for: Vec::new() });
         }
         // Push again, because only the record knows which writes were rolled back.
-        Ok(match self.ask_record_to_pass(push, deadline).await? {
+        Ok(match self.send_push(push, deadline).await? {
             PushResult::Final { outcome, ignored, lock_spans } if lock_spans.is_empty() => {
-                let lock_spans = staged.in_flight.iter().map(|claim| KeySpan::point(claim.key.clone())).collect();
+                let lock_spans = staged.in_flight.iter().map(|write| KeySpan::point(write.key.clone())).collect();
                 PushResult::Final { outcome, ignored, lock_spans }
             }
             result => result,
         })
     }
 
-    async fn ask_record_to_pass(&self, push: PushTxn, deadline: Duration) -> Result<PushResult, KvError> {
-        match self.ask_record(RecordOp::Push(push), deadline).await? {
+    async fn send_push(&self, push: PushTxn, deadline: Duration) -> Result<PushResult, KvError> {
+        match self.send_to_record(RecordOp::Push(push), deadline).await? {
             Reply::Pushed(result) => Ok(result),
-            _ => Err(KvError::Unavailable { range: None, why: "a push was answered by something else".to_owned() }),
+            _ => Err(KvError::Unavailable { range: None, message: "unexpected reply type for a push".to_owned() }),
         }
     }
 
@@ -102,10 +102,10 @@ impl Router {
     ///
     /// The victim's waiter can then proceed immediately. If that waiter only reads, pushing the victim's timestamp is
     /// enough: nothing is aborted, and the waiter proceeds after its next push.
-    async fn break_at(&self, push: PushTxn, victim: WaitsFor, deadline: Duration) -> Result<PushResult, KvError> {
+    async fn break_deadlock(&self, push: PushTxn, victim: WaitsFor, deadline: Duration) -> Result<PushResult, KvError> {
         let is_pusher = push.pusher.as_ref().is_some_and(|pusher| pusher.id == victim.holder.id);
-        let yields = PushTxn { pushee: victim.holder.clone(), kind: victim.kind, victim: true, ..push };
-        if let PushResult::Final { outcome, ignored, .. } = self.push_record(yields, deadline).await? {
+        let victim_push = PushTxn { pushee: victim.holder.clone(), kind: victim.kind, victim: true, ..push };
+        if let PushResult::Final { outcome, ignored, .. } = self.push_record(victim_push, deadline).await? {
             self.resolve_keys(&victim.holder, outcome, &ignored, &[victim.key], deadline).await?;
             if is_pusher && outcome == Outcome::Aborted {
                 return Ok(PushResult::PusherAborted);
@@ -116,15 +116,15 @@ impl Router {
 
     /// Returns the spans in which an ended transaction may have more locks. These are normally the lock spans in its
     /// record. If it died before recording any and many locks were `found`, the whole range of those locks is used.
-    async fn left_behind(
+    async fn remaining_lock_spans(
         &self,
         lock_spans: &[KeySpan],
-        met: &[Key],
+        found: &[Key],
         deadline: Duration,
     ) -> Result<Vec<KeySpan>, KvError> {
-        match met.first() {
-            Some(first) if lock_spans.is_empty() && met.len() >= MANY => {
-                Ok(vec![self.find(&Place::Of(first.clone()), deadline).await?.span.clone()])
+        match found.first() {
+            Some(first) if lock_spans.is_empty() && found.len() >= MANY_LOCKS => {
+                Ok(vec![self.find(&Target::Key(first.clone()), deadline).await?.span.clone()])
             }
             _ => Ok(lock_spans.to_vec()),
         }
@@ -137,7 +137,7 @@ impl Router {
         }
         let router = self.clone();
         let task = async move {
-            let until = router.shared.clock.mono() + CLEARED_WITHIN;
+            let until = router.shared.clock.mono() + RESOLVE_TIMEOUT;
             for span in spans {
                 if router.resolve_span(&meta, outcome, &ignored, span, until).await.is_err() {
                     // Any remaining locks are resolved by the requests that run into them.
@@ -145,10 +145,10 @@ impl Router {
                 }
             }
             if matches!(outcome, Outcome::Committed { .. }) {
-                drop(router.ask_record(RecordOp::Collect { meta }, until).await);
+                drop(router.send_to_record(RecordOp::Collect { meta }, until).await);
             }
         };
-        self.behind(task);
+        self.spawn_cleanup(task);
     }
 
     /// Recovers a staged transaction: checks whether all of its in-flight writes are present, and commits or aborts the
@@ -162,11 +162,11 @@ impl Router {
         deadline: Duration,
     ) -> Result<Option<Outcome>, KvError> {
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta.clone(), staged.at, Seq::default()) };
-        let proven = self.prove(&header, &staged.in_flight, deadline).await?.is_none();
-        let verdict = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: proven };
-        let what = if proven { "committed" } else { "aborted" };
-        metrics::counter!("flotilla_txn_recoveries_total", "found" => what).increment(1);
-        match self.ask_record(verdict, deadline).await? {
+        let verified = self.query_intents(&header, &staged.in_flight, deadline).await?.is_none();
+        let verdict = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: verified };
+        let result = if verified { "committed" } else { "aborted" };
+        metrics::counter!("flotilla_txn_recoveries_total", "result" => result).increment(1);
+        match self.send_to_record(verdict, deadline).await? {
             Reply::Ended(outcome) => Ok(Some(outcome)),
             _ => Ok(None),
         }

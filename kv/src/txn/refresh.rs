@@ -10,12 +10,12 @@ use flotilla_types::{
 };
 use futures::future::try_join_all;
 
-use super::{Stamps, Txn, meters};
-use crate::send::{Cut, Failed, Place};
+use super::{Timestamps, Txn, metrics};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason, Router};
 
 /// Number of spans that are refreshed concurrently.
-const AT_ONCE: usize = 16;
+const CONCURRENT_SPANS: usize = 16;
 
 impl Txn {
     /// Moves the read timestamp up to `to`.
@@ -23,26 +23,26 @@ impl Txn {
     /// # Errors
     /// Returns `RetryTxn` if a key that was read has changed in between.
     pub(super) async fn refresh_to(&mut self, to: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        let Stamps { read, .. } = self.stamps()?;
+        let Timestamps { read, .. } = self.timestamps()?;
         if to <= read {
             return Ok(());
         }
         if let Some(first) = self.reads.spans.first() {
             let header = self.header(&first.start.clone(), Seq::default(), Wait::Error)?;
             self.reads.condense();
-            for spans in self.reads.spans.chunks(AT_ONCE) {
+            for spans in self.reads.spans.chunks(CONCURRENT_SPANS) {
                 let all = spans.iter().map(|span| refresh(&self.router, &header, span.clone(), to, deadline));
                 if let Err(error) = try_join_all(all).await {
-                    meters::count_refresh(false);
+                    metrics::count_refresh(false);
                     return Err(error);
                 }
             }
-            meters::count_refresh(true);
+            metrics::count_refresh(true);
         }
-        if let Some(clock) = &mut self.clock {
-            clock.read = to;
-            clock.write = clock.write.max(to);
-            clock.limit = clock.limit.max(to);
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.read = to;
+            timestamps.write = timestamps.write.max(to);
+            timestamps.limit = timestamps.limit.max(to);
         }
         Ok(())
     }
@@ -57,28 +57,28 @@ async fn refresh(
 ) -> Result<(), KvError> {
     while rest.start < rest.end {
         let mut done = rest.end.clone();
-        let cut = |owner: &RangeDescriptor| {
+        let build = |owner: &RangeDescriptor| {
             let Some(span) = owner.span.intersection(&rest) else {
-                let why = "it was cut meanwhile".to_owned();
-                return Cut::Refuse(KvError::Unavailable { range: Some(owner.range), why });
+                let message = "the range was split".to_owned();
+                return Action::Reject(KvError::Unavailable { range: Some(owner.range), message });
             };
             done = span.end.clone();
-            Cut::Ask(Command::Txn {
+            Action::Send(Command::Txn {
                 header: Box::new(header.clone()),
                 op: TxnOp::Refresh { span, from: header.read, to },
             })
         };
-        match router.send(&Place::Of(rest.start.clone()), deadline, cut).await {
+        match router.send(&Target::Key(rest.start.clone()), deadline, build).await {
             Ok((reply, _)) => {
                 let Reply::Txn { result: TxnOpResult::Refreshed { resume }, .. } = reply.reply else {
-                    let why = "a refresh was answered by something else".to_owned();
-                    return Err(KvError::Unavailable { range: None, why });
+                    let message = "unexpected reply type for a refresh".to_owned();
+                    return Err(KvError::Unavailable { range: None, message });
                 };
                 rest.start = resume.unwrap_or(done);
             }
-            Err(Failed::Refused(TxnRejection::RefreshFailed { key, other })) => {
-                let why = format!("{key} was written since this transaction read it");
-                return Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, why, key: Some(key), other });
+            Err(Failed::Rejected(TxnRejection::RefreshFailed { key, other })) => {
+                let message = format!("{key} was written after this transaction read it");
+                return Err(KvError::RetryTxn { reason: RetryReason::RefreshFailed, message, key: Some(key), other });
             }
             Err(failed) => return Err(failed.into()),
         }

@@ -15,13 +15,13 @@ use dashmap::DashMap;
 use flotilla_types::{Isolation, Key, Priority, PushResult, PushTxn, TxnId};
 use metrics::{Gauge, gauge};
 
-use super::heartbeat::Beating;
+use super::heartbeat::Heartbeat;
 use crate::{KvError, Router};
 
 /// Maximum number of locked keys listed per transaction.
-const LOCKS_NAMED: usize = 4;
+const LOCKS_LISTED: usize = 4;
 /// How long a wait stays listed after its last push. Must exceed the interval between pushes.
-const WAIT_LIVES: Duration = Duration::from_secs(1);
+const WAIT_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of tracked waits, about a megabyte. Further waits are not listed.
 const WAITS_MAX: usize = 4096;
 
@@ -64,7 +64,7 @@ struct Listed {
     began: Duration,
     isolation: Isolation,
     priority: Priority,
-    beating: Arc<Beating>,
+    heartbeat: Arc<Heartbeat>,
 }
 
 /// The transactions open at this gateway. An entry is removed when its `Txn` is dropped.
@@ -85,10 +85,10 @@ impl Registry {
         id: TxnId,
         isolation: Isolation,
         priority: Priority,
-        beating: &Arc<Beating>,
+        heartbeat: &Arc<Heartbeat>,
         began: Duration,
     ) {
-        self.open.insert(id, Listed { began, isolation, priority, beating: Arc::clone(beating) });
+        self.open.insert(id, Listed { began, isolation, priority, heartbeat: Arc::clone(heartbeat) });
     }
 
     pub(super) fn remove(&self, id: TxnId) {
@@ -99,26 +99,26 @@ impl Registry {
     /// lock.
     fn oldest(&self, max: usize, mono: Duration) -> Vec<OpenTxn> {
         let entries = self.open.iter().map(|entry| {
-            let Listed { began, isolation, priority, beating } = entry.value();
-            (*began, *entry.key(), *isolation, *priority, Arc::clone(beating))
+            let Listed { began, isolation, priority, heartbeat } = entry.value();
+            (*began, *entry.key(), *isolation, *priority, Arc::clone(heartbeat))
         });
         let mut all: Vec<_> = entries.collect();
         all.sort_unstable_by_key(|(began, id, ..)| (*began, *id));
         all.truncate(max);
-        let open = all.into_iter().map(|(began, id, isolation, priority, beating)| {
+        let open = all.into_iter().map(|(began, id, isolation, priority, heartbeat)| {
             let (locks, first_locks) = {
-                let locks = beating.locks();
-                (locks.len(), locks.iter().take(LOCKS_NAMED).cloned().collect())
+                let locks = heartbeat.locks();
+                (locks.len(), locks.iter().take(LOCKS_LISTED).cloned().collect())
             };
-            let (age, anchor, aborted) = (mono.saturating_sub(began), beating.anchor(), beating.is_aborted());
+            let (age, anchor, aborted) = (mono.saturating_sub(began), heartbeat.anchor(), heartbeat.is_aborted());
             OpenTxn { id, age, isolation, priority, anchor, locks, first_locks, aborted }
         });
         open.collect()
     }
 
     fn locks(&self) -> usize {
-        let all: Vec<_> = self.open.iter().map(|entry| Arc::clone(&entry.value().beating)).collect();
-        all.iter().map(|beating| beating.locks().len()).sum()
+        let all: Vec<_> = self.open.iter().map(|entry| Arc::clone(&entry.value().heartbeat)).collect();
+        all.iter().map(|heartbeat| heartbeat.locks().len()).sum()
     }
 }
 
@@ -138,15 +138,15 @@ impl Waits {
     }
 
     /// Records a push and returns its edge, or `None` if the pusher is not a transaction.
-    pub(super) fn begins(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
+    pub(super) fn record_push(&self, push: &PushTxn, keys: &[Key], mono: Duration) -> Option<Edge> {
         let edge = (push.pusher.as_ref()?.id, push.pushee.id, keys.first()?.clone());
         let mut known = self.known();
         if known.len() >= WAITS_MAX && !known.contains_key(&edge) {
-            known.retain(|_, (_, last)| *last + WAIT_LIVES > mono);
+            known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
         }
         if known.len() < WAITS_MAX || known.contains_key(&edge) {
             let (first, last) = known.entry(edge.clone()).or_insert((mono, mono));
-            if *last + WAIT_LIVES <= mono {
+            if *last + WAIT_TTL <= mono {
                 *first = mono;
             }
             *last = mono;
@@ -155,7 +155,7 @@ impl Waits {
     }
 
     /// Removes the wait, unless the push failed or the pusher has to keep waiting.
-    pub(super) fn ends(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
+    pub(super) fn record_result(&self, edge: &Edge, result: &Result<PushResult, KvError>) {
         if !matches!(result, Ok(PushResult::Waiting { .. }) | Err(_)) {
             self.known().remove(edge);
         }
@@ -163,7 +163,7 @@ impl Waits {
 
     fn list(&self, mono: Duration) -> Vec<LockWait> {
         let mut known = self.known();
-        known.retain(|_, (_, last)| *last + WAIT_LIVES > mono);
+        known.retain(|_, (_, last)| *last + WAIT_TTL > mono);
         let wait = |((waiter, holder, key), (first, _)): (&Edge, &(Duration, Duration))| LockWait {
             waiter: *waiter,
             holder: *holder,
@@ -189,7 +189,7 @@ impl Router {
     }
 
     /// Updates the gauges for open transactions and their locks. Called on demand, to keep this off the hot path.
-    pub fn measure(&self) {
+    pub fn update_gauges(&self) {
         let registry = &self.shared.registry;
         let gauges = registry
             .gauges
@@ -233,30 +233,30 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_is_listed_while_it_pushes_and_forgotten_when_it_may_pass() {
+    fn wait_is_listed_until_it_ends_or_expires() {
         let (waits, key) = (Waits::default(), [keys::user(b"k")]);
-        assert_eq!(waits.begins(&push(None, 2), &key, at(0)), None, "nobody's");
-        let edge = waits.begins(&push(Some(1), 2), &key, at(0)).unwrap();
-        waits.ends(&edge, &Ok(PushResult::Waiting { waits_for: vec![] }));
-        waits.begins(&push(Some(1), 2), &key, at(900));
+        assert_eq!(waits.record_push(&push(None, 2), &key, at(0)), None, "the pusher is not a transaction");
+        let edge = waits.record_push(&push(Some(1), 2), &key, at(0)).unwrap();
+        waits.record_result(&edge, &Ok(PushResult::Waiting { waits_for: vec![] }));
+        waits.record_push(&push(Some(1), 2), &key, at(900));
         let listed = waits.list(at(1500));
         let wait = LockWait { waiter: TxnId([1; 16]), holder: TxnId([2; 16]), key: key[0].clone(), time: at(1500) };
         assert_eq!(listed, [wait]);
-        waits.ends(&edge, &Ok(PushResult::Passed));
+        waits.record_result(&edge, &Ok(PushResult::Passed));
         assert_eq!(waits.list(at(1500)), []);
-        waits.begins(&push(Some(1), 2), &key, at(2000));
-        assert_eq!(waits.list(at(3000)), [], "not heard of for a second");
+        waits.record_push(&push(Some(1), 2), &key, at(2000));
+        assert_eq!(waits.list(at(3000)), [], "the last push was a second ago");
     }
 
     #[test]
-    fn waits_have_a_bound_and_old_ones_make_room() {
+    fn waits_are_bounded_and_expired_ones_are_evicted() {
         let waits = Waits::default();
         let key = |n: usize| [keys::user(&n.to_be_bytes())];
         for n in 0..=WAITS_MAX {
-            waits.begins(&push(Some(1), 2), &key(n), at(0));
+            waits.record_push(&push(Some(1), 2), &key(n), at(0));
         }
         assert_eq!(waits.list(at(0)).len(), WAITS_MAX);
-        waits.begins(&push(Some(1), 2), &key(WAITS_MAX), at(1000));
+        waits.record_push(&push(Some(1), 2), &key(WAITS_MAX), at(1000));
         assert_eq!(waits.list(at(1000)).len(), 1);
     }
 }

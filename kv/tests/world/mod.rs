@@ -59,7 +59,7 @@ pub struct State {
     sleepers: Vec<Waker>,
     pub ranges: Vec<FakeRange>,
     data: BTreeMap<Key, Vec<Version>>,
-    finished: BTreeMap<(Key, [u8; 16]), (RangeReply, Key)>,
+    dedup_records: BTreeMap<(Key, [u8; 16]), (RangeReply, Key)>,
     pub down: Vec<StoreId>,
     /// Stores that accept requests but never respond.
     pub hung: Vec<StoreId>,
@@ -70,18 +70,18 @@ pub struct State {
     logical: u32,
     pub requests: u64,
     /// The stores that received requests, in order.
-    pub asked: Vec<StoreId>,
+    pub contacted: Vec<StoreId>,
     /// The store nearest to the gateway.
     pub near: Option<StoreId>,
     /// The closed timestamp. Any replica serves reads at or below it.
     pub closed: Timestamp,
     late: Vec<(Duration, StoreId, RangeRequest)>,
     /// Protection acknowledgements: the span, the protected timestamp, and the timestamp of the acknowledging read.
-    pub pledged: Vec<(KeySpan, Timestamp, Timestamp)>,
+    pub protection_acks: Vec<(KeySpan, Timestamp, Timestamp)>,
     /// The GC threshold of all ranges.
     pub threshold: Timestamp,
     /// Maximum number of keys that one scan request examines, if limited.
-    pub looks_max: Option<usize>,
+    pub scan_keys_max: Option<usize>,
     /// If set, the addressing records of splits are held here instead of being written.
     pub lagging: Option<Vec<RangeDescriptor>>,
 }
@@ -140,7 +140,7 @@ impl World {
             drop(state);
             sleepers.into_iter().for_each(Waker::wake);
         }
-        panic!("it waits for ever");
+        panic!("the future never completed");
     }
 
     fn wait_until(&self, at: Duration) -> Wait {
@@ -203,7 +203,7 @@ impl Transport for World {
             let (faults, roll) = {
                 let mut state = world.state();
                 state.requests += 1;
-                state.asked.push(to);
+                state.contacted.push(to);
                 if state.down.contains(&to) {
                     return Err(SendError::NotSent(format!("{to} is down")));
                 }
@@ -213,21 +213,21 @@ impl Transport for World {
                 return futures::future::pending().await;
             }
             let mut bound = 0;
-            let mut meets = |share: u64| {
+            let mut hits = |share: u64| {
                 bound += share;
                 roll < bound && roll >= bound - share
             };
-            if meets(faults.not_sent) {
+            if hits(faults.not_sent) {
                 return Err(SendError::NotSent("no connection".to_owned()));
             }
-            if meets(faults.lost_before) {
-                return Err(SendError::Lost("lost on the way there".to_owned()));
+            if hits(faults.lost_before) {
+                return Err(SendError::Lost("request lost".to_owned()));
             }
-            if meets(faults.overloaded) {
+            if hits(faults.overloaded) {
                 let retry_after = Duration::from_millis(5);
                 return Err(RangeError::Overloaded { queue: "a test".into(), retry_after }.into());
             }
-            if meets(faults.late) {
+            if hits(faults.late) {
                 let delay = Duration::from_millis(world.state().roll(20_000));
                 world.later(delay, to, request);
                 return futures::future::pending().await;
@@ -242,11 +242,11 @@ impl Transport for World {
                 world.wait_until(at + request.timeout).await;
                 return Err(RangeError::DeadlineExceeded { range: request.range }.into());
             }
-            let answer = world.state().serve(to, &request);
-            if meets(faults.lost_after) {
-                return Err(SendError::Lost("lost on the way back".to_owned()));
+            let result = world.state().serve(to, &request);
+            if hits(faults.lost_after) {
+                return Err(SendError::Lost("response lost".to_owned()));
             }
-            Ok(answer?)
+            Ok(result?)
         }
         .boxed()
     }
@@ -311,8 +311,8 @@ impl State {
         let parent = self.range_of(key);
         let Some((left, child)) = parent.descriptor.split(key, right) else { return };
         parent.descriptor = left.clone();
-        let born = FakeRange { descriptor: child.clone(), leader: parent.leader, term: parent.term };
-        self.ranges.push(born);
+        let right_half = FakeRange { descriptor: child.clone(), leader: parent.leader, term: parent.term };
+        self.ranges.push(right_half);
         match &mut self.lagging {
             Some(lagging) => lagging.extend([left, child]),
             None => [left, child].iter().for_each(|descriptor| self.record(descriptor)),
@@ -376,7 +376,7 @@ impl State {
             if *timestamp <= self.threshold {
                 return Err(RangeError::BelowGcThreshold { timestamp: *timestamp, threshold: self.threshold });
             }
-            self.pledged.push((span.clone(), *timestamp, at));
+            self.protection_acks.push((span.clone(), *timestamp, at));
         }
         let visible = |key: &Key| -> Result<Option<Row>, RangeError> {
             let versions = self.data.get(key).map(Vec::as_slice).unwrap_or_default();
@@ -394,8 +394,8 @@ impl State {
                 let keys: Box<dyn Iterator<Item = &Key>> =
                     if *reverse { Box::new(keys.into_iter().rev()) } else { Box::new(keys.into_iter()) };
                 let (mut result, mut bytes) = (ScanResult::default(), 0);
-                for (looked, key) in keys.enumerate() {
-                    if self.looks_max == Some(looked) {
+                for (examined, key) in keys.enumerate() {
+                    if self.scan_keys_max == Some(examined) {
                         result.resume = Some(if *reverse { key.next() } else { key.clone() });
                         break;
                     }
@@ -459,7 +459,7 @@ impl State {
                     }
                 }
             }
-            Write::Increment(_) | Write::ConditionalTxn(_) => panic!("these tests know no transactions"),
+            Write::Increment(_) | Write::ConditionalTxn(_) => panic!("these tests have no transactions"),
             Write::DeleteRange { span, keys_max } => return self.delete_range(id, span, *keys_max, now),
             Write::PutMeta { key, descriptor } => {
                 let known = self.newest(key).and_then(|version| version.value.clone());
@@ -480,29 +480,29 @@ impl State {
         now: Timestamp,
     ) -> Result<RangeReply, RangeError> {
         let anchor = (span.start.clone(), id.0);
-        if let Some((reply, end)) = self.finished.get(&anchor) {
+        if let Some((reply, end)) = self.dedup_records.get(&anchor) {
             let mut reply = reply.clone();
             if let Reply::Write(WriteResult::Deleted { resume: resume @ None, .. }) = &mut reply.reply {
                 *resume = (*end != span.end).then(|| end.clone());
             }
             return Ok(reply);
         }
-        let there = self.data.range(span.start.clone()..span.end.clone());
-        let there = there.filter(|(key, _)| self.newest(key).is_some_and(|version| version.value.is_some()));
-        let there: Vec<Key> =
-            there.map(|(key, _)| key.clone()).take(usize::try_from(keys_max).unwrap_or(usize::MAX)).collect();
-        there.iter().for_each(|key| self.put(key, None, id, now));
-        let full = there.len() as u64 == keys_max;
-        let resume = there.last().filter(|_| full).map(Key::next);
-        let result = WriteResult::Deleted { keys: there.len() as u64, resume };
+        let live = self.data.range(span.start.clone()..span.end.clone());
+        let live = live.filter(|(key, _)| self.newest(key).is_some_and(|version| version.value.is_some()));
+        let live: Vec<Key> =
+            live.map(|(key, _)| key.clone()).take(usize::try_from(keys_max).unwrap_or(usize::MAX)).collect();
+        live.iter().for_each(|key| self.put(key, None, id, now));
+        let full = live.len() as u64 == keys_max;
+        let resume = live.last().filter(|_| full).map(Key::next);
+        let result = WriteResult::Deleted { keys: live.len() as u64, resume };
         let reply = RangeReply { timestamp: now, reply: Reply::Write(result) };
-        self.finished.insert(anchor, (reply.clone(), span.end.clone()));
+        self.dedup_records.insert(anchor, (reply.clone(), span.end.clone()));
         Ok(reply)
     }
 
     fn admin(&mut self, now: &RangeDescriptor, admin: &Admin, at: Timestamp) -> Result<RangeReply, RangeError> {
         let stale = || RangeError::GenerationMismatch { current: Box::new(now.clone()) };
-        let answer = |descriptors| Ok(RangeReply { timestamp: at, reply: Reply::Admin(descriptors) });
+        let result = |descriptors| Ok(RangeReply { timestamp: at, reply: Reply::Admin(descriptors) });
         match admin {
             Admin::Split { generation, .. } | Admin::ChangeReplicas { generation, .. }
                 if *generation != now.generation =>
@@ -513,11 +513,11 @@ impl State {
                 self.split(key);
                 let (left, right) =
                     (self.range_of(&now.span.start).descriptor.clone(), self.range_of(key).descriptor.clone());
-                answer(vec![left, right])
+                result(vec![left, right])
             }
             Admin::TransferLeader { to } => {
                 self.move_leader(&now.span.start, Some(*to));
-                answer(vec![now.clone()])
+                result(vec![now.clone()])
             }
             Admin::ChangeReplicas { target, .. } => {
                 // Make one step: add one store or remove one.
@@ -531,9 +531,9 @@ impl State {
                 }
                 self.range_of(&now.span.start).descriptor = next.clone();
                 self.record(&next);
-                answer(vec![next])
+                result(vec![next])
             }
-            Admin::Check { .. } => answer(vec![now.clone()]),
+            Admin::Check { .. } => result(vec![now.clone()]),
         }
     }
 }

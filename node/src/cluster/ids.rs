@@ -39,7 +39,8 @@ async fn take(router: &Router, deadline: Duration) -> Result<Range<u64>, KvError
     loop {
         let expected = router.get(key.clone(), deadline).await?.row.map(|row| row.value);
         let start = expected.as_ref().map_or(Some(FIRST), |bytes| bytes[..].try_into().ok().map(u64::from_be_bytes));
-        let start = start.ok_or_else(|| KvError::Invalid { what: "the record of range ids is damaged".to_owned() })?;
+        let start =
+            start.ok_or_else(|| KvError::Invalid { message: "the record of range ids is damaged".to_owned() })?;
         let new = Some(Bytes::copy_from_slice(&(start + BLOCK).to_be_bytes()));
         let write = Write::CompareAndSwap { key: key.clone(), expected, new };
         match router.write(router.request_id()?, write, deadline).await {

@@ -106,7 +106,7 @@ impl RangeWorker {
     async fn keep_all(&self, router: &Router, lead: BTreeMap<RangeId, RangeDescriptor>) -> bool {
         let kept = stream::iter(lead.into_values()).map(|descriptor| async {
             let deadline = router.clock().mono() + DEADLINE;
-            (router.keep_meta(descriptor.clone(), deadline).await, descriptor)
+            (router.update_meta_record(descriptor.clone(), deadline).await, descriptor)
         });
         let kept: Vec<(Result<(), KvError>, RangeDescriptor)> = kept.buffer_unordered(PARALLEL).collect().await;
         let mut failed = false;

@@ -111,7 +111,7 @@ impl Registry {
             }
             if router.clock().mono() >= deadline {
                 let why = "others keep changing the registry of nodes".to_owned();
-                return Err(KvError::DeadlineExceeded { why }.into());
+                return Err(KvError::DeadlineExceeded { message: why }.into());
             }
         }
     }

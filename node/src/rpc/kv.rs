@@ -70,7 +70,7 @@ impl Kv for KvService {
         let deleted = if delete.resumable {
             entered.router.delete_range(id, span, delete.keys_max, entered.deadline).await
         } else {
-            entered.router.delete_at_once(id, span, delete.keys_max, entered.deadline).await
+            entered.router.delete_range_atomically(id, span, delete.keys_max, entered.deadline).await
         };
         let deleted = deleted.map_err(|error| of_kv(&error))?;
         let resume = deleted.resume.as_ref().map(body).transpose()?;

@@ -122,7 +122,7 @@ pub(super) async fn transact(
     let read: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
     let max = door.config.limits.request_bytes;
     if read > max {
-        if !whole.branch(done.held).iter().any(ConditionalOp::writes) {
+        if !whole.branch(done.succeeded).iter().any(ConditionalOp::writes) {
             let what = format!("the branch read {read} bytes and an answer holds {max}: read less at once");
             return Err(refusal(Reason::TooLarge, &what));
         }
@@ -130,7 +130,7 @@ pub(super) async fn transact(
         // success without the values that were read.
         results.clear();
     }
-    Ok(v1::TransactResponse { succeeded: done.held, results, timestamp: Some(done.at.into()) })
+    Ok(v1::TransactResponse { succeeded: done.succeeded, results, timestamp: Some(done.at.into()) })
 }
 
 /// Validates one operation of a conditional transaction. Returns it with the size of its key and value, in bytes.

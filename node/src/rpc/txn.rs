@@ -9,7 +9,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{Committed, KvError, Past, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions};
+use flotilla_kv::{AsOf, Committed, KvError, Savepoint, ScanRequest, Txn, TxnHandle, TxnOptions};
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 use flotilla_types::{Key, Outcome, RecordReader, RecordWriter, RequestId, Strength, TxnId, Wait, keys};
@@ -210,8 +210,8 @@ impl Conversation {
             isolation: known::<v1::Isolation>(begin.isolation, "isolation")?.into(),
             priority: known::<v1::Priority>(begin.priority, "priority")?.into(),
             strict: begin.strict,
-            token: begin.causality_token.map(Into::into),
-            past: past(begin)?,
+            causality_token: begin.causality_token.map(Into::into),
+            as_of: past(begin)?,
             durable_locks: begin.durable_locks,
         };
         self.door.begins(options.priority)?;
@@ -317,12 +317,12 @@ impl Conversation {
 }
 
 /// Returns the read time of a historical transaction, or `None` for an ordinary one.
-fn past(begin: &v1::TxnBegin) -> Result<Option<Past>, Status> {
+fn past(begin: &v1::TxnBegin) -> Result<Option<AsOf>, Status> {
     match (begin.at, begin.staleness_ms) {
         (Some(_), 1..) => Err(refusal(Reason::Invalid, "at and staleness_ms exclude each other")),
-        (Some(at), 0) => Ok(Some(Past::At(at.into()))),
+        (Some(at), 0) => Ok(Some(AsOf::At(at.into()))),
         (None, 0) => Ok(None),
-        (None, bound) => Ok(Some(Past::Within(Duration::from_millis(bound)))),
+        (None, bound) => Ok(Some(AsOf::MaxStaleness(Duration::from_millis(bound)))),
     }
 }
 

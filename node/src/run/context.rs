@@ -75,7 +75,7 @@ impl NodeSite {
 }
 
 fn unavailable(why: String) -> KvError {
-    KvError::Unavailable { range: None, why }
+    KvError::Unavailable { range: None, message: why }
 }
 
 impl NodeContext for NodeSite {

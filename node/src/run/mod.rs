@@ -182,7 +182,7 @@ impl Node {
                 let site = Arc::clone(&site);
                 Arc::new(move || {
                     if let Some(router) = rpc::NodeContext::router(site.as_ref()) {
-                        router.measure();
+                        router.update_gauges();
                     }
                 })
             };

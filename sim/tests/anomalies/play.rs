@@ -220,7 +220,12 @@ impl Play<'_> {
     fn options(&self, who: usize) -> TxnOptions {
         let giver = self.script.tokens.get(&who);
         let token = giver.and_then(|giver| self.committed.iter().find(|(of, _)| of == giver)).map(|(_, at)| *at);
-        TxnOptions { isolation: self.level.isolation, strict: self.level.strict, token, ..TxnOptions::default() }
+        TxnOptions {
+            isolation: self.level.isolation,
+            strict: self.level.strict,
+            causality_token: token,
+            ..TxnOptions::default()
+        }
     }
 
     /// Steps that waited may be answered now.
@@ -269,7 +274,7 @@ impl Play<'_> {
             KvError::RetryTxn { reason: RetryReason::RefreshFailed, .. } => {
                 ("restart", "RESTART: what it read was written since".to_owned())
             }
-            KvError::RetryTxn { why, .. } => ("restart", format!("RESTART: {why}")),
+            KvError::RetryTxn { message: why, .. } => ("restart", format!("RESTART: {why}")),
             KvError::TxnAborted { .. } => ("abort", "ABORTED by others".to_owned()),
             other => ("error", format!("ERROR: {other}")),
         };

@@ -140,7 +140,7 @@ impl Admission {
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node.
     pub(crate) fn other_leader(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
-        let (range, leader) = router.believed_leader(&keys::user(key?))?;
+        let (range, leader) = router.cached_leader(&keys::user(key?))?;
         let ((_, me), leader) = (self.site.identity()?, NodeId::from(leader));
         if leader == me {
             return None;
@@ -314,7 +314,7 @@ impl Entered {
     /// clock.
     pub(crate) async fn after(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
         let Some(token) = token else { return Ok(()) };
-        self.router.reach(token.into(), self.deadline).await.map_err(|error| super::status::of_kv(&error))
+        self.router.wait_for_token(token.into(), self.deadline).await.map_err(|error| super::status::of_kv(&error))
     }
 
     /// Parses the client's request ID, or generates one if the client sent none.

@@ -104,7 +104,12 @@ pub(crate) fn evaluate(
         let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded: held, aborted_by: None };
         (anchor.clone(), record.encode())
     });
-    Ok(Done { timestamp, changes, dedup_record, result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) } })
+    Ok(Done {
+        timestamp,
+        changes,
+        dedup_record,
+        result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) },
+    })
 }
 
 fn check_size(bytes: usize) -> Result<(), EvalError> {
@@ -127,7 +132,12 @@ fn anchor(whole: &ConditionalTxn) -> Option<&Key> {
 }
 
 /// What an earlier try did.
-fn earlier(reader: &dyn Reader, id: RequestId, whole: &ConditionalTxn, now: Timestamp) -> Result<Option<Done>, EvalError> {
+fn earlier(
+    reader: &dyn Reader,
+    id: RequestId,
+    whole: &ConditionalTxn,
+    now: Timestamp,
+) -> Result<Option<Done>, EvalError> {
     let done = |timestamp, held| {
         let result = WriteResult::ConditionalTxn { succeeded: held, rows: None };
         Some(Done { timestamp, changes: Vec::new(), dedup_record: None, result })

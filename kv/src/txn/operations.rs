@@ -15,16 +15,16 @@ use flotilla_types::{
 };
 use futures::future::{Either, select};
 
-use super::{Call, Past, Phase, Stamps, Txn};
+use super::{AsOf, Call, Phase, Timestamps, Txn};
 use crate::error::not_empty;
-use crate::read::{Pieces, ScanChunk, ScanRequest, begin};
-use crate::send::{Cut, Failed, Place};
+use crate::read::{ChunkBuilder, ScanChunk, ScanRequest, start_target};
+use crate::send::{Action, Failed, Target};
 use crate::{KvError, RetryReason};
 
 /// A transaction that has waited this long for its first lock starts heartbeating before it gets the lock.
-const FIRST_LOCK: Duration = Duration::from_secs(1);
+const FIRST_LOCK_WAIT: Duration = Duration::from_secs(1);
 /// Maximum number of attempts for one operation, each at a higher read timestamp.
-pub(super) const MENDED_MAX: u32 = 10;
+pub(super) const OP_ATTEMPTS_MAX: u32 = 10;
 
 impl Txn {
     /// Reads a key without locking it.
@@ -32,7 +32,7 @@ impl Txn {
     /// # Errors
     /// See [`KvError`].
     pub async fn get(&mut self, key: Key, wait: Wait, deadline: Duration) -> Result<Option<Row>, KvError> {
-        self.get_with(key, None, Call::of(wait, deadline)).await
+        self.get_with(key, None, Call::new(wait, deadline)).await
     }
 
     /// Reads a key and locks it until the transaction ends. `Shared` blocks writers and exclusive locks; `Exclusive`
@@ -48,13 +48,13 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<Option<Row>, KvError> {
-        self.get_with(key, Some(strength), Call::of(wait, deadline)).await
+        self.get_with(key, Some(strength), Call::new(wait, deadline)).await
     }
 
     async fn get_with(&mut self, key: Key, lock: Option<Strength>, call: Call) -> Result<Option<Row>, KvError> {
         match self.point(TxnOp::Get { key, lock }, call).await? {
             TxnOpResult::Row(row) => Ok(row),
-            _ => Err(self.strange()),
+            _ => Err(self.unexpected_reply()),
         }
     }
 
@@ -70,15 +70,15 @@ impl Txn {
         deadline: Duration,
     ) -> Result<(), KvError> {
         // No other transaction can have written a key that this one has locked.
-        let is_own = self.beating.locks().contains(&key);
-        let was_read = self.reads.may_hold(&key) && !is_own;
+        let is_own = self.heartbeat.locks().contains(&key);
+        let was_read = self.reads.recently_read(&key) && !is_own;
         // Do not pipeline an overwrite while there is a savepoint. A rollback would drop the unverified write, and a
         // delayed copy of it could then replace the earlier value.
         let is_plain = !is_own || self.savepoints.is_empty();
         let pipelined = !was_read && is_plain && self.may_pipeline();
-        let call = Call { pipelined, ..Call::of(wait, deadline) };
+        let call = Call { pipelined, ..Call::new(wait, deadline) };
         let TxnOpResult::Written = self.point(TxnOp::Write { key: key.clone(), value, was_read }, call).await? else {
-            return Err(self.strange());
+            return Err(self.unexpected_reply());
         };
         if pipelined {
             self.in_flight.insert(key, self.seq);
@@ -98,9 +98,9 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<(bool, Option<Bytes>), KvError> {
-        match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::of(wait, deadline)).await? {
+        match self.point(TxnOp::CompareAndSet { key, expected, new }, Call::new(wait, deadline)).await? {
             TxnOpResult::Compared { swapped, actual } => Ok((swapped, actual)),
-            _ => Err(self.strange()),
+            _ => Err(self.unexpected_reply()),
         }
     }
 
@@ -109,9 +109,9 @@ impl Txn {
     /// # Errors
     /// Returns `Invalid` if the existing value is not a counter. See [`KvError`] for the rest.
     pub async fn increment(&mut self, key: Key, by: i64, wait: Wait, deadline: Duration) -> Result<i64, KvError> {
-        match self.point(TxnOp::Increment(Increment { key, by }), Call::of(wait, deadline)).await? {
+        match self.point(TxnOp::Increment(Increment { key, by }), Call::new(wait, deadline)).await? {
             TxnOpResult::Number(value) => Ok(value),
-            _ => Err(self.strange()),
+            _ => Err(self.unexpected_reply()),
         }
     }
 
@@ -127,18 +127,18 @@ impl Txn {
         wait: Wait,
         deadline: Duration,
     ) -> Result<(u64, Option<Key>), KvError> {
-        self.prove_in(&span, deadline).await?;
+        self.verify_writes_in(&span, deadline).await?;
         let (mut rest, mut removed, before) = (span, 0, self.seq);
         let keys_max = if keys_max == 0 { u64::MAX } else { keys_max };
         while rest.start < rest.end {
             if removed == keys_max {
                 return Ok((removed, Some(rest.start)));
             }
-            let mut asked = rest.clone();
+            let mut requested = rest.clone();
             let piece = self
-                .step(&rest.start.clone(), Call { locks: true, ..Call::of(wait, deadline) }, |owner| {
-                    asked = owner.span.intersection(&rest)?;
-                    Some(TxnOp::DeleteRange { span: asked.clone(), keys_max: keys_max - removed })
+                .step(&rest.start.clone(), Call { locks: true, ..Call::new(wait, deadline) }, |owner| {
+                    requested = owner.span.intersection(&rest)?;
+                    Some(TxnOp::DeleteRange { span: requested.clone(), keys_max: keys_max - removed })
                 })
                 .await;
             if let Err(KvError::Locked(_) | KvError::Invalid { .. }) = piece {
@@ -146,10 +146,11 @@ impl Txn {
                 self.ignore(SeqRange { from: before.next(), to: self.seq });
             }
             let (reply, locked) = piece?;
-            let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.strange()) };
-            let done = KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| asked.end.clone()) };
+            let TxnOpResult::Deleted { keys, resume } = reply else { return Err(self.unexpected_reply()) };
+            let done =
+                KeySpan { start: rest.start.clone(), end: resume.clone().unwrap_or_else(|| requested.end.clone()) };
             removed += keys.len() as u64;
-            self.hold(keys, 0, locked)?;
+            self.track_locks(keys, 0, locked)?;
             rest.start = done.end.clone();
             self.reads.insert(done);
         }
@@ -167,13 +168,13 @@ impl Txn {
     }
 
     async fn try_scan(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
-        self.stamps()?;
-        self.prove_in(&request.span, deadline).await?;
-        let by_statement = self.options.isolation == Isolation::ReadCommitted && self.options.past.is_none();
-        let begins = if request.reverse { &request.span.end } else { &request.span.start };
-        let goes_on = self.unfinished.as_ref() == Some(begins);
+        self.timestamps()?;
+        self.verify_writes_in(&request.span, deadline).await?;
+        let by_statement = self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none();
+        let start = if request.reverse { &request.span.end } else { &request.span.start };
+        let continues = self.scan_resume.as_ref() == Some(start);
         // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
-        if by_statement && !(goes_on && self.is_certain()) {
+        if by_statement && !(continues && self.is_certain()) {
             self.new_statement()?;
         }
         loop {
@@ -184,11 +185,11 @@ impl Txn {
                 // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
                 // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
                 Ok(chunk) if fresh && !self.is_certain() && !request.ends_with(&chunk) => {
-                    let limit = self.stamps()?.limit;
+                    let limit = self.timestamps()?.limit;
                     self.router.wait_for(limit, deadline).await?;
                 }
                 Ok(chunk) => {
-                    self.unfinished = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
+                    self.scan_resume = chunk.resume.clone().filter(|_| !request.ends_with(&chunk));
                     return Ok(chunk);
                 }
                 failed => return failed,
@@ -199,7 +200,7 @@ impl Txn {
 
     /// Returns whether the read timestamp has reached the uncertainty limit, so that no version can be uncertain.
     fn is_certain(&self) -> bool {
-        self.clock.is_some_and(|clock| clock.read >= clock.limit)
+        self.timestamps.is_some_and(|timestamps| timestamps.read >= timestamps.limit)
     }
 
     /// Discards the reads so far and moves the read timestamp to the present. The uncertainty limit is not extended, so
@@ -208,36 +209,36 @@ impl Txn {
         let now = self.router.shared.clock.now()?;
         (self.phase, self.cause) = (Phase::Active, None);
         self.reads = super::Reads::default();
-        if let Some(stamps) = &mut self.clock {
-            stamps.read = stamps.read.max(now);
-            stamps.write = stamps.write.max(stamps.read);
-            stamps.limit = stamps.limit.max(stamps.read);
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.read = timestamps.read.max(now);
+            timestamps.write = timestamps.write.max(timestamps.read);
+            timestamps.limit = timestamps.limit.max(timestamps.read);
         }
         Ok(())
     }
 
     async fn scan_once(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
-        let mut pieces = Pieces::of(request);
-        let call = Call { is_piece: true, ..Call::of(wait, deadline) };
-        let late = self.router.half_time(deadline);
+        let mut builder = ChunkBuilder::new(request);
+        let call = Call { is_piece: true, ..Call::new(wait, deadline) };
+        let cutoff = self.router.halfway_to(deadline);
         loop {
-            let (rest, (rows_max, bytes_max)) = (&pieces.rest, pieces.bounds());
-            let mut asked = rest.clone();
-            let (answer, _) = self
-                .step_at(&begin(request, rest), &rest.start, call, |owner| {
-                    asked = owner.span.intersection(rest)?;
-                    let (span, reverse) = (asked.clone(), request.reverse);
+            let (rest, (rows_max, bytes_max)) = (&builder.rest, builder.bounds());
+            let mut requested = rest.clone();
+            let (result, _) = self
+                .step_at(&start_target(request, rest), &rest.start, call, |owner| {
+                    requested = owner.span.intersection(rest)?;
+                    let (span, reverse) = (requested.clone(), request.reverse);
                     Some(TxnOp::Scan { span, reverse, rows_max, bytes_max })
                 })
                 .await?;
-            let TxnOpResult::Rows(result) = answer else { return Err(self.strange()) };
+            let TxnOpResult::Rows(result) = result else { return Err(self.unexpected_reply()) };
             // Record each piece immediately, because the next piece may trigger a refresh that must include it.
             self.reads.insert(match &result.resume {
-                Some(next) => passed(&asked, next, request.reverse),
-                None => asked.clone(),
+                Some(next) => covered(&requested, next, request.reverse),
+                None => requested.clone(),
             });
-            if pieces.take(&asked, result) || self.router.shared.clock.mono() >= late {
-                return Ok(pieces.into_chunk(self.clock.map(|clock| clock.read).unwrap_or_default()));
+            if builder.add(&requested, result) || self.router.shared.clock.mono() >= cutoff {
+                return Ok(builder.into_chunk(self.timestamps.map(|timestamps| timestamps.read).unwrap_or_default()));
             }
         }
     }
@@ -245,48 +246,53 @@ impl Txn {
     /// Executes an operation on a single key and records its read and its lock.
     async fn point(&mut self, op: TxnOp, call: Call) -> Result<TxnOpResult, KvError> {
         let span = op.span();
-        let weight = match &op {
+        let size = match &op {
             TxnOp::Write { value: Some(value), .. } | TxnOp::CompareAndSet { new: Some(value), .. } => value.len(),
             _ => 0,
         };
         let call = Call { locks: op.locks(), ..call };
-        self.prove_in(&span, call.deadline).await?;
+        self.verify_writes_in(&span, call.deadline).await?;
         let done = self.step(&span.start, call, |_| Some(op.clone())).await;
         let (skips, reads) = (matches!(op, TxnOp::Get { .. }) && call.locks && call.wait == Wait::Skip, op.reads());
-        let told = match &done {
+        let observed = match &done {
             // A key skipped by `Wait::Skip` was not read.
             Ok((_, locked)) => locked.is_some() || !skips,
             // The error that a value is not a counter reveals something about it, so it counts as a read.
             Err(error) => matches!(error, KvError::Invalid { .. }),
         };
-        if reads && told {
+        if reads && observed {
             self.reads.insert(span.clone());
         }
-        let (answer, locked) = done?;
-        self.hold(if locked.is_some() { vec![span.start] } else { Vec::new() }, weight, locked)?;
-        Ok(answer)
+        let (result, locked) = done?;
+        self.track_locks(if locked.is_some() { vec![span.start] } else { Vec::new() }, size, locked)?;
+        Ok(result)
     }
 
     /// Records that `keys` are locked, at timestamp `locked` if known, and that `size` bytes were written. Fails the
     /// transaction if it now exceeds its size limits.
-    pub(super) fn hold(&mut self, keys: Vec<Key>, weight: usize, locked: Option<Timestamp>) -> Result<(), KvError> {
-        if let (Some(clock), Some(locked)) = (&mut self.clock, locked) {
-            clock.write = clock.write.max(locked);
+    pub(super) fn track_locks(
+        &mut self,
+        keys: Vec<Key>,
+        size: usize,
+        locked: Option<Timestamp>,
+    ) -> Result<(), KvError> {
+        if let (Some(timestamps), Some(locked)) = (&mut self.timestamps, locked) {
+            timestamps.write = timestamps.write.max(locked);
         }
-        self.bytes += weight;
+        self.bytes += size;
         for key in keys {
             self.bytes += key.as_bytes().len();
-            self.beating.locks().insert(key);
+            self.heartbeat.locks().insert(key);
         }
         let limits = self.router.shared.config.txn;
-        let what = if self.beating.locks().len() > limits.locks_max {
+        let message = if self.heartbeat.locks().len() > limits.locks_max {
             format!("it has locked more than {} keys (--txn-locks-max)", limits.locks_max)
         } else if self.bytes > limits.bytes_max {
             format!("it has written more than {} bytes (--txn-bytes-max)", limits.bytes_max)
         } else {
             return Ok(());
         };
-        let error = KvError::TxnTooLarge { what };
+        let error = KvError::TxnTooLarge { message };
         self.fail(&error);
         Err(error)
     }
@@ -295,16 +301,16 @@ impl Txn {
         &mut self,
         first: &Key,
         call: Call,
-        cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        self.step_at(&Place::Of(first.clone()), first, call, cut).await
+        self.step_at(&Target::Key(first.clone()), first, call, build).await
     }
 
     pub(super) fn check_active(&self) -> Result<(), KvError> {
         match self.phase {
             Phase::Active => Ok(()),
             Phase::Failed => Err(KvError::TxnFailed),
-            Phase::Ended => Err(KvError::Invalid { what: "the transaction has ended".to_owned() }),
+            Phase::Ended => Err(KvError::Invalid { message: "the transaction has ended".to_owned() }),
         }
     }
 
@@ -314,7 +320,7 @@ impl Txn {
     pub(super) fn fail(&mut self, error: &KvError) {
         if !matches!(error, KvError::Locked(_) | KvError::Invalid { .. }) {
             self.phase = Phase::Failed;
-            self.fails_by(error);
+            self.record_cause(error);
         }
     }
 
@@ -322,14 +328,14 @@ impl Txn {
     /// timestamp of the lock acquired, if any.
     async fn step_at(
         &mut self,
-        place: &Place,
+        target: &Target,
         first: &Key,
         call: Call,
-        cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         self.check_active()?;
-        let done = match self.try_step(place, first, call, cut).await {
-            Err(error) => Err(self.explain(error).await),
+        let done = match self.try_step(target, first, call, build).await {
+            Err(error) => Err(self.explain_abort(error).await),
             done => done,
         };
         if let Err(error) = &done {
@@ -338,7 +344,7 @@ impl Txn {
                 // A delayed copy of the request may still acquire the lock. Ignore its write, and release it at the
                 // end.
                 self.ignore(SeqRange { from: self.seq, to: self.seq });
-                self.beating.locks().insert(first.clone());
+                self.heartbeat.locks().insert(first.clone());
             }
         }
         done
@@ -346,27 +352,27 @@ impl Txn {
 
     async fn try_step(
         &mut self,
-        place: &Place,
+        target: &Target,
         first: &Key,
         call: Call,
-        mut cut: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
+        mut build: impl FnMut(&RangeDescriptor) -> Option<TxnOp>,
     ) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        let read = self.stamps()?.read;
+        let read = self.timestamps()?.read;
         self.check_age(read)?;
-        if call.locks && self.options.past.is_some() {
-            let what = "a transaction that reads the past locks and writes nothing".to_owned();
-            return Err(KvError::Invalid { what });
+        if call.locks && self.options.as_of.is_some() {
+            let message = "a historical transaction cannot lock or write keys".to_owned();
+            return Err(KvError::Invalid { message });
         }
         let by_statement =
-            self.options.isolation == Isolation::ReadCommitted && !call.is_piece && self.options.past.is_none();
+            self.options.isolation == Isolation::ReadCommitted && !call.is_piece && self.options.as_of.is_none();
         if by_statement {
             self.new_statement()?;
         }
         self.seq = self.seq.next();
         let statement = self.seq;
-        let mut met = (RetryReason::Uncertain, first.clone(), None);
-        for _ in 0..MENDED_MAX {
-            if self.beating.is_aborted() {
+        let mut conflict = (RetryReason::Uncertain, first.clone(), None);
+        for _ in 0..OP_ATTEMPTS_MAX {
+            if self.heartbeat.is_aborted() {
                 return Err(self.aborted());
             }
             let mut header = self.header(first, statement, call.wait)?;
@@ -378,47 +384,50 @@ impl Txn {
             }
             // If the caller drops this future, the rollback must also release the lock that this request acquires.
             self.sending = call.locks.then(|| (header.meta.clone(), first.clone()));
-            let (router, beating) = (self.router.clone(), Arc::clone(&self.beating));
-            let sent = router.send(place, call.deadline, |owner| match cut(owner) {
-                Some(op) => Cut::Ask(Command::Txn { header: Box::new(header.clone()), op }),
-                None => Cut::Refuse(KvError::Unavailable { range: Some(owner.range), why: "it was cut".to_owned() }),
+            let (router, heartbeat) = (self.router.clone(), Arc::clone(&self.heartbeat));
+            let sent = router.send(target, call.deadline, |owner| match build(owner) {
+                Some(op) => Action::Send(Command::Txn { header: Box::new(header.clone()), op }),
+                None => Action::Reject(KvError::Unavailable {
+                    range: Some(owner.range),
+                    message: "the range was split".to_owned(),
+                }),
             });
             let sent = if call.locks && self.meta.is_none() {
-                match select(pin!(beating.unless_aborted(sent)), router.shared.clock.sleep(FIRST_LOCK)).await {
+                match select(pin!(heartbeat.unless_aborted(sent)), router.shared.clock.sleep(FIRST_LOCK_WAIT)).await {
                     Either::Left((sent, _)) => sent,
                     Either::Right(((), sent)) => {
                         // The record must show that the transaction is alive, even though it holds no lock yet.
-                        self.anchor(header.meta.clone());
+                        self.start_heartbeat(header.meta.clone());
                         sent.await
                     }
                 }
             } else {
-                beating.unless_aborted(sent).await
+                heartbeat.unless_aborted(sent).await
             };
             let Some(sent) = sent else { return Err(self.aborted()) };
             self.sending = None;
             let newer = match sent {
                 Ok((reply, _)) => {
-                    self.began_to_lock(&header.meta, &reply);
-                    return self.took(reply);
+                    self.heartbeat_if_locked(&header.meta, &reply);
+                    return self.handle_reply(reply);
                 }
                 Err(Failed::Uncertain(existing)) => {
-                    met = (RetryReason::Uncertain, first.clone(), None);
+                    conflict = (RetryReason::Uncertain, first.clone(), None);
                     existing
                 }
-                Err(Failed::Refused(TxnRejection::WriteTooOld { key, existing, other })) => {
-                    met = (RetryReason::WriteTooOld, key, other);
+                Err(Failed::Rejected(TxnRejection::WriteTooOld { key, existing, other })) => {
+                    conflict = (RetryReason::WriteTooOld, key, other);
                     existing
                 }
                 Err(failed) => {
                     // The request may have acquired a lock anyway. That lock has no effect unless a commit is sent.
                     if matches!(failed, Failed::Kv(KvError::Ambiguous { .. }) | Failed::TooOld(_)) {
-                        self.doubt(&header.meta, first);
+                        self.track_ambiguous_lock(&header.meta, first);
                     }
                     // Do not make `TooOld` retryable: a one-shot would restart with the same request id and fail again.
-                    if let Failed::Kv(KvError::Ambiguous { why }) = failed {
-                        let (reason, key) = (RetryReason::AnswerLost, Some(first.clone()));
-                        return Err(KvError::RetryTxn { reason, why, key, other: None });
+                    if let Failed::Kv(KvError::Ambiguous { message }) = failed {
+                        let (reason, key) = (RetryReason::ResponseLost, Some(first.clone()));
+                        return Err(KvError::RetryTxn { reason, message, key, other: None });
                     }
                     return Err(failed.into());
                 }
@@ -430,39 +439,39 @@ impl Txn {
             let now = self.router.shared.clock.now()?;
             self.refresh_to(newer.max(now), call.deadline).await?;
         }
-        let (reason, key, other) = met;
-        let why = format!("others wrote {key}, which it reads, again and again");
-        Err(KvError::RetryTxn { reason, why, key: Some(key), other })
+        let (reason, key, other) = conflict;
+        let message = format!("its read of {key} repeatedly conflicted with newer writes");
+        Err(KvError::RetryTxn { reason, message, key: Some(key), other })
     }
 
     /// Takes a new snapshot for the next READ COMMITTED statement.
     fn new_statement(&mut self) -> Result<(), KvError> {
         let clock = &self.router.shared.clock;
         let now = clock.now()?;
-        if let Some(stamps) = &mut self.clock {
-            stamps.read = stamps.read.max(now);
-            stamps.write = stamps.write.max(stamps.read);
-            stamps.limit = now.plus(clock.max_offset()).max(stamps.read);
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.read = timestamps.read.max(now);
+            timestamps.write = timestamps.write.max(timestamps.read);
+            timestamps.limit = now.plus(clock.max_offset()).max(timestamps.read);
             self.reads = super::Reads::default();
         }
         Ok(())
     }
 
     pub(super) fn header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
-        let Stamps { born, read, write, limit } = self.stamps()?;
+        let Timestamps { started, read, write, limit } = self.timestamps()?;
         let meta = match &self.meta {
             Some(meta) => meta.clone(),
             None => TxnMeta {
                 id: self.id,
                 anchor: self.anchor.clone().unwrap_or_else(|| first.clone()),
                 anchored: self.router.shared.clock.now()?,
-                min_ts: born,
+                min_ts: started,
                 isolation: self.options.isolation,
                 priority: self.options.priority,
                 commit_id: self.commit_id,
             },
         };
-        let can_forward = self.reads.spans.is_empty() && !matches!(self.options.past, Some(Past::At(_)));
+        let can_forward = self.reads.spans.is_empty() && !matches!(self.options.as_of, Some(AsOf::At(_)));
         let keep_from = self.savepoints.first().map_or(seq, |first| first.next());
         Ok(TxnHeader {
             meta,
@@ -473,55 +482,55 @@ impl Txn {
             ignored: self.ignored.clone(),
             keep_from,
             can_forward,
-            historical: self.options.past.is_some(),
+            historical: self.options.as_of.is_some(),
             wait,
             pipelined: false,
             durable: self.options.durable_locks,
         })
     }
 
-    pub(super) fn took(&mut self, reply: RangeReply) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
-        let Reply::Txn { result: answer, locked } = reply.reply else { return Err(self.strange()) };
-        if let Some(clock) = &mut self.clock {
-            clock.read = clock.read.max(reply.timestamp);
-            clock.write = clock.write.max(clock.read);
+    pub(super) fn handle_reply(&mut self, reply: RangeReply) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
+        let Reply::Txn { result, locked } = reply.reply else { return Err(self.unexpected_reply()) };
+        if let Some(timestamps) = &mut self.timestamps {
+            timestamps.read = timestamps.read.max(reply.timestamp);
+            timestamps.write = timestamps.write.max(timestamps.read);
         }
-        Ok((answer, locked))
+        Ok((result, locked))
     }
 
     /// Starts heartbeating if `reply` reports the transaction's first lock.
-    fn began_to_lock(&mut self, meta: &TxnMeta, reply: &RangeReply) {
+    fn heartbeat_if_locked(&mut self, meta: &TxnMeta, reply: &RangeReply) {
         if matches!(reply.reply, Reply::Txn { locked: Some(_), .. }) {
-            self.anchor(meta.clone());
+            self.start_heartbeat(meta.clone());
         }
     }
 
     /// Records that a request with an unknown outcome may have locked `key`.
-    fn doubt(&mut self, meta: &TxnMeta, key: &Key) {
-        self.doubted = true;
-        self.anchor(meta.clone());
-        self.beating.locks().insert(key.clone());
+    fn track_ambiguous_lock(&mut self, meta: &TxnMeta, key: &Key) {
+        self.lost_write_response = true;
+        self.start_heartbeat(meta.clone());
+        self.heartbeat.locks().insert(key.clone());
     }
 
     /// Fixes the transaction's metadata and starts heartbeating, unless that has already happened.
-    pub(super) fn anchor(&mut self, meta: TxnMeta) {
+    pub(super) fn start_heartbeat(&mut self, meta: TxnMeta) {
         if self.meta.is_some() {
             return;
         }
         self.meta = Some(meta.clone());
-        self.beating.begin(&self.router, meta);
+        self.heartbeat.start(&self.router, meta);
     }
 
-    pub(super) fn strange(&self) -> KvError {
-        KvError::Unavailable { range: None, why: "a transaction was answered by something else".to_owned() }
+    pub(super) fn unexpected_reply(&self) -> KvError {
+        KvError::Unavailable { range: None, message: "unexpected reply type for a transaction".to_owned() }
     }
 }
 
 /// Returns the part of `requested` that a scan has covered when it resumes at `next`.
-fn passed(asked: &KeySpan, next: &Key, reverse: bool) -> KeySpan {
+fn covered(requested: &KeySpan, next: &Key, reverse: bool) -> KeySpan {
     if reverse {
-        KeySpan { start: next.clone(), end: asked.end.clone() }
+        KeySpan { start: next.clone(), end: requested.end.clone() }
     } else {
-        KeySpan { start: asked.start.clone(), end: next.clone() }
+        KeySpan { start: requested.start.clone(), end: next.clone() }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metrics::{counter, histogram};
+use ::metrics::{counter, histogram};
 
 use crate::KvError;
 
@@ -18,9 +18,9 @@ pub(super) enum Cause {
 impl From<&KvError> for Cause {
     fn from(error: &KvError) -> Self {
         match error {
-            KvError::RetryTxn { reason, .. } => Self::Restart(reason.word()),
+            KvError::RetryTxn { reason, .. } => Self::Restart(reason.as_str()),
             KvError::TxnAborted { .. } => Self::Restart("aborted"),
-            KvError::AlreadyCommitted { .. } => Self::Other("done_before"),
+            KvError::AlreadyCommitted { .. } => Self::Other("duplicate"),
             KvError::TxnTooLarge { .. } => Self::Other("too_large"),
             KvError::TxnTooOld { .. } => Self::Other("too_old"),
             KvError::Locked(_) => Self::Other("locked"),
@@ -32,17 +32,22 @@ impl From<&KvError> for Cause {
     }
 }
 
+/// Counts a commit, labelled with its commit path.
+pub(super) fn count_commit(path: &'static str) {
+    counter!("flotilla_txn_commits_total", "path" => path).increment(1);
+}
+
 /// Counts a transaction that ended without a commit. `default_reason` is the label to use if no error caused that.
-pub(super) fn count_abort(cause: Option<Cause>, otherwise: &'static str) {
-    let why = match cause {
-        Some(Cause::Restart(why)) => {
-            counter!("flotilla_txn_restarts_total", "why" => why).increment(1);
+pub(super) fn count_abort(cause: Option<Cause>, default_reason: &'static str) {
+    let reason = match cause {
+        Some(Cause::Restart(reason)) => {
+            counter!("flotilla_txn_restarts_total", "reason" => reason).increment(1);
             "restart"
         }
-        Some(Cause::Other(why)) => why,
-        None => otherwise,
+        Some(Cause::Other(reason)) => reason,
+        None => default_reason,
     };
-    counter!("flotilla_txn_aborts_total", "why" => why).increment(1);
+    counter!("flotilla_txn_aborts_total", "reason" => reason).increment(1);
 }
 
 /// Counts a read refresh.
@@ -55,6 +60,6 @@ pub(super) fn count_refresh(passed: bool) {
 }
 
 /// Records the duration of a commit wait.
-pub(super) fn waited_for_clock(time: Duration) {
+pub(super) fn record_commit_wait(time: Duration) {
     histogram!("flotilla_txn_commit_wait_seconds").record(time);
 }
