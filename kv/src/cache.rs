@@ -164,7 +164,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn descriptors_never_overlap_and_both_indexes_agree(inserts in proptest::collection::vec((0u8..20, 1u8..20, 0u64..6), 1..60)) {
+        fn descriptors_never_overlap_and_both_indexes_agree(
+            inserts in proptest::collection::vec((0u8..20, 1u8..20, 0u64..6), 1..60)
+        ) {
             let cache = RangeCache::default();
             // Reuse range ids with different spans.
             for (id, (start, length, generation)) in (1..10).cycle().zip(inserts) {

@@ -115,7 +115,7 @@ impl From<Failed> for KvError {
 pub(crate) enum Action {
     /// Send this command to the range.
     Send(Command),
-    /// Fail with this error. The descriptor may be stale, so `send` first looks it up again and asks once more.
+    /// Fail with this error. The descriptor may be stale, so `send` first retries with a fresh lookup.
     Reject(KvError),
 }
 

@@ -111,7 +111,10 @@ proptest! {
         }
         let found = read(&world, &router, &key(0));
         let found: u64 = found.map_or(0, |value| std::str::from_utf8(&value).unwrap().parse().unwrap());
-        prop_assert!(acknowledged <= found && found <= acknowledged + ambiguous, "{acknowledged} <= {found} <= {acknowledged} + {ambiguous}");
+        prop_assert!(
+            acknowledged <= found && found <= acknowledged + ambiguous,
+            "{acknowledged} <= {found} <= {acknowledged} + {ambiguous}"
+        );
     }
 
     #[test]

@@ -340,7 +340,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn versions_sort_by_key_then_newest_first(a in any_key(), b in any_key(), t in any_timestamp(), u in any_timestamp()) {
+        fn versions_sort_by_key_then_newest_first(
+            a in any_key(), b in any_key(), t in any_timestamp(), u in any_timestamp()
+        ) {
             let expected = a.cmp(&b).then(u.cmp(&t));
             prop_assert_eq!(version(&a, t).cmp(&version(&b, u)), expected);
         }
@@ -360,7 +362,9 @@ mod tests {
         }
 
         #[test]
-        fn a_span_holds_exactly_the_versions_of_its_keys(a in any_key(), b in any_key(), key in any_key(), t in any_timestamp()) {
+        fn a_span_holds_exactly_the_versions_of_its_keys(
+            a in any_key(), b in any_key(), key in any_key(), t in any_timestamp()
+        ) {
             prop_assume!(a < b);
             let span = KeySpan::new(a, b).unwrap();
             let (start, end) = version_span(&span);

@@ -156,7 +156,15 @@ mod tests {
             let pos = LogPos { index: LogIndex(n[0]), term: Term(n[1]) };
             let applied = Applied { pos, closed: t, checksum: n[2], via_snapshot: flag };
             prop_assert_eq!(Applied::decode(&applied.encode()), Ok(applied));
-            let lease = LeaseState { term: Term(n[0]), replica: ReplicaId(n[1]), store: StoreId(n[2]), start: t, ended: flag, read_floor: u, seq: n[3] };
+            let lease = LeaseState {
+                term: Term(n[0]),
+                replica: ReplicaId(n[1]),
+                store: StoreId(n[2]),
+                start: t,
+                ended: flag,
+                read_floor: u,
+                seq: n[3],
+            };
             prop_assert_eq!(LeaseState::decode(&lease.encode()), Ok(lease));
             let thresholds = Thresholds { gc: t, dedup_floor_ms: n[3] };
             prop_assert_eq!(Thresholds::decode(&thresholds.encode()), Ok(thresholds));
