@@ -1,5 +1,7 @@
-//! What a raft entry's commands do, and how the log keeps them: results of evaluation, never questions. Applying one reads
-//! nothing but the range's own lease and bounds, so that every replica does the same.
+//! The replicated commands inside a Raft entry, and their encoding.
+//!
+//! A command carries the result of evaluation, not the request. Applying it reads only the range's own lease and
+//! bounds, so every replica makes the same change. The encoding is stored in the Raft log and must stay readable.
 
 use bytes::Bytes;
 use flotilla_types::{
@@ -9,114 +11,120 @@ use flotilla_types::{
 use crate::codec::edit::Edit;
 
 const VERSION: u8 = 1;
-const START: u8 = 1;
+const LEASE_START: u8 = 1;
 const WRITE: u8 = 2;
 const CHANGE_REPLICAS: u8 = 3;
 const CHECK: u8 = 4;
-const END: u8 = 5;
+const END_LEASE: u8 = 5;
 const SPLIT: u8 = 6;
-const FORGET: u8 = 7;
+const DEDUP_GC: u8 = 7;
 const EDIT: u8 = 8;
 const GC: u8 = 9;
 const CLOSE: u8 = 10;
-/// What a write takes beyond its changes.
-const WRITE_HEAD: usize = 18;
-/// All of a `Close`: many entries carry one.
+/// Encoded size of a `Write` without its changes, in bytes.
+const WRITE_HEADER_BYTES: usize = 18;
+/// Encoded size of a `Close`, in bytes. Many entries carry one, so its buffer is sized exactly.
 const CLOSE_BYTES: usize = 13;
 
-/// One replicated command.
+/// A replicated command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Opens a term: its first proposal (leases 3.5).
+    /// Starts the lease of a term. It is the leader's first proposal in that term (docs/design/leases.md, 3.5).
     LeaseStart {
-        /// The leader.
+        /// The leader's replica.
         replica: ReplicaId,
-        /// Where it lives.
+        /// The leader's store.
         store: StoreId,
-        /// All writes of the term lie at or above.
+        /// Start of the lease. All writes of the term are at or above this timestamp.
         start: Timestamp,
     },
-    /// Writes versions.
+    /// Writes MVCC versions directly, without locks or a transaction record.
     Write(Versions),
-    /// What a transaction changes, all or nothing.
+    /// Applies a transaction's changes to locks, versions and its record atomically.
     Edit(Vec<Edit>),
-    /// One step of a membership change. Travels in the context of the library's own entry, and nowhere else.
+    /// One step of a membership change. This command appears only in the context of a raft-rs configuration change
+    /// entry.
     ChangeReplicas {
-        /// What the range becomes: one generation above what it is.
+        /// The new descriptor. Its generation is one above the current one.
         descriptor: RangeDescriptor,
     },
-    /// Closes a term: nothing of it is served after this was evaluated (leases 3.5).
+    /// Ends the lease of a term early. The leader serves nothing in that term once it has evaluated this command
+    /// (docs/design/leases.md, 3.5).
     EndLease {
-        /// The highest timestamp that the term served a read at.
+        /// The highest timestamp at which a read was served in the term.
         floor: Timestamp,
     },
-    /// Cuts the range in two.
+    /// Splits the range in two.
     Split {
-        /// What the range becomes: one generation above what it is.
+        /// The new descriptor of this range. Its generation is one above the current one.
         left: RangeDescriptor,
-        /// The new range, with the same replicas.
+        /// The descriptor of the new range, which has the same replicas.
         right: RangeDescriptor,
-        /// No read of the right half was served above; none is served between the evaluation and its own first lease.
+        /// Upper bound of all reads served on the right half. That half serves no reads from the evaluation of the
+        /// split until its own first lease.
         floor: Timestamp,
     },
-    /// Every replica hashes its state as of this entry.
+    /// Makes every replica hash its state as of this entry, for a consistency check.
     Check {
-        /// Names the check.
+        /// Identifies the consistency check.
         check: CheckId,
     },
-    /// Finished requests that nobody sends again are forgotten (durability 8). The leader found them; naming them spares
-    /// every replica the search, and makes all of them do the same.
+    /// Deletes the dedup records of requests that are no longer retried (docs/design/durability.md, "Requests take
+    /// effect once"). The leader lists the records, so that followers need not scan for them and all replicas delete
+    /// the same ones.
     DedupGc {
-        /// Range deletions born below (ms since 1970) are refused as too old to be known. Only rises.
+        /// The new dedup floor, in milliseconds since the Unix epoch. Range deletions issued before it are rejected as
+        /// too old. The floor never decreases.
         floor_ms: u64,
-        /// Whose records go: all were born below the floor.
+        /// Anchor key and request id of each record to delete. All of these requests were issued before the floor.
         records: Vec<(Key, RequestId)>,
     },
-    /// Everything that its leader proposes from now on lies above, and later leaders begin above.
+    /// Advances the closed timestamp. The leader's later proposals and all later leases are above it.
     Close {
-        /// No write at or below will be applied any more, unless it was locked below.
+        /// The closed timestamp. No further write is applied at or below it, except by resolving an existing intent.
         at: Timestamp,
     },
-    /// Old versions may go (docs/design/durability.md, "Old versions").
+    /// Raises the GC threshold, so that old versions can be garbage-collected (docs/design/durability.md, "Old
+    /// versions").
     Gc {
-        /// Reads at or below are refused from now on. Only rises: a lower one than before changes nothing.
+        /// The new threshold. Reads at or below it are rejected. A value below the current threshold has no effect.
         threshold: Timestamp,
-        /// About how many bytes the leader thinks will go: whether it is worth rewriting files for.
+        /// The leader's estimate of the reclaimable bytes, used to decide whether a compaction is worthwhile.
         garbage: u64,
-        /// Whether enough keys were deleted for each replica to look for their markers.
+        /// Whether enough keys were deleted for each replica to run tombstone GC.
         sweep: bool,
     },
 }
 
-/// Versions that are written together.
+/// MVCC versions that one request writes atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Versions {
-    /// Of all of them.
+    /// The timestamp of all the versions.
     pub timestamp: Timestamp,
-    /// Keys and values; `None` deletes. Each carries the request's id.
+    /// Keys and their new values. `None` writes an MVCC tombstone. Each version is stored with the request id.
     pub changes: Vec<(Key, Option<Bytes>)>,
-    /// The answer of a request that the versions alone cannot tell again: its anchor key, and the answer's record.
+    /// Anchor key and encoded dedup record, for a request whose response cannot be reconstructed from its versions.
     pub dedup_record: Option<(Key, Bytes)>,
 }
 
 impl Command {
-    /// The bytes for the log.
+    /// Encodes the command for the Raft log.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = match self {
             Self::Write(Versions { changes, dedup_record, .. }) => {
                 let value = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
-                let room: usize = changes.iter().map(|(key, new)| 9 + key.as_bytes().len() + value(new)).sum();
-                let answer =
-                    dedup_record.as_ref().map_or(0, |(anchor, answer)| 8 + anchor.as_bytes().len() + answer.len());
-                RecordWriter::with_capacity(VERSION, WRITE_HEAD + room + answer)
+                let size: usize = changes.iter().map(|(key, new)| 9 + key.as_bytes().len() + value(new)).sum();
+                let dedup =
+                    dedup_record.as_ref().map_or(0, |(anchor, dedup)| 8 + anchor.as_bytes().len() + dedup.len());
+                RecordWriter::with_capacity(VERSION, WRITE_HEADER_BYTES + size + dedup)
             }
             Self::Close { .. } => RecordWriter::with_capacity(VERSION, CLOSE_BYTES),
             _ => RecordWriter::new(VERSION),
         };
         match self {
             Self::LeaseStart { replica, store, start } => {
-                record.u8(START).u64(replica.0).u64(store.0).timestamp(*start).finish().into()
+                record.u8(LEASE_START).u64(replica.0).u64(store.0).timestamp(*start).finish().into()
             }
             Self::Write(versions) => {
                 let record = record.u8(WRITE).timestamp(versions.timestamp);
@@ -126,8 +134,8 @@ impl Command {
                     record = record.bytes(value.as_deref().unwrap_or_default());
                 }
                 record = record.u8(u8::from(versions.dedup_record.is_some()));
-                if let Some((anchor, answer)) = &versions.dedup_record {
-                    record = record.bytes(anchor.as_bytes()).bytes(answer);
+                if let Some((anchor, dedup)) = &versions.dedup_record {
+                    record = record.bytes(anchor.as_bytes()).bytes(dedup);
                 }
                 record.finish().into()
             }
@@ -143,7 +151,7 @@ impl Command {
             }
             Self::Check { check } => record.u8(CHECK).u64(check.0).finish().into(),
             Self::DedupGc { floor_ms, records } => {
-                let mut record = record.u8(FORGET).u64(*floor_ms).u32(records.len() as u32);
+                let mut record = record.u8(DEDUP_GC).u64(*floor_ms).u32(records.len() as u32);
                 for (anchor, id) in records {
                     record = record.bytes(anchor.as_bytes()).bytes(&id.0);
                 }
@@ -153,18 +161,19 @@ impl Command {
                 record.u8(GC).timestamp(*threshold).u64(*garbage).u8(u8::from(*sweep)).finish().into()
             }
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
-            Self::EndLease { floor } => record.u8(END).timestamp(*floor).finish().into(),
+            Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
         }
     }
 
-    /// Reads a command.
+    /// Decodes a command.
     ///
     /// # Errors
-    /// It is damaged or of another version: the replica is lost, since skipping it would make replicas differ.
+    /// The bytes are corrupt or have an unknown format version. The caller must quarantine the replica, because
+    /// skipping the command would make replicas diverge.
     pub fn decode(bytes: &Bytes) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("command", VERSION, bytes)?;
         let command = match record.u8()? {
-            START => {
+            LEASE_START => {
                 let (replica, store) = (ReplicaId(record.u64()?), StoreId(record.u64()?));
                 Self::LeaseStart { replica, store, start: record.timestamp()? }
             }
@@ -180,37 +189,37 @@ impl Command {
                 floor: record.timestamp()?,
             },
             CHECK => Self::Check { check: CheckId(record.u64()?) },
-            FORGET => decode_forget(&mut record)?,
+            DEDUP_GC => decode_dedup_gc(&mut record)?,
             GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, sweep: record.flag()? },
             CLOSE => Self::Close { at: record.timestamp()? },
-            END => Self::EndLease { floor: record.timestamp()? },
-            _ => return record.reject("it is of an unknown kind"),
+            END_LEASE => Self::EndLease { floor: record.timestamp()? },
+            _ => return record.reject("unknown command type"),
         };
         record.end()?;
         Ok(command)
     }
 }
 
-fn decode_forget(record: &mut RecordReader<'_>) -> Result<Command, RecordError> {
+fn decode_dedup_gc(record: &mut RecordReader<'_>) -> Result<Command, RecordError> {
     let floor_ms = record.u64()?;
     let mut records = Vec::new();
     for _ in 0..record.u32()? {
         let anchor = Key::new(record.bytes()?.to_vec());
-        let Ok(id) = record.bytes()?.try_into() else { return record.reject("a request id has another length") };
+        let Ok(id) = record.bytes()?.try_into() else { return record.reject("request id is not 16 bytes long") };
         records.push((anchor, RequestId(id)));
     }
     Ok(Command::DedupGc { floor_ms, records })
 }
 
-/// Keys and values are slices of `bytes`, not copies.
+/// Decodes the body of a `Write`. Keys and values are slices of `bytes`, not copies.
 fn decode_versions(bytes: &Bytes, record: &mut RecordReader<'_>) -> Result<Versions, RecordError> {
     let timestamp = record.timestamp()?;
     let mut changes = Vec::new();
     for _ in 0..record.u32()? {
         let key = Key::new(bytes.slice_ref(record.bytes()?));
-        let there = record.flag()?;
+        let present = record.flag()?;
         let value = bytes.slice_ref(record.bytes()?);
-        changes.push((key, there.then_some(value)));
+        changes.push((key, present.then_some(value)));
     }
     let dedup_record = match record.flag()? {
         true => Some((Key::new(bytes.slice_ref(record.bytes()?)), bytes.slice_ref(record.bytes()?))),
@@ -241,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_read_back_as_written_and_cut_ones_are_refused() {
+    fn commands_round_trip_and_truncated_ones_are_rejected() {
         let timestamp = Timestamp { wall: 7, logical: 1 };
         let changes = vec![(keys::user(b"a"), Some(Bytes::from_static(b"1"))), (keys::user(b"b"), None)];
         let voter = ReplicaDescriptor { replica: ReplicaId(1), store: StoreId(2), kind: ReplicaKind::Voter };

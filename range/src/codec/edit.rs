@@ -1,72 +1,73 @@
-//! What transactions write, as the log carries it: finished bytes, so that followers decide nothing.
+//! The changes that transactions make, as carried in the Raft log. Locks and records are already encoded, so a replica
+//! applies an edit without evaluating anything.
 
 use bytes::Bytes;
 use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{Key, LockRecord, RecordError, RecordReader, RecordWriter, RequestId, Strength, Timestamp, TxnId};
 
-const LAY: u8 = 1;
+const PUT_LOCK: u8 = 1;
 const RELEASE: u8 = 2;
 const VERSION: u8 = 3;
 const RECORD: u8 = 4;
 const DROP_RECORD: u8 = 5;
 const FINISH: u8 = 6;
 
-/// One change that a transaction makes.
+/// One change to a lock, a version or a transaction record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// Lays a lock, or replaces an own one of the same kind.
+    /// Writes a lock, replacing the transaction's existing lock of the same kind (shared or not) on that key.
     PutLock {
-        /// On which key.
+        /// The locked key.
         key: Key,
-        /// Whose.
+        /// The transaction that holds the lock.
         txn: TxnId,
-        /// Whether it may stand beside others.
+        /// Whether the lock is shared.
         shared: bool,
         /// The encoded `LockRecord`.
         lock: Bytes,
     },
     /// Removes a lock.
     Release {
-        /// From which key.
+        /// The locked key.
         key: Key,
-        /// Whose.
+        /// The transaction that holds the lock.
         txn: TxnId,
-        /// Of which kind.
+        /// Whether the lock is shared.
         shared: bool,
     },
-    /// Writes a version.
+    /// Writes an MVCC version.
     Version {
-        /// Of which key.
+        /// The key to write.
         key: Key,
-        /// At which timestamp.
+        /// The commit timestamp.
         timestamp: Timestamp,
-        /// The value; `None`: a deletion.
+        /// The value, or `None` for an MVCC tombstone.
         value: Option<Bytes>,
-        /// The intention that wrote it.
+        /// The logical request that wrote the version, stored for deduplication.
         request: RequestId,
     },
-    /// Writes a transaction's record.
+    /// Writes a transaction record.
     Record {
-        /// Where.
+        /// The transaction's anchor key.
         anchor: Key,
-        /// Whose.
+        /// The transaction.
         txn: TxnId,
         /// The encoded `TxnRecord`.
         record: Bytes,
     },
-    /// Removes a transaction's record.
+    /// Removes a transaction record.
     DropRecord {
-        /// Where.
+        /// The transaction's anchor key.
         anchor: Key,
-        /// Whose.
+        /// The transaction.
         txn: TxnId,
     },
-    /// Writes what became of a transaction.
+    /// Writes the dedup record that holds a transaction's outcome.
     Finish {
-        /// Where.
+        /// The transaction's anchor key.
         anchor: Key,
-        /// Its id, or that of the intention that it did.
+        /// The id of the transaction, or of the logical request that it carried out.
         id: RequestId,
         /// The encoded `TxnDedupRecord`.
         record: Bytes,
@@ -78,20 +79,20 @@ const fn kind(shared: bool) -> Strength {
 }
 
 impl Edit {
-    /// Lays this lock.
+    /// Returns the edit that writes `lock` on `key`.
     #[must_use]
     pub fn put_lock(key: &Key, lock: &LockRecord) -> Self {
         let shared = lock.strength == Strength::Shared;
         Self::PutLock { key: key.clone(), txn: lock.txn.id, shared, lock: lock.encode() }
     }
 
-    /// Removes this lock.
+    /// Returns the edit that removes `lock` from `key`.
     #[must_use]
     pub fn release(key: &Key, lock: &LockRecord) -> Self {
         Self::Release { key: key.clone(), txn: lock.txn.id, shared: lock.strength == Strength::Shared }
     }
 
-    /// The logical key where the change lies.
+    /// Returns the logical key that the edit changes: the data key or the anchor.
     #[must_use]
     pub const fn key(&self) -> &Key {
         match self {
@@ -100,7 +101,7 @@ impl Edit {
         }
     }
 
-    /// Makes the change.
+    /// Adds the edit to an engine write batch.
     pub(crate) fn apply(self, batch: &mut WriteBatch) {
         match self {
             Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, kind(shared), txn), lock),
@@ -117,7 +118,7 @@ impl Edit {
     pub(crate) fn write(&self, record: RecordWriter) -> RecordWriter {
         match self {
             Self::PutLock { key, txn, shared, lock } => {
-                record.u8(LAY).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared)).bytes(lock)
+                record.u8(PUT_LOCK).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared)).bytes(lock)
             }
             Self::Release { key, txn, shared } => {
                 record.u8(RELEASE).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared))
@@ -141,15 +142,15 @@ impl Edit {
         let kind = record.u8()?;
         let key = Key::new(record.bytes()?.to_vec());
         Ok(match kind {
-            LAY => {
+            PUT_LOCK => {
                 let (txn, shared) = (TxnId(id(record)?), record.flag()?);
                 Self::PutLock { key, txn, shared, lock: Bytes::copy_from_slice(record.bytes()?) }
             }
             RELEASE => Self::Release { key, txn: TxnId(id(record)?), shared: record.flag()? },
             VERSION => {
-                let (timestamp, there) = (record.timestamp()?, record.flag()?);
+                let (timestamp, present) = (record.timestamp()?, record.flag()?);
                 let value = Bytes::copy_from_slice(record.bytes()?);
-                Self::Version { key, timestamp, value: there.then_some(value), request: RequestId(id(record)?) }
+                Self::Version { key, timestamp, value: present.then_some(value), request: RequestId(id(record)?) }
             }
             RECORD => {
                 let txn = TxnId(id(record)?);
@@ -160,7 +161,7 @@ impl Edit {
                 let id = RequestId(id(record)?);
                 Self::Finish { anchor: key, id, record: Bytes::copy_from_slice(record.bytes()?) }
             }
-            _ => return record.reject("an edit is of an unknown kind"),
+            _ => return record.reject("unknown edit type"),
         })
     }
 }
@@ -168,6 +169,6 @@ impl Edit {
 fn id(record: &mut RecordReader<'_>) -> Result<[u8; 16], RecordError> {
     match record.bytes()?.try_into() {
         Ok(id) => Ok(id),
-        Err(_) => record.reject("an id has another length"),
+        Err(_) => record.reject("id is not 16 bytes long"),
     }
 }

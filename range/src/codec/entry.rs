@@ -1,12 +1,12 @@
-//! The payload of a raft entry: all commands that one turn of the leader made for a range.
+//! The payload of a Raft entry: the commands that a leader proposed for one range in one raftstore iteration.
 //!
 //! ```text
 //!  version 1, CRC32C 4, term of evaluation 8, count 4, count × { request id 16, length 4, body }
 //! ```
-//! Numbers are big-endian. The checksum covers the range's id and everything behind it, so that an entry that ends up
-//! in another range's log is noticed. The proposer computes it; a follower checks it before the append, and drops the message
-//! that does not match; every replica checks it before application, where a mismatch loses it instead of making it differ in
-//! silence.
+//! Sizes are in bytes and numbers are big-endian. The checksum covers the range id and everything after the checksum
+//! field, so an entry that ends up in another range's log is detected. The proposer computes it. A follower verifies it
+//! before appending and drops the message on a mismatch. Every replica verifies it again before applying, where a
+//! mismatch quarantines the replica instead of letting it diverge silently.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flotilla_types::{RangeId, RequestId, Term};
@@ -15,24 +15,24 @@ use thiserror::Error;
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 4 + 8 + 4;
 
-/// A payload that cannot be applied.
+/// The reason why a payload cannot be applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EntryError {
-    /// Damaged, or of another range.
-    #[error("the entry's checksum does not match")]
+    /// The payload is corrupt or belongs to another range.
+    #[error("Raft entry checksum mismatch: the entry is corrupt or belongs to another range")]
     Checksum,
-    /// Written by a version that this one does not know.
-    #[error("the entry has format {0}, which this version does not know")]
+    /// The payload has an unknown format version.
+    #[error("Raft entry has unsupported format version {0}")]
     Version(u8),
-    /// Shorter or longer than it says.
-    #[error("the entry is malformed")]
+    /// The payload's length does not match its header.
+    #[error("Raft entry is malformed: its length does not match its header")]
     Malformed,
 }
 
-/// One command of an entry: who wanted it, and what it does, as the log format encodes it.
+/// One encoded command and the request that caused it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EntryCommand {
-    /// Names the intention, for the replies at the proposer and for deduplication.
+    /// The logical request. The proposer uses the id to respond, and all replicas store it for deduplication.
     pub request: RequestId,
     /// The encoded command.
     pub body: Bytes,
@@ -41,14 +41,14 @@ pub struct EntryCommand {
 /// A decoded payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Payload {
-    /// The term in which its commands were evaluated; they are no-ops in any other (leases 3.5).
+    /// The term in which the commands were evaluated. In any other term they are no-ops (docs/design/leases.md, 3.5).
     pub term: Term,
-    /// In the order of their effects.
+    /// The commands, in the order in which they are applied.
     pub commands: Vec<EntryCommand>,
 }
 
 impl Payload {
-    /// The bytes to propose.
+    /// Encodes the payload for the log of `range`.
     #[must_use]
     pub fn encode(&self, range: RangeId) -> Bytes {
         let bodies: usize = self.commands.iter().map(|command| 20 + command.body.len()).sum();
@@ -67,10 +67,11 @@ impl Payload {
         bytes.freeze()
     }
 
-    /// Reads a payload; bodies are slices of it, not copies.
+    /// Verifies and decodes a payload. Command bodies are slices of `bytes`, not copies.
     ///
     /// # Errors
-    /// It cannot be applied: the replica that holds it is lost.
+    /// The payload is corrupt, belongs to another range or has an unknown version. The caller must quarantine the
+    /// replica.
     pub fn decode(range: RangeId, mut bytes: Bytes) -> Result<Self, EntryError> {
         verify(range, &bytes)?;
         bytes.advance(5);
@@ -93,10 +94,11 @@ impl Payload {
     }
 }
 
-/// Checks a payload without taking it apart: on every follower before the append.
+/// Verifies a payload's version and checksum without decoding it. Followers call this before appending.
 ///
 /// # Errors
-/// Drop the message: the sender will send it again.
+/// The payload is corrupt, belongs to another range or has an unknown version. The caller drops the message, and the
+/// leader resends it.
 pub fn verify(range: RangeId, bytes: &[u8]) -> Result<(), EntryError> {
     let Some((header, _)) = bytes.split_first_chunk::<HEADER>() else { return Err(EntryError::Malformed) };
     if header[0] != VERSION {
@@ -124,14 +126,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_payload_reads_back_as_written(payload in any_payload(), range in any::<u64>()) {
+        fn payload_round_trips(payload in any_payload(), range in any::<u64>()) {
             let bytes = payload.encode(RangeId(range));
             prop_assert_eq!(Payload::decode(RangeId(range), bytes.clone()), Ok(payload));
             prop_assert_eq!(verify(RangeId(range.wrapping_add(1)), &bytes), Err(EntryError::Checksum));
         }
 
         #[test]
-        fn a_flipped_bit_or_a_cut_is_noticed(payload in any_payload(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn bit_flip_or_truncation_is_detected(payload in any_payload(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
             let bytes = payload.encode(RangeId(7));
             let mut flipped = bytes.to_vec();
             flipped[at.index(bytes.len())] ^= 1 << bit;

@@ -1,12 +1,14 @@
-//! Latches: commands on overlapping keys go one after the other, from their evaluation until they are applied.
+//! Latches serialise commands on overlapping keys, from evaluation until application (docs/design/life-of-a-request.md,
+//! step 6).
 //!
-//! The only room in which a request waits for another (docs/design/life-of-a-request.md, step 6). A command names the spans it
-//! reads and writes; reads share, writes exclude. Whoever came first goes first: a later command also waits for an
-//! earlier one that still waits itself, so that a stream of readers cannot starve a writer, and no cycle of waiting can
-//! come about, since everybody waits only for earlier ones.
+//! A command declares the spans that it reads and writes. Reads share a latch and writes are exclusive. Latches are
+//! granted in arrival order: a command also waits for conflicting earlier commands that are themselves still waiting. A
+//! stream of readers therefore cannot starve a writer. Deadlock is impossible, because a command waits only for earlier
+//! ones.
 //!
-//! Cost: who wants single keys finds those who have them by search, however many commands are open. A span of several keys is compared
-//! with all, since few are open at a time. The queue is bounded by the caller.
+//! A point latch finds its conflicts with an index lookup, however many commands are in flight. A multi-key span is
+//! compared with all commands, because few such spans are in flight at a time. The caller bounds the number of
+//! commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,25 +16,25 @@ use flotilla_types::{Key, KeySpan};
 
 use crate::util::lazy_box::ConstDefault;
 
-/// Names one command that holds latches or waits for them. Ascends in the order of arrival.
+/// Identifies a command that holds latches or waits for them. Ids increase in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LatchId(u64);
 
-/// What a command does with a span. The later one is the stronger.
+/// The kind of access to a span, ordered from weaker to stronger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Shares it with other reads.
+    /// Shared with other reads.
     Read,
-    /// Has it alone.
+    /// Exclusive.
     Write,
 }
 
 #[derive(Debug)]
 struct Command {
     spans: Vec<(KeySpan, Access)>,
-    /// Earlier commands that it waits for; empty once it holds its latches.
+    /// Earlier commands that this one waits for. Empty once it holds its latches.
     waits_for: BTreeSet<LatchId>,
-    /// Later commands that wait for it.
+    /// Later commands that wait for this one.
     blocks: Vec<LatchId>,
 }
 
@@ -41,9 +43,9 @@ struct Command {
 pub struct Latches {
     next: u64,
     commands: BTreeMap<LatchId, Command>,
-    /// What open commands do with single keys.
+    /// Latches on single keys, held or requested.
     points: BTreeMap<(Key, LatchId), Access>,
-    /// What they do with spans of several.
+    /// Latches on multi-key spans, held or requested.
     wide: Vec<(LatchId, KeySpan, Access)>,
 }
 
@@ -53,12 +55,13 @@ impl ConstDefault for Latches {
 }
 
 impl Latches {
-    /// Enters a command. The second part says whether it holds its latches at once; else a later `release` names it.
+    /// Requests latches for a command. Returns its id and whether the latches were granted immediately. If not, a later
+    /// call to `release` returns the id once they are granted.
     pub fn acquire(&mut self, spans: Vec<(KeySpan, Access)>) -> (LatchId, bool) {
         let id = LatchId(self.next);
         self.next += 1;
         let mut waits_for = BTreeSet::new();
-        spans.iter().for_each(|(span, access)| self.in_the_way(span, *access, &mut waits_for));
+        spans.iter().for_each(|(span, access)| self.find_conflicts(span, *access, &mut waits_for));
         for earlier in &waits_for {
             if let Some(earlier) = self.commands.get_mut(earlier) {
                 earlier.blocks.push(id);
@@ -77,24 +80,25 @@ impl Latches {
         (id, held)
     }
 
-    /// Finds the open commands that somebody with this access to a span has to wait for.
-    fn in_the_way(&self, span: &KeySpan, access: Access, found: &mut BTreeSet<LatchId>) {
-        let clashes = |other: &Access| access.max(*other) == Access::Write;
+    /// Adds to `found` the commands that conflict with `access` to `span`.
+    fn find_conflicts(&self, span: &KeySpan, access: Access, found: &mut BTreeSet<LatchId>) {
+        let conflicts = |other: &Access| access.max(*other) == Access::Write;
         if span.is_point() {
             let same =
                 self.points.range((span.start.clone(), LatchId(0))..).take_while(|((key, _), _)| *key == span.start);
-            found.extend(same.filter(|(_, other)| clashes(other)).map(|((_, id), _)| *id));
-            let wide = self.wide.iter().filter(|(_, other, access)| other.overlaps(span) && clashes(access));
+            found.extend(same.filter(|(_, other)| conflicts(other)).map(|((_, id), _)| *id));
+            let wide = self.wide.iter().filter(|(_, other, access)| other.overlaps(span) && conflicts(access));
             found.extend(wide.map(|(id, _, _)| *id));
         } else {
-            let meets =
-                |command: &Command| command.spans.iter().any(|(other, access)| other.overlaps(span) && clashes(access));
-            found.extend(self.commands.iter().filter(|(_, command)| meets(command)).map(|(id, _)| *id));
+            let overlaps = |command: &Command| {
+                command.spans.iter().any(|(other, access)| other.overlaps(span) && conflicts(access))
+            };
+            found.extend(self.commands.iter().filter(|(_, command)| overlaps(command)).map(|(id, _)| *id));
         }
     }
 
-    /// Ends a command, whether it held its latches or gave up waiting. Returns the commands that hold theirs now, in the
-    /// order of their arrival. Ending it twice does nothing.
+    /// Removes a command, whether it holds its latches or is still waiting. Returns the commands that are granted their
+    /// latches as a result, in arrival order. Releasing an id twice has no effect.
     pub fn release(&mut self, id: LatchId) -> Vec<LatchId> {
         let Some(command) = self.commands.remove(&id) else { return Vec::new() };
         for (span, _) in command.spans {
@@ -117,13 +121,13 @@ impl Latches {
         woken
     }
 
-    /// Commands that hold latches or wait for them.
+    /// Returns the number of commands that hold latches or wait for them.
     #[must_use]
     pub fn len(&self) -> usize {
         self.commands.len()
     }
 
-    /// Whether no command holds or waits.
+    /// Returns whether no command holds a latch or waits for one.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.commands.is_empty()
@@ -149,12 +153,12 @@ mod tests {
         assert!(latches.acquire(vec![(span(2, 3), Access::Read)]).1);
         let (writer, held) = latches.acquire(vec![(span(4, 6), Access::Write)]);
         assert!(!held);
-        assert!(latches.acquire(vec![(span(6, 9), Access::Write)]).1, "a span that only touches is free");
+        assert!(latches.acquire(vec![(span(6, 9), Access::Write)]).1, "adjacent spans do not conflict");
         assert_eq!(latches.release(first), [writer]);
     }
 
     #[test]
-    fn a_reader_does_not_overtake_a_writer_that_waits() {
+    fn reader_does_not_overtake_waiting_writer() {
         let mut latches = Latches::NEW;
         let (reader, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
         let (writer, _) = latches.acquire(vec![(span(1, 2), Access::Write)]);
@@ -165,19 +169,19 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_up_waiting_blocks_nobody() {
+    fn cancelled_waiter_unblocks_later_commands() {
         let mut latches = Latches::NEW;
         let (reader, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
         let (writer, _) = latches.acquire(vec![(span(1, 2), Access::Write)]);
         let (late, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
-        assert_eq!(latches.release(writer), [late], "it conflicts with the writer only");
+        assert_eq!(latches.release(writer), [late], "the late reader conflicts only with the writer");
         assert_eq!(latches.release(reader), []);
         latches.release(late);
         assert!(latches.is_empty());
     }
 
-    /// Open commands: what they want, and whether they hold it.
-    type OpenCommands = BTreeMap<LatchId, (Vec<(KeySpan, Access)>, bool)>;
+    /// The reference model: each command's spans, and whether it holds its latches.
+    type Model = BTreeMap<LatchId, (Vec<(KeySpan, Access)>, bool)>;
 
     fn conflict(earlier: &[(KeySpan, Access)], later: &[(KeySpan, Access)]) -> bool {
         let clash = |one: &(KeySpan, Access), other: &(KeySpan, Access)| {
@@ -194,40 +198,40 @@ mod tests {
     }
 
     proptest! {
-        /// Nobody holds a latch that conflicts with an earlier open command, everybody gets theirs in the end, and
-        /// nobody waits who need not.
+        /// A command holds its latches exactly if it conflicts with no earlier command, and every command is granted
+        /// eventually.
         #[test]
-        fn holders_never_conflict_and_waiters_always_have_a_reason(
+        fn commands_wait_exactly_when_they_conflict(
             commands in prop::collection::vec(
                 (prop::collection::vec(some_span(), 1..4), any::<prop::sample::Index>()), 1..60),
         ) {
             let mut latches = Latches::NEW;
-            let mut open = OpenCommands::new();
-            let check = |open: &OpenCommands| {
-                open.iter().all(|(id, (spans, held))| {
-                    let free = open.range(..*id).all(|(_, (earlier, _))| !conflict(earlier, spans));
+            let mut model = Model::new();
+            let check = |model: &Model| {
+                model.iter().all(|(id, (spans, held))| {
+                    let free = model.range(..*id).all(|(_, (earlier, _))| !conflict(earlier, spans));
                     free == *held
                 })
             };
             for (spans, which) in commands {
                 let (id, held) = latches.acquire(spans.clone());
-                open.insert(id, (spans, held));
-                prop_assert!(check(&open));
+                model.insert(id, (spans, held));
+                prop_assert!(check(&model));
                 if which.index(3) > 0 {
-                    let ids: Vec<_> = open.keys().copied().collect();
+                    let ids: Vec<_> = model.keys().copied().collect();
                     let ended = *which.get(&ids);
-                    open.remove(&ended);
+                    model.remove(&ended);
                     for woken in latches.release(ended) {
-                        open.get_mut(&woken).unwrap().1 = true;
+                        model.get_mut(&woken).unwrap().1 = true;
                     }
-                    prop_assert!(check(&open));
+                    prop_assert!(check(&model));
                 }
             }
-            while let Some((id, _)) = open.pop_first() {
+            while let Some((id, _)) = model.pop_first() {
                 for woken in latches.release(id) {
-                    open.get_mut(&woken).unwrap().1 = true;
+                    model.get_mut(&woken).unwrap().1 = true;
                 }
-                prop_assert!(check(&open));
+                prop_assert!(check(&model));
             }
             prop_assert!(latches.is_empty() && latches.points.is_empty() && latches.wide.is_empty());
         }

@@ -1,31 +1,31 @@
-//! The timestamp cache: up to when each key was read, so that nobody writes at or below a read that was answered without
-//! having seen that write (docs/design/leases.md, 3.8 and 6.4).
+//! The timestamp cache records the highest timestamp at which each key was read, so that no write lands at or below a
+//! read that did not see it (docs/design/leases.md, 3.8 and 6.4).
 //!
-//! Every read is entered, failing ones too, before it is answered. What is forgotten is forgotten upwards: the low-water
-//! mark rises to the highest timestamp that was dropped, so that forgetting costs a write some of its time and never
-//! its correctness. The mark starts at the lease's start, which lies above all reads of earlier leaseholders.
+//! Every read, including one that fails, is recorded before its response is sent. Eviction is conservative: the
+//! low-water mark rises to the highest evicted timestamp, which may push a write to a later timestamp but never lets it
+//! go below a read. The mark begins at the lease start, which is above all reads served by earlier leaseholders.
 //!
-//! Reads of one key are kept by the key's hash, in two generations. Spans are kept cut at each other's bounds, as a map from
-//! the start of a piece to its timestamp; a piece reaches to the next start. What is older than `CLOSED_TIMESTAMP_LAG` need not be kept: leaders
-//! write nothing there any more (docs/design/transactions.md, "Reads of the past"). So the room that all ranges need follows from how many reads
-//! there are, not from how many ranges.
+//! Point reads are keyed by a fingerprint of the key and kept in two generations. Span reads are split at each other's
+//! bounds into segments, stored as a map from start key to timestamp. A segment extends to the next start key. Reads
+//! older than `CLOSING_LAG` are evicted, because leaders no longer write there (docs/design/transactions.md, "Reads of
+//! the past"). A store's memory use therefore depends on its read rate, not on its number of ranges.
 
 use std::collections::BTreeMap;
-use std::hash::BuildHasherDefault;
 
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Key, KeySpan, Timestamp, TxnId};
+use rustc_hash::FxBuildHasher;
 
-use crate::util::hash::{ByHash, hash};
+use crate::util::hash::{ByFingerprint, fingerprint};
 use crate::util::lazy_box::ConstDefault;
 
-/// A read timestamp, and who read there if it was one transaction alone: it may write at the very timestamp.
+/// A read timestamp. `owner` is set if exactly one transaction read at that timestamp, and lets it write there too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct Piece {
+struct ReadStamp {
     at: Timestamp,
     owner: Option<TxnId>,
 }
 
-impl Piece {
+impl ReadStamp {
     fn raise(&mut self, at: Timestamp, owner: Option<TxnId>) {
         if at > self.at {
             *self = Self { at, owner };
@@ -34,24 +34,25 @@ impl Piece {
         }
     }
 
-    /// The lowest timestamp at which `writer` may write.
+    /// Returns the lowest timestamp at which `writer` may write.
     fn floor(&self, writer: Option<TxnId>) -> Timestamp {
         if self.owner.is_some() && self.owner == writer { self.at } else { self.at.next() }
     }
 }
 
-/// Reads of single keys.
+/// One generation of point reads.
 #[derive(Debug, Default)]
 struct Points {
-    /// Keys with one hash count as one.
-    reads: ByHash<Piece>,
+    /// Keys with the same fingerprint share an entry.
+    reads: ByFingerprint<ReadStamp>,
     newest: Timestamp,
 }
 
 impl Points {
-    const NONE: Self = Self { reads: ByHash::with_hasher(BuildHasherDefault::new()), newest: Timestamp::ZERO };
+    const NONE: Self = Self { reads: ByFingerprint::with_hasher(FxBuildHasher), newest: Timestamp::ZERO };
 
-    /// The lowest timestamp at which `writer` may write a key; of a span: above all that was read in the whole range.
+    /// Returns the lowest timestamp at which `writer` may write the key with this fingerprint. For a span (`None`),
+    /// returns a timestamp above every read in this generation.
     fn floor(&self, key: Option<u32>, writer: Option<TxnId>) -> Timestamp {
         match key {
             Some(key) => self.reads.get(&key).map_or(Timestamp::ZERO, |read| read.floor(writer)),
@@ -60,111 +61,113 @@ impl Points {
     }
 }
 
-/// Read timestamps of one range, by key.
+/// The read timestamps of one range, by key.
 #[derive(Debug)]
 pub struct TimestampCache {
     low_water: Timestamp,
     young: Points,
     old: Points,
-    /// Start of a piece to the highest read in it, zero where nothing above the mark was read.
-    pieces: BTreeMap<Key, Piece>,
-    pieces_max: usize,
-    /// When old reads were forgotten last.
-    aged: Timestamp,
+    /// The highest span read of each segment, by start key. Zero if no read was above the low-water mark.
+    segments: BTreeMap<Key, ReadStamp>,
+    segments_max: usize,
+    /// The read timestamp at which the generations were last rotated.
+    rotated_at: Timestamp,
 }
 
-/// Pieces of a range's cache; at about 100 bytes each.
-const PIECES: usize = 4096;
+/// Default capacity in segments. A segment takes about 100 bytes.
+const SEGMENTS_MAX: usize = 4096;
 
 impl ConstDefault for TimestampCache {
     const NEW: Self = Self {
         low_water: Timestamp::ZERO,
         young: Points::NONE,
         old: Points::NONE,
-        pieces: BTreeMap::new(),
-        pieces_max: PIECES,
-        aged: Timestamp::ZERO,
+        segments: BTreeMap::new(),
+        segments_max: SEGMENTS_MAX,
+        rotated_at: Timestamp::ZERO,
     };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl TimestampCache {
-    /// An empty cache: all keys count as read at `low_water`. Holds about `pieces_max` pieces, and twice as many single keys.
+    /// Creates an empty cache in which all keys count as read at `low_water`. The cache holds about `segments_max`
+    /// segments and twice as many point reads.
     #[must_use]
-    pub fn new(low_water: Timestamp, pieces_max: usize) -> Self {
-        Self { low_water, pieces_max, ..Self::NEW }
+    pub fn new(low_water: Timestamp, segments_max: usize) -> Self {
+        Self { low_water, segments_max, ..Self::NEW }
     }
 
-    /// Enters a read of a span, by a transaction or by nobody in particular.
+    /// Records a read of `span`. `owner` is the reading transaction, or `None` for a non-transactional read.
     pub fn read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
         if at <= self.low_water {
             return;
         }
-        if self.young.reads.len() >= self.pieces_max || at.since(self.aged) >= CLOSED_TIMESTAMP_LAG {
-            self.age(at);
+        if self.young.reads.len() >= self.segments_max || at.since(self.rotated_at) >= CLOSED_TIMESTAMP_LAG {
+            self.rotate(at);
         }
         if span.is_point() {
-            self.young.reads.entry(hash(span.start.as_bytes())).or_default().raise(at, owner);
+            self.young.reads.entry(fingerprint(span.start.as_bytes())).or_default().raise(at, owner);
             self.young.newest = self.young.newest.max(at);
             return;
         }
-        self.cut(&span.start);
-        self.cut(&span.end);
-        for (_, read) in self.pieces.range_mut::<Key, _>(&span.start..&span.end) {
+        self.split_at(&span.start);
+        self.split_at(&span.end);
+        for (_, read) in self.segments.range_mut::<Key, _>(&span.start..&span.end) {
             read.raise(at, owner);
         }
-        if self.pieces.len() > self.pieces_max {
-            let mut reads: Vec<_> = self.pieces.values().map(|read| read.at).collect();
+        if self.segments.len() > self.segments_max {
+            let mut reads: Vec<_> = self.segments.values().map(|read| read.at).collect();
             reads.sort_unstable();
-            self.forget(reads[reads.len() / 2]);
+            self.evict(reads[reads.len() / 2]);
         }
     }
 
-    /// The lowest timestamp at which `writer` may write the keys of a span: above all reads of others, and not below its own.
+    /// Returns the lowest timestamp at which `writer` may write to `span`: above all reads by others, and at or above
+    /// its own.
     #[must_use]
     pub fn floor(&self, span: &KeySpan, writer: Option<TxnId>) -> Timestamp {
-        let first = self.pieces.range::<Key, _>(..=&span.start).next_back();
-        let inside = self.pieces.range::<Key, _>(&span.start..&span.end);
+        let first = self.segments.range::<Key, _>(..=&span.start).next_back();
+        let inside = self.segments.range::<Key, _>(&span.start..&span.end);
         let floors = first.into_iter().chain(inside).map(|(_, read)| read.floor(writer));
-        let point = span.is_point().then(|| hash(span.start.as_bytes()));
+        let point = span.is_point().then(|| fingerprint(span.start.as_bytes()));
         let points = self.young.floor(point, writer).max(self.old.floor(point, writer));
         floors.fold(self.low_water.next().max(points), Timestamp::max)
     }
 
-    /// Counts all keys as read when the last one was, for the room.
+    /// Frees all entries and raises the low-water mark to the newest read.
     pub fn shrink(&mut self) {
-        let pieces = self.pieces.values().map(|read| read.at);
-        let newest = pieces.fold(self.young.newest.max(self.old.newest), Timestamp::max);
-        *self = Self::new(self.low_water.max(newest), self.pieces_max);
+        let segments = self.segments.values().map(|read| read.at);
+        let newest = segments.fold(self.young.newest.max(self.old.newest), Timestamp::max);
+        *self = Self::new(self.low_water.max(newest), self.segments_max);
     }
 
-    /// Counts all keys as read at this timestamp.
+    /// Treats all keys as read at `to`.
     pub fn raise_low_water(&mut self, to: Timestamp) {
         self.low_water = self.low_water.max(to);
     }
 
-    /// Forgets the older generation of single keys, and spans that were read before anything that leaders may still write.
-    fn age(&mut self, now: Timestamp) {
-        self.aged = now;
+    /// Evicts the older generation of point reads, and span reads that are at least `CLOSING_LAG` older than `now`.
+    fn rotate(&mut self, now: Timestamp) {
+        self.rotated_at = now;
         self.low_water = self.low_water.max(self.old.newest);
         self.old = std::mem::take(&mut self.young);
-        self.forget(now.minus(CLOSED_TIMESTAMP_LAG));
+        self.evict(now.minus(CLOSED_TIMESTAMP_LAG));
     }
 
-    /// Makes a piece begin at this key.
-    fn cut(&mut self, key: &Key) {
-        let before = self.pieces.range::<Key, _>(..=key).next_back();
-        let read = before.map_or_else(Piece::default, |(_, read)| *read);
-        self.pieces.entry(key.detached()).or_insert(read);
+    /// Splits the segment that contains `key`, so that a segment starts there.
+    fn split_at(&mut self, key: &Key) {
+        let before = self.segments.range::<Key, _>(..=key).next_back();
+        let read = before.map_or_else(ReadStamp::default, |(_, read)| *read);
+        self.segments.entry(key.detached()).or_insert(read);
     }
 
-    /// Drops the reads of spans at or below a timestamp, and joins what is equal then.
-    fn forget(&mut self, through: Timestamp) {
+    /// Evicts span reads at or below `through`, and merges adjacent segments that become equal.
+    fn evict(&mut self, through: Timestamp) {
         self.low_water = self.low_water.max(through);
-        let mut before = Piece::default();
+        let mut before = ReadStamp::default();
         let mark = self.low_water;
-        self.pieces.retain(|_, read| {
-            *read = if read.at <= mark { Piece::default() } else { *read };
+        self.segments.retain(|_, read| {
+            *read = if read.at <= mark { ReadStamp::default() } else { *read };
             let keep = *read != before;
             before = *read;
             keep
@@ -192,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_protects_its_span_and_nothing_else() {
+    fn read_protects_only_its_span() {
         let mut cache = TimestampCache::new(at(10), 100);
         cache.read(&span(3, 6), at(20), None);
         cache.read(&span(5, 8), at(15), None);
@@ -205,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_shrunk_says_no_less() {
+    fn shrinking_never_lowers_the_floor() {
         let mut cache = TimestampCache::new(at(10), 100);
         cache.read(&point(3), at(20), None);
         cache.read(&span(5, 6), at(15), None);
@@ -215,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leaders_have_closed_takes_no_room() {
+    fn reads_below_the_closed_timestamp_are_evicted() {
         let mut cache = TimestampCache::new(Timestamp::ZERO, 1_000);
         let begin = at(1 << 60);
         for step in 0..1_000_u16 {
@@ -226,12 +229,12 @@ mod tests {
             cache.read(&KeySpan::new(key.clone(), key.next()).unwrap(), now, None);
             assert_eq!(cache.floor(&KeySpan::point(key), None), now.next());
             assert!(cache.low_water <= now.minus(CLOSED_TIMESTAMP_LAG));
-            assert!(cache.young.reads.len() + cache.old.reads.len() <= 20 && cache.pieces.len() <= 42);
+            assert!(cache.young.reads.len() + cache.old.reads.len() <= 20 && cache.segments.len() <= 42);
         }
     }
 
     #[test]
-    fn an_own_read_exempts_from_itself_and_from_nothing_that_it_covers() {
+    fn writer_is_exempt_only_from_its_own_reads() {
         let (mine, other) = (Some(TxnId([1; 16])), Some(TxnId([2; 16])));
         let mut cache = TimestampCache::new(at(10), 100);
         cache.read(&span(3, 6), at(20), mine);
@@ -246,32 +249,32 @@ mod tests {
     }
 
     proptest! {
-        /// The dumb twin keeps all reads of each key and forgets nothing. With room enough both agree; without, the
-        /// cache may only say more.
+        /// Compares the cache with a reference model that keeps every read. With enough capacity both agree. After
+        /// evictions, the cache may only return higher timestamps.
         #[test]
-        fn it_never_says_less_than_was_read(
+        fn floor_is_never_below_a_recorded_read(
             reads in prop::collection::vec((0u8..30, 0u8..8, 1u64..60, 0u8..3), 1..80),
-            room in prop::sample::select(vec![4usize, 1000]),
+            capacity in prop::sample::select(vec![4usize, 1000]),
         ) {
-            let mut cache = TimestampCache::new(at(5), room);
-            let mut twin: Vec<Vec<(Timestamp, Option<TxnId>)>> = vec![vec![(at(5), None)]; 40];
+            let mut cache = TimestampCache::new(at(5), capacity);
+            let mut model: Vec<Vec<(Timestamp, Option<TxnId>)>> = vec![vec![(at(5), None)]; 40];
             for (start, length, wall, owner) in reads {
                 let owner = (owner > 0).then_some(TxnId([owner; 16]));
                 let read = if length == 0 { point(start) } else { span(start, start + length) };
                 cache.read(&read, at(wall), owner);
-                for reads in &mut twin[usize::from(start)..usize::from(start + length.max(1))] {
+                for reads in &mut model[usize::from(start)..usize::from(start + length.max(1))] {
                     reads.push((at(wall), owner));
                 }
                 for (key, writer) in (0..39u8).zip([None, Some(TxnId([1; 16])), Some(TxnId([2; 16]))].into_iter().cycle()) {
-                    let newest = twin[usize::from(key)].iter().map(|(at, _)| *at).max().unwrap();
-                    let mut owners = twin[usize::from(key)].iter().filter(|(at, _)| *at == newest).map(|(_, owner)| *owner);
+                    let newest = model[usize::from(key)].iter().map(|(at, _)| *at).max().unwrap();
+                    let mut owners = model[usize::from(key)].iter().filter(|(at, _)| *at == newest).map(|(_, owner)| *owner);
                     let alone = writer.is_some() && owners.all(|owner| owner == writer);
-                    let (said, may) = (cache.floor(&point(key), writer), if alone { newest } else { newest.next() });
-                    prop_assert!(said >= may);
-                    prop_assert!(room < 1000 || said == may);
-                    prop_assert!(cache.floor(&span(key, key + 1), writer) >= may);
+                    let (actual, expected) = (cache.floor(&point(key), writer), if alone { newest } else { newest.next() });
+                    prop_assert!(actual >= expected);
+                    prop_assert!(capacity < 1000 || actual == expected);
+                    prop_assert!(cache.floor(&span(key, key + 1), writer) >= expected);
                 }
-                prop_assert!(cache.pieces.len() <= room.max(4) + 2);
+                prop_assert!(cache.segments.len() <= capacity.max(4) + 2);
             }
         }
     }

@@ -1,95 +1,97 @@
-//! What a leader wrote lately, so that a write that looks at nothing need not read the disk (docs/design/durability.md, "Requests take
-//! effect once").
+//! An in-memory summary of the leader's recent writes, which lets blind writes skip reading the engine
+//! (docs/design/durability.md, "Requests take effect once").
 //!
-//! Such a write has to know two things: whether an earlier try of the same request was done, and where the newest versions of its
-//! keys lie, to write above. Since some moment all versions were written by this leader, and it remembers their requests, and the
-//! newest timestamp of each key. Both are kept by hashes: of two with one hash, one may cost a read, or some of its time, and never an
-//! answer.
+//! A blind write needs two facts: whether an earlier attempt of the same request was applied, and the timestamp of the
+//! newest version of each key, so that it can write above it. All versions above a certain timestamp were written by
+//! this leader, which remembers their request ids and the newest timestamp of each key. Both are keyed by fingerprint.
+//! A collision may cost an extra read or a later write timestamp, but never gives a wrong result.
 
-use std::hash::BuildHasherDefault;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{Key, RequestId, Timestamp};
+use rustc_hash::FxBuildHasher;
 
-use crate::util::hash::{ByHash, hash};
+use crate::util::hash::{ByFingerprint, fingerprint};
 use crate::util::lazy_box::ConstDefault;
 
-/// A generation is closed after so long, or with so many keys. Two are kept: they have to cover the retries of a client and the
-/// lag of its clock.
+/// A generation is rotated after this long, or when it has `KEYS_MAX` keys. Two generations are kept, which is meant to
+/// cover a client's retries and the lag of its clock.
 const GENERATION: Duration = Duration::from_secs(5);
 const KEYS_MAX: usize = 1 << 16;
-/// Once so many bytes were written, the next write reads all the same, and stands for the others where old versions are counted. They
-/// matter by the MiB, and a read may wait for the disk, with all ranges of a thread.
-const UNSEEN_MAX: usize = 128 << 10;
+/// After this many bytes were written, the next write reads the engine anyway, as a sample for the estimate of MVCC
+/// garbage. Samples are rare because garbage matters only by the MiB, and a read that waits for the disk blocks all
+/// ranges on the thread.
+const SAMPLE_BYTES: usize = 128 << 10;
 
 struct Generation {
-    /// Newest version by key.
-    keys: ByHash<Timestamp>,
-    requests: ByHash<()>,
+    /// Timestamp of the newest version of each key.
+    keys: ByFingerprint<Timestamp>,
+    requests: ByFingerprint<()>,
     newest: Timestamp,
     since: Duration,
 }
 
 impl Generation {
     const NEW: Self = Self {
-        keys: ByHash::with_hasher(BuildHasherDefault::new()),
-        requests: ByHash::with_hasher(BuildHasherDefault::new()),
+        keys: ByFingerprint::with_hasher(FxBuildHasher),
+        requests: ByFingerprint::with_hasher(FxBuildHasher),
         newest: Timestamp::ZERO,
         since: Duration::ZERO,
     };
 }
 
-/// See the module's page.
+/// The keys and request ids that this leader wrote recently, in two generations.
 pub(crate) struct RecentWrites {
     young: Generation,
     old: Generation,
-    /// Every version above was written by this leader, and is in a generation.
+    /// Every version above this timestamp was written by this leader and is recorded in one of the generations.
     complete_above: Timestamp,
-    /// Writes that were known to be new, since one of them read.
-    unseen: u64,
-    /// What was written since then.
-    unseen_bytes: usize,
+    /// Number of blind first attempts since the last sample.
+    unsampled: u64,
+    /// Bytes written since the last sample.
+    unsampled_bytes: usize,
 }
 
-/// What is known of a write before anything is read.
+/// The facts about a write that are known without reading the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteHint {
-    /// Nothing.
+    /// Nothing is known. An earlier attempt may have been applied.
     Unknown,
-    /// No earlier try was done.
+    /// No earlier attempt was applied, but the write must read its keys.
     FirstAttempt,
-    /// The same as `New`, but look: this one stands for so many.
+    /// Like `SkipRead`, but the write reads its keys anyway, as a sample that represents this many writes.
     Sampled(u64),
-    /// No earlier try was done, and no version of its keys lies above this timestamp or the one that was asked for.
+    /// No earlier attempt was applied, and no version of the keys is above both this timestamp and the `above` argument
+    /// of `hint`. The write need not read the engine.
     SkipRead(Timestamp),
 }
 
 impl ConstDefault for RecentWrites {
-    /// Knows nothing until a term starts.
+    /// Gives no hints until `reset` is called at the start of a lease.
     const NEW: Self = Self {
         young: Generation::NEW,
         old: Generation::NEW,
         complete_above: Timestamp::MAX,
-        unseen: 0,
-        // The first one reads.
-        unseen_bytes: UNSEEN_MAX,
+        unsampled: 0,
+        // The first write is a sample.
+        unsampled_bytes: SAMPLE_BYTES,
     };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl RecentWrites {
-    /// Another leader may have written anything at or below.
+    /// Clears the summary. Versions at or below `at` may have been written by another leader.
     pub(crate) fn reset(&mut self, at: Timestamp) {
         *self = Self { complete_above: at, ..Self::NEW };
     }
 
-    /// Forgets all, for the room.
+    /// Frees the memory. Writes that are dropped from the summary count as unknown afterwards.
     pub(crate) fn shrink(&mut self) {
         self.reset(self.complete_above.max(self.old.newest).max(self.young.newest));
     }
 
-    /// A request is about to write a version of a key.
+    /// Records that `request` is about to write a version of `key` at timestamp `at`.
     pub(crate) fn record(
         &mut self,
         request: RequestId,
@@ -98,25 +100,26 @@ impl RecentWrites {
         at: Timestamp,
         mono: Duration,
     ) {
-        self.unseen_bytes += key.as_bytes().len() + value.map_or(0, Bytes::len);
+        self.unsampled_bytes += key.as_bytes().len() + value.map_or(0, Bytes::len);
         if self.young.keys.len() >= KEYS_MAX || mono.saturating_sub(self.young.since) >= GENERATION {
             self.complete_above = self.complete_above.max(self.old.newest);
             self.old = std::mem::replace(&mut self.young, Generation { since: mono, ..Generation::NEW });
         }
-        let newest = self.young.keys.entry(hash(key.as_bytes())).or_default();
+        let newest = self.young.keys.entry(fingerprint(key.as_bytes())).or_default();
         *newest = at.max(*newest);
-        self.young.requests.insert(hash(&request.0), ());
+        self.young.requests.insert(fingerprint(&request.0), ());
         self.young.newest = self.young.newest.max(at);
     }
 
-    /// Whether it is known that no earlier try of a request was done, if one can only lie above a timestamp.
+    /// Returns whether it is certain that no earlier attempt of `request` was applied, given that any such attempt
+    /// wrote above `above`.
     pub(crate) fn is_first_attempt(&self, request: RequestId, above: Timestamp) -> bool {
-        let request = hash(&request.0);
+        let request = fingerprint(&request.0);
         above > self.complete_above && ![&self.young, &self.old].iter().any(|of| of.requests.contains_key(&request))
     }
 
-    /// What is known of a request that wants to write these keys, if an earlier try, and versions that matter, can only lie above a
-    /// timestamp.
+    /// Returns the hint for a blind write to `keys`. Earlier attempts, and all versions that matter to the write, must
+    /// be above `above`.
     pub(crate) fn hint<'a>(
         &mut self,
         request: RequestId,
@@ -126,14 +129,14 @@ impl RecentWrites {
         if !self.is_first_attempt(request, above) {
             return WriteHint::Unknown;
         }
-        self.unseen += 1;
-        if self.unseen_bytes >= UNSEEN_MAX {
-            self.unseen_bytes = 0;
-            return WriteHint::Sampled(std::mem::take(&mut self.unseen));
+        self.unsampled += 1;
+        if self.unsampled_bytes >= SAMPLE_BYTES {
+            self.unsampled_bytes = 0;
+            return WriteHint::Sampled(std::mem::take(&mut self.unsampled));
         }
         let generations = [&self.young, &self.old];
         let newest = keys.flat_map(|key| {
-            let key = hash(key.as_bytes());
+            let key = fingerprint(key.as_bytes());
             generations.iter().filter_map(move |written| written.keys.get(&key).copied())
         });
         WriteHint::SkipRead(newest.max().unwrap_or_default())
@@ -156,63 +159,63 @@ mod tests {
     }
 
     proptest! {
-        /// The dumb twin keeps every version of each key: what is said of the newest one can be relied on, and who wrote lately is
-        /// never said to be new.
+        /// Compares the summary with a reference model that keeps the newest version of each key. A `SkipRead`
+        /// timestamp is never too low, and a recent request is never reported as a first attempt.
         #[test]
-        fn what_is_said_holds(
+        fn hints_agree_with_the_reference_model(
             steps in prop::collection::vec((0u8..40, 0u64..3, prop::bool::weighted(0.02)), 1..400),
         ) {
             let mut recent = RecentWrites::NEW;
             recent.reset(at(100));
-            let (mut twin, mut wall, mut said) = (vec![(100, 0); 40], 101, 0);
-            for (n, (key, pause, forget)) in (1..).zip(steps) {
+            let (mut model, mut wall, mut skipped) = (vec![(100, 0); 40], 101, 0);
+            for (n, (key, pause, shrink)) in (1..).zip(steps) {
                 wall += pause;
-                if forget {
+                if shrink {
                     recent.shrink();
                 }
-                for (key, (newest, writer)) in (0u8..).zip(&twin) {
+                for (key, (newest, writer)) in (0u8..).zip(&model) {
                     let above = wall.saturating_sub(u64::from(key) % 7);
                     if let WriteHint::SkipRead(highest) = recent.hint(request(n), [keys::user(&[key])].iter(), at(above)) {
-                        said += 1;
+                        skipped += 1;
                         prop_assert!(*newest < above || at(*newest) <= highest);
                     }
                     let again = recent.hint(request(*writer), [keys::user(&[key])].iter(), at(above));
                     prop_assert!(*newest < above || again == WriteHint::Unknown);
                 }
                 recent.record(request(n), &keys::user(&[key]), None, at(wall), Duration::from_secs(wall));
-                twin[usize::from(key)] = (wall, n);
+                model[usize::from(key)] = (wall, n);
             }
-            prop_assert!(said > 0 || wall < 120, "it knows something");
+            prop_assert!(skipped > 0 || wall < 120, "a long run must produce some SkipRead hints");
         }
     }
 
     #[test]
-    fn a_leader_knows_nothing_from_before_its_term() {
+    fn leader_gives_no_hints_for_writes_before_its_lease() {
         let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
-        let mut before = |above| recent.hint(request(1), [&key].into_iter(), above);
-        assert_eq!(before(Timestamp::MAX), WriteHint::Unknown);
+        let mut hint = |above| recent.hint(request(1), [&key].into_iter(), above);
+        assert_eq!(hint(Timestamp::MAX), WriteHint::Unknown);
         recent.reset(at(100));
-        let mut before = |above| recent.hint(request(1), [&key].into_iter(), above);
-        assert_eq!(before(at(100)), WriteHint::Unknown);
-        assert_eq!(before(at(101)), WriteHint::Sampled(1));
-        assert_eq!(before(at(101)), WriteHint::SkipRead(Timestamp::ZERO));
+        let mut hint = |above| recent.hint(request(1), [&key].into_iter(), above);
+        assert_eq!(hint(at(100)), WriteHint::Unknown);
+        assert_eq!(hint(at(101)), WriteHint::Sampled(1));
+        assert_eq!(hint(at(101)), WriteHint::SkipRead(Timestamp::ZERO));
     }
 
     #[test]
-    fn of_small_writes_few_read_and_of_large_ones_each() {
+    fn small_writes_are_sampled_rarely_and_large_writes_always() {
         let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
         recent.reset(at(100));
-        let mut stand_for = |writes: u32, bytes| {
+        let mut samples = |writes: u32, bytes| {
             let value = Bytes::from(vec![7; bytes]);
-            let asked = (0..writes).map(|n| {
+            let hints = (0..writes).map(|n| {
                 recent.record(request(n), &key, Some(&value), at(101), Duration::ZERO);
                 recent.hint(request(1 << 20), [&key].into_iter(), at(101))
             });
-            asked.filter_map(|before| if let WriteHint::Sampled(many) = before { Some(many) } else { None }).collect()
+            hints.filter_map(|hint| if let WriteHint::Sampled(many) = hint { Some(many) } else { None }).collect()
         };
-        let (small, large): (Vec<u64>, Vec<u64>) = (stand_for(10_000, 300), stand_for(5, 1 << 20));
+        let (small, large): (Vec<u64>, Vec<u64>) = (samples(10_000, 300), samples(5, 1 << 20));
         assert!((20..30).contains(&small.len()), "{small:?}");
-        assert!(small.iter().sum::<u64>() > 9_500, "nobody is forgotten: {small:?}");
+        assert!(small.iter().sum::<u64>() > 9_500, "the samples must account for nearly all writes: {small:?}");
         assert_eq!(large[1..], [1; 4]);
     }
 }

@@ -147,7 +147,7 @@ impl Replica {
                 let locked =
                     LockView { reader: engine, replicated: false, unreplicated: &unreplicated, aborted: &aborted };
                 let (read, now, floor, pushed_txns) = (at, ctx.now, Timestamp::ZERO, &pushed_txns);
-                let evaluation = Evaluation { reader: engine, header, read, now, floor, pushed_txns, locked };
+                let evaluation = Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks: locked };
                 Ok(if let Evaluated::Respond(reply) = evaluation.run(op)? { Some(reply) } else { None })
             }
             _ => Ok(None),

@@ -182,7 +182,7 @@ impl Replica {
             }
             let (now, pushed_txns) = (ctx.now, &open.story.pushed_txns);
             let locked = self.transactions.locked(&hiding, replicated);
-            let evaluation = Evaluation { reader: &hiding, header, read, now, floor, pushed_txns, locked };
+            let evaluation = Evaluation { reader: &hiding, header, read, now, floor, pushed_txns, locks: locked };
             let result = evaluation.run(op);
             let newer = match &result {
                 Err(EvalError::Rejected(
@@ -393,7 +393,7 @@ impl Replica {
         let RangeCommand::Txn { header, .. } = &open.request.command else { return Some(key) };
         // Those in line wait for who has it locked already.
         let locked = self.transactions.locked(engine, true);
-        let own = locked.of_key(&key).is_ok_and(|locks| locks.iter().any(|lock| lock.txn.id == header.meta.id));
+        let own = locked.on_key(&key).is_ok_and(|locks| locks.iter().any(|lock| lock.txn.id == header.meta.id));
         (!own).then_some(key)
     }
 

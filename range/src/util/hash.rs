@@ -1,43 +1,22 @@
-//! Maps that are looked into many times for each request: a fraction of the time of others. The same steps leave them in the same
-//! order, so that a simulation can be repeated.
-
-use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasherDefault, Hasher};
+//! Fast hash maps for the request path.
+//!
+//! The maps use `rustc-hash`, which has no random seed: the same sequence of operations gives the same iteration order,
+//! so simulator runs are reproducible.
 
 use flotilla_types::RangeId;
+use rustc_hash::{FxHashMap, FxHashSet};
 
-/// What is known of ranges.
-pub(crate) type RangeMap<V> = HashMap<RangeId, V, BuildHasherDefault<Spread>>;
+/// A map keyed by range id.
+pub(crate) type RangeMap<V> = FxHashMap<RangeId, V>;
 
-/// Some ranges.
-pub(crate) type RangeSet = HashSet<RangeId, BuildHasherDefault<Spread>>;
+/// A set of range ids.
+pub(crate) type RangeSet = FxHashSet<RangeId>;
 
-/// What is known of keys or names, by their hashes: for what may be said of one too many.
-pub(crate) type ByHash<V> = HashMap<u32, V, BuildHasherDefault<Spread>>;
+/// A map keyed by the [`fingerprint`] of a key or id. Colliding keys share an entry, so use it only where a false
+/// positive is harmless.
+pub(crate) type ByFingerprint<V> = FxHashMap<u32, V>;
 
-/// The processor's checksum: a nanosecond for a short key.
-pub(crate) fn hash(name: &[u8]) -> u32 {
-    crc32c::crc32c(name)
-}
-
-/// Spreads checksums and ids over a table.
-#[derive(Debug, Default)]
-pub(crate) struct Spread(u64);
-
-impl Hasher for Spread {
-    fn finish(&self) -> u64 {
-        self.0
-    }
-
-    fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u32(u32::from(*byte)));
-    }
-
-    fn write_u32(&mut self, sum: u32) {
-        self.write_u64(u64::from(sum));
-    }
-
-    fn write_u64(&mut self, id: u64) {
-        self.0 = (self.0 ^ id).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    }
+/// Returns a 32-bit fingerprint of `bytes`. CRC32C is used because the CPU computes it in hardware.
+pub(crate) fn fingerprint(bytes: &[u8]) -> u32 {
+    crc32c::crc32c(bytes)
 }

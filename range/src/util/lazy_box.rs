@@ -1,17 +1,17 @@
-//! Parts of a replica that stay as they were made in most replicas: a store has very many, and most of them follow, or sleep. Such a
-//! part takes memory from its first change on.
+//! Replica state that is allocated on first write. A store has many replicas, and most of them are followers or asleep
+//! and never need this state.
 
 use std::ops::{Deref, DerefMut};
 
-/// Something that can be looked at without being there.
+/// A type whose initial value is a constant, so that it can be read without an allocation.
 pub(crate) trait ConstDefault: Sized + 'static {
-    /// As it is made.
+    /// The initial value.
     const NEW: Self;
-    /// The same, to look at.
+    /// A static reference to the initial value. Implement it as `&Self::NEW`.
     const NEW_REF: &'static Self;
 }
 
-/// See the module's page.
+/// A box that reads as `T::NEW` until the first mutable dereference allocates it.
 #[derive(Debug)]
 pub(crate) struct LazyBox<T>(Option<Box<T>>);
 
@@ -22,12 +22,12 @@ impl<T> Default for LazyBox<T> {
 }
 
 impl<T> LazyBox<T> {
-    /// The part, if it ever changed: for what would change nothing else.
+    /// Returns the value if it has been allocated. Use this for updates that would leave the initial value unchanged.
     pub(crate) fn allocated_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Takes the part out, and leaves it as it was made.
+    /// Takes the value and frees the allocation. The box reads as `T::NEW` afterwards.
     pub(crate) fn take(&mut self) -> T
     where
         T: ConstDefault,

@@ -1,29 +1,30 @@
-//! The highest value that each of a few replicas told.
+//! A small map that keeps the highest value reported by each replica.
 
 use flotilla_types::ReplicaId;
 
-/// See the module's page. A range has few replicas, and a tree would take room for eleven.
+/// The highest value reported by each replica of a range. This is a vector because a range has few replicas, while a
+/// `BTreeMap` node allocates space for eleven entries.
 #[derive(Debug)]
 pub(crate) struct MaxByReplica<V>(Vec<(ReplicaId, V)>);
 
 impl<V: Copy + Ord> MaxByReplica<V> {
-    /// Nobody told anything.
+    /// The empty map.
     pub(crate) const NEW: Self = Self(Vec::new());
 
-    /// What a replica told, if it did.
+    /// Returns the highest value that `replica` has reported, if any.
     pub(crate) fn get(&self, replica: ReplicaId) -> Option<V> {
-        self.0.iter().find(|(told, _)| *told == replica).map(|(_, value)| *value)
+        self.0.iter().find(|(id, _)| *id == replica).map(|(_, value)| *value)
     }
 
-    /// A replica tells a value; a lower one than before changes nothing.
+    /// Records a value for `replica`. A value below the current one is ignored.
     pub(crate) fn record(&mut self, replica: ReplicaId, value: V) {
-        match self.0.iter_mut().find(|(told, _)| *told == replica) {
+        match self.0.iter_mut().find(|(id, _)| *id == replica) {
             Some((_, known)) => *known = value.max(*known),
             None => self.0.push((replica, value)),
         }
     }
 
-    /// Forgets everybody.
+    /// Removes all values and frees the allocation.
     pub(crate) fn clear(&mut self) {
         self.0 = Vec::new();
     }

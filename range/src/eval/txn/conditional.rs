@@ -1,5 +1,7 @@
-//! Transactions that are known as a whole and lie in one range: evaluated in one step, at one timestamp above everything that
-//! they meet, without locks and without a record (docs/design/transactions.md, "Ways to commit").
+//! One-phase commit of a conditional transaction whose keys are all in one range.
+//!
+//! The transaction is evaluated in one step, at a single timestamp above all existing versions of its keys. It takes no
+//! locks and has no transaction record (docs/design/transactions.md, "Ways to commit").
 
 use std::collections::BTreeMap;
 
@@ -11,22 +13,24 @@ use flotilla_types::{
     WriteResult,
 };
 
+use crate::eval::counter::{checked_add, decode_counter};
+use crate::eval::dedup::{earlier_attempt, request_id_reused};
+use crate::eval::outcome::EvalError;
 use crate::eval::recent_writes::WriteHint;
-use crate::eval::{EvalError, earlier_attempt, number, sum};
 
-/// What a transaction comes to.
-pub(crate) struct Done {
+/// The result of evaluating a conditional transaction.
+pub(crate) struct Executed {
     pub(crate) timestamp: Timestamp,
-    /// Nothing if it only read, or was done before.
+    /// The versions to write. Empty if the transaction only read, or if an earlier attempt was applied.
     pub(crate) changes: Vec<(Key, Option<Bytes>)>,
-    /// What tells a repetition which branch was done.
+    /// Anchor key and dedup record, from which a retry learns which branch was taken.
     pub(crate) dedup_record: Option<(Key, Bytes)>,
     pub(crate) result: WriteResult,
 }
 
-/// The keys as the transaction sees them.
+/// The transaction's view of its keys: its own writes on top of the stored rows.
 struct View {
-    /// Newest values when it began.
+    /// The newest rows before the transaction.
     before: BTreeMap<Key, Option<Row>>,
     after: BTreeMap<Key, Option<Bytes>>,
 }
@@ -40,23 +44,24 @@ impl View {
     }
 }
 
-/// Evaluates it. `now` stands in for the time in the record of what was done. Only one that looks at nothing may come with `WriteHint::New`.
+/// Evaluates a conditional transaction at or above `floor`. `now` is stored as the end time in the dedup record.
+/// `WriteHint::SkipRead` is valid only for a transaction that reads nothing.
 pub(crate) fn evaluate(
     reader: &dyn Reader,
     id: RequestId,
     whole: &ConditionalTxn,
     floor: Timestamp,
     now: Timestamp,
-    before: WriteHint,
-) -> Result<Done, EvalError> {
+    hint: WriteHint,
+) -> Result<Executed, EvalError> {
     let mut view = View { before: BTreeMap::new(), after: BTreeMap::new() };
     let (mut timestamp, mut bytes) = (floor, 0);
-    let looks_at = whole.read_keys();
-    let keys = if let WriteHint::SkipRead(newest) = before {
+    let read_keys = whole.read_keys();
+    let keys = if let WriteHint::SkipRead(newest) = hint {
         timestamp = timestamp.max(newest.next());
         None
-    } else if before == WriteHint::Unknown
-        && let Some(done) = earlier(reader, id, whole, now)?
+    } else if hint == WriteHint::Unknown
+        && let Some(done) = earlier_result(reader, id, whole, now)?
     {
         return Ok(done);
     } else {
@@ -70,7 +75,7 @@ pub(crate) fn evaluate(
         if let Some(version) = &newest {
             timestamp = timestamp.max(version.timestamp.next());
         }
-        let row = newest.filter(|_| looks_at.contains(key)).and_then(|version| version.into_row(key.clone()));
+        let row = newest.filter(|_| read_keys.contains(key)).and_then(|version| version.into_row(key.clone()));
         bytes += row.as_ref().map_or(0, |row| row.value.len());
         check_size(bytes)?;
         view.before.insert(key.clone(), row);
@@ -87,7 +92,9 @@ pub(crate) fn evaluate(
             }
             ConditionalOp::Increment(key, by) => {
                 let before = view.row(key, timestamp).map(|row| row.value);
-                let bytes = Bytes::copy_from_slice(&sum(key, number(key, before.as_ref())?, *by)?.to_be_bytes());
+                let bytes = Bytes::copy_from_slice(
+                    &checked_add(key, decode_counter(key, before.as_ref())?, *by)?.to_be_bytes(),
+                );
                 view.after.insert(key.clone(), Some(bytes.clone()));
                 Some(Row { key: key.clone(), value: bytes, timestamp })
             }
@@ -96,15 +103,15 @@ pub(crate) fn evaluate(
     check_size(rows.iter().flatten().map(|row| row.value.len()).sum())?;
     let held = (!whole.compares.is_empty()).then_some(held);
     let changes: Vec<_> = view.after.into_iter().collect();
-    // Without comparisons the same keys are written whenever it is repeated, and they tell.
-    let remembers = held.is_some() && !changes.is_empty();
-    let dedup_record = if remembers { anchor(whole) } else { None }.map(|anchor| {
+    // Without comparisons, every attempt writes the same keys, so their versions are enough to detect a retry.
+    let needs_record = held.is_some() && !changes.is_empty();
+    let dedup_record = if needs_record { anchor(whole) } else { None }.map(|anchor| {
         let outcome = Outcome::Committed { at: timestamp };
         let (txn, ignored) = (TxnId::from(id), Vec::new());
         let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded: held, aborted_by: None };
         (anchor.clone(), record.encode())
     });
-    Ok(Done {
+    Ok(Executed {
         timestamp,
         changes,
         dedup_record,
@@ -116,31 +123,29 @@ fn check_size(bytes: usize) -> Result<(), EvalError> {
     if bytes <= ConditionalTxn::READ_BYTES_MAX {
         return Ok(());
     }
-    let what = format!("a transaction reads more than {} bytes: read less at once", ConditionalTxn::READ_BYTES_MAX);
-    Err(EvalError::Rejected(RangeError::Invalid { message: what }))
+    let message = format!(
+        "the transaction reads more than {} bytes: read fewer keys per transaction",
+        ConditionalTxn::READ_BYTES_MAX
+    );
+    Err(EvalError::Rejected(RangeError::Invalid { message }))
 }
 
-/// A client has given one id to two intentions.
-pub(crate) fn used_otherwise(id: RequestId) -> EvalError {
-    let what = format!("the request id {id} was used for something else before: each intention needs one of its own");
-    EvalError::Rejected(RangeError::Invalid { message: what })
-}
-
-/// Where a transaction of several ranges would have its record, and so where a repetition looks.
+/// Returns the key of the dedup record. A multi-range transaction uses the same anchor, so a retry finds the record
+/// whichever way the earlier attempt committed.
 fn anchor(whole: &ConditionalTxn) -> Option<&Key> {
     whole.keys().min()
 }
 
-/// What an earlier try did.
-fn earlier(
+/// Returns the result of an earlier attempt, if one committed.
+fn earlier_result(
     reader: &dyn Reader,
     id: RequestId,
     whole: &ConditionalTxn,
     now: Timestamp,
-) -> Result<Option<Done>, EvalError> {
+) -> Result<Option<Executed>, EvalError> {
     let done = |timestamp, held| {
         let result = WriteResult::ConditionalTxn { succeeded: held, rows: None };
-        Some(Done { timestamp, changes: Vec::new(), dedup_record: None, result })
+        Some(Executed { timestamp, changes: Vec::new(), dedup_record: None, result })
     };
     if whole.compares.is_empty() {
         let Some(written) = whole.success.iter().find(|step| step.writes()) else { return Ok(None) };
@@ -149,7 +154,7 @@ fn earlier(
     let Some(anchor) = anchor(whole) else { return Ok(None) };
     let Some(record) = reader.get(&keys::dedup_record(anchor, id))? else { return Ok(None) };
     if !TxnDedupRecord::has_version_tag(&record) {
-        return Err(used_otherwise(id));
+        return Err(request_id_reused(id));
     }
     let TxnDedupRecord { outcome, succeeded: held, .. } = TxnDedupRecord::decode(&record)?;
     Ok(if let Outcome::Committed { at } = outcome { done(at, held) } else { None })

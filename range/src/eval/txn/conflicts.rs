@@ -1,4 +1,4 @@
-//! Which locks are in a request's way (docs/design/transactions.md, "Locks").
+//! Conflict detection: finds the locks that block a request (docs/design/transactions.md, "Locks").
 
 use std::collections::BTreeMap;
 
@@ -6,21 +6,22 @@ use flotilla_storage::engine::EngineError;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{Increment, Key, KeySpan, LockRecord, PushKind, ScanResult, Strength, Timestamp, TxnId, Write};
 
-use super::Blocker;
 use super::lock_view::LockView;
+use crate::eval::outcome::Blocker;
 
-/// A request that meets more of them waits for these first.
+/// Number of blockers after which the search stops. The request waits for these and finds any others when it retries.
 const BLOCKERS_MAX: usize = 8;
 
-/// Transactions that are out of one request's way although their locks are there: their records said so, to this request.
+/// The transactions that one request has pushed successfully, so that it may read past their intents.
 ///
-/// Serves nobody else: a reader that was born later may not rest on an earlier answer, since the transaction may have been
-/// acknowledged meanwhile.
+/// The results must not be shared between requests: a reader that began later cannot rely on them, because the
+/// transaction may have committed and been acknowledged in the meantime.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PushedTxns(BTreeMap<TxnId, (Timestamp, Timestamp)>);
 
 impl PushedTxns {
-    /// The transaction commits above the kind's timestamp, or was not acknowledged up to its limit.
+    /// Records a successful push: `txn` commits above the push timestamp, if there is one, and was not acknowledged
+    /// before the reader with this uncertainty limit began.
     pub(crate) fn insert(&mut self, txn: TxnId, kind: PushKind) {
         let (above, limit) = match kind {
             PushKind::Timestamp { above, limit } => (above, limit),
@@ -34,8 +35,8 @@ impl PushedTxns {
     fn allow(&self, txn: TxnId, kind: PushKind) -> bool {
         let Some((above, limit)) = self.0.get(&txn) else { return false };
         match kind {
-            PushKind::Timestamp { above: wanted, limit: upto } => wanted <= *above && upto <= *limit,
-            PushKind::Uncertainty { limit: upto } => upto <= *limit,
+            PushKind::Timestamp { above: wanted, limit: wanted_limit } => wanted <= *above && wanted_limit <= *limit,
+            PushKind::Uncertainty { limit: wanted_limit } => wanted_limit <= *limit,
             PushKind::End => false,
         }
     }
@@ -45,9 +46,10 @@ fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
     Blocker { key: key.clone(), txn: lock.txn.clone(), seen: lock.acquired_at, kind }
 }
 
-/// Whether a lock is in the way of a plain read in a window. Locks without a value, and values above the window, are passed.
+/// Returns the blocker if `lock` blocks a non-locking read in `window`. Only intents at or below the uncertainty limit
+/// can block such a read.
 pub(crate) fn blocking_read(
-    locked: LockView<'_>,
+    locks: LockView<'_>,
     key: &Key,
     lock: &LockRecord,
     window: ReadWindow,
@@ -62,81 +64,84 @@ pub(crate) fn blocking_read(
     let blocks = Some(lock.txn.id) != reader
         && lock.strength == Strength::Intent
         && lock.ts <= window.limit
-        && locked.minds(lock)
+        && locks.may_block_reads(lock)
         && !pushed_txns.allow(lock.txn.id, kind);
     blocks.then(|| blocker(key, lock, kind))
 }
 
-/// Whether a lock is in the way of a request that writes or locks: every foreign one, but shared ones if it only shares.
-pub(crate) fn blocking_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, shares: bool) -> Option<Blocker> {
-    let blocks = Some(lock.txn.id) != writer && !(shares && lock.strength == Strength::Shared);
+/// Returns the blocker if `lock` blocks a request that writes or locks `key`. Any lock of another transaction does,
+/// unless both locks are shared.
+pub(crate) fn blocking_lock(key: &Key, lock: &LockRecord, writer: Option<TxnId>, shared: bool) -> Option<Blocker> {
+    let blocks = Some(lock.txn.id) != writer && !(shared && lock.strength == Strength::Shared);
     blocks.then(|| blocker(key, lock, PushKind::End))
 }
 
-/// What a request meets on one key.
+/// Returns the blockers that `conflict` finds among the locks on `key`.
 pub(crate) fn on_key(
-    locked: LockView<'_>,
+    locks: LockView<'_>,
     key: &Key,
-    judge: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
+    conflict: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
 ) -> Result<Vec<Blocker>, EngineError> {
-    Ok(locked.of_key(key)?.iter().filter_map(|lock| judge(key, lock)).take(BLOCKERS_MAX).collect())
+    Ok(locks.on_key(key)?.iter().filter_map(|lock| conflict(key, lock)).take(BLOCKERS_MAX).collect())
 }
 
-/// What a request meets on the keys that a scan has seen of its span; cuts the scan if there are too many locks for one piece.
+/// Returns the blockers in the part of `span` that `scan` has covered. Truncates `scan` if that part has too many locks
+/// for one chunk.
 pub(crate) fn in_span(
-    locked: LockView<'_>,
+    locks: LockView<'_>,
     span: &KeySpan,
     reverse: bool,
     scan: &mut ScanResult,
-    judge: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
+    conflict: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
 ) -> Result<Vec<Blocker>, EngineError> {
-    // The locks of one key are mostly found without a cursor.
+    // A point lookup usually needs no cursor.
     if span.is_point() {
-        return on_key(locked, &span.start, judge);
+        return on_key(locks, &span.start, conflict);
     }
-    let mut met = Vec::new();
-    locked.each(span, reverse, scan, |key, lock| {
-        if met.len() < BLOCKERS_MAX {
-            met.extend(judge(&key, &lock));
+    let mut blockers = Vec::new();
+    locks.each(span, reverse, scan, |key, lock| {
+        if blockers.len() < BLOCKERS_MAX {
+            blockers.extend(conflict(&key, &lock));
         }
-        met.len() < BLOCKERS_MAX
+        blockers.len() < BLOCKERS_MAX
     })?;
-    Ok(met)
+    Ok(blockers)
 }
 
-/// What a request without a transaction meets that writes: every lock.
-pub(crate) fn for_write(locked: LockView<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
-    let judge = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, false);
+/// Returns the locks that block a non-transactional write.
+pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocker>, EngineError> {
+    let conflict = |key: &Key, lock: &LockRecord| blocking_lock(key, lock, None, false);
     match write {
         Write::Put { key, .. }
         | Write::Delete { key }
         | Write::CompareAndSwap { key, .. }
         | Write::Increment(Increment { key, .. })
-        | Write::PutMeta { key, .. } => on_key(locked, key, judge),
-        // Any lock is in its way: the first ones tell, and no cut hides them.
-        Write::DeleteRange { span, .. } => in_span(locked, span, false, &mut ScanResult::default(), judge),
+        | Write::PutMeta { key, .. } => on_key(locks, key, conflict),
+        // Every lock blocks the deletion, so the first ones found are enough and truncating the search cannot hide a
+        // conflict.
+        Write::DeleteRange { span, .. } => in_span(locks, span, false, &mut ScanResult::default(), conflict),
         Write::ConditionalTxn(whole) => {
-            let mut met = Vec::new();
+            let mut blockers = Vec::new();
             for (key, writes) in whole.accessed_keys() {
-                // What is only read passes locks without a value.
-                met.extend(on_key(locked, key, |key, lock| {
-                    judge(key, lock).filter(|_| writes || lock.strength == Strength::Intent)
+                // On a key that is only read, only intents block.
+                blockers.extend(on_key(locks, key, |key, lock| {
+                    conflict(key, lock).filter(|_| writes || lock.strength == Strength::Intent)
                 })?);
-                if met.len() >= BLOCKERS_MAX {
+                if blockers.len() >= BLOCKERS_MAX {
                     break;
                 }
             }
-            Ok(met)
+            Ok(blockers)
         }
         Write::Batch { ops } => {
-            let mut met = Vec::new();
+            let mut blockers = Vec::new();
             for op in ops {
-                met.extend(on_key(locked, op.key(), judge)?);
-                if met.len() >= BLOCKERS_MAX {
+                blockers.extend(on_key(locks, op.key(), conflict)?);
+                if blockers.len() >= BLOCKERS_MAX {
                     break;
                 }
             }
-            Ok(met)
+            Ok(blockers)
         }
     }
 }

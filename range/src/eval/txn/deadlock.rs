@@ -1,51 +1,52 @@
-//! What is known at an anchor of what its transaction waits for, so that whoever waits for that one can follow the way and see
-//! whether it leads back to himself (`kv`, txn/deadlock.rs).
+//! The edges of the wait-for graph that start at transactions anchored in this range. A pusher follows these edges from
+//! anchor to anchor to detect a cycle (`kv/src/txn/deadlock.rs`).
 //!
-//! Memory of a leader, and a hint: a lost entry comes again with the next push, a stale one costs a restart at worst.
+//! Edges are hints kept in the leader's memory. The next push restores a lost edge, and a stale edge causes at worst an
+//! unnecessary transaction restart.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use flotilla_types::{TxnId, WaitsFor};
 
-/// How long a wait is believed in after it was last heard of. Longer than the longest pause between two pushes.
-const WAIT_LIVES: Duration = Duration::from_secs(1);
-/// Waits that an anchor's range remembers.
-const KEPT_MAX: usize = 16 << 10;
+/// How long an edge stays valid after it was last reported. Must exceed the longest pause between two pushes.
+const EDGE_TTL: Duration = Duration::from_secs(1);
+/// Maximum number of edges per range.
+const EDGES_MAX: usize = 16 << 10;
 
-/// What the transactions wait for whose records lie in a range.
+/// The locks that transactions anchored in this range are waiting for.
 #[derive(Debug, Default)]
 pub(crate) struct WaitGraph {
-    /// By who waits and who is awaited: until when it is believed.
-    known: BTreeMap<(TxnId, TxnId), (Duration, WaitsFor)>,
+    /// Maps (waiter, holder) to the edge's expiry, in monotonic time, and the edge.
+    edges: BTreeMap<(TxnId, TxnId), (Duration, WaitsFor)>,
 }
 
 impl WaitGraph {
-    pub(crate) const NONE: Self = Self { known: BTreeMap::new() };
+    pub(crate) const NONE: Self = Self { edges: BTreeMap::new() };
 
-    /// A transaction waits.
+    /// Adds or refreshes an edge. Does nothing if the graph is full of unexpired edges.
     pub(crate) fn insert(&mut self, waiter: TxnId, wait: &WaitsFor, mono: Duration) {
-        if self.known.len() >= KEPT_MAX {
-            self.known.retain(|_, (until, _)| *until > mono);
+        if self.edges.len() >= EDGES_MAX {
+            self.edges.retain(|_, (until, _)| *until > mono);
         }
-        if self.known.len() < KEPT_MAX {
-            self.known.insert((waiter, wait.holder.id), (mono + WAIT_LIVES, wait.clone()));
+        if self.edges.len() < EDGES_MAX {
+            self.edges.insert((waiter, wait.holder.id), (mono + EDGE_TTL, wait.clone()));
         }
     }
 
-    /// A transaction has ended.
+    /// Removes the edges of a transaction that has ended.
     pub(crate) fn remove(&mut self, txn: TxnId) {
         let gone: Vec<_> = self.of(txn).map(|(key, _)| *key).collect();
         for key in gone {
-            self.known.remove(&key);
+            self.edges.remove(&key);
         }
     }
 
     fn of(&self, waiter: TxnId) -> impl Iterator<Item = (&(TxnId, TxnId), &(Duration, WaitsFor))> {
-        self.known.range((waiter, TxnId([0; 16]))..=(waiter, TxnId([0xff; 16])))
+        self.edges.range((waiter, TxnId([0; 16]))..=(waiter, TxnId([0xff; 16])))
     }
 
-    /// What a transaction waits for.
+    /// Returns the unexpired edges that start at `waiter`.
     pub(crate) fn waits_of(&self, waiter: TxnId, mono: Duration) -> Vec<WaitsFor> {
         self.of(waiter).filter(|(_, (until, _))| *until > mono).map(|(_, (_, wait))| wait.clone()).collect()
     }
@@ -71,15 +72,15 @@ mod tests {
     }
 
     #[test]
-    fn waits_are_known_until_they_are_not_heard_of_any_more_or_their_transaction_ends() {
+    fn edges_last_until_they_expire_or_the_waiter_ends() {
         let (a, b) = (TxnId([1; 16]), TxnId([2; 16]));
-        let mut waiting = WaitGraph::default();
-        waiting.insert(a, &wait(7), Duration::ZERO);
-        waiting.insert(a, &wait(8), Duration::from_millis(500));
-        waiting.insert(b, &wait(8), Duration::ZERO);
-        assert_eq!(waiting.waits_of(a, Duration::from_millis(900)), [wait(7), wait(8)]);
-        assert_eq!(waiting.waits_of(a, WAIT_LIVES), [wait(8)]);
-        waiting.remove(a);
-        assert_eq!((waiting.waits_of(a, Duration::ZERO), waiting.waits_of(b, Duration::ZERO)), (vec![], vec![wait(8)]));
+        let mut graph = WaitGraph::default();
+        graph.insert(a, &wait(7), Duration::ZERO);
+        graph.insert(a, &wait(8), Duration::from_millis(500));
+        graph.insert(b, &wait(8), Duration::ZERO);
+        assert_eq!(graph.waits_of(a, Duration::from_millis(900)), [wait(7), wait(8)]);
+        assert_eq!(graph.waits_of(a, EDGE_TTL), [wait(8)]);
+        graph.remove(a);
+        assert_eq!((graph.waits_of(a, Duration::ZERO), graph.waits_of(b, Duration::ZERO)), (vec![], vec![wait(8)]));
     }
 }

@@ -1,7 +1,8 @@
-//! The locks of a range: those in its state, and those that only its leader remembers.
+//! A combined view of a range's replicated locks and of the unreplicated locks in its leader's memory.
 //!
-//! A SERIALIZABLE transaction that reads a key for update or share relies on its refresh, and the lock only spares it a restart. So
-//! its lock costs no round of consensus, and may be lost with the lease (transactions.md, "Locks").
+//! A locking read of a SERIALIZABLE transaction is validated by the refresh, and its lock only helps to avoid a
+//! restart. That lock therefore needs no round of consensus and may be lost with the lease
+//! (docs/design/transactions.md, "Locks").
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +11,16 @@ use flotilla_storage::locks;
 use flotilla_storage::mvcc::SCAN_BUDGET_BYTES;
 use flotilla_types::{Key, KeySpan, LockRecord, ScanResult, Timestamp, TxnId, TxnMeta};
 
-/// Locks that a leader remembers in one range, some megabytes. Beyond, they are written into the state.
-const REMEMBERED_MAX: usize = 16 << 10;
-/// Aborted transactions that a leader remembers in one range.
+/// Maximum number of unreplicated locks per range, a few megabytes. Further locks are replicated.
+const UNREPLICATED_MAX: usize = 16 << 10;
+/// Maximum number of aborted transactions that a leader remembers per range.
 const ABORTED_MAX: usize = 4096;
 
-/// Locks that only the leader knows. They have no values.
+/// Locks that exist only in the leader's memory. They never carry values.
 #[derive(Debug, Default)]
 pub(crate) struct UnreplicatedLocks {
     by_key: BTreeMap<Key, Vec<LockRecord>>,
-    /// Ids begin with their birth: the oldest first.
+    /// Transaction ids begin with their issue time, so the oldest transaction sorts first.
     by_txn: BTreeSet<(TxnId, Key)>,
 }
 
@@ -31,44 +32,45 @@ impl UnreplicatedLocks {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.by_txn.len() >= REMEMBERED_MAX
+        self.by_txn.len() >= UNREPLICATED_MAX
     }
 
-    /// A transaction has one lock on a key: the last one.
+    /// Adds a lock, replacing the transaction's previous lock on `key`.
     pub(crate) fn insert(&mut self, key: &Key, lock: LockRecord) {
-        let there = self.by_key.entry(key.clone()).or_default();
-        there.retain(|other| other.txn.id != lock.txn.id);
+        let locks = self.by_key.entry(key.clone()).or_default();
+        locks.retain(|other| other.txn.id != lock.txn.id);
         self.by_txn.insert((lock.txn.id, key.clone()));
-        there.push(lock);
+        locks.push(lock);
     }
 
-    /// Returns whether it was there.
+    /// Removes the lock of `txn` on `key`. Returns whether it existed.
     pub(crate) fn release(&mut self, txn: TxnId, key: &Key) -> bool {
         if !self.by_txn.remove(&(txn, key.clone())) {
             return false;
         }
-        if let Some(there) = self.by_key.get_mut(key) {
-            there.retain(|lock| lock.txn.id != txn);
-            if there.is_empty() {
+        if let Some(locks) = self.by_key.get_mut(key) {
+            locks.retain(|lock| lock.txn.id != txn);
+            if locks.is_empty() {
                 self.by_key.remove(key);
             }
         }
         true
     }
 
-    /// The keys of a span that a transaction has locked.
+    /// Returns the keys in `span` that `txn` has locked.
     pub(crate) fn keys_of(&self, txn: TxnId, span: &KeySpan) -> Vec<Key> {
         let mine = self.by_txn.range((txn, span.start.clone())..);
         mine.take_while(|(id, key)| *id == txn && *key < span.end).map(|(_, key)| key.clone()).collect()
     }
 
-    /// The range has only this span from now on.
+    /// Drops the locks outside `span`, after a split.
     pub(crate) fn retain_span(&mut self, span: &KeySpan) {
         self.by_key.retain(|key, _| span.contains(key));
         self.by_txn.retain(|(_, key)| span.contains(key));
     }
 
-    /// The oldest transactions whose locks were laid before a time, and some of their keys.
+    /// Examines the first `max` locks, oldest transaction first, and returns those acquired before `time`, grouped by
+    /// transaction.
     pub(crate) fn acquired_before(&self, time: Timestamp, max: usize) -> BTreeMap<TxnId, (TxnMeta, Vec<Key>)> {
         let mut old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)> = BTreeMap::new();
         for (txn, key) in self.by_txn.iter().take(max) {
@@ -81,8 +83,8 @@ impl UnreplicatedLocks {
     }
 }
 
-/// Transactions whose locks are cleared here because they were aborted: the last ones. Who is forgotten learns of it from its
-/// next heartbeat.
+/// The most recent transactions whose locks were resolved in this range because they aborted. A transaction that is
+/// evicted from the set learns of its abort from its next heartbeat.
 #[derive(Debug, Default)]
 pub(crate) struct AbortedTxns(BTreeSet<TxnId>);
 
@@ -92,7 +94,7 @@ impl AbortedTxns {
     pub(crate) fn insert(&mut self, txn: TxnId) {
         self.0.insert(txn);
         if self.0.len() > ABORTED_MAX {
-            // Ids begin with their birth: the oldest goes.
+            // Ids begin with their issue time, so this evicts the oldest transaction.
             self.0.pop_first();
         }
     }
@@ -102,25 +104,26 @@ impl AbortedTxns {
     }
 }
 
-/// All locks, as one request meets them.
+/// Read access to all locks of a range, replicated and unreplicated.
 #[derive(Clone, Copy)]
 pub(crate) struct LockView<'a> {
     pub(crate) reader: &'a dyn Reader,
-    /// Whether there may be any in the state.
+    /// Whether the range may have replicated locks. If not, the engine is not searched for them.
     pub(crate) replicated: bool,
     pub(crate) unreplicated: &'a UnreplicatedLocks,
     pub(crate) aborted: &'a AbortedTxns,
 }
 
 impl LockView<'_> {
-    /// Whether a read has to mind a lock. One of an aborted transaction will never be a version, and large ones take seconds to
-    /// clear; who writes waits for that, since a key has one intent.
-    pub(crate) fn minds(&self, lock: &LockRecord) -> bool {
+    /// Returns whether a read must consider `lock`. An aborted transaction's intent never becomes a version, and
+    /// resolving a large transaction takes seconds, so reads ignore it. Writers still wait, because a key can have only
+    /// one intent.
+    pub(crate) fn may_block_reads(&self, lock: &LockRecord) -> bool {
         !self.aborted.contains(lock.txn.id)
     }
 
-    /// Those on a key; of one transaction that has both kinds, the one in the state first.
-    pub(crate) fn of_key(&self, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
+    /// Returns the locks on `key`. Replicated locks come before unreplicated ones.
+    pub(crate) fn on_key(&self, key: &Key) -> Result<Vec<LockRecord>, EngineError> {
         let mut found = if self.replicated { locks::of_key(self.reader, key)? } else { Vec::new() };
         if !self.unreplicated.is_empty() {
             found.extend(self.unreplicated.by_key.get(key).into_iter().flatten().cloned());
@@ -128,28 +131,29 @@ impl LockView<'_> {
         Ok(found)
     }
 
-    /// Shows those on the keys that a scan has seen of its span, until `look` has seen enough keys or the walk has had its share of the
-    /// thread. From there on the scan has seen nothing: its result is cut to what lies before.
+    /// Calls `visit` for the locks in the part of `span` that `scan` has covered. The walk over replicated locks stops
+    /// when `visit` returns false or the work limit is reached. `scan` is then truncated to the keys whose locks were
+    /// visited.
     pub(crate) fn each(
         &self,
         span: &KeySpan,
         reverse: bool,
         scan: &mut ScanResult,
-        mut look: impl FnMut(Key, LockRecord) -> bool,
+        mut visit: impl FnMut(Key, LockRecord) -> bool,
     ) -> Result<(), EngineError> {
         let mut seen = covered(span, reverse, scan.resume.as_ref());
         if self.replicated
-            && let Some(next) = locks::walk(self.reader, &seen, reverse, SCAN_BUDGET_BYTES, &mut look)?
+            && let Some(next) = locks::walk(self.reader, &seen, reverse, SCAN_BUDGET_BYTES, &mut visit)?
         {
             scan.rows.retain(|row| (row.key < next) != reverse);
             seen = covered(span, reverse, Some(&next));
             scan.resume = Some(next);
         }
-        // All of them, whatever `look` says: they are few, and lie on keys that count as seen.
+        // Visit all unreplicated locks, whatever `visit` returns: they are few, and their keys count as covered.
         if seen.start < seen.end {
             for (key, locks) in self.unreplicated.by_key.range(seen.start..seen.end) {
                 for lock in locks {
-                    look(key.clone(), lock.clone());
+                    visit(key.clone(), lock.clone());
                 }
             }
         }
@@ -157,7 +161,7 @@ impl LockView<'_> {
     }
 }
 
-/// What a scan has looked at: all of its span, or up to where it goes on.
+/// Returns the part of `span` that a scan has covered, given its resume key.
 fn covered(span: &KeySpan, reverse: bool, resume: Option<&Key>) -> KeySpan {
     match resume {
         None => span.clone(),

@@ -1,13 +1,13 @@
-//! Transactions at a leaseholder (docs/design/transactions.md): what an operation meets, what it locks, and what a record decides.
+//! Evaluation of transactional requests on the leaseholder (docs/design/transactions.md).
 //!
 //! ```text
-//!   operation ──► locks ──► conflicts ──► ops ──► edits for the log          locked.rs, conflicts.rs, ops.rs
-//!   end, heartbeat, push, query ──► record ──► edits               record.rs
-//!   outcome known ──► resolve ──► versions in place of locks       resolve.rs
-//!   known as a whole, one range ──► whole ──► versions             whole.rs
+//!   read or write ──► conflict check ──► locks and intents      lock_view, conflicts, ops
+//!   end, heartbeat, push, query ──► transaction record          record, deadlock
+//!   known outcome ──► versions replace intents                  resolve
+//!   one-shot within one range ──► versions                      conditional
 //! ```
-//! Everything here is pure: state through a `Reader`, time and promises as values. What waits, and for whom, is the replica's
-//! matter (replica/lock_waits.rs).
+//! Evaluation is pure: it reads state through a `Reader`, receives time and the leader's in-memory state as values, and
+//! returns edits for the Raft log. The replica queues the requests that are blocked by locks.
 
 pub(crate) mod conditional;
 pub(crate) mod conflicts;
@@ -16,18 +16,3 @@ pub(crate) mod lock_view;
 pub(crate) mod ops;
 pub(crate) mod record;
 pub(crate) mod resolve;
-
-use flotilla_types::{Key, PushKind, Timestamp, TxnMeta};
-
-/// A foreign lock in a request's way.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Blocker {
-    /// On which key.
-    pub(crate) key: Key,
-    /// Whose.
-    pub(crate) txn: TxnMeta,
-    /// When it was laid: its owner lived then.
-    pub(crate) seen: Timestamp,
-    /// What would get it out of the way.
-    pub(crate) kind: PushKind,
-}

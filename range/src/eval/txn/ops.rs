@@ -1,5 +1,7 @@
-//! Operations of a transaction on keys (docs/design/transactions.md, "Evaluation"). Called under latches, on state that shows
-//! everything applied so far; whoever calls has made sure that what is read here may be told.
+//! Evaluates a transaction's reads and writes (docs/design/transactions.md, "Evaluation").
+//!
+//! The caller holds latches and passes a reader that reflects all applied commands. The caller is also responsible for
+//! ensuring that this replica may serve what is read.
 
 use std::collections::BTreeMap;
 
@@ -13,45 +15,50 @@ use flotilla_types::{
 
 use super::conflicts::{self, PushedTxns};
 use super::lock_view::LockView;
-use super::{Blocker, resolve};
+use super::resolve;
 use crate::codec::edit::Edit;
-use crate::eval::{EvalError, Evaluated, PIECE_BYTES, earlier_attempt, number, sum};
+use crate::eval::counter::{checked_add, decode_counter};
+use crate::eval::dedup::earlier_attempt;
+use crate::eval::outcome::{Blocker, EvalError, Evaluated};
 
-/// Locks of the transaction itself, one for each key: that of the state, which may have a value, before one that is only remembered.
-type Own = BTreeMap<Key, LockRecord>;
+/// The transaction's own locks, one per key. A replicated lock, which may have a value, takes precedence over an
+/// unreplicated one.
+type OwnLocks = BTreeMap<Key, LockRecord>;
 
-/// Keys that one piece of a range delete locks.
-const PIECE_KEYS: u64 = 256;
+/// Maximum number of keys that one chunk of a range deletion locks.
+const DELETE_CHUNK_KEYS: u64 = 256;
+/// Maximum bytes of rows that one chunk of a range deletion scans. The scan blocks all ranges on the thread.
+pub(crate) const DELETE_CHUNK_BYTES: u64 = 4 << 20;
 
-/// Bytes of earlier values that a lock keeps: it travels as a whole.
+/// Maximum bytes of earlier values in one lock. A lock is always replicated in full, including its history.
 const HISTORY_BYTES: usize = 16 << 20;
 
-/// What an evaluation rests on besides the state.
+/// The inputs for evaluating one operation of a transaction.
 pub(crate) struct Evaluation<'a> {
     pub(crate) reader: &'a dyn Reader,
     pub(crate) header: &'a TxnHeader,
-    /// The snapshot: that of the header, or a later one if the range may move it.
+    /// The read timestamp: the one in the header, or a later one if the range may advance it.
     pub(crate) read: Timestamp,
     /// The leaseholder's clock.
     pub(crate) now: Timestamp,
-    /// The lowest timestamp at which the operation's keys may be written.
+    /// The minimum write timestamp for the operation's keys.
     pub(crate) floor: Timestamp,
-    /// What the request was told about others.
+    /// The transactions that this request has already pushed.
     pub(crate) pushed_txns: &'a PushedTxns,
-    pub(crate) locked: LockView<'a>,
+    pub(crate) locks: LockView<'a>,
 }
 
-/// A key as one operation meets it.
-struct Met {
+/// The locks that an operation finds on a key that it wants to lock.
+struct KeyLocks {
     own: Option<LockRecord>,
     blockers: Vec<Blocker>,
 }
 
-fn refuse<T>(refusal: TxnRejection) -> Result<T, EvalError> {
+fn reject<T>(refusal: TxnRejection) -> Result<T, EvalError> {
     Err(EvalError::Rejected(RangeError::Txn(refusal)))
 }
 
-fn of_mvcc(error: MvccError, read: Timestamp) -> EvalError {
+fn from_mvcc(error: MvccError, read: Timestamp) -> EvalError {
     match error {
         MvccError::Uncertain { key, existing } => EvalError::Rejected(RangeError::Uncertain { key, read, existing }),
         MvccError::Engine(error) => error.into(),
@@ -69,7 +76,7 @@ impl Evaluation<'_> {
             }
             TxnOp::Write { key, value, was_read } => self.write(&[(key.clone(), value.clone())], *was_read),
             TxnOp::Batch { writes } => self.write(writes, false),
-            TxnOp::QueryIntent { key, seq, at } => self.prove(key, *seq, *at),
+            TxnOp::QueryIntent { key, seq, at } => self.query_intent(key, *seq, *at),
             TxnOp::CompareAndSet { key, expected, new } => self.compare_and_set(key, expected.as_ref(), new.clone()),
             TxnOp::Increment(increment) => self.increment(increment),
             TxnOp::DeleteRange { span, keys_max } => self.delete_range(span, *keys_max),
@@ -81,8 +88,8 @@ impl Evaluation<'_> {
         ReadWindow { at: self.read, limit: self.header.limit.max(self.read) }
     }
 
-    /// What own reads see of own writes: those of earlier operations.
-    const fn sees(&self) -> Seq {
+    /// Returns the highest sequence number of the transaction's own writes that this operation can see.
+    const fn visible_seq(&self) -> Seq {
         Seq(self.header.seq.0.saturating_sub(1))
     }
 
@@ -94,30 +101,32 @@ impl Evaluation<'_> {
         found.iter().find(|lock| lock.txn.id == self.header.meta.id).cloned()
     }
 
-    /// What a read sees of a key through an own lock; `None`: the versions tell.
+    /// Returns the row as seen through the transaction's own lock, or `Some(None)` if it deleted the key. `None` means
+    /// that the lock has no visible value, so the MVCC versions apply.
     fn own_row(&self, key: &Key, own: Option<&LockRecord>) -> Option<Option<Row>> {
         let lock = own?;
-        match lock.own_value(self.sees(), &self.header.ignored) {
+        match lock.own_value(self.visible_seq(), &self.header.ignored) {
             OwnValue::NotWritten => None,
             OwnValue::Value(value) => Some(value.map(|value| Row { key: key.clone(), value, timestamp: lock.ts })),
         }
     }
 
     fn get(&self, key: &Key) -> Result<Evaluated, EvalError> {
-        let found = self.locked.of_key(key)?;
+        let found = self.locks.on_key(key)?;
         let blockers: Vec<_> = found.iter().filter_map(|lock| self.blocks_read(key, lock, self.window())).collect();
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
         let row = match self.own_row(key, self.own(&found).as_ref()) {
             Some(row) => row,
-            None => mvcc::get(self.reader, key, self.window()).map_err(|error| of_mvcc(error, self.read))?,
+            None => mvcc::get(self.reader, key, self.window()).map_err(|error| from_mvcc(error, self.read))?,
         };
         Ok(Evaluated::Respond(self.reply(TxnOpResult::Row(row), None)))
     }
 
     fn scan(&self, span: &KeySpan, bounds: ScanBounds) -> Result<Evaluated, EvalError> {
-        let (blockers, found, _) = self.piece(span, bounds, |key, lock| self.blocks_read(key, lock, self.window()))?;
+        let (blockers, found, _) =
+            self.scan_chunk(span, bounds, |key, lock| self.blocks_read(key, lock, self.window()))?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
@@ -125,40 +134,41 @@ impl Evaluation<'_> {
     }
 
     fn blocks_read(&self, key: &Key, lock: &LockRecord, window: ReadWindow) -> Option<Blocker> {
-        conflicts::blocking_read(self.locked, key, lock, window, Some(self.header.meta.id), self.pushed_txns)
+        conflicts::blocking_read(self.locks, key, lock, window, Some(self.header.meta.id), self.pushed_txns)
     }
 
-    /// One piece of a span: what is in the way, the rows as the transaction sees them, and its own locks.
-    fn piece(
+    /// Scans one chunk of `span`. Returns the blockers, the rows including the transaction's own writes, and its own
+    /// locks.
+    fn scan_chunk(
         &self,
         span: &KeySpan,
         bounds: ScanBounds,
-        judge: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
-    ) -> Result<(Vec<Blocker>, ScanResult, Own), EvalError> {
+        conflict: impl Fn(&Key, &LockRecord) -> Option<Blocker>,
+    ) -> Result<(Vec<Blocker>, ScanResult, OwnLocks), EvalError> {
         let mut found =
-            mvcc::scan(self.reader, span, self.window(), bounds).map_err(|error| of_mvcc(error, self.read))?;
-        let (mut blockers, mut own, mut written) = (Vec::new(), Own::new(), 0);
-        self.locked.each(span, bounds.reverse, &mut found, |key, lock| {
+            mvcc::scan(self.reader, span, self.window(), bounds).map_err(|error| from_mvcc(error, self.read))?;
+        let (mut blockers, mut own, mut written) = (Vec::new(), OwnLocks::new(), 0);
+        self.locks.each(span, bounds.reverse, &mut found, |key, lock| {
             if blockers.is_empty() {
-                blockers.extend(judge(&key, &lock));
+                blockers.extend(conflict(&key, &lock));
             }
             if lock.txn.id == self.header.meta.id {
                 written += u64::from(matches!(self.own_row(&key, Some(&lock)), Some(Some(_))));
                 own.entry(key).or_insert(lock);
             }
-            // Own rows alone may be as many as are asked for.
+            // Stop once the transaction's own rows alone fill the row limit.
             blockers.is_empty() && (bounds.rows_max == 0 || written < bounds.rows_max)
         })?;
         self.overlay(&mut found, &own, bounds);
         Ok((blockers, found, own))
     }
 
-    /// Puts own writes over the rows of a scan.
-    fn overlay(&self, result: &mut ScanResult, own: &Own, bounds: ScanBounds) {
+    /// Merges the transaction's own writes into a scan result, and applies the bounds again.
+    fn overlay(&self, result: &mut ScanResult, own: &OwnLocks, bounds: ScanBounds) {
         if own.is_empty() {
             return;
         }
-        // There may be very many own writes: each row is looked up among them.
+        // There may be many own writes, so look up each row among them instead of the reverse.
         result.rows.retain(|row| self.own_row(&row.key, own.get(&row.key)).is_none());
         result.rows.extend(own.iter().filter_map(|(key, lock)| self.own_row(key, Some(lock))).flatten());
         result.rows.sort_by(|a, b| if bounds.reverse { b.key.cmp(&a.key) } else { a.key.cmp(&b.key) });
@@ -177,51 +187,51 @@ impl Evaluation<'_> {
         }
     }
 
-    /// The locks of a key that is to be locked.
-    fn meet(&self, key: &Key, strength: Strength) -> Result<Met, EvalError> {
-        let found = self.locked.of_key(key)?;
-        let (me, shares) = (Some(self.header.meta.id), strength == Strength::Shared);
-        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, shares)).collect();
-        Ok(Met { own: self.own(&found), blockers })
+    /// Finds the own lock and the blockers on a key that is to be locked with `strength`.
+    fn locks_on(&self, key: &Key, strength: Strength) -> Result<KeyLocks, EvalError> {
+        let found = self.locks.on_key(key)?;
+        let (me, shared) = (Some(self.header.meta.id), strength == Strength::Shared);
+        let blockers = found.iter().filter_map(|lock| conflicts::blocking_lock(key, lock, me, shared)).collect();
+        Ok(KeyLocks { own: self.own(&found), blockers })
     }
 
-    /// The newest version, which must not be newer than the snapshot.
+    /// Returns the newest version of `key`, or fails with `WriteTooOld` if it is above the read timestamp.
     fn newest_within(&self, key: &Key) -> Result<Option<Version>, EvalError> {
         let newest = mvcc::newest(self.reader, key)?;
         match &newest {
             Some(version) if version.timestamp > self.read => {
                 let (existing, other) = (version.timestamp, writer(version));
-                refuse(TxnRejection::WriteTooOld { key: key.clone(), existing, other })
+                reject(TxnRejection::WriteTooOld { key: key.clone(), existing, other })
             }
             _ => Ok(newest),
         }
     }
 
     fn get_and_lock(&self, key: &Key, strength: Strength) -> Result<Evaluated, EvalError> {
-        let met = self.meet(key, strength)?;
-        if !met.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(met.blockers));
+        let existing = self.locks_on(key, strength)?;
+        if !existing.blockers.is_empty() {
+            return Ok(Evaluated::Blocked(existing.blockers));
         }
         let newest = self.newest_within(key)?;
-        let row = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest));
+        let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest));
         let answer = TxnOpResult::Row(row);
-        match met.own {
+        match existing.own {
             Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(answer, Some(own.ts)))),
-            _ if self.header.is_serializable() && !self.header.durable && !self.locked.unreplicated.is_full() => {
+            _ if self.header.is_serializable() && !self.header.durable && !self.locks.unreplicated.is_full() => {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
                 let (txn, laid) = (self.header.meta.clone(), self.now);
                 let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value: None, history };
                 Ok(Evaluated::UnreplicatedLock(Box::new((key.clone(), lock)), self.reply(answer, Some(ts))))
             }
             own => {
-                let (edits, ts) = self.lay(key, own, strength, None, self.read)?;
+                let (edits, ts) = self.acquire(key, own, strength, None, self.read)?;
                 Ok(Evaluated::edit(edits, self.reply(answer, Some(ts))))
             }
         }
     }
 
-    /// Lays a lock over what is there of the own transaction.
-    fn lay(
+    /// Returns the edits that acquire a lock, and the lock's timestamp. An existing own lock moves into the history.
+    fn acquire(
         &self,
         key: &Key,
         own: Option<LockRecord>,
@@ -238,14 +248,14 @@ impl Evaluation<'_> {
             }
             history = own.history;
             history.push((own.seq, own.strength, own.value));
-            self.shorten(&mut history);
+            self.trim_history(&mut history);
             let bytes: usize = history.iter().filter_map(|(.., value)| value.as_ref()).map(Bytes::len).sum();
             if history.len() > HISTORY_MAX || bytes > HISTORY_BYTES {
-                let what = format!(
-                    "{key} was written {} times, with {bytes} bytes, while earlier values are still needed: release savepoints",
+                let message = format!(
+                    "savepoints retain too many earlier values of {key} ({} values, {bytes} bytes): release savepoints",
                     history.len()
                 );
-                return Err(EvalError::Rejected(RangeError::Invalid { message: what }));
+                return Err(EvalError::Rejected(RangeError::Invalid { message }));
             }
         }
         let (txn, laid, seq) = (self.header.meta.clone(), self.now, self.header.seq);
@@ -254,8 +264,9 @@ impl Evaluation<'_> {
         Ok((edits, ts))
     }
 
-    /// Drops what nobody looks at any more: what was taken back, and all but the newest of what lies before every savepoint.
-    fn shorten(&self, history: &mut Vec<(Seq, Strength, Option<Bytes>)>) {
+    /// Drops history that no rollback can reach: rolled-back writes, and all but the newest write before the oldest
+    /// savepoint.
+    fn trim_history(&self, history: &mut Vec<(Seq, Strength, Option<Bytes>)>) {
         history.retain(|(seq, ..)| !is_ignored(&self.header.ignored, *seq));
         let old = history.iter().rposition(|(seq, ..)| *seq < self.header.keep_from);
         if let Some(newest_old) = old {
@@ -263,43 +274,44 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Whether a write with this number was done: then the lock's timestamp. The first try may have moved the snapshot above a newer
-    /// version; whoever repeats it looks for that again, and moves it as far.
+    /// Returns the lock's timestamp if the write with this sequence number was already applied. The first attempt may
+    /// have advanced the read timestamp above a newer version, so the caller must repeat that check to advance it
+    /// equally far.
     fn written_before(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Timestamp>, EvalError> {
         let Some(own) = own else { return Ok(None) };
         let seq = self.header.seq;
         if own.seq == seq || own.history.iter().any(|(at, ..)| *at == seq) {
             return Ok(Some(own.ts));
         }
-        if own.seq > seq { refuse(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
+        if own.seq > seq { reject(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
     }
 
-    /// A client's earlier try of the same intention may have written the key.
-    fn check_done(&self, key: &Key) -> Result<(), EvalError> {
+    /// Fails with `AlreadyCommitted` if an earlier attempt of the same one-shot request wrote `key`.
+    fn check_not_committed(&self, key: &Key) -> Result<(), EvalError> {
         let meta = &self.header.meta;
         if !meta.is_one_shot() {
             return Ok(());
         }
         match earlier_attempt(self.reader, key, meta.commit_id, self.now)? {
-            Some(at) => refuse(TxnRejection::AlreadyCommitted { at, succeeded: None }),
+            Some(at) => reject(TxnRejection::AlreadyCommitted { at, succeeded: None }),
             None => Ok(()),
         }
     }
 
-    /// Writes that look at nothing, unless the keys were read before.
+    /// Evaluates puts and deletes. `were_read` is set if the transaction has read the keys before.
     fn write(&self, writes: &[(Key, Option<Bytes>)], were_read: bool) -> Result<Evaluated, EvalError> {
-        let (mut met, mut blockers) = (Vec::with_capacity(writes.len()), Vec::new());
+        let (mut existing, mut blockers) = (Vec::with_capacity(writes.len()), Vec::new());
         for (key, _) in writes {
-            let found = self.meet(key, Strength::Intent)?;
+            let found = self.locks_on(key, Strength::Intent)?;
             blockers.extend(found.blockers);
-            met.push(found.own);
+            existing.push(found.own);
         }
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
         let (mut edits, mut highest) = (Vec::new(), Timestamp::ZERO);
-        for ((key, value), own) in writes.iter().zip(met) {
-            // Laid above what is there: whether what was read still holds there is looked at before the commit.
+        for ((key, value), own) in writes.iter().zip(existing) {
+            // A blind write goes above any newer version. The refresh before the commit validates the reads.
             let is_blind = self.header.is_serializable() && !were_read;
             if let Some(ts) = self.written_before(key, own.as_ref())? {
                 if !is_blind {
@@ -308,23 +320,24 @@ impl Evaluation<'_> {
                 highest = highest.max(ts);
                 continue;
             }
-            self.check_done(key)?;
+            self.check_not_committed(key)?;
             let newest = if is_blind { mvcc::newest(self.reader, key)? } else { self.newest_within(key)? };
-            let (laid, ts) = self.intend(key, own, newest.as_ref(), value.clone())?;
-            edits.extend(laid);
+            let (acquired, ts) = self.write_intent(key, own, newest.as_ref(), value.clone())?;
+            edits.extend(acquired);
             highest = highest.max(ts);
         }
         Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Written, Some(highest))))
     }
 
-    /// Whether a write is there. The caller sees to it that a missing one cannot come any more.
-    fn prove(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, EvalError> {
-        let own = self.own(&self.locked.of_key(key)?);
-        let there = own.is_some_and(|own| proves(&own, seq, at));
-        Ok(Evaluated::Respond(self.reply(TxnOpResult::IntentFound(there), None)))
+    /// Evaluates `QueryIntent`. If the intent is missing, the caller ensures that it can no longer be written at or
+    /// below `at`.
+    fn query_intent(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, EvalError> {
+        let own = self.own(&self.locks.on_key(key)?);
+        let present = own.is_some_and(|own| is_intent_of(&own, seq, at));
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::IntentFound(present), None)))
     }
 
-    fn intend(
+    fn write_intent(
         &self,
         key: &Key,
         own: Option<LockRecord>,
@@ -333,69 +346,79 @@ impl Evaluation<'_> {
     ) -> Result<(Vec<Edit>, Timestamp), EvalError> {
         let above = newest.map_or(Timestamp::ZERO, |version| version.timestamp.next());
         let at = self.header.write.max(self.read).max(self.floor).max(above);
-        self.lay(key, own, Strength::Intent, value, at)
+        self.acquire(key, own, Strength::Intent, value, at)
     }
 
-    /// Reads a key that is about to be written: the value as the transaction sees it, unless the write was done before.
+    /// Writes `new` if the value that the transaction sees equals `expected`. A retry of an applied write succeeds
+    /// without comparing again.
     fn compare_and_set(&self, key: &Key, expected: Option<&Bytes>, new: Option<Bytes>) -> Result<Evaluated, EvalError> {
-        let met = self.meet(key, Strength::Intent)?;
-        if !met.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(met.blockers));
+        let existing = self.locks_on(key, Strength::Intent)?;
+        if !existing.blockers.is_empty() {
+            return Ok(Evaluated::Blocked(existing.blockers));
         }
         let swapped = TxnOpResult::Compared { swapped: true, actual: None };
-        if let Some(ts) = self.written_before(key, met.own.as_ref())? {
+        if let Some(ts) = self.written_before(key, existing.own.as_ref())? {
             self.newest_within(key)?;
             return Ok(Evaluated::Respond(self.reply(swapped, Some(ts))));
         }
-        self.check_done(key)?;
+        self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let actual = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
+        let actual = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
             let answer = TxnOpResult::Compared { swapped: false, actual };
-            return Ok(Evaluated::Respond(self.reply(answer, met.own.map(|own| own.ts))));
+            return Ok(Evaluated::Respond(self.reply(answer, existing.own.map(|own| own.ts))));
         }
-        let (edits, ts) = self.intend(key, met.own, newest.as_ref(), new)?;
+        let (edits, ts) = self.write_intent(key, existing.own, newest.as_ref(), new)?;
         Ok(Evaluated::edit(edits, self.reply(swapped, Some(ts))))
     }
 
     fn increment(&self, Increment { key, by }: &Increment) -> Result<Evaluated, EvalError> {
-        let met = self.meet(key, Strength::Intent)?;
-        if !met.blockers.is_empty() {
-            return Ok(Evaluated::Blocked(met.blockers));
+        let existing = self.locks_on(key, Strength::Intent)?;
+        if !existing.blockers.is_empty() {
+            return Ok(Evaluated::Blocked(existing.blockers));
         }
-        if let Some(ts) = self.written_before(key, met.own.as_ref())? {
+        if let Some(ts) = self.written_before(key, existing.own.as_ref())? {
             self.newest_within(key)?;
-            let written = met.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
+            let written = existing.own.as_ref().map(|own| own.own_value(self.header.seq, &self.header.ignored));
             let value = if let Some(OwnValue::Value(value)) = written { value } else { None };
-            return Ok(Evaluated::Respond(self.reply(TxnOpResult::Number(number(key, value.as_ref())?), Some(ts))));
+            return Ok(Evaluated::Respond(
+                self.reply(TxnOpResult::Number(decode_counter(key, value.as_ref())?), Some(ts)),
+            ));
         }
-        self.check_done(key)?;
+        self.check_not_committed(key)?;
         let newest = self.newest_within(key)?;
-        let row = self.own_row(key, met.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
-        let sum = match number(key, row.map(|row| row.value).as_ref()).and_then(|value| sum(key, value, *by)) {
-            // To be refused is to read, and a refusal does not say when: the transaction moves there first.
+        let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
+        let sum = match decode_counter(key, row.map(|row| row.value).as_ref())
+            .and_then(|value| checked_add(key, value, *by))
+        {
+            // The error depends on the value read but carries no timestamp, so the transaction must first advance its
+            // read timestamp.
             Err(EvalError::Rejected(_)) if self.read != self.header.read => {
-                return refuse(TxnRejection::WriteTooOld { key: key.clone(), existing: self.read, other: None });
+                return reject(TxnRejection::WriteTooOld { key: key.clone(), existing: self.read, other: None });
             }
             sum => sum?,
         };
         let bytes = Bytes::copy_from_slice(&sum.to_be_bytes());
-        let (edits, ts) = self.intend(key, met.own, newest.as_ref(), Some(bytes))?;
+        let (edits, ts) = self.write_intent(key, existing.own, newest.as_ref(), Some(bytes))?;
         Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Number(sum), Some(ts))))
     }
 
     fn delete_range(&self, span: &KeySpan, keys_max: u64) -> Result<Evaluated, EvalError> {
-        let bounds = ScanBounds { reverse: false, rows_max: keys_max.clamp(1, PIECE_KEYS), bytes_max: PIECE_BYTES };
+        let bounds = ScanBounds {
+            reverse: false,
+            rows_max: keys_max.clamp(1, DELETE_CHUNK_KEYS),
+            bytes_max: DELETE_CHUNK_BYTES,
+        };
         let me = Some(self.header.meta.id);
         let (blockers, mut rows, own) =
-            self.piece(span, bounds, |key, lock| conflicts::blocking_lock(key, lock, me, false))?;
+            self.scan_chunk(span, bounds, |key, lock| conflicts::blocking_lock(key, lock, me, false))?;
         if !blockers.is_empty() {
             return Ok(Evaluated::Blocked(blockers));
         }
         let (mut edits, mut highest, mut keys, mut bytes) = (Vec::new(), Timestamp::ZERO, Vec::new(), 0);
         for row in rows.rows {
-            // Small values may have large ones before them that a savepoint goes back to: the locks keep those.
+            // Bound the size of the command: a small value's lock may keep large earlier values for savepoints.
             if bytes >= resolve::BATCH_BYTES {
                 rows.resume = Some(row.key);
                 break;
@@ -404,9 +427,9 @@ impl Evaluation<'_> {
             let done = self.written_before(&row.key, lock.as_ref())?;
             let newest = self.newest_within(&row.key)?;
             if done.is_none() {
-                let (laid, ts) = self.intend(&row.key, lock, newest.as_ref(), None)?;
-                bytes += resolve::weight(&laid);
-                edits.extend(laid);
+                let (acquired, ts) = self.write_intent(&row.key, lock, newest.as_ref(), None)?;
+                bytes += resolve::weight(&acquired);
+                edits.extend(acquired);
                 highest = highest.max(ts);
             }
             highest = highest.max(done.unwrap_or_default());
@@ -417,29 +440,30 @@ impl Evaluation<'_> {
         Ok(Evaluated::edit(edits, reply))
     }
 
-    /// Whether nobody else has written, or is about to write, what was read.
+    /// Checks that no other transaction has committed a write to `span` between `from` and `to`, or has an intent there
+    /// at or below `to`.
     fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, EvalError> {
         let mut seen = match mvcc::changed_in(self.reader, span, from, to)? {
             Changed::First(key, version) => {
-                return refuse(TxnRejection::RefreshFailed { key, other: writer(&version) });
+                return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
             }
             Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
         };
-        let judge = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
-        let blockers = conflicts::in_span(self.locked, span, false, &mut seen, judge)?;
+        let conflict = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
+        let blockers = conflicts::in_span(self.locks, span, false, &mut seen, conflict)?;
         if let Some(first) = blockers.into_iter().next() {
-            return refuse(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
+            return reject(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
         }
         Ok(Evaluated::Respond(self.reply(TxnOpResult::Refreshed { resume: seen.resume }, None)))
     }
 }
 
-/// Whether a lock is the intent of this write, at or below a timestamp.
-pub(crate) fn proves(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
+/// Returns whether `lock` is the intent of write `seq`, at or below timestamp `at`.
+pub(crate) fn is_intent_of(lock: &LockRecord, seq: Seq, at: Timestamp) -> bool {
     lock.strength == Strength::Intent && lock.seq == seq && lock.ts <= at
 }
 
-/// Who wrote a version: a transaction that its client drives is known by its own id, everybody else by the request's.
+/// Returns the writer of a version: the transaction id for an interactive transaction, and the request id otherwise.
 fn writer(version: &Version) -> Option<TxnId> {
     version.request.map(TxnId::from)
 }
@@ -457,7 +481,7 @@ mod tests {
     use super::*;
     use crate::eval::txn::lock_view::{AbortedTxns, UnreplicatedLocks};
 
-    /// Locks, some thousand more than two pieces look at.
+    /// Number of locks: more than two chunks can cover.
     const MANY: u32 = 10_000;
 
     fn key(n: u32) -> Key {
@@ -475,7 +499,7 @@ mod tests {
         LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength: Strength::Intent, value, history: Vec::new() }
     }
 
-    /// A range whose keys all have an old value and a lock, as the first transaction meets it.
+    /// A range in which every key has an old value and a lock, read by transaction 1.
     struct Case {
         engine: MemoryEngine,
         header: TxnHeader,
@@ -500,26 +524,27 @@ mod tests {
 
         fn evaluation(&self) -> Evaluation<'_> {
             let Self { engine, header, pushed_txns, unreplicated, aborted } = self;
-            let locked = LockView { reader: engine, replicated: true, unreplicated, aborted };
+            let locks = LockView { reader: engine, replicated: true, unreplicated, aborted };
             let (read, now, floor) = (header.read, header.read, Timestamp::ZERO);
-            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locked }
+            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks }
         }
 
-        /// Scans everything: the rows, the number of pieces, and the locked key at which it ended, if there was one in the way.
+        /// Scans the whole range. Returns the rows, the number of chunks, and the key whose lock blocked the scan, if
+        /// any.
         fn scan(&self, reverse: bool, rows_max: u64) -> (Vec<(Key, Bytes)>, usize, Option<Key>) {
             let bounds = ScanBounds { reverse, rows_max, bytes_max: u64::MAX };
-            let (mut rest, mut rows, mut pieces) = (KeySpan::ALL, Vec::new(), 0);
+            let (mut rest, mut rows, mut chunks) = (KeySpan::ALL, Vec::new(), 0);
             loop {
-                pieces += 1;
+                chunks += 1;
                 let reply = match self.evaluation().scan(&rest, bounds).unwrap() {
                     Evaluated::Respond(RangeReply { reply, .. }) => reply,
-                    Evaluated::Blocked(blockers) => return (rows, pieces, Some(blockers[0].key.clone())),
+                    Evaluated::Blocked(blockers) => return (rows, chunks, Some(blockers[0].key.clone())),
                     other => panic!("{other:?}"),
                 };
                 let Reply::Txn { result: TxnOpResult::Rows(found), .. } = reply else { panic!("{reply:?}") };
                 rows.extend(found.rows.into_iter().map(|row| (row.key, row.value)));
                 match found.resume {
-                    None => return (rows, pieces, None),
+                    None => return (rows, chunks, None),
                     Some(next) if reverse => rest.end = next,
                     Some(next) => rest.start = next,
                 }
@@ -528,8 +553,8 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_over_very_many_locks_goes_piece_by_piece_and_shows_each_row_once() {
-        // Written, deleted, and locked by somebody who was aborted.
+    fn scan_over_many_locks_is_chunked_and_returns_each_row_once() {
+        // Keys alternate between written, deleted, and locked by an aborted transaction.
         let mut case = Case::new(|n| match n % 3 {
             0 => intent(txn(1), Some("mine")),
             1 => intent(txn(1), None),
@@ -539,29 +564,29 @@ mod tests {
         let value = |n: u32| Bytes::from(if n.is_multiple_of(3) { "mine" } else { "old" });
         let expected: Vec<_> = (0..MANY).filter(|n| n % 3 != 1).map(|n| (key(n), value(n))).collect();
         for (reverse, rows_max) in [(false, 0), (true, 0), (false, 1000), (true, 1000)] {
-            let (mut rows, pieces, _) = case.scan(reverse, rows_max);
+            let (mut rows, chunks, _) = case.scan(reverse, rows_max);
             if reverse {
                 rows.reverse();
             }
             assert!(rows == expected, "{} rows, reverse: {reverse}, at most {rows_max}", rows.len());
-            assert!(pieces >= 3, "{pieces} pieces, reverse: {reverse}, at most {rows_max}");
+            assert!(chunks >= 3, "{chunks} chunks, reverse: {reverse}, at most {rows_max}");
         }
     }
 
     #[test]
-    fn a_foreign_lock_behind_very_many_others_is_met_in_its_piece_and_not_before() {
+    fn foreign_lock_blocks_only_the_chunk_that_contains_it() {
         let (half, me) = (MANY / 2, 1);
         let mut case = Case::new(|n| intent(txn(if n == half { 2 } else { me }), Some("new")));
         for reverse in [false, true] {
-            let (rows, pieces, met) = case.scan(reverse, 0);
-            assert_eq!((pieces, met), (2, Some(key(half))), "{} rows, reverse: {reverse}", rows.len());
+            let (rows, chunks, existing) = case.scan(reverse, 0);
+            assert_eq!((chunks, existing), (2, Some(key(half))), "{} rows, reverse: {reverse}", rows.len());
         }
-        // One that only the leader remembers, among own rows that are as many as are asked for, and right behind them.
-        let remembered = LockRecord { strength: Strength::Exclusive, ..intent(txn(2), None) };
-        case.unreplicated.insert(&key(7), remembered);
-        for (keys_max, is_met) in [(7, false), (8, true)] {
+        // An unreplicated lock blocks the deletion only if its key is within the row limit.
+        let unreplicated = LockRecord { strength: Strength::Exclusive, ..intent(txn(2), None) };
+        case.unreplicated.insert(&key(7), unreplicated);
+        for (keys_max, is_blocked) in [(7, false), (8, true)] {
             let deleted = case.evaluation().delete_range(&KeySpan::ALL, keys_max).unwrap();
-            assert_eq!(matches!(deleted, Evaluated::Blocked(_)), is_met, "of {keys_max} keys");
+            assert_eq!(matches!(deleted, Evaluated::Blocked(_)), is_blocked, "with a limit of {keys_max} keys");
         }
     }
 }

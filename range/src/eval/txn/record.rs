@@ -1,8 +1,11 @@
-//! The record of a transaction, and what may happen to it (docs/design/transactions.md, "The record").
+//! The state machine of a transaction record (docs/design/transactions.md, "The record").
 //!
-//! A record stands at the anchor under the transaction's id while something is left to do, and then, shrunk, under the id of
-//! the intention, so that a repetition by another transaction finds it. What was forgotten cannot come again: a record may be
-//! made only by a transaction that chose its anchor after everything forgotten had ended.
+//! The record is stored at the anchor key under the transaction id until the transaction has ended and its locks are
+//! resolved. A smaller dedup record then replaces it. After a commit that record is stored under the id of the logical
+//! request, so that a retry by another transaction finds it.
+//!
+//! A garbage-collected record can never be recreated: a transaction may create its record only if it chose its anchor
+//! after the dedup floor, and only records that ended before the floor are collected.
 
 use std::time::Duration;
 
@@ -14,45 +17,47 @@ use flotilla_types::{
     TxnRecord, TxnRejection, TxnState, TxnStatus,
 };
 
-use super::ops::proves;
+use super::ops::is_intent_of;
 use super::resolve;
 use crate::codec::edit::Edit;
-use crate::eval::{EvalError, Evaluated};
+use crate::eval::outcome::{EvalError, Evaluated};
 
-/// A coordinator that was not heard of for so long is taken for dead. Decides nothing about a commit: a living one learns of
-/// it from its record.
+/// A transaction counts as abandoned after this long without a heartbeat. A wrong guess is safe: a live coordinator
+/// learns of the abort from the record.
 pub(crate) const EXPIRY: Duration = Duration::from_secs(5);
 
-/// What is known of a transaction at its anchor.
+/// The records stored for a transaction at its anchor.
 #[derive(Debug)]
-struct Known {
+struct Records {
     open: Option<TxnRecord>,
-    /// What became of it.
+    /// The dedup record with this transaction's outcome.
     own: Option<TxnDedupRecord>,
-    /// What became of its intention, perhaps by another transaction.
-    intention: Option<TxnDedupRecord>,
+    /// The dedup record of its logical request, which another transaction may have written.
+    request: Option<TxnDedupRecord>,
 }
 
-/// What a decision rests on besides the state.
+/// The inputs, besides the stored state, for evaluating an operation on a transaction record.
 #[derive(Debug)]
 pub(crate) struct RecordContext {
     pub(crate) range: RangeId,
     pub(crate) now: Timestamp,
-    /// Records that ended at or below may be forgotten (ms since 1970).
+    /// The dedup floor, in milliseconds since the Unix epoch. Records that ended before it may have been
+    /// garbage-collected.
     pub(crate) floor_ms: u64,
-    /// The transaction commits above.
+    /// The transaction must commit strictly above this timestamp.
     pub(crate) min_commit_ts: Timestamp,
 }
 
-/// What a record decides.
+/// The result of an operation on a transaction record.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "as Evaluated")]
+#[expect(clippy::large_enum_variant, reason = "boxing would cost every request an allocation")]
 pub(crate) enum Decision {
-    /// As for any operation.
+    /// An ordinary evaluation result.
     Evaluated(Evaluated),
-    /// A reader may pass: the transaction must commit above `min_commit_ts` from now on. An answer that is a promise up to `up_to`.
+    /// The pushing reader may proceed, and the transaction must commit above `min_commit_ts` from now on. The response
+    /// counts as a read up to `up_to`, so the lease must cover that timestamp.
     Pass { min_commit_ts: Timestamp, up_to: Timestamp },
-    /// The pusher has to wait on.
+    /// The pusher must keep waiting.
     Wait,
 }
 
@@ -61,7 +66,7 @@ impl RecordContext {
         Timestamp::from_wall(self.floor_ms.saturating_mul(1_000_000))
     }
 
-    fn load(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<Known, EvalError> {
+    fn load(&self, reader: &dyn Reader, meta: &TxnMeta) -> Result<Records, EvalError> {
         let open = reader.get(&keys::txn_record(&meta.anchor, meta.id))?;
         let open = open.map(|bytes| TxnRecord::decode(&bytes)).transpose()?;
         let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, EvalError> {
@@ -71,12 +76,13 @@ impl RecordContext {
                 .map(|bytes| TxnDedupRecord::decode(&bytes))
                 .transpose()?)
         };
-        let intention = finished(meta.commit_id)?;
-        let own = if meta.is_one_shot() { finished(meta.id.into())? } else { intention.clone() };
-        Ok(Known { open, own, intention })
+        let request = finished(meta.commit_id)?;
+        let own = if meta.is_one_shot() { finished(meta.id.into())? } else { request.clone() };
+        Ok(Records { open, own, request })
     }
 
-    /// Whether a record may be made: nothing of the transaction was forgotten.
+    /// Returns whether the record may be created, which requires that no earlier record of the transaction can have
+    /// been garbage-collected.
     fn creatable(&self, meta: &TxnMeta) -> bool {
         meta.anchored > self.floor()
     }
@@ -85,7 +91,7 @@ impl RecordContext {
         RangeReply { timestamp: self.now, reply }
     }
 
-    fn answer(&self, reply: Reply) -> Result<Decision, EvalError> {
+    fn respond(&self, reply: Reply) -> Result<Decision, EvalError> {
         Ok(Decision::Evaluated(Evaluated::Respond(self.reply(reply))))
     }
 
@@ -94,31 +100,31 @@ impl RecordContext {
     }
 
     pub(crate) fn decide(&self, reader: &dyn Reader, op: &RecordOp) -> Result<Decision, EvalError> {
-        let known = self.load(reader, op.meta())?;
+        let records = self.load(reader, op.meta())?;
         match op {
-            RecordOp::End(end) => self.end(reader, end, known),
-            RecordOp::Heartbeat { meta, lock_spans } => self.heartbeat(meta, lock_spans, known),
-            RecordOp::Push(push) => self.push(push, known),
+            RecordOp::End(end) => self.end(reader, end, records),
+            RecordOp::Heartbeat { meta, lock_spans } => self.heartbeat(meta, lock_spans, records),
+            RecordOp::Push(push) => self.push(push, records),
             RecordOp::Query(query) => {
-                let state = self.state(&query.meta, &known);
+                let state = self.state(&query.meta, &records);
                 match state {
                     Some(TxnState::Open { .. }) if query.abort_if_open => {
-                        let edits = self.abort(&query.meta, &known, None);
+                        let edits = self.abort(&query.meta, &records, None);
                         let status = TxnState::Ended { outcome: Outcome::Aborted, succeeded: None, aborted_by: None };
                         self.propose(edits, Reply::Queried { status: Some(status), waits_for: Vec::new() })
                     }
-                    status => self.answer(Reply::Queried { status, waits_for: Vec::new() }),
+                    status => self.respond(Reply::Queried { status, waits_for: Vec::new() }),
                 }
             }
-            RecordOp::Recover { meta, at, all_intents_found: proven } => self.recover(meta, *at, *proven, known),
-            RecordOp::Collect { meta } => self.collect(meta, known),
+            RecordOp::Recover { meta, at, all_intents_found: proven } => self.recover(meta, *at, *proven, records),
+            RecordOp::Collect { meta } => self.collect(meta, records),
         }
     }
 
-    /// What the record says; `None`: nothing, and nothing can come any more.
-    fn state(&self, meta: &TxnMeta, known: &Known) -> Option<TxnState> {
-        let finished = known.intention.as_ref().or(known.own.as_ref());
-        match (&known.open, finished) {
+    /// Returns the transaction's state, or `None` if it has no record and can no longer create one.
+    fn state(&self, meta: &TxnMeta, records: &Records) -> Option<TxnState> {
+        let finished = records.request.as_ref().or(records.own.as_ref());
+        match (&records.open, finished) {
             (_, Some(TxnDedupRecord { outcome, succeeded: held, aborted_by, .. })) => {
                 Some(TxnState::Ended { outcome: *outcome, succeeded: *held, aborted_by: *aborted_by })
             }
@@ -127,19 +133,19 @@ impl RecordContext {
         }
     }
 
-    /// What became of this very transaction, if it has ended.
-    fn ended(&self, meta: &TxnMeta, known: &Known) -> Option<(Outcome, Vec<SeqRange>, Vec<KeySpan>)> {
-        if let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, lock_spans, .. }) = &known.open {
+    /// Returns the outcome, rolled-back writes and lock spans of this transaction, if it has ended.
+    fn ended(&self, meta: &TxnMeta, records: &Records) -> Option<(Outcome, Vec<SeqRange>, Vec<KeySpan>)> {
+        if let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, lock_spans, .. }) = &records.open {
             return Some((Outcome::Committed { at: *at }, ignored.clone(), lock_spans.clone()));
         }
-        let mut finished = known.own.iter().chain(&known.intention);
+        let mut finished = records.own.iter().chain(&records.request);
         let finished = finished.find(|finished| finished.txn == meta.id)?;
         Some((finished.outcome, finished.ignored.clone(), Vec::new()))
     }
 
-    /// When another transaction has done the same intention.
-    fn done_by_another(meta: &TxnMeta, known: &Known) -> Option<TxnRejection> {
-        match &known.intention {
+    /// Returns `AlreadyCommitted` if another transaction has committed the same logical request.
+    fn committed_by_another(meta: &TxnMeta, records: &Records) -> Option<TxnRejection> {
+        match &records.request {
             Some(TxnDedupRecord { outcome: Outcome::Committed { at }, txn, succeeded: held, .. })
                 if *txn != meta.id =>
             {
@@ -163,67 +169,68 @@ impl RecordContext {
         Edit::Finish { anchor: meta.anchor.clone(), id, record: record.encode() }
     }
 
-    fn abort(&self, meta: &TxnMeta, known: &Known, aborted_by: Option<AbortedBy>) -> Vec<Edit> {
+    fn abort(&self, meta: &TxnMeta, records: &Records, aborted_by: Option<AbortedBy>) -> Vec<Edit> {
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
-        let drop = known.open.is_some().then_some(drop);
+        let drop = records.open.is_some().then_some(drop);
         let (outcome, end) = (Outcome::Aborted, self.now);
         let record = TxnDedupRecord { outcome, txn: meta.id, end, ignored: Vec::new(), succeeded: None, aborted_by };
         let finish = Edit::Finish { anchor: meta.anchor.clone(), id: meta.id.into(), record: record.encode() };
         drop.into_iter().chain([finish]).collect()
     }
 
-    fn end(&self, reader: &dyn Reader, end: &EndTxn, known: Known) -> Result<Decision, EvalError> {
+    fn end(&self, reader: &dyn Reader, end: &EndTxn, records: Records) -> Result<Decision, EvalError> {
         let meta = &end.meta;
-        if let Some((outcome, ..)) = self.ended(meta, &known) {
-            return self.answer(Reply::Ended(outcome));
+        if let Some((outcome, ..)) = self.ended(meta, &records) {
+            return self.respond(Reply::Ended(outcome));
         }
-        let creatable = known.open.is_some() || self.creatable(meta);
+        let creatable = records.open.is_some() || self.creatable(meta);
         let mut commit_at = match &end.kind {
             EndKind::Commit(at) | EndKind::Stage(Staged { at, .. }) => *at,
-            // It may have been committed, and forgotten.
+            // The transaction may have committed, and its record may have been garbage-collected.
             EndKind::Abort if !creatable => {
                 return Err(EvalError::Rejected(RangeError::TooOld { range: self.range, floor: self.floor() }));
             }
             EndKind::Abort => {
                 let mut edits = resolve::keys(reader, meta.id, Outcome::Aborted, &[], &end.local)?;
-                edits.extend(self.abort(meta, &known, None));
+                edits.extend(self.abort(meta, &records, None));
                 return self.propose(edits, Reply::Ended(Outcome::Aborted));
             }
         };
-        if let Some(refusal) = Self::done_by_another(meta, &known) {
+        if let Some(refusal) = Self::committed_by_another(meta, &records) {
             return Err(EvalError::Rejected(RangeError::Txn(refusal)));
         }
-        let intention_known = !meta.is_one_shot() || meta.commit_id.issued_ms() > self.floor_ms;
-        if !creatable || !intention_known {
+        let request_tracked = !meta.is_one_shot() || meta.commit_id.issued_ms() > self.floor_ms;
+        if !creatable || !request_tracked {
             return Err(EvalError::Rejected(RangeError::TooOld { range: self.range, floor: self.floor() }));
         }
-        let staged = known.open.as_ref().and_then(|open| staged(open)).map(|staged| staged.at);
-        // What was staged has passed the marker, and nobody who met it since went below.
+        let staged = records.open.as_ref().and_then(|open| staged(open)).map(|staged| staged.at);
+        // The staged timestamp passed this check when it was staged, and pushes since then have not raised the minimum.
         if commit_at <= self.min_commit_ts && staged != Some(commit_at) {
             if meta.isolation == Isolation::Serializable || matches!(end.kind, EndKind::Stage(_)) {
                 return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::Pushed { above: self.min_commit_ts })));
             }
-            // It needs no refresh up there; and if it had to come again, the marker might have risen by then, each time.
+            // Weaker isolation levels need no refresh at the later timestamp. If the commit had to retry instead,
+            // readers could push it again each time.
             commit_at = self.min_commit_ts.next();
         }
         for claim in &end.unverified_writes {
-            let there = locks::of_key(reader, &claim.key)?
+            let present = locks::of_key(reader, &claim.key)?
                 .into_iter()
-                .any(|lock| lock.txn.id == meta.id && proves(&lock, claim.seq, commit_at));
-            if !there {
+                .any(|lock| lock.txn.id == meta.id && is_intent_of(&lock, claim.seq, commit_at));
+            if !present {
                 let key = claim.key.clone();
                 return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::IntentMissing { key })));
             }
         }
         match &end.kind {
-            // At most one per transaction: this is a copy.
-            EndKind::Stage(_) if staged.is_some() => self.answer(Reply::Staged),
+            // A transaction stages at most once, so this request is a duplicate.
+            EndKind::Stage(_) if staged.is_some() => self.respond(Reply::Staged),
             EndKind::Stage(staged) => {
                 let status = TxnStatus::Staging(staged.clone());
                 let record = self.record(meta, status, &end.ignored, &end.lock_spans);
                 self.propose(vec![record], Reply::Staged)
             }
-            _ => self.commit(reader, end, &known, commit_at),
+            _ => self.commit(reader, end, &records, commit_at),
         }
     }
 
@@ -233,12 +240,18 @@ impl RecordContext {
         Edit::Record { anchor: meta.anchor.clone(), txn: meta.id, record: record.encode() }
     }
 
-    fn commit(&self, reader: &dyn Reader, end: &EndTxn, known: &Known, at: Timestamp) -> Result<Decision, EvalError> {
+    fn commit(
+        &self,
+        reader: &dyn Reader,
+        end: &EndTxn,
+        records: &Records,
+        at: Timestamp,
+    ) -> Result<Decision, EvalError> {
         let (meta, outcome) = (&end.meta, Outcome::Committed { at });
         let mut edits = resolve::keys(reader, meta.id, outcome, &end.ignored, &end.local)?;
         let all_local = !end.local.is_empty() || end.lock_spans.is_empty();
         if all_local {
-            if known.open.is_some() {
+            if records.open.is_some() {
                 edits.push(Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id });
             }
         } else {
@@ -250,41 +263,42 @@ impl RecordContext {
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    fn heartbeat(&self, meta: &TxnMeta, lock_spans: &[KeySpan], known: Known) -> Result<Decision, EvalError> {
-        if let Some((outcome, ..)) = self.ended(meta, &known) {
-            return self.answer(Reply::Ended(outcome));
+    fn heartbeat(&self, meta: &TxnMeta, lock_spans: &[KeySpan], records: Records) -> Result<Decision, EvalError> {
+        if let Some((outcome, ..)) = self.ended(meta, &records) {
+            return self.respond(Reply::Ended(outcome));
         }
-        if known.open.is_none() && !self.creatable(meta) {
-            return self.answer(Reply::Ended(Outcome::Aborted));
+        if records.open.is_none() && !self.creatable(meta) {
+            return self.respond(Reply::Ended(Outcome::Aborted));
         }
-        let record = match known.open {
-            // What was staged stays so.
+        let record = match records.open {
+            // A heartbeat must not turn a STAGING record back into PENDING.
             Some(open) if staged(&open).is_some() => self.record(meta, open.status, &open.ignored, &open.lock_spans),
             _ => self.record(meta, TxnStatus::Pending, &[], lock_spans),
         };
         self.propose(vec![record], Reply::Alive)
     }
 
-    fn push(&self, push: &PushTxn, known: Known) -> Result<Decision, EvalError> {
+    fn push(&self, push: &PushTxn, records: Records) -> Result<Decision, EvalError> {
         let pushee = &push.pushee;
-        let says = |outcome, ignored, lock_spans| Reply::Pushed(PushResult::Final { outcome, ignored, lock_spans });
-        if let Some((outcome, ignored, spans)) = self.ended(pushee, &known) {
-            return self.answer(says(outcome, ignored, spans));
+        let final_result =
+            |outcome, ignored, lock_spans| Reply::Pushed(PushResult::Final { outcome, ignored, lock_spans });
+        if let Some((outcome, ignored, spans)) = self.ended(pushee, &records) {
+            return self.respond(final_result(outcome, ignored, spans));
         }
-        if known.open.is_none() && !self.creatable(pushee) {
-            // Long over: what is met of it are stray copies, and they must go.
-            return self.answer(says(Outcome::Aborted, Vec::new(), Vec::new()));
+        if records.open.is_none() && !self.creatable(pushee) {
+            // The transaction ended long ago. Any remaining locks come from duplicated requests and must be removed.
+            return self.respond(final_result(Outcome::Aborted, Vec::new(), Vec::new()));
         }
-        let staged = known.open.as_ref().and_then(staged);
-        let heard = known.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
-        let heard = heard.max(pushee.anchored).max(push.lock_acquired_at);
+        let staged = records.open.as_ref().and_then(staged);
+        let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
+        let last_active = last_active.max(pushee.anchored).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.victim;
-        let gives_way = pushee.isolation != Isolation::Serializable || wins;
-        let expired = self.now.since(heard) > EXPIRY;
+        let yields = pushee.isolation != Isolation::Serializable || wins;
+        let expired = self.now.since(last_active) > EXPIRY;
         if let Some(staged) = staged {
-            // It may be committed, at this timestamp or above.
+            // A staged transaction may already be implicitly committed, at the staged timestamp or above.
             return match push.kind {
-                _ if expired || wins => self.answer(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
+                _ if expired || wins => self.respond(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
                 PushKind::Timestamp { above, limit } if staged.at > limit.max(above) => {
                     Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit.max(above) })
                 }
@@ -295,43 +309,44 @@ impl RecordContext {
             };
         }
         match push.kind {
-            _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, known),
-            PushKind::End if push.victim => self.abort_for(push, AbortCause::Deadlock, known),
-            PushKind::End if wins => self.abort_for(push, AbortCause::Priority, known),
-            // It has to commit above already, or gives way.
-            PushKind::Timestamp { above, limit } if gives_way || above <= self.min_commit_ts => {
+            _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, records),
+            PushKind::End if push.victim => self.abort_for(push, AbortCause::Deadlock, records),
+            PushKind::End if wins => self.abort_for(push, AbortCause::Priority, records),
+            // The pushee yields, or it must already commit above the reader.
+            PushKind::Timestamp { above, limit } if yields || above <= self.min_commit_ts => {
                 Ok(Decision::Pass { min_commit_ts: above, up_to: above.max(limit) })
             }
-            // It has not ended: nothing of it was acknowledged before the asking read began.
+            // The pushee has not ended, so it was not acknowledged before the reader began.
             PushKind::Uncertainty { limit } => Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit }),
             PushKind::End | PushKind::Timestamp { .. } => Ok(Decision::Wait),
         }
     }
 
-    fn abort_for(&self, push: &PushTxn, cause: AbortCause, known: Known) -> Result<Decision, EvalError> {
+    fn abort_for(&self, push: &PushTxn, cause: AbortCause, records: Records) -> Result<Decision, EvalError> {
         let by = AbortedBy { cause, other: push.pusher.as_ref().map(|pusher| pusher.id) };
-        let edits = self.abort(&push.pushee, &known, Some(by));
-        let lock_spans = known.open.map(|record| record.lock_spans).unwrap_or_default();
+        let edits = self.abort(&push.pushee, &records, Some(by));
+        let lock_spans = records.open.map(|record| record.lock_spans).unwrap_or_default();
         let result = PushResult::Final { outcome: Outcome::Aborted, ignored: Vec::new(), lock_spans };
         self.propose(edits, Reply::Pushed(result))
     }
 
-    /// Somebody has looked at the writes of a staged transaction.
-    fn recover(&self, meta: &TxnMeta, at: Timestamp, proven: bool, known: Known) -> Result<Decision, EvalError> {
-        if let Some((outcome, ..)) = self.ended(meta, &known) {
-            return self.answer(Reply::Ended(outcome));
+    /// Completes the recovery of a transaction staged at `at`. The caller has checked whether all in-flight writes are
+    /// present.
+    fn recover(&self, meta: &TxnMeta, at: Timestamp, proven: bool, records: Records) -> Result<Decision, EvalError> {
+        if let Some((outcome, ..)) = self.ended(meta, &records) {
+            return self.respond(Reply::Ended(outcome));
         }
-        let Some(open) = known.open.as_ref().filter(|open| staged(open).is_some_and(|staged| staged.at == at)) else {
-            return if known.open.is_none() && !self.creatable(meta) {
-                self.answer(Reply::Ended(Outcome::Aborted))
+        let Some(open) = records.open.as_ref().filter(|open| staged(open).is_some_and(|staged| staged.at == at)) else {
+            return if records.open.is_none() && !self.creatable(meta) {
+                self.respond(Reply::Ended(Outcome::Aborted))
             } else {
-                // It is not staged: nothing that was looked at decides anything.
-                self.answer(Reply::Alive)
+                // The transaction is not staged at `at`, so the result of the check is irrelevant.
+                self.respond(Reply::Alive)
             };
         };
-        // Its intention was done by another transaction: this one must not be.
-        if !proven || Self::done_by_another(meta, &known).is_some() {
-            return self.propose(self.abort(meta, &known, None), Reply::Ended(Outcome::Aborted));
+        // Also abort if another transaction has committed the same logical request.
+        if !proven || Self::committed_by_another(meta, &records).is_some() {
+            return self.propose(self.abort(meta, &records, None), Reply::Ended(Outcome::Aborted));
         }
         let outcome = Outcome::Committed { at };
         let mut edits = vec![self.record(meta, TxnStatus::Committed(at), &open.ignored, &open.lock_spans)];
@@ -341,12 +356,12 @@ impl RecordContext {
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    fn collect(&self, meta: &TxnMeta, known: Known) -> Result<Decision, EvalError> {
-        let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = known.open else {
-            return self.answer(Reply::Collected);
+    fn collect(&self, meta: &TxnMeta, records: Records) -> Result<Decision, EvalError> {
+        let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = records.open else {
+            return self.respond(Reply::Collected);
         };
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
-        // That of an intention was written with the commit.
+        // A one-shot transaction wrote its dedup record when it committed.
         let finish =
             (!meta.is_one_shot()).then(|| self.finish(meta, meta.commit_id, Outcome::Committed { at }, &ignored, None));
         self.propose(finish.into_iter().chain([drop]).collect(), Reply::Collected)
@@ -357,16 +372,18 @@ fn staged(record: &TxnRecord) -> Option<&Staged> {
     if let TxnStatus::Staging(staged) = &record.status { Some(staged) } else { None }
 }
 
-/// Lower bounds of commit timestamps, by transaction, at the leader of their anchor. What is forgotten is forgotten upwards, as
-/// in the timestamp cache; a new lease begins above all promises of earlier ones.
+/// Exclusive lower bounds for the commit timestamps of pushed transactions, kept in the memory of the anchor's leader.
+///
+/// As in the timestamp cache, eviction raises a low-water mark that applies to all transactions. A new lease starts
+/// above all bounds set under earlier leases.
 #[derive(Debug, Default)]
 pub(crate) struct MinCommitTs {
     low: Timestamp,
     by_txn: std::collections::BTreeMap<TxnId, Timestamp>,
 }
 
-/// Markers that a range remembers.
-const MARKERS_MAX: usize = 16 << 10;
+/// Maximum number of transactions tracked per range.
+const TRACKED_TXNS_MAX: usize = 16 << 10;
 
 impl MinCommitTs {
     pub(crate) const NONE: Self = Self { low: Timestamp::ZERO, by_txn: std::collections::BTreeMap::new() };
@@ -379,22 +396,22 @@ impl MinCommitTs {
         if to <= self.low {
             return;
         }
-        if self.by_txn.len() >= MARKERS_MAX {
-            // Ids begin with their birth: the oldest goes.
-            if let Some((_, forgotten)) = self.by_txn.pop_first() {
-                self.low = self.low.max(forgotten);
+        if self.by_txn.len() >= TRACKED_TXNS_MAX {
+            // Ids begin with their issue time, so this evicts the oldest transaction.
+            if let Some((_, evicted)) = self.by_txn.pop_first() {
+                self.low = self.low.max(evicted);
             }
         }
         let min_commit_ts = self.by_txn.entry(txn).or_default();
         *min_commit_ts = to.max(*min_commit_ts);
     }
 
-    /// Nothing commits at or below.
+    /// Prevents all transactions from committing at or below `to`.
     pub(crate) fn raise_low_water(&mut self, to: Timestamp) {
         self.low = self.low.max(to);
     }
 
-    /// The transaction has ended.
+    /// Removes the bound of a transaction that has ended.
     pub(crate) fn remove(&mut self, txn: TxnId) {
         self.by_txn.remove(&txn);
     }

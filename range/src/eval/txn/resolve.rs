@@ -1,5 +1,6 @@
-//! Resolution: the locks of an ended transaction become versions or go (docs/design/transactions.md, "Clean-up"). Whoever resolves
-//! has read the outcome from the record. Doing it twice changes nothing.
+//! Lock resolution: turns the intents of an ended transaction into versions, or removes its locks
+//! (docs/design/transactions.md, "Clean-up"). The caller has read the outcome from the transaction record. Resolution
+//! is idempotent.
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::locks;
@@ -8,17 +9,17 @@ use flotilla_types::{
 };
 
 use crate::codec::edit::Edit;
-use crate::eval::{EvalError, Evaluated};
+use crate::eval::outcome::{EvalError, Evaluated};
 
-/// Locks that one command resolves.
+/// Maximum number of locks that one command resolves.
 pub(crate) const BATCH: usize = 512;
-/// Bytes in one command, unless a single lock has more: it has to reach the followers in one message.
+/// Size in bytes at which a command stops taking more locks. A command must fit into one message to the followers.
 pub(super) const BATCH_BYTES: usize = 8 << 20;
-/// Locks that one command looks at.
-const LOOKS_MAX: usize = 8 * BATCH;
+/// Maximum number of locks, of any transaction, that one command scans.
+const SCANNED_MAX: usize = 8 * BATCH;
 
-/// What resolves one lock. A lock above the commit timestamp is a stray copy, and one whose writes were all taken back leaves
-/// nothing: both only go.
+/// Appends the edits that resolve one lock. No version is written if the lock is above the commit timestamp, which
+/// means that it came from a duplicated request, or if all of its writes were rolled back.
 pub(crate) fn lock(key: &Key, lock: &LockRecord, outcome: Outcome, ignored: &[SeqRange], edits: &mut Vec<Edit>) {
     if let Outcome::Committed { at } = outcome
         && lock.ts <= at
@@ -29,7 +30,8 @@ pub(crate) fn lock(key: &Key, lock: &LockRecord, outcome: Outcome, ignored: &[Se
     edits.push(Edit::release(key, lock));
 }
 
-/// What resolves the locks of a transaction on these keys, whose values are few or small.
+/// Returns the edits that resolve the locks of `txn` on `keys`. There is no size limit, so the values must be few or
+/// small.
 pub(crate) fn keys<'a>(
     reader: &dyn Reader,
     txn: TxnId,
@@ -56,7 +58,7 @@ fn of_key(
     Ok(())
 }
 
-/// About how many bytes locks and versions take in a command.
+/// Estimates the encoded size of `edits` in bytes.
 pub(super) fn weight(edits: &[Edit]) -> usize {
     let content = |edit: &Edit| match edit {
         Edit::PutLock { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
@@ -65,7 +67,7 @@ pub(super) fn weight(edits: &[Edit]) -> usize {
     edits.iter().map(|edit| edit.key().as_bytes().len() + content(edit)).sum()
 }
 
-/// Evaluates a resolution: at most `BATCH` locks at a time.
+/// Evaluates a resolve request. The response has a resume key if a limit was reached.
 pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -> Result<Evaluated, EvalError> {
     let reply = |resume| RangeReply { timestamp: now, reply: Reply::Resolved { resume } };
     let (edits, resume) = match &resolve.target {
@@ -88,15 +90,15 @@ pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -
 }
 
 fn in_span(reader: &dyn Reader, resolve: &Resolve, span: &KeySpan) -> Result<(Vec<Edit>, Option<Key>), EvalError> {
-    let (mut edits, mut resolved, mut looked, mut bytes) = (Vec::new(), 0, 0, 0);
+    let (mut edits, mut resolved, mut scanned, mut bytes) = (Vec::new(), 0, 0, 0);
     let resume = locks::each(reader, span, |key, record| {
-        looked += 1;
+        scanned += 1;
         if record.txn.id == resolve.meta.id {
             let before = edits.len();
             lock(&key, &record, resolve.outcome, &resolve.ignored, &mut edits);
             (resolved, bytes) = (resolved + 1, bytes + weight(&edits[before..]));
         }
-        resolved < BATCH && looked < LOOKS_MAX && bytes < BATCH_BYTES
+        resolved < BATCH && scanned < SCANNED_MAX && bytes < BATCH_BYTES
     })?;
     Ok((edits, resume))
 }
@@ -127,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_very_many_share_does_not_hold_up_what_lies_behind_it() {
+    fn resolution_advances_past_a_key_with_many_shared_locks() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
         let (hot, behind) = (Key::new(b"a".to_vec()), Key::new(b"z".to_vec()));
-        let ours = shared(&behind, LOOKS_MAX + 10);
-        for n in 0..=LOOKS_MAX {
+        let ours = shared(&behind, SCANNED_MAX + 10);
+        for n in 0..=SCANNED_MAX {
             Edit::put_lock(&hot, &shared(&hot, n)).apply(&mut batch);
         }
         Edit::put_lock(&behind, &ours).apply(&mut batch);

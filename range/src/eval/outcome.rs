@@ -1,0 +1,68 @@
+//! The results and errors of evaluation, shared by transactional and non-transactional requests.
+
+use flotilla_storage::engine::EngineError;
+use flotilla_storage::mvcc::ReadWindow;
+use flotilla_types::{Key, LockRecord, PushKind, RangeError, RangeReply, RecordError, Timestamp, TxnMeta};
+
+use crate::codec::command::Command;
+use crate::codec::edit::Edit;
+
+/// The result of evaluating a request. The type is large, but it is returned once and never stored, and boxing would
+/// cost every write an allocation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant)]
+pub(crate) enum Evaluated {
+    /// Locks of other transactions block the request.
+    Blocked(Vec<Blocker>),
+    /// The lease does not cover this window. Confirm leadership with ReadIndex, then evaluate again.
+    NeedsReadIndex(ReadWindow),
+    /// Respond immediately. There is nothing to write.
+    Respond(RangeReply),
+    /// Add this unreplicated lock to the leader's memory, and respond immediately.
+    UnreplicatedLock(Box<(Key, LockRecord)>, RangeReply),
+    /// Propose the command, and respond once it is applied.
+    Propose(Command, RangeReply),
+}
+
+impl Evaluated {
+    /// Returns a proposal of `edits`, or only the response if there are no edits.
+    pub(crate) fn edit(edits: Vec<Edit>, reply: RangeReply) -> Self {
+        if edits.is_empty() { Self::Respond(reply) } else { Self::Propose(Command::Edit(edits), reply) }
+    }
+}
+
+/// Another transaction's lock that blocks a request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Blocker {
+    /// The locked key.
+    pub(crate) key: Key,
+    /// The transaction that holds the lock.
+    pub(crate) txn: TxnMeta,
+    /// When the lock was acquired. Its holder was alive at that time.
+    pub(crate) seen: Timestamp,
+    /// The kind of push that would unblock the request.
+    pub(crate) kind: PushKind,
+}
+
+/// The reason why evaluation produced no result.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum EvalError {
+    /// The request is rejected, and the caller receives this error.
+    Rejected(RangeError),
+    /// The request was issued before this timestamp, and searching for an earlier attempt would take too long.
+    TooOld(Timestamp),
+    /// The engine failed or returned a corrupt record. The replica must be quarantined.
+    Engine(String),
+}
+
+impl From<EngineError> for EvalError {
+    fn from(error: EngineError) -> Self {
+        Self::Engine(error.to_string())
+    }
+}
+
+impl From<RecordError> for EvalError {
+    fn from(error: RecordError) -> Self {
+        Self::Engine(error.to_string())
+    }
+}
