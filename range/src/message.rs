@@ -1,41 +1,42 @@
-//! What stores say to each other about their ranges. The node's transport carries these; the simulator's network too.
+//! The messages that stores exchange about their ranges, over the node's transport or the simulator's network.
 //!
-//! Every frame on every lane also carries the sender's HLC reading, and the receiver forwards its clock before it looks
-//! at the content (leases 1.2). That is the transport's duty, not repeated here.
+//! The transport adds the sender's HLC reading to every frame, and forwards the receiver's clock before it delivers the
+//! content (docs/design/leases.md, 1.2).
 
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
 
-/// Which connection a message travels on. Lanes fail apart.
+/// The kind of connection that a message travels on. The connections between two nodes fail independently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ConnectionClass {
     /// Raft messages, and requests forwarded between nodes.
     Raft,
-    /// Store liveness and the coalesced heartbeats of ranges.
+    /// Store liveness and the coalesced Raft heartbeats.
     Heartbeats,
     /// Snapshots.
     Bulk,
 }
 
-/// One Raft message of one range, on the raft lane.
+/// One Raft message of one range, sent on the Raft connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
-    /// Range.
+    /// The range.
     pub range: RangeId,
-    /// Sending replica.
+    /// The sending replica.
     pub from: ReplicaId,
-    /// Receiving replica. A store that holds another incarnation drops the message.
+    /// The receiving replica. A store that holds a different replica of the range drops the message.
     pub to: ReplicaId,
-    /// Support epoch of the sender's durable promise to the receiver in this term; 0 for none (leases 3.3).
+    /// The support epoch of the sender's durable lead support for the receiver in this term, or 0 if there is none
+    /// (docs/design/leases.md, 3.3).
     pub lead_epoch: u64,
-    /// A raft message, in a format of our own.
+    /// The raft-rs message, in Flotilla's own encoding.
     pub message: Bytes,
 }
 
-/// A leader's heartbeat to one follower, packed with others (leases 7.1).
+/// A leader's heartbeat to one follower. The heartbeats between two stores are coalesced (docs/design/leases.md, 7.1).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftHeartbeat {
-    /// Range.
+    /// The range.
     pub range: RangeId,
     /// The leader.
     pub from: ReplicaId,
@@ -43,18 +44,18 @@ pub struct RaftHeartbeat {
     pub to: ReplicaId,
     /// The leader's term.
     pub term: Term,
-    /// min(matched, committed) as the leader knows it; never raised in the packing.
+    /// The lower of the leader's commit index and the follower's match index. Coalescing must never raise it.
     pub commit: LogIndex,
-    /// The leader wants to fall asleep at this last index; 0 if not (leases 7.2).
+    /// The last index at which the leader offers to sleep, or 0 if it does not (docs/design/leases.md, 7.2).
     pub sleep_at: LogIndex,
-    /// Entries below are needed by no live replica: followers may truncate up to here once flushed.
+    /// No live replica needs the entries below this index, so the follower may truncate them once they are flushed.
     pub keep_from: LogIndex,
 }
 
-/// A follower's answer to a beat.
+/// A follower's response to a [`RaftHeartbeat`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftHeartbeatResponse {
-    /// Range.
+    /// The range.
     pub range: RangeId,
     /// The follower.
     pub from: ReplicaId,
@@ -62,47 +63,49 @@ pub struct RaftHeartbeatResponse {
     pub to: ReplicaId,
     /// The follower's term.
     pub term: Term,
-    /// The follower's committed index.
+    /// The follower's commit index.
     pub commit: LogIndex,
     /// The follower's applied index.
     pub applied: LogIndex,
-    /// Running checksum of applied commands at `applied` (docs/design/durability.md, "Checking that replicas agree").
+    /// The running checksum of the commands applied up to `applied` (docs/design/durability.md, "Checking that replicas
+    /// agree").
     pub checksum: u64,
-    /// As in `Envelope`.
+    /// The support epoch of the follower's durable lead support for this leader and term, or 0 if there is none.
     pub lead_epoch: u64,
-    /// The follower fell asleep.
+    /// Whether the follower is now asleep.
     pub asleep: bool,
 }
 
-/// Everything that ranges say to ranges.
+/// A message from the replicas of one store to those of another.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PeerMessage {
-    /// Raft lane.
+    /// A Raft message.
     Raft(Envelope),
-    /// Heartbeat lane: all beats of one turn between two stores.
+    /// All Raft heartbeats to one store from one raftstore iteration.
     RaftHeartbeats(Vec<RaftHeartbeat>),
-    /// Heartbeat lane.
+    /// All heartbeat responses to one store from one raftstore iteration.
     RaftHeartbeatResponses(Vec<RaftHeartbeatResponse>),
-    /// Raft lane: the former leader `replica` of `term` frees its followers from their promise (leases 5.2).
+    /// A former leader releases its followers from their lead support (docs/design/leases.md, 5.2).
     Release {
-        /// Range.
+        /// The range.
         range: RangeId,
         /// The former leader.
         replica: ReplicaId,
-        /// Its term.
+        /// The term in which it led.
         term: Term,
     },
-    /// Raft lane: the receiver's replica of the range is removed, if its id is below `next`. Said only by who applied that.
+    /// The receiver's replica was removed from the range, if its id is below `next`. Sent only by a replica that has
+    /// applied the removal.
     Removed {
-        /// Range.
+        /// The range.
         range: RangeId,
-        /// The id after the removed one.
+        /// The id of the removed replica, plus one.
         next: ReplicaId,
     },
 }
 
 impl PeerMessage {
-    /// Which lane it takes.
+    /// Returns the kind of connection that carries this message.
     #[must_use]
     pub const fn connection_class(&self) -> ConnectionClass {
         match self {
@@ -112,22 +115,22 @@ impl PeerMessage {
     }
 }
 
-/// Names one transfer of a snapshot: unique per sending store and boot.
+/// Identifies one snapshot transfer in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SnapshotId {
-    /// Who sends.
+    /// The sending store.
     pub from: StoreId,
-    /// Its counter (boot in the upper half).
+    /// A counter of that store. The upper 32 bits are its boot counter.
     pub number: u64,
 }
 
-/// What goes ahead of a snapshot's frames on the bulk lane.
+/// The header that precedes a snapshot's frames on the bulk connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHeader {
-    /// Names the transfer.
+    /// Identifies the transfer.
     pub id: SnapshotId,
-    /// The descriptor at the snapshot's applied index: which spans the frames cover.
+    /// The descriptor at the snapshot's applied index. It determines the spans that the frames cover.
     pub descriptor: RangeDescriptor,
-    /// The envelope with raft's MsgSnapshot, to be stepped after all frames were verified.
+    /// The `MsgSnapshot` to pass to raft-rs once all frames are verified.
     pub envelope: Envelope,
 }

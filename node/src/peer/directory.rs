@@ -24,9 +24,7 @@ const VERSION: u32 = 1;
 
 /// The directory file cannot be read or parsed.
 #[derive(Debug, Error)]
-#[error(
-    "cannot read {path}: {why}. Restore the file, or remove it and pass other nodes' peer addresses to --join"
-)]
+#[error("cannot read {path}: {why}. Restore the file, or remove it and pass other nodes' peer addresses to --join")]
 pub struct DirectoryError {
     path: PathBuf,
     why: String,

@@ -158,10 +158,8 @@ impl Link {
         lock(&self.waiting).insert(id, answer);
         let request = ForwardedRequest { id, request: Some((&request).into()) };
         if self.raft.waiting().1 > REQUESTS_BYTES_MAX {
-            let error = RangeError::Overloaded {
-                queue: "the send queue to the leaseholder".into(),
-                retry_after: RETRY_AFTER,
-            };
+            let error =
+                RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
             self.answer(id, Err(SendError::Range(error)));
         } else if !self.raft.push([RaftItem::Request(Box::new(request))]).is_empty() {
             let why = if self.raft.is_open() { "the send queue is full" } else { "not connected" };

@@ -144,7 +144,9 @@ impl DiskWatch {
                     if now != tight {
                         tight = now;
                         if tight {
-                            tracing::error!("the disk is nearly full; ranges that need it reject writes until space is freed");
+                            tracing::error!(
+                                "the disk is nearly full; ranges that need it reject writes until space is freed"
+                            );
                         } else {
                             tracing::info!("free disk space is above the watermark again");
                         }

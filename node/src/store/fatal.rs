@@ -28,9 +28,7 @@ pub enum Failure {
     #[error("the disk is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull,
     /// The clock disagreed with a majority of peers for too long. Exit code 6.
-    #[error(
-        "the clock has disagreed with a majority of peers for ten minutes ({0}); correct it and restart the node"
-    )]
+    #[error("the clock has disagreed with a majority of peers for ten minutes ({0}); correct it and restart the node")]
     Clock(String),
     /// A store thread panicked. Exit code 4.
     #[error("thread '{thread}' panicked; this is a bug, please report it: {message}")]

@@ -293,7 +293,9 @@ impl Cluster {
     }
 
     pub async fn restart(&mut self, id: StoreId) {
-        let Ok(Opened::Store(dir)) = StoreDir::open(&self.dirs[&id].1) else { panic!("the directory should hold a store") };
+        let Ok(Opened::Store(dir)) = StoreDir::open(&self.dirs[&id].1) else {
+            panic!("the directory should hold a store")
+        };
         let runtime = tokio::runtime::Handle::current();
         let network = Arc::new(Wire { me: id, wires: Arc::clone(&self.wires), runtime: runtime.clone() });
         let ports = Ports { network, keeper: Arc::new(Silent), clock: clock(), runtime };

@@ -128,7 +128,7 @@ fn validate_batch(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, EvalErro
     } else {
         return Ok(changes);
     };
-    Err(EvalError::Rejected(RangeError::Invalid { message.to_owned() }))
+    Err(EvalError::Rejected(RangeError::Invalid { message: message.to_owned() }))
 }
 
 /// Evaluates a blind write, which reads its keys only to detect an earlier attempt and to write above existing

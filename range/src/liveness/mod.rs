@@ -1,19 +1,23 @@
-//! Store liveness: which stores support this one, and which ones it supports (docs/design/leases.md, section 2).
+//! Store liveness: tracks which stores support this one, and which stores it supports (docs/design/leases.md, section
+//! 2).
 //!
-//! Two stores that share a range support each other for bounded times. No range, record or process is on the path of
-//! every renewal. [`Liveness`] is the pure state machine of one store: events and time in, effects out. A shell with a
-//! thread of its own feeds it, so that a busy fleet cannot hold up support, and publishes its [`SupportView`] to the
-//! fleets.
+//! Two stores that share a range support each other for bounded periods, and leader leases are built on that support.
+//! No single range, record or process is on the path of every renewal. [`Liveness`] is the pure state machine of one
+//! store: it takes events and the time, and returns effects. The node drives it from a dedicated thread, so that a busy
+//! raftstore cannot delay support, and publishes a [`SupportView`] to the raftstore.
 //!
 //! ```text
-//!            bound durable                       row durable, if the epoch is new
-//!  tick ──► Heartbeat{epoch, until ≤ bound} ──► supporter ──► HeartbeatReply{epoch, until}
-//!  supporter's clock ≥ until ──► row := (epoch + 1, inactive) durable ──► SupportLeft: promises may be broken
+//!            bound durable                           record durable, if the epoch is new
+//!  tick ──► Heartbeat{epoch, until ≤ bound} ──► supporter ──► HeartbeatResponse{epoch, until}
+//!  supporter's clock ≥ until ──► record := (epoch + 1, inactive) durable ──► SupportWithdrawn
 //! ```
 //!
-//! What makes it safe is durable before it is said: the bound before a request that reaches up to it, a new epoch
-//! before its answer, leaving before anybody acts on it. `watch` says when the clock itself must not be trusted (1.4).
-//! Left out in this version: closed timestamps of sleeping ranges (7.6), and leaving `given` out of a heartbeat when it did not change.
+//! Safety depends on making state durable before acting on it: the HLC upper bound before a heartbeat requests support
+//! up to it, a new epoch before it is granted, and a withdrawal before any replica drops its lead support.
+//! [`ClockWatch`] detects when the store's own clock cannot be trusted (docs/design/leases.md, 1.4).
+//!
+//! Not implemented: closed timestamps for sleeping ranges (docs/design/leases.md, 7.6), and omitting unchanged hints
+//! from a heartbeat.
 
 mod records;
 mod state;

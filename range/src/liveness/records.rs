@@ -1,4 +1,4 @@
-//! The durable records of store liveness: the clock's bound, and one row per supported store.
+//! Encoding of the durable liveness records: the HLC upper bound, and one support record per peer store.
 
 use std::time::Duration;
 
@@ -10,16 +10,16 @@ use super::state::SupportRecord;
 
 const VERSION: u8 = 1;
 
-/// Writes `MetaKey::HlcUpperBound`.
+/// Encodes the value of `MetaKey::Bound`.
 #[must_use]
 pub fn encode_bound(bound: &HlcUpperBound) -> Bytes {
     RecordWriter::new(VERSION).timestamp(bound.bound).u64(nanoseconds(bound.support_duration)).finish().into()
 }
 
-/// Reads `MetaKey::HlcUpperBound`.
+/// Decodes the value of `MetaKey::Bound`.
 ///
 /// # Errors
-/// It is damaged or of another version.
+/// The record is corrupt or has an unknown version.
 pub fn decode_bound(bytes: &[u8]) -> Result<HlcUpperBound, RecordError> {
     let mut record = RecordReader::new("clock bound", VERSION, bytes)?;
     let bound = HlcUpperBound { bound: record.timestamp()?, support_duration: Duration::from_nanos(record.u64()?) };
@@ -27,21 +27,21 @@ pub fn decode_bound(bytes: &[u8]) -> Result<HlcUpperBound, RecordError> {
     Ok(bound)
 }
 
-/// Writes `MetaKey::Support`.
+/// Encodes the value of `MetaKey::Support`.
 #[must_use]
-pub fn encode_support(row: &SupportRecord) -> Bytes {
-    let record = RecordWriter::new(VERSION).u64(row.epoch).u8(u8::from(row.active));
-    record.u64(nanoseconds(row.support)).finish().into()
+pub fn encode_support(support: &SupportRecord) -> Bytes {
+    let record = RecordWriter::new(VERSION).u64(support.epoch).u8(u8::from(support.active));
+    record.u64(nanoseconds(support.support)).finish().into()
 }
 
-/// Reads `MetaKey::Support`.
+/// Decodes the value of `MetaKey::Support`.
 ///
 /// # Errors
-/// It is damaged or of another version.
+/// The record is corrupt or has an unknown version.
 pub fn decode_support(bytes: &[u8]) -> Result<SupportRecord, RecordError> {
-    let mut record = RecordReader::new("support row", VERSION, bytes)?;
-    let row =
+    let mut record = RecordReader::new("support record", VERSION, bytes)?;
+    let support =
         SupportRecord { epoch: record.u64()?, active: record.flag()?, support: Duration::from_nanos(record.u64()?) };
     record.end()?;
-    Ok(row)
+    Ok(support)
 }

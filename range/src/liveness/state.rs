@@ -1,4 +1,5 @@
-//! The state machine of one store's liveness.
+//! The store liveness state machine. A store plays two roles: it requests support from its peers, and it grants and
+//! withdraws support for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,185 +14,194 @@ use super::records::{decode_bound, decode_support, encode_bound, encode_support}
 use super::view::SupportView;
 use crate::raft::GivenSupport;
 
-/// A request that reaches further into the future than this is an error of its sender.
-const ASKED_AHEAD_MAX: Duration = Duration::from_secs(10);
+/// A heartbeat that requests support further into the future than this is invalid and is ignored.
+const REQUESTED_AHEAD_MAX: Duration = Duration::from_secs(10);
 
-/// The two times of store liveness (docs/design/leases.md, section 2).
+/// Timing of store liveness (docs/design/leases.md, section 2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessConfig {
-    /// D: for how long support is asked.
+    /// How far into the future a heartbeat requests support.
     pub support: Duration,
-    /// H: how often.
+    /// The time between heartbeats.
     pub interval: Duration,
 }
 
 impl Default for LivenessConfig {
-    /// Three beats, the clocks' offset and some room fit into the time, and a disk may hang for two seconds. More beats would cost
-    /// more than all else that an idle node does.
+    /// The support duration covers three heartbeats plus the maximum clock offset and a margin, so it tolerates a disk
+    /// stall of two seconds. More frequent heartbeats would dominate the CPU use of an idle node.
     fn default() -> Self {
         Self { support: Duration::from_secs(3), interval: Duration::from_millis(800) }
     }
 }
 
-/// The time of one step, as values.
+/// The clock readings for one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessNow {
-    /// A fresh reading of the store's HLC, above the durable bound perhaps: then nothing is sent, and nobody is left.
+    /// A fresh reading of the store's HLC. While it is above the durable HLC upper bound, the store neither sends
+    /// heartbeats nor responds to them.
     pub hlc: Timestamp,
     /// Monotonic time since the process started.
     pub mono: Duration,
 }
 
-/// Names a log write of liveness; ascends.
+/// Sequence number of a log write made by store liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogWriteSeq(pub u64);
 
-/// That a store gives support to another: told to everybody as a hint (leases 2.9).
+/// Reports whether the sender supports another store. Hints only pace elections and never affect safety
+/// (docs/design/leases.md, 2.9).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SupportHint {
-    /// To whom.
+    /// The supported store.
     pub store: StoreId,
-    /// In which boot of that store.
+    /// The boot counter of that store, taken from the support epoch.
     pub boot: u32,
-    /// Whether it stands.
+    /// Whether the support is still in force.
     pub active: bool,
 }
 
-/// Asks for support. The default asks for the time alone: who has heard nothing gets no support (2.4).
+/// A request for support. The default value only asks for the receiver's clock reading: a sender that has not heard
+/// from the receiver gets no support (docs/design/leases.md, 2.4).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Heartbeat {
-    /// In this epoch of the asking store.
+    /// The epoch in which support is requested.
     pub epoch: u64,
-    /// Until then. Invariant: at or below the asking store's durable bound.
+    /// The requested end of support. Never above the sender's durable HLC upper bound.
     pub until: Timestamp,
-    /// The asking store's support duration.
+    /// The sender's configured support duration.
     pub support: Duration,
-    /// The newest clock reading of the receiver that the asking store has heard: proves that both directions work.
+    /// The newest HLC reading that the sender has received from the receiver. It shows that the link works in both
+    /// directions.
     pub heard: Timestamp,
-    /// Whom the asking store supports.
+    /// The support that the sender gives to other stores.
     pub given: Vec<SupportHint>,
-    /// When it was sent, in the asking store's monotonic time, which comes back with the reply. The shell fills it in.
+    /// The sender's monotonic time of sending, echoed in the response. The I/O layer fills it in.
     pub asked: Duration,
-    /// The asking store's disk is nearly full.
+    /// Whether the sender's disk is nearly full.
     pub full: bool,
 }
 
-/// What is given.
+/// The response to a [`Heartbeat`]: the support that the responder gives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeartbeatResponse {
-    /// In which epoch; a higher one than asked for tells which to ask for.
+    /// The responder's current epoch for the requester. If it is higher than the requested one, the requester must
+    /// adopt it.
     pub epoch: u64,
-    /// Until when; zero if nothing is given.
+    /// The end of support, or zero if no support is given.
     pub until: Timestamp,
-    /// The sender's wall clock, for the receiver's watch over its own. The shell fills it in; zero says nothing.
+    /// The responder's wall clock, for the requester's clock monitoring. The I/O layer fills it in. Zero means no
+    /// reading.
     pub wall: Duration,
-    /// What the heartbeat said of when it was sent. Zero: the answer had to wait, and measures nothing.
+    /// The heartbeat's time of sending. Zero if the response waited for a log write, which makes it useless as a clock
+    /// sample.
     pub asked: Duration,
 }
 
 impl HeartbeatResponse {
-    /// Whether it says something about the two stores' clocks.
+    /// Returns whether the response can be used to measure the offset between the two stores' clocks.
     #[must_use]
     pub const fn has_clock_sample(&self) -> bool {
         !self.wall.is_zero() && !self.asked.is_zero()
     }
 }
 
-/// What stores say to each other about liveness, on the heartbeat lane.
+/// A store liveness message. These travel on the heartbeat connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LivenessMessage {
-    /// Asks.
+    /// A request for support.
     Heartbeat(Heartbeat),
-    /// Answers.
+    /// The response to a request.
     Response(HeartbeatResponse),
 }
 
-/// What can happen to a store's liveness.
+/// An input to [`Liveness::step`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LivenessEvent {
-    /// Time passed. Call at `next_wake`; calling early is harmless.
+    /// Time has passed. Deliver this at `next_wake`; an early tick is harmless.
     Tick,
     /// All log writes up to and including this one are durable.
     Durable(LogWriteSeq),
-    /// A message came. `sent` is its frame's clock reading, which the shell has taken in already.
+    /// A message arrived. The I/O layer has already forwarded the store's HLC to `sent`.
     Message {
-        /// The sender.
+        /// The sending store.
         from: StoreId,
-        /// The sender's clock when it sent.
+        /// The sender's HLC reading when it sent the message.
         sent: Timestamp,
-        /// What it said.
+        /// The message.
         message: LivenessMessage,
     },
-    /// Which stores share a range with this one.
+    /// The set of stores that share a range with this one has changed.
     Peers(BTreeSet<StoreId>),
-    /// The fleet's loop turned.
+    /// The raftstore loop has run an iteration.
     RaftStoreProgressed,
 }
 
-/// What a store's liveness wants.
+/// An action that the caller of [`Liveness::step`] must carry out.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LivenessEffect {
-    /// Write to the log; tell `LivenessEvent::Durable` when it is durable. At most a few are under way.
+    /// Write to the log, and deliver `LivenessEvent::Durable` once the write is synced. Only a few writes are in flight
+    /// at a time.
     WriteLog(LogWriteSeq, Vec<LogOp>),
-    /// The clock's durable bound has risen.
+    /// The durable HLC upper bound has risen to this timestamp.
     RaiseBound(Timestamp),
-    /// Send on the heartbeat lane.
+    /// Send a message on the heartbeat connection.
     Send(StoreId, LivenessMessage),
-    /// This store durably left its support of the epoch: fleets may break promises that rest on it.
+    /// This store has durably withdrawn its support for the peer in this epoch. Lead support that depends on the epoch
+    /// no longer binds.
     SupportWithdrawn(StoreId, u64),
-    /// The view changed in an epoch, an end of support, or a hint: publish it.
+    /// An epoch, an end of support or a hint may have changed. Publish a new view.
     ViewChanged,
 }
 
-/// What this store gives a peer, durable (leases, `SupportRow`).
+/// The durable record of this store's support for one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SupportRecord {
-    /// The newest epoch seen or left.
+    /// The newest epoch granted, or the next epoch to grant after a withdrawal.
     pub epoch: u64,
-    /// Whether support in it stands.
+    /// Whether support in that epoch is in force.
     pub active: bool,
-    /// The peer's support duration.
+    /// The longest support duration that the peer has used.
     pub support: Duration,
 }
 
-/// Why liveness cannot go on from what the log holds.
+/// A liveness record in the log cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the liveness record {key:?} cannot be read: {source}")]
+#[error("cannot decode the store liveness record {key:?}: {source}")]
 pub struct RestoreError {
     key: MetaKey,
     source: RecordError,
 }
 
-/// What this store gives a peer.
+/// The support that this store gives to one peer.
 #[derive(Debug)]
 struct Giving {
-    row: SupportRecord,
-    /// Support stands until then, at least.
+    record: SupportRecord,
+    /// Support is not withdrawn before this timestamp.
     until: Timestamp,
-    /// A change of the row that is not durable yet. Meanwhile nothing is given or extended.
+    /// A change to the record that is not yet durable. Support is neither granted nor extended until it is.
     change: Option<Change>,
 }
 
 #[derive(Debug)]
 struct Change {
-    ticket: LogWriteSeq,
-    row: SupportRecord,
-    /// What the row gives once it is durable.
+    seq: LogWriteSeq,
+    record: SupportRecord,
+    /// The end of support once the record is durable.
     until: Timestamp,
 }
 
-/// What a peer gives this store.
+/// The support that this store receives from one peer.
 #[derive(Debug, Default)]
 struct Receiving {
-    /// The epoch to ask for, in this boot.
+    /// The epoch to request during this boot.
     epoch: u64,
-    /// What the peer echoed in that epoch.
+    /// The end of support that the peer confirmed in that epoch.
     until: Timestamp,
-    /// The newest reading of the peer's clock.
-    heard: Timestamp,
+    /// The newest HLC reading received from the peer.
+    last_seen: Timestamp,
 }
 
-/// The liveness of one store. See the module's page.
+/// The liveness state of one store: its HLC upper bound, and the support that it gives and receives.
 #[derive(Debug)]
 pub struct Liveness {
     config: LivenessConfig,
@@ -199,27 +209,31 @@ pub struct Liveness {
     bound: Timestamp,
     bound_write: Option<(LogWriteSeq, Timestamp)>,
     next_bound_at: Duration,
-    /// When the last log write of this module became durable: a disk that syncs nothing supports nobody (2.4).
+    /// When the last liveness write became durable. A store whose log disk is stalled extends no support
+    /// (docs/design/leases.md, 2.4).
     synced_at: Duration,
-    fleet_turned_at: Duration,
-    next_ticket: LogWriteSeq,
+    raftstore_progressed_at: Duration,
+    next_seq: LogWriteSeq,
     peers: BTreeSet<StoreId>,
     giving: BTreeMap<StoreId, Giving>,
     receiving: BTreeMap<StoreId, Receiving>,
-    /// Peers whose raft lane owes an acknowledgement, and since when: as `set_unacknowledged` was last told.
+    /// Peers with unacknowledged Raft traffic, and the monotonic time since when it has been waiting.
     unacknowledged: BTreeMap<StoreId, Duration>,
     hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
-    /// This store's disk is nearly full, and the peers that said so of theirs last.
+    /// Whether this store's disk is nearly full. `full_peers` holds the peers that last reported the same of theirs.
     is_full: bool,
-    full: BTreeSet<StoreId>,
+    full_peers: BTreeSet<StoreId>,
 }
 
 impl Liveness {
-    /// Takes up from what the log holds. `boot` is this start's number, durable already; `phase` spreads the stores'
-    /// heartbeats over the interval. The caller keeps the store mute until its physical clock has passed `bound()`.
+    /// Restores the state from the log's metadata records.
+    ///
+    /// `boot` is the boot counter of this start, which must already be durable. `phase` delays the first heartbeat, to
+    /// spread the stores over the interval. The caller must keep the store unready until its physical clock has passed
+    /// `bound()`.
     ///
     /// # Errors
-    /// A record cannot be read.
+    /// A record cannot be decoded.
     pub fn restore(
         config: LivenessConfig,
         boot: u32,
@@ -234,15 +248,17 @@ impl Liveness {
             match key {
                 MetaKey::HlcUpperBound => bound = decode_bound(value).map_err(failed)?.bound,
                 MetaKey::Support(peer) => {
-                    let row = decode_support(value).map_err(failed)?;
-                    giving.insert(*peer, Giving { row, until: Timestamp::ZERO, change: None });
+                    let record = decode_support(value).map_err(failed)?;
+                    giving.insert(*peer, Giving { record, until: Timestamp::ZERO, change: None });
                 }
                 MetaKey::Identity | MetaKey::Boot => {}
             }
         }
-        for given in giving.values_mut().filter(|given| given.row.active) {
-            // All it can have promised: until ≤ sender's clock + D ≤ own clock + D ≤ bound + D (2.7).
-            given.until = bound.plus(given.row.support);
+        for given in giving.values_mut().filter(|given| given.record.active) {
+            // The end of support is not stored, so assume the latest possible one (docs/design/leases.md, 2.7). The
+            // peer requested at most its own clock plus its support duration, and that clock reading was at or below
+            // our bound.
+            given.until = bound.plus(given.record.support);
         }
         Ok(Self {
             config,
@@ -251,48 +267,48 @@ impl Liveness {
             bound_write: None,
             next_bound_at: now.mono + phase,
             synced_at: now.mono,
-            fleet_turned_at: now.mono,
-            next_ticket: LogWriteSeq(1),
+            raftstore_progressed_at: now.mono,
+            next_seq: LogWriteSeq(1),
             peers: BTreeSet::new(),
             giving,
             receiving: BTreeMap::new(),
             unacknowledged: BTreeMap::new(),
             hints: BTreeMap::new(),
             is_full: false,
-            full: BTreeSet::new(),
+            full_peers: BTreeSet::new(),
         })
     }
 
-    /// The durable bound of this store's clock.
+    /// Returns the durable upper bound of this store's HLC.
     #[must_use]
     pub const fn bound(&self) -> Timestamp {
         self.bound
     }
 
-    /// Whether no other store shares a range with this one.
+    /// Returns whether no other store shares a range with this one.
     #[must_use]
     pub fn is_alone(&self) -> bool {
         self.peers.is_empty()
     }
 
-    /// When to tick next, in monotonic time. Ends of given support are HLC readings; they are looked for at least this
-    /// often.
+    /// Returns the monotonic time of the next tick: when the next bound is due, or when support for a peer expires.
     #[must_use]
     pub fn next_wake(&self, now: LivenessNow) -> Duration {
-        // One that ends above the durable bound is not left before that has risen, which is an event of its own.
-        let ends = self.giving.values().filter(|given| given.row.active && given.change.is_none());
+        // Support that ends above the durable bound cannot be withdrawn until the bound rises, which is a separate
+        // event.
+        let ends = self.giving.values().filter(|given| given.record.active && given.change.is_none());
         let ends = ends.filter(|given| given.until <= self.bound);
         let soonest = ends.map(|given| now.mono + given.until.since(now.hlc)).min();
         let bound_at = if self.bound_write.is_none() { self.next_bound_at } else { now.mono + self.config.interval };
         soonest.map_or(bound_at, |soonest| soonest.min(bound_at))
     }
 
-    /// The picture for the fleets.
+    /// Returns an immutable view for the raftstore, as of the HLC reading `as_of`.
     #[must_use]
     pub fn view(&self, as_of: Timestamp) -> Arc<SupportView> {
         let given = self.giving.iter().map(|(peer, given)| {
-            let until = if given.row.active { given.until } else { Timestamp::ZERO };
-            (*peer, GivenSupport { epoch: given.row.epoch, active: given.row.active, until })
+            let until = if given.record.active { given.until } else { Timestamp::ZERO };
+            (*peer, GivenSupport { epoch: given.record.epoch, active: given.record.active, until })
         });
         Arc::new(SupportView {
             as_of,
@@ -301,69 +317,70 @@ impl Liveness {
             received: self.receiving.iter().map(|(peer, got)| (*peer, (got.epoch, got.until))).collect(),
             hints: self.hints.clone(),
             hint_age_max: self.config.support,
-            full: self.full.clone(),
+            full: self.full_peers.clone(),
         })
     }
 
-    /// Messages of ranges to these peers have waited for their acknowledgement since then (monotonic); to all others none wait. To be
-    /// told before each step that may ask for support.
+    /// Sets the peers with unacknowledged Raft traffic, each with the monotonic time since when it has been waiting.
+    /// Call this before every step that may send heartbeats.
     pub fn set_unacknowledged(&mut self, unacknowledged: BTreeMap<StoreId, Duration>) {
         self.unacknowledged = unacknowledged;
     }
 
-    /// Whether the disk is nearly full: peers hear it with the next heartbeats.
+    /// Sets whether the disk is nearly full. The next heartbeats report it to the peers.
     pub fn set_disk_full(&mut self, full: bool) {
         self.is_full = full;
     }
 
-    /// Takes one event.
+    /// Processes one event and returns the effects to carry out, in order.
     pub fn step(&mut self, event: LivenessEvent, now: LivenessNow) -> Vec<LivenessEffect> {
         let mut effects = Vec::new();
         match event {
             LivenessEvent::Tick => {}
-            LivenessEvent::RaftStoreProgressed => self.fleet_turned_at = now.mono,
+            LivenessEvent::RaftStoreProgressed => self.raftstore_progressed_at = now.mono,
             LivenessEvent::Peers(peers) => self.peers = peers,
-            LivenessEvent::Durable(ticket) => self.durable(ticket, now, &mut effects),
-            // 1.3: beyond its durable bound a store neither answers nor decides anything.
+            LivenessEvent::Durable(seq) => self.durable(seq, now, &mut effects),
+            // A store whose HLC is above its durable bound ignores messages (docs/design/leases.md, 1.3).
             LivenessEvent::Message { .. } if now.hlc > self.bound => {}
-            LivenessEvent::Message { from, sent, message: LivenessMessage::Heartbeat(asked) } => {
-                self.heard(from, sent);
-                self.asked(from, asked, now, &mut effects);
+            LivenessEvent::Message { from, sent, message: LivenessMessage::Heartbeat(heartbeat) } => {
+                self.observe_clock(from, sent);
+                self.on_heartbeat(from, heartbeat, now, &mut effects);
             }
-            LivenessEvent::Message { from, sent, message: LivenessMessage::Response(reply) } => {
-                let first = self.heard(from, sent);
-                self.answered(from, reply, first, now, &mut effects);
+            LivenessEvent::Message { from, sent, message: LivenessMessage::Response(response) } => {
+                let first = self.observe_clock(from, sent);
+                self.on_response(from, response, first, now, &mut effects);
             }
         }
-        self.leave(now, &mut effects);
+        self.withdraw_expired(now, &mut effects);
         self.write_bound(now, &mut effects);
         effects
     }
 
-    /// Notes a peer's clock; true if it is the first reading.
-    fn heard(&mut self, from: StoreId, sent: Timestamp) -> bool {
+    /// Records a peer's HLC reading. Returns true if it is the first reading from that peer.
+    fn observe_clock(&mut self, from: StoreId, sent: Timestamp) -> bool {
         let receiving = self.receiving.entry(from).or_default();
-        let first = receiving.heard == Timestamp::ZERO;
-        receiving.heard = receiving.heard.max(sent);
+        let first = receiving.last_seen == Timestamp::ZERO;
+        receiving.last_seen = receiving.last_seen.max(sent);
         first
     }
 
     fn write(&mut self, key: MetaKey, value: Bytes, effects: &mut Vec<LivenessEffect>) -> LogWriteSeq {
-        let ticket = self.next_ticket;
-        self.next_ticket.0 += 1;
-        effects.push(LivenessEffect::WriteLog(ticket, vec![LogOp::Meta { key, value }]));
-        ticket
+        let seq = self.next_seq;
+        self.next_seq.0 += 1;
+        effects.push(LivenessEffect::WriteLog(seq, vec![LogOp::Meta { key, value }]));
+        seq
     }
 
-    /// 2.3, first half: a new bound, one write at a time, so that a slow disk stretches the interval.
+    /// Writes a new HLC upper bound when one is due. Heartbeats follow once it is durable (docs/design/leases.md, 2.3).
+    /// Only one such write is in flight, so a slow disk stretches the interval.
     fn write_bound(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
         if self.bound_write.is_some() || now.mono < self.next_bound_at {
             return;
         }
         let bound = now.hlc.plus(self.config.support).max(self.bound);
         let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.support });
-        let ticket = self.write(MetaKey::HlcUpperBound, record, effects);
-        self.bound_write = Some((ticket, bound));
+        let seq = self.write(MetaKey::HlcUpperBound, record, effects);
+        self.bound_write = Some((seq, bound));
         self.next_bound_at = now.mono + self.config.interval;
     }
 
@@ -371,31 +388,31 @@ impl Liveness {
         self.synced_at = now.mono;
         let peers: Vec<_> = self.giving.keys().copied().collect();
         for peer in peers {
-            self.row_durable(peer, through, effects);
+            self.record_durable(peer, through, effects);
         }
-        if let Some((ticket, bound)) = self.bound_write
-            && ticket <= through
+        if let Some((seq, bound)) = self.bound_write
+            && seq <= through
         {
             self.bound_write = None;
             self.bound = bound;
             effects.push(LivenessEffect::RaiseBound(bound));
             effects.push(LivenessEffect::ViewChanged);
-            self.ask_all(now, effects);
+            self.send_heartbeats(now, effects);
         }
     }
 
-    fn row_durable(&mut self, peer: StoreId, through: LogWriteSeq, effects: &mut Vec<LivenessEffect>) {
+    fn record_durable(&mut self, peer: StoreId, through: LogWriteSeq, effects: &mut Vec<LivenessEffect>) {
         let Some(given) = self.giving.get_mut(&peer) else { return };
-        let Some(change) = given.change.take_if(|change| change.ticket <= through) else { return };
-        let before = given.row;
-        given.row = change.row;
-        given.until = if before.epoch == change.row.epoch { given.until.max(change.until) } else { change.until };
-        let (epoch, until) = (given.row.epoch, given.until);
+        let Some(change) = given.change.take_if(|change| change.seq <= through) else { return };
+        let before = given.record;
+        given.record = change.record;
+        given.until = if before.epoch == change.record.epoch { given.until.max(change.until) } else { change.until };
+        let (epoch, until) = (given.record.epoch, given.until);
         if before.active && before.epoch != epoch {
             effects.push(LivenessEffect::SupportWithdrawn(peer, before.epoch));
         }
         effects.push(LivenessEffect::ViewChanged);
-        if change.row.active {
+        if change.record.active {
             effects.push(LivenessEffect::Send(
                 peer,
                 LivenessMessage::Response(HeartbeatResponse {
@@ -408,33 +425,33 @@ impl Liveness {
         }
     }
 
-    /// 2.3, second half: asks everybody who may be asked.
-    fn ask_all(&self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+    /// Sends a heartbeat to every eligible peer (docs/design/leases.md, 2.3).
+    fn send_heartbeats(&self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
         let peers = self.peers.iter().copied();
-        effects.extend(peers.filter_map(|peer| self.request(peer, now)));
+        effects.extend(peers.filter_map(|peer| self.heartbeat_for(peer, now)));
     }
 
-    /// Nobody is asked on behalf of a fleet that hangs, nor over a lane that does not carry writes: liveness answers for
-    /// the path that commits, not for itself.
-    fn request(&self, peer: StoreId, now: LivenessNow) -> Option<LivenessEffect> {
-        if now.mono.saturating_sub(self.fleet_turned_at) > 2 * self.config.interval || self.bound < now.hlc {
+    /// Builds a heartbeat for `peer`. Returns `None` if the raftstore or the Raft connection to the peer is stuck: a
+    /// store must not keep its leases when it cannot commit writes.
+    fn heartbeat_for(&self, peer: StoreId, now: LivenessNow) -> Option<LivenessEffect> {
+        if now.mono.saturating_sub(self.raftstore_progressed_at) > 2 * self.config.interval || self.bound < now.hlc {
             return None;
         }
-        let nothing = Receiving::default();
-        let receiving = self.receiving.get(&peer).unwrap_or(&nothing);
+        let unknown = Receiving::default();
+        let receiving = self.receiving.get(&peer).unwrap_or(&unknown);
         if self.unacknowledged.get(&peer).is_some_and(|since| now.mono.saturating_sub(*since) >= self.config.support) {
             return None;
         }
         let given = self.giving.iter().map(|(store, given)| SupportHint {
             store: *store,
-            boot: u32::try_from(given.row.epoch >> 32).unwrap_or(u32::MAX),
-            active: given.row.active,
+            boot: u32::try_from(given.record.epoch >> 32).unwrap_or(u32::MAX),
+            active: given.record.active,
         });
         let heartbeat = Heartbeat {
             epoch: receiving.epoch.max(u64::from(self.boot) << 32),
             until: self.bound,
             support: self.config.support,
-            heard: receiving.heard,
+            heard: receiving.last_seen,
             given: given.collect(),
             asked: Duration::ZERO,
             full: self.is_full,
@@ -442,95 +459,115 @@ impl Liveness {
         Some(LivenessEffect::Send(peer, LivenessMessage::Heartbeat(heartbeat)))
     }
 
-    /// 2.4: the ladder of the supporter.
-    fn asked(&mut self, from: StoreId, asked: Heartbeat, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
-        if asked.until > now.hlc.plus(ASKED_AHEAD_MAX) {
+    /// Handles a request for support: grants, extends or declines it (docs/design/leases.md, 2.4).
+    fn on_heartbeat(
+        &mut self,
+        from: StoreId,
+        heartbeat: Heartbeat,
+        now: LivenessNow,
+        effects: &mut Vec<LivenessEffect>,
+    ) {
+        if heartbeat.until > now.hlc.plus(REQUESTED_AHEAD_MAX) {
             return;
         }
-        let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != asked.given);
-        self.hints.insert(from, (now.hlc, asked.given));
-        let full_changed = if asked.full { self.full.insert(from) } else { self.full.remove(&from) };
+        let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.given);
+        self.hints.insert(from, (now.hlc, heartbeat.given));
+        let full_changed = if heartbeat.full { self.full_peers.insert(from) } else { self.full_peers.remove(&from) };
         if hint_changed || full_changed {
             effects.push(LivenessEffect::ViewChanged);
         }
-        let fresh = SupportRecord { epoch: 0, active: false, support: asked.support };
-        let given = self.giving.entry(from).or_insert(Giving { row: fresh, until: Timestamp::ZERO, change: None });
+        let fresh = SupportRecord { epoch: 0, active: false, support: heartbeat.support };
+        let given = self.giving.entry(from).or_insert(Giving { record: fresh, until: Timestamp::ZERO, change: None });
         if given.change.is_some() {
-            // The answer waits for the disk; the next request finds it.
+            // A change to the record is waiting for the disk. The peer's next heartbeat will see the result.
             return;
         }
-        let until = if given.row.active { given.until } else { Timestamp::ZERO };
-        let reply = HeartbeatResponse { epoch: given.row.epoch, until, wall: Duration::ZERO, asked: asked.asked };
-        let row = LivenessEffect::Send(from, LivenessMessage::Response(reply));
-        if asked.epoch < given.row.epoch {
-            effects.push(row);
+        let until = if given.record.active { given.until } else { Timestamp::ZERO };
+        let response =
+            HeartbeatResponse { epoch: given.record.epoch, until, wall: Duration::ZERO, asked: heartbeat.asked };
+        let current = LivenessEffect::Send(from, LivenessMessage::Response(response));
+        if heartbeat.epoch < given.record.epoch {
+            effects.push(current);
             return;
         }
         if now.mono.saturating_sub(self.synced_at) > self.config.support / 2 {
             return;
         }
-        if now.hlc.since(asked.heard) > self.config.support / 2 {
-            effects.push(row);
+        if now.hlc.since(heartbeat.heard) > self.config.support / 2 {
+            effects.push(current);
             return;
         }
-        let renewed = asked.epoch == given.row.epoch && given.row.active && asked.support <= given.row.support;
+        let renewed =
+            heartbeat.epoch == given.record.epoch && given.record.active && heartbeat.support <= given.record.support;
         if renewed {
-            given.until = given.until.max(asked.until);
-            let reply = HeartbeatResponse { until: given.until, ..reply };
-            effects.push(LivenessEffect::Send(from, LivenessMessage::Response(reply)));
+            given.until = given.until.max(heartbeat.until);
+            let response = HeartbeatResponse { until: given.until, ..response };
+            effects.push(LivenessEffect::Send(from, LivenessMessage::Response(response)));
             effects.push(LivenessEffect::ViewChanged);
             return;
         }
-        let row = SupportRecord { epoch: asked.epoch, active: true, support: asked.support.max(given.row.support) };
-        self.change_row(from, row, asked.until, effects);
+        let record = SupportRecord {
+            epoch: heartbeat.epoch,
+            active: true,
+            support: heartbeat.support.max(given.record.support),
+        };
+        self.change_record(from, record, heartbeat.until, effects);
     }
 
-    /// 2.6: what is believed is what was echoed, never the time of the reply plus a duration.
-    fn answered(
+    /// Handles a response. The store relies only on the end of support that the peer confirmed, never on the arrival
+    /// time plus a duration (docs/design/leases.md, 2.6).
+    fn on_response(
         &mut self,
         from: StoreId,
-        reply: HeartbeatResponse,
+        response: HeartbeatResponse,
         first: bool,
         now: LivenessNow,
         effects: &mut Vec<LivenessEffect>,
     ) {
         let boot = u64::from(self.boot);
-        if reply.epoch >> 32 == boot {
+        if response.epoch >> 32 == boot {
             let receiving = self.receiving.entry(from).or_default();
-            if reply.epoch > receiving.epoch {
-                (receiving.epoch, receiving.until) = (reply.epoch, reply.until);
-            } else if reply.epoch == receiving.epoch {
-                receiving.until = receiving.until.max(reply.until);
+            if response.epoch > receiving.epoch {
+                (receiving.epoch, receiving.until) = (response.epoch, response.until);
+            } else if response.epoch == receiving.epoch {
+                receiving.until = receiving.until.max(response.until);
             }
             effects.push(LivenessEffect::ViewChanged);
         }
-        // First contact: the peer extends nothing before it knows that it was heard. Tell it at once.
+        // On first contact, send another heartbeat immediately. The peer grants nothing until it sees its own clock
+        // reading echoed.
         if first && self.peers.contains(&from) {
-            effects.extend(self.request(from, now));
+            effects.extend(self.heartbeat_for(from, now));
         }
     }
 
-    /// 2.5: leaves whom nobody has heard of in time. The durable bound must have passed the end too: else a restart
-    /// with the wall clock set back would vote below it.
-    fn leave(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
-        let over = self.giving.iter().filter(|(_, given)| {
-            given.row.active && given.change.is_none() && now.hlc >= given.until && self.bound >= given.until
+    /// Withdraws expired support (docs/design/leases.md, 2.5). The durable bound must also have passed the expiry.
+    /// Otherwise a store that restarts with its wall clock set back could vote at an earlier timestamp.
+    fn withdraw_expired(&mut self, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
+        let expired = self.giving.iter().filter(|(_, given)| {
+            given.record.active && given.change.is_none() && now.hlc >= given.until && self.bound >= given.until
         });
-        let over: Vec<_> = over.map(|(peer, given)| (*peer, given.row)).collect();
-        for (peer, row) in over {
-            self.change_row(
+        let expired: Vec<_> = expired.map(|(peer, given)| (*peer, given.record)).collect();
+        for (peer, record) in expired {
+            self.change_record(
                 peer,
-                SupportRecord { epoch: row.epoch + 1, active: false, ..row },
+                SupportRecord { epoch: record.epoch + 1, active: false, ..record },
                 Timestamp::ZERO,
                 effects,
             );
         }
     }
 
-    fn change_row(&mut self, peer: StoreId, row: SupportRecord, until: Timestamp, effects: &mut Vec<LivenessEffect>) {
-        let ticket = self.write(MetaKey::Support(peer), encode_support(&row), effects);
+    fn change_record(
+        &mut self,
+        peer: StoreId,
+        record: SupportRecord,
+        until: Timestamp,
+        effects: &mut Vec<LivenessEffect>,
+    ) {
+        let seq = self.write(MetaKey::Support(peer), encode_support(&record), effects);
         if let Some(given) = self.giving.get_mut(&peer) {
-            given.change = Some(Change { ticket, row, until });
+            given.change = Some(Change { seq, record, until });
         }
     }
 }

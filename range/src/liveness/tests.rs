@@ -1,5 +1,5 @@
-//! A few stores with clocks, disks and a network that the test controls: scenarios of docs/design/leases.md, and a
-//! random run that holds invariants I1 to I3 after every step.
+//! Tests a few stores with simulated clocks, disks and network: scenarios from docs/design/leases.md, and a randomised
+//! run that checks invariants I1 to I3 after every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use rand_chacha::ChaCha8Rng;
 use super::*;
 use crate::raft::Support;
 
-const D: Duration = Duration::from_millis(2500);
-const H: Duration = Duration::from_millis(500);
+const SUPPORT: Duration = Duration::from_millis(2500);
+const INTERVAL: Duration = Duration::from_millis(500);
 const OFFSET: Duration = Duration::from_millis(250);
-const CONFIG: LivenessConfig = LivenessConfig { support: D, interval: H };
-/// The world's time at the start, so that clocks can be set back.
+const CONFIG: LivenessConfig = LivenessConfig { support: SUPPORT, interval: INTERVAL };
+/// The simulated time at the start. It is large so that clocks can be set back.
 const EPOCH: Duration = Duration::from_secs(1_000_000);
 
 struct Store {
     liveness: Liveness,
     clock: Hlc,
     boot: u32,
-    /// How far the wall clock is ahead of the world's, in milliseconds.
+    /// How far the store's wall clock is ahead of the simulated time, in milliseconds.
     skew_ms: i64,
     disk: BTreeMap<MetaKey, Bytes>,
     writing: VecDeque<(LogWriteSeq, Vec<LogOp>)>,
-    left: BTreeSet<(StoreId, u64)>,
-    fleet_hangs: bool,
+    withdrawn: BTreeSet<(StoreId, u64)>,
+    raftstore_hangs: bool,
     disk_stalls: bool,
 }
 
@@ -44,8 +44,8 @@ struct World {
     time: Duration,
     stores: BTreeMap<StoreId, Store>,
     network: VecDeque<Message>,
-    /// Directed links that lose everything.
-    cut: BTreeSet<(StoreId, StoreId)>,
+    /// Directed links that drop all messages.
+    partitioned: BTreeSet<(StoreId, StoreId)>,
 }
 
 fn id(n: u64) -> StoreId {
@@ -54,7 +54,8 @@ fn id(n: u64) -> StoreId {
 
 impl World {
     fn new(count: u64) -> Self {
-        let mut world = Self { time: EPOCH, stores: BTreeMap::new(), network: VecDeque::new(), cut: BTreeSet::new() };
+        let mut world =
+            Self { time: EPOCH, stores: BTreeMap::new(), network: VecDeque::new(), partitioned: BTreeSet::new() };
         for n in 1..=count {
             let metas = BTreeMap::new();
             world.start(id(n), metas, 1, 0);
@@ -67,9 +68,9 @@ impl World {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: self.time };
         let liveness = Liveness::restore(CONFIG, boot, Duration::from_millis(store.0 * 40), &metas, now).unwrap();
         let clock = Hlc::starting_at(liveness.bound(), OFFSET);
-        let left = self.stores.get(&store).map(|old| old.left.clone()).unwrap_or_default();
-        let (writing, fleet_hangs, disk_stalls) = (VecDeque::new(), false, false);
-        let new = Store { liveness, clock, boot, skew_ms, disk, writing, left, fleet_hangs, disk_stalls };
+        let withdrawn = self.stores.get(&store).map(|old| old.withdrawn.clone()).unwrap_or_default();
+        let (writing, raftstore_hangs, disk_stalls) = (VecDeque::new(), false, false);
+        let new = Store { liveness, clock, boot, skew_ms, disk, writing, withdrawn, raftstore_hangs, disk_stalls };
         self.stores.insert(store, new);
         let peers = self.stores.keys().copied().collect::<BTreeSet<_>>();
         for of in peers.clone() {
@@ -78,7 +79,7 @@ impl World {
         }
     }
 
-    /// Loses what was being written, keeps the rest.
+    /// Restarts a store. Writes that were not synced are lost.
     fn restart(&mut self, store: StoreId, skew_ms: i64) {
         let old = &self.stores[&store];
         let (disk, boot) = (old.disk.clone(), old.boot + 1);
@@ -97,22 +98,28 @@ impl World {
         let now = LivenessNow { hlc: node.clock.peek(wall), mono: self.time };
         for effect in node.liveness.step(event, now) {
             match effect {
-                LivenessEffect::WriteLog(ticket, ops) => node.writing.push_back((ticket, ops)),
+                LivenessEffect::WriteLog(seq, ops) => node.writing.push_back((seq, ops)),
                 LivenessEffect::RaiseBound(bound) => node.clock.raise_bound(bound),
                 LivenessEffect::SupportWithdrawn(peer, epoch) => {
-                    node.left.insert((peer, epoch));
+                    node.withdrawn.insert((peer, epoch));
                 }
                 LivenessEffect::ViewChanged => {}
                 LivenessEffect::Send(to, content) => {
                     let Ok(sent) = node.clock.now(wall) else { continue };
-                    if let LivenessMessage::Heartbeat(asked) = &content {
-                        assert!(asked.until <= node.liveness.bound(), "I3: asks beyond its durable bound");
+                    if let LivenessMessage::Heartbeat(heartbeat) = &content {
+                        assert!(
+                            heartbeat.until <= node.liveness.bound(),
+                            "I3: support requested beyond the durable bound"
+                        );
                     }
-                    if let LivenessMessage::Response(reply) = &content {
-                        let left = node.left.contains(&(to, reply.epoch));
-                        assert!(!left || reply.until == Timestamp::ZERO, "I1: {store} grants a left epoch to {to}");
+                    if let LivenessMessage::Response(response) = &content {
+                        let withdrawn = node.withdrawn.contains(&(to, response.epoch));
+                        assert!(
+                            !withdrawn || response.until == Timestamp::ZERO,
+                            "I1: {store} grants a withdrawn epoch to {to}"
+                        );
                     }
-                    assert!(sent <= node.liveness.bound(), "I3: a reading beyond the bound leaves the store");
+                    assert!(sent <= node.liveness.bound(), "I3: sent an HLC reading beyond the durable bound");
                     self.network.push_back(Message { from: store, to, sent, content });
                 }
             }
@@ -120,7 +127,7 @@ impl World {
         self.check();
     }
 
-    /// I2: what a store holds, its supporter gives, or the supporter's clock is past it.
+    /// Checks invariant I2: support that a store relies on is still given, or has expired by the supporter's clock.
     fn check(&self) {
         for (holder, node) in &self.stores {
             let view = node.liveness.view(Timestamp::ZERO);
@@ -129,18 +136,22 @@ impl World {
                 if until == Timestamp::ZERO {
                     continue;
                 }
-                let row = other.liveness.view(Timestamp::ZERO).given(*holder);
-                let gives = row.is_some_and(|row| row.active && row.epoch == epoch && row.until >= until);
+                let record = other.liveness.view(Timestamp::ZERO).given(*holder);
+                let gives =
+                    record.is_some_and(|record| record.active && record.epoch == epoch && record.until >= until);
                 let mut clock = other.clock.clone();
                 let past = clock.peek(self.wall(*giver)) > until;
-                // A newer boot of the holder may have taken the row over; this boot holds nothing then.
-                assert!(gives || past, "I2: {holder} holds {epoch:#x} until {until} of {giver}, which gives {row:?}");
+                // A newer boot of the holder may have replaced the record, but then the old boot holds nothing.
+                assert!(
+                    gives || past,
+                    "I2: {holder} holds {epoch:#x} until {until} from {giver}, which gives {record:?}"
+                );
             }
         }
     }
 
     fn deliver(&mut self, message: Message) {
-        if self.cut.contains(&(message.from, message.to)) {
+        if self.partitioned.contains(&(message.from, message.to)) {
             return;
         }
         let wall = self.wall(message.to);
@@ -153,23 +164,23 @@ impl World {
 
     fn sync(&mut self, store: StoreId) {
         let node = self.stores.get_mut(&store).unwrap();
-        let Some((ticket, ops)) = node.writing.pop_front() else { return };
+        let Some((seq, ops)) = node.writing.pop_front() else { return };
         for op in ops {
             if let LogOp::Meta { key, value } = op {
                 node.disk.insert(key, value);
             }
         }
-        self.step(store, LivenessEvent::Durable(ticket));
+        self.step(store, LivenessEvent::Durable(seq));
     }
 
-    /// Lets the world run: fleets turn, disks sync, messages arrive at once.
+    /// Advances time. Raftstores iterate and disks sync unless they are stalled, and messages arrive without delay.
     fn run(&mut self, duration: Duration) {
         let until = self.time + duration;
         while self.time < until {
             self.time += Duration::from_millis(10);
             let all: Vec<_> = self.stores.keys().copied().collect();
             for store in all {
-                if !self.stores[&store].fleet_hangs {
+                if !self.stores[&store].raftstore_hangs {
                     self.step(store, LivenessEvent::RaftStoreProgressed);
                 }
                 self.step(store, LivenessEvent::Tick);
@@ -200,127 +211,128 @@ impl World {
 }
 
 #[test]
-fn two_stores_that_hear_each_other_support_each_other() {
+fn connected_stores_support_each_other() {
     let mut world = World::new(2);
-    world.run(2 * H);
+    world.run(2 * INTERVAL);
     assert!(world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
-    world.run(10 * D);
+    world.run(10 * SUPPORT);
     assert!(world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
-    assert!(world.stores.values().all(|store| store.left.is_empty()), "support that is renewed is never left");
+    assert!(world.stores.values().all(|store| store.withdrawn.is_empty()), "renewed support is never withdrawn");
 }
 
 #[test]
-fn a_link_that_works_one_way_counts_as_cut_in_both() {
+fn one_way_partition_ends_support_in_both_directions() {
     for (from, to) in [(1, 2), (2, 1)] {
         let mut world = World::new(3);
-        world.run(2 * D);
-        world.cut.insert((id(from), id(to)));
-        world.run(2 * D);
+        world.run(2 * SUPPORT);
+        world.partitioned.insert((id(from), id(to)));
+        world.run(2 * SUPPORT);
         assert!(!world.gives(id(1), id(2)) && !world.gives(id(2), id(1)));
         assert!(!world.supported(id(1), id(2)) && !world.supported(id(2), id(1)));
-        assert!(world.supported(id(1), id(3)) && world.supported(id(2), id(3)), "the third hears both");
-        world.cut.clear();
-        world.run(2 * H);
+        assert!(world.supported(id(1), id(3)) && world.supported(id(2), id(3)), "the third store still reaches both");
+        world.partitioned.clear();
+        world.run(2 * INTERVAL);
         assert!(world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
     }
 }
 
 #[test]
-fn a_store_whose_log_disk_stalls_loses_support_and_gives_none() {
+fn store_with_stalled_log_disk_loses_support_and_gives_none() {
     let mut world = World::new(3);
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     world.stores.get_mut(&id(1)).unwrap().disk_stalls = true;
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     assert!(!world.gives(id(2), id(1)) && !world.gives(id(3), id(1)));
-    assert!(!world.supported(id(2), id(1)), "it extends nothing while it cannot acknowledge writes");
+    assert!(!world.supported(id(2), id(1)), "a store that cannot sync its log must not extend support");
     assert!(world.supported(id(2), id(3)));
     world.stores.get_mut(&id(1)).unwrap().disk_stalls = false;
-    world.run(D);
+    world.run(SUPPORT);
     assert!(world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
 }
 
 #[test]
-fn nobody_is_left_at_a_time_above_the_durable_bound() {
+fn support_is_not_withdrawn_above_the_durable_bound() {
     let mut world = World::new(2);
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     world.stores.get_mut(&id(1)).unwrap().disk_stalls = true;
-    world.run(4 * D);
+    world.run(4 * SUPPORT);
     let node = &world.stores[&id(1)];
     let until = node.liveness.view(Timestamp::ZERO).given(id(2)).unwrap().until;
-    assert!(until > node.liveness.bound(), "the case that this is about");
-    let leaves = |op: &LogOp| matches!(op, LogOp::Meta { key: MetaKey::Support(_), .. });
-    assert!(!node.writing.iter().flat_map(|(_, ops)| ops).any(leaves));
+    assert!(until > node.liveness.bound(), "precondition: support ends above the durable bound");
+    let withdraws = |op: &LogOp| matches!(op, LogOp::Meta { key: MetaKey::Support(_), .. });
+    assert!(!node.writing.iter().flat_map(|(_, ops)| ops).any(withdraws));
 }
 
 #[test]
-fn a_store_whose_fleet_hangs_asks_nobody() {
+fn store_with_stuck_raftstore_requests_no_support() {
     let mut world = World::new(2);
-    world.run(2 * D);
-    world.stores.get_mut(&id(1)).unwrap().fleet_hangs = true;
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
+    world.stores.get_mut(&id(1)).unwrap().raftstore_hangs = true;
+    world.run(2 * SUPPORT);
     assert!(!world.gives(id(2), id(1)));
-    assert!(world.supported(id(2), id(1)), "it still answers for its log disk");
+    assert!(world.supported(id(2), id(1)), "the store still gives support while its log disk works");
 }
 
 #[test]
-fn a_store_asks_nobody_over_a_lane_that_carries_no_writes() {
+fn stuck_raft_connection_stops_heartbeats_to_that_peer() {
     let mut world = World::new(2);
-    world.run(H * 4);
+    world.run(INTERVAL * 4);
     let unacknowledged = BTreeMap::from([(id(2), world.time)]);
     world.stores.get_mut(&id(1)).unwrap().liveness.set_unacknowledged(unacknowledged);
-    world.run(D * 3);
+    world.run(SUPPORT * 3);
     assert!(!world.supported(id(1), id(2)) && world.supported(id(2), id(1)));
     world.stores.get_mut(&id(1)).unwrap().liveness.set_unacknowledged(BTreeMap::new());
-    world.run(H * 4);
+    world.run(INTERVAL * 4);
     assert!(world.supported(id(1), id(2)));
 }
 
 #[test]
-fn support_given_before_a_restart_is_kept_until_it_can_have_run_out() {
+fn support_given_before_a_restart_is_honoured() {
     let mut world = World::new(2);
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     let held = world.stores[&id(1)].liveness.view(Timestamp::ZERO).received[&id(2)];
     world.restart(id(2), 0);
-    let row = world.stores[&id(2)].liveness.view(Timestamp::ZERO).given(id(1)).unwrap();
-    assert!(row.active && row.epoch == held.0 && row.until >= held.1);
+    let record = world.stores[&id(2)].liveness.view(Timestamp::ZERO).given(id(1)).unwrap();
+    assert!(record.active && record.epoch == held.0 && record.until >= held.1);
 }
 
 #[test]
-fn a_restarted_store_asks_in_a_new_epoch_and_its_old_one_is_left() {
+fn restarted_store_gets_a_new_epoch_and_the_old_one_is_withdrawn() {
     let mut world = World::new(2);
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     world.restart(id(1), 0);
-    world.run(3 * D);
-    assert!(world.stores[&id(2)].left.contains(&(id(1), 1 << 32)));
-    let row = world.stores[&id(2)].liveness.view(Timestamp::ZERO).given(id(1)).unwrap();
-    assert!(row.active && row.epoch >> 32 == 2);
+    world.run(3 * SUPPORT);
+    assert!(world.stores[&id(2)].withdrawn.contains(&(id(1), 1 << 32)));
+    let record = world.stores[&id(2)].liveness.view(Timestamp::ZERO).given(id(1)).unwrap();
+    assert!(record.active && record.epoch >> 32 == 2);
 }
 
 #[test]
-fn a_hint_tells_the_third_whom_a_store_has_left() {
+fn hints_report_withdrawn_support_to_other_stores() {
     let mut world = World::new(3);
-    world.run(2 * D);
+    world.run(2 * SUPPORT);
     let free = |world: &World| {
         let mut clock = world.stores[&id(3)].clock.clone();
         world.stores[&id(3)].liveness.view(clock.peek(world.wall(id(3)))).hinted_withdrawn(id(2), id(1), 1 << 32)
     };
     assert!(!free(&world));
-    world.cut.extend([(id(1), id(2)), (id(2), id(1))]);
-    world.run(2 * D);
+    world.partitioned.extend([(id(1), id(2)), (id(2), id(1))]);
+    world.run(2 * SUPPORT);
     assert!(free(&world));
 }
 
 #[test]
-fn records_read_back_as_written() {
-    let row = SupportRecord { epoch: 3 << 32 | 7, active: true, support: D };
-    assert_eq!(decode_support(&encode_support(&row)), Ok(row));
+fn records_round_trip() {
+    let record = SupportRecord { epoch: 3 << 32 | 7, active: true, support: SUPPORT };
+    assert_eq!(decode_support(&encode_support(&record)), Ok(record));
     assert!(decode_support(b"").is_err() && decode_bound(b"\x07").is_err());
 }
 
-/// Loss, delay, reordering, duplication, one-way cuts, stalls, restarts with clocks that jump within the offset.
+/// Injects message loss, delay, reordering and duplication, one-way partitions, disk stalls, and restarts with clock
+/// jumps within the maximum offset.
 #[test]
 fn invariants_hold_in_random_runs() {
-    let mut given_up = 0;
+    let mut withdrawals = 0;
     for seed in 0..40 {
         let mut random = ChaCha8Rng::seed_from_u64(seed);
         let mut world = World::new(3);
@@ -347,12 +359,12 @@ fn invariants_hold_in_random_runs() {
                 }
                 92..96 => world.step(store, LivenessEvent::RaftStoreProgressed),
                 96 => {
-                    world.cut.insert((store, id(random.random_range(1..=3))));
+                    world.partitioned.insert((store, id(random.random_range(1..=3))));
                 }
-                97 => world.cut.clear(),
+                97 => world.partitioned.clear(),
                 98 => world.stores.get_mut(&store).unwrap().skew_ms = random.random_range(-120..120),
                 _ if random.random_bool(0.2) => {
-                    // The boot wait: the world waits for the store's wall clock.
+                    // Wait until the store's wall clock has passed its old bound, as a real start does.
                     world.restart(store, random.random_range(-120..120));
                     let bound = Duration::from_nanos(world.stores[&store].clock.bound().wall);
                     world.time = world.time.max(bound + Duration::from_millis(120));
@@ -360,7 +372,7 @@ fn invariants_hold_in_random_runs() {
                 _ => {}
             }
         }
-        given_up += world.stores.values().map(|store| store.left.len()).sum::<usize>();
+        withdrawals += world.stores.values().map(|store| store.withdrawn.len()).sum::<usize>();
     }
-    assert!(given_up > 100, "the runs must contain what they are about: {given_up} epochs were left");
+    assert!(withdrawals > 100, "the runs must exercise withdrawals, but only {withdrawals} epochs were withdrawn");
 }

@@ -1,4 +1,4 @@
-//! What the fleets know of store liveness: an immutable picture.
+//! The immutable view of store liveness that the raftstore reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,27 +8,27 @@ use flotilla_types::{StoreId, Timestamp};
 use super::state::SupportHint;
 use crate::raft::{GivenSupport, Support};
 
-/// A picture of store liveness (leases 2.8). An old one is safe: it shows less received and more given support than
-/// there is.
+/// A point-in-time copy of a store's liveness state (docs/design/leases.md, 2.8). A stale view is safe, because it can
+/// only understate the support received and show support as given after it was withdrawn.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SupportView {
-    /// The reading at which the picture was taken.
+    /// The HLC reading at which the view was taken.
     pub(super) as_of: Timestamp,
     pub(super) bound: Timestamp,
     pub(super) given: BTreeMap<StoreId, GivenSupport>,
-    /// Epoch and end of the support that each peer gives.
+    /// The epoch and end of the support received from each peer.
     pub(super) received: BTreeMap<StoreId, (u64, Timestamp)>,
-    /// What each peer last said that it gives, and when.
+    /// The latest hints from each peer, and when they arrived.
     pub(super) hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
-    /// Hints older than this count for nothing.
+    /// Hints older than this are ignored.
     pub(super) hint_age_max: Duration,
     /// Peers whose disks are nearly full.
     pub(super) full: BTreeSet<StoreId>,
 }
 
 impl SupportView {
-    /// Whether a fleet need not look again: the other picture differs at most in how long support stands that stood
-    /// already. That changes with every heartbeat, and a look costs as much as there are ranges.
+    /// Returns whether the views agree on all epochs, on which support is in force, and on all hints. Every heartbeat
+    /// extends support, and the raftstore uses this check to avoid revisiting all ranges each time.
     #[must_use]
     pub fn is_equivalent(&self, other: &Self) -> bool {
         let given = |view: &Self| -> Vec<_> {

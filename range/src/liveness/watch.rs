@@ -1,62 +1,69 @@
-//! The watch over the store's own clock (leases 1.4): when it must not be trusted, and when it may be again.
+//! Clock monitoring: decides when the store must suspend itself because its clock cannot be trusted, and when it may
+//! resume (docs/design/leases.md, 1.4).
 //!
-//! Two signs. The wall clock and the monotonic clock part between two looks: a step, or a pause of the machine. Or a
-//! majority of the peers shows another time: every liveness reply carries its sender's wall clock, which lies between the
-//! moment of asking and the present if both are right. (The hybrid clock would not do: one clock that is ahead pulls all
-//! others along.) A suspended store serves nobody and campaigns for nothing, until round trips show that its clock is
-//! close to those of a majority. A store that is ahead by more than the allowed offset gets no replies, and stays suspended.
+//! There are two triggers:
+//! - The wall clock jumps relative to the monotonic clock between two checks, because it was stepped or the machine was
+//!   paused.
+//! - A majority of the peers reports a different time. Every liveness response carries the responder's wall clock,
+//!   which must fall between the sending of the heartbeat and the arrival of the response. HLC readings would not work
+//!   here, because one fast clock pulls all HLCs forward.
+//!
+//! A suspended store serves no requests and does not campaign until round trips show that its clock is close to those
+//! of a majority. A store that is ahead by more than the maximum offset gets no responses, so it stays suspended.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use flotilla_types::StoreId;
 
-/// How long the peers have to be close after they were not.
-const CALM: Duration = Duration::from_secs(10);
-/// After this long a person has to look.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// How long a peer's clock must stay close, after a bad sample, to count towards ending an offset suspension. Also how
+/// long a bad sample counts against this store.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+/// How long a majority may disagree with this store's clock before the store should exit.
+const FATAL_AFTER: Duration = Duration::from_secs(600);
 
-/// Why the clock is not trusted.
+/// The reason why a store is suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SuspendReason {
-    /// It moved by so much against the monotonic clock.
+    /// The wall clock jumped by this much relative to the monotonic clock.
     Stepped(Duration),
-    /// It differs from a majority of the peers' by at least so much.
+    /// The wall clock differs from a majority of the peers by at least this much.
     Offset(Duration),
 }
 
-/// What the watch says.
+/// The result of a clock check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClockVerdict {
     /// The clock is trusted.
     Trusted,
-    /// The store is suspended.
+    /// The store must stay suspended.
     Suspended(SuspendReason),
-    /// It has been for so long that it should stop.
+    /// A majority has disagreed for so long that the process should exit.
     Fatal(SuspendReason),
 }
 
 #[derive(Debug)]
 struct Suspended {
-    why: SuspendReason,
-    /// Peers that were measured to be close since.
+    reason: SuspendReason,
+    /// Peers whose clocks were measured as close since the suspension began.
     close: BTreeSet<StoreId>,
-    /// Peers that were not, and when they last showed it: silence says nothing about this store's clock.
+    /// Peers whose clocks were measured as far off, with the monotonic time of the latest such sample. A silent peer is
+    /// no evidence against this store's clock.
     far: BTreeMap<StoreId, Duration>,
-    /// Since when those are a majority.
+    /// Since when the `far` peers have been a majority, in monotonic time.
     outvoted: Option<Duration>,
 }
 
-/// One peer's newest measurement.
+/// The latest measurement of one peer's clock.
 #[derive(Debug, Default, Clone, Copy)]
 struct Measured {
-    /// The clocks differ by at least this.
-    off: Duration,
-    /// Until then (monotonic) it counts as far although it may be close.
+    /// A lower bound on the offset between the two clocks.
+    offset: Duration,
+    /// Until this monotonic time, good samples from the peer do not end an offset suspension.
     far_until: Option<Duration>,
 }
 
-/// See the module's page.
+/// Monitors the store's wall clock against its monotonic clock and the wall clocks of its peers.
 #[derive(Debug)]
 pub struct ClockWatch {
     max_offset: Duration,
@@ -66,13 +73,13 @@ pub struct ClockWatch {
 }
 
 impl ClockWatch {
-    /// Trusts the clock until something speaks against it.
+    /// Creates a monitor that initially trusts the clock.
     #[must_use]
     pub const fn new(max_offset: Duration) -> Self {
         Self { max_offset, last: None, peers: BTreeMap::new(), suspended: None }
     }
 
-    /// Which peers can speak for the time.
+    /// Sets the peers whose clock samples count.
     pub fn set_peers(&mut self, peers: &BTreeSet<StoreId>) {
         self.peers.retain(|peer, _| peers.contains(peer));
         for peer in peers {
@@ -80,7 +87,7 @@ impl ClockWatch {
         }
     }
 
-    /// A look at both clocks, at every turn of the liveness loop.
+    /// Checks the current wall and monotonic clock readings. Call this in every iteration of the liveness loop.
     pub fn check(&mut self, wall: Duration, mono: Duration) -> ClockVerdict {
         if let Some((last_wall, last_mono)) = self.last.replace((wall, mono)) {
             let expected = last_wall + mono.saturating_sub(last_mono);
@@ -89,34 +96,34 @@ impl ClockWatch {
                 self.suspend(SuspendReason::Stepped(apart));
             }
         }
-        let off = self.off_majority();
-        if off > self.tolerated() {
-            self.suspend(SuspendReason::Offset(off));
+        let offset = self.majority_offset();
+        if offset > self.tolerated() {
+            self.suspend(SuspendReason::Offset(offset));
         }
         self.verdict(mono)
     }
 
-    /// A peer answered with its wall clock what it was asked at `asked`, in monotonic time.
+    /// Records a peer's wall clock reading `theirs`, from the response to a heartbeat sent at monotonic time `sent_at`.
     pub fn on_response(
         &mut self,
         from: StoreId,
-        asked: Duration,
+        sent_at: Duration,
         theirs: Duration,
         (wall, mono): (Duration, Duration),
     ) {
         let tolerated = self.tolerated();
         let Some(peer) = self.peers.get_mut(&from) else { return };
-        // Said of another process that was here before, it may lie ahead.
-        let Some(asked_at) = mono.checked_sub(asked).and_then(|took| wall.checked_sub(took)) else { return };
-        // Its clock showed `theirs` at a moment between asking and now, most likely in the middle.
-        peer.off = theirs.saturating_sub(wall).max(asked_at.saturating_sub(theirs));
-        let close = theirs.abs_diff((asked_at + wall) / 2) < tolerated;
+        // A response to an earlier process on this store may echo a time that is in the future.
+        let Some(sent_wall) = mono.checked_sub(sent_at).and_then(|took| wall.checked_sub(took)) else { return };
+        // The peer read its clock at some point during the round trip, most likely in the middle.
+        peer.offset = theirs.saturating_sub(wall).max(sent_wall.saturating_sub(theirs));
+        let close = theirs.abs_diff((sent_wall + wall) / 2) < tolerated;
         if !close {
-            peer.far_until = Some(mono + CALM);
+            peer.far_until = Some(mono + SETTLE_TIME);
         }
-        let calm = peer.far_until.is_none_or(|until| mono >= until);
+        let settled = peer.far_until.is_none_or(|until| mono >= until);
         if let Some(suspended) = &mut self.suspended {
-            let waits = matches!(suspended.why, SuspendReason::Offset(_)) && !calm;
+            let waits = matches!(suspended.reason, SuspendReason::Offset(_)) && !settled;
             if close && !waits {
                 suspended.close.insert(from);
             } else {
@@ -124,61 +131,63 @@ impl ClockWatch {
             }
             if close {
                 suspended.far.remove(&from);
-            } else if peer.off > tolerated {
+            } else if peer.offset > tolerated {
                 suspended.far.insert(from, mono);
             }
         }
     }
 
-    /// A peer takes nothing of this store, whose time is too far ahead for it, and so will not answer either.
+    /// Records that a peer rejects this store's messages because their timestamps are too far ahead. Such a peer sends
+    /// no samples.
     pub fn on_rejection(&mut self, by: StoreId, mono: Duration) {
         let Some(peer) = self.peers.get_mut(&by) else { return };
-        peer.off = peer.off.max(self.max_offset);
+        peer.offset = peer.offset.max(self.max_offset);
         if let Some(suspended) = &mut self.suspended {
             suspended.close.remove(&by);
             suspended.far.insert(by, mono);
         }
     }
 
-    /// By how much the clock may differ from a peer's and be trusted, whatever came before.
+    /// Returns the largest offset from a peer's clock that is tolerated.
     fn tolerated(&self) -> Duration {
         self.max_offset * 4 / 5
     }
 
-    fn suspend(&mut self, why: SuspendReason) {
-        let fresh = Suspended { why, close: BTreeSet::new(), far: BTreeMap::new(), outvoted: None };
+    fn suspend(&mut self, reason: SuspendReason) {
+        let fresh = Suspended { reason, close: BTreeSet::new(), far: BTreeMap::new(), outvoted: None };
         let suspended = self.suspended.get_or_insert(fresh);
-        // What was measured before counts no more for this clock.
+        // Earlier samples no longer say anything about this clock.
         suspended.close.clear();
-        if matches!(why, SuspendReason::Stepped(_)) {
+        if matches!(reason, SuspendReason::Stepped(_)) {
             suspended.far.clear();
         }
     }
 
     fn verdict(&mut self, mono: Duration) -> ClockVerdict {
         let Some(suspended) = &mut self.suspended else { return ClockVerdict::Trusted };
-        // A majority of all, this store included: so one peer is enough for two of three. A store alone has nobody to disagree with,
-        // and of two nobody says whose clock is wrong: a new node's must not take out the only one that holds data.
+        // Resume when a majority of all stores agrees, counting this one. With fewer than two peers the store is never
+        // suspended: nothing shows which of two clocks is wrong, and a new node's bad clock must not take down the only
+        // node with data.
         if self.peers.len() < 2 || (suspended.close.len() + 1) * 2 > self.peers.len() + 1 {
             self.suspended = None;
             return ClockVerdict::Trusted;
         }
-        suspended.far.retain(|_, when| mono.saturating_sub(*when) < CALM);
+        suspended.far.retain(|_, when| mono.saturating_sub(*when) < SETTLE_TIME);
         let outvoted = suspended.far.len() * 2 > self.peers.len();
         suspended.outvoted = outvoted.then(|| suspended.outvoted.unwrap_or(mono));
-        match suspended.outvoted.is_some_and(|since| mono.saturating_sub(since) >= PATIENCE) {
-            true => ClockVerdict::Fatal(suspended.why),
-            false => ClockVerdict::Suspended(suspended.why),
+        match suspended.outvoted.is_some_and(|since| mono.saturating_sub(since) >= FATAL_AFTER) {
+            true => ClockVerdict::Fatal(suspended.reason),
+            false => ClockVerdict::Suspended(suspended.reason),
         }
     }
 
-    /// By how much a majority of the peers differs, at least.
-    fn off_majority(&self) -> Duration {
-        let mut off: Vec<_> = self.peers.values().map(|peer| peer.off).collect();
-        off.sort_unstable();
-        // More than half of them are at or above this one.
-        let needed = off.len() / 2 + 1;
-        off.len().checked_sub(needed).map_or(Duration::ZERO, |at| off[at])
+    /// Returns a lower bound on the offset from a majority of the peers.
+    fn majority_offset(&self) -> Duration {
+        let mut offset: Vec<_> = self.peers.values().map(|peer| peer.offset).collect();
+        offset.sort_unstable();
+        // More than half of the offsets are at or above the selected one.
+        let needed = offset.len() / 2 + 1;
+        offset.len().checked_sub(needed).map_or(Duration::ZERO, |at| offset[at])
     }
 }
 
@@ -189,7 +198,7 @@ mod tests {
     const MS: Duration = Duration::from_millis(1);
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// Both clocks after so many milliseconds; the wall clock wrong by `wrong` more.
+    /// Returns the (wall, monotonic) readings after `milliseconds`, with the wall clock ahead by `wrong` milliseconds.
     fn at(milliseconds: u32, wrong: u32) -> (Duration, Duration) {
         (DAY + MS * (milliseconds + wrong), MS * milliseconds)
     }
@@ -200,13 +209,13 @@ mod tests {
         watch
     }
 
-    /// A round trip of 2 ms with a peer whose clock shows the time plus `off`.
+    /// Simulates a round trip of 2 ms to a peer whose wall clock shows `true_wall` at the start.
     fn round(watch: &mut ClockWatch, peer: u64, now: (Duration, Duration), true_wall: Duration) {
         watch.on_response(StoreId(peer), now.1, true_wall + MS, (now.0 + MS * 2, now.1 + MS * 2));
     }
 
     #[test]
-    fn time_that_passes_evenly_is_trusted() {
+    fn slow_drift_is_trusted() {
         let mut watch = watch();
         for n in 0..100 {
             let (wall, mono) = at(n * 500, n);
@@ -215,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_suspends_until_a_majority_is_close() {
+    fn clock_step_suspends_until_a_majority_agrees() {
         for wrong in [400, 10_000] {
             let mut watch = watch();
             watch.check(at(0, 0).0, at(0, 0).1);
@@ -227,17 +236,17 @@ mod tests {
             round(&mut watch, 3, stepped, at(500, 0).0);
             let later = at(1000, wrong);
             assert_ne!(watch.check(later.0, later.1), ClockVerdict::Trusted);
-            // Set right: another step, and then they agree.
+            // Correcting the clock is another step, after which the peers agree.
             let right = at(1500, 0);
             assert_ne!(watch.check(right.0, right.1), ClockVerdict::Trusted);
-            // The other peer may be down.
+            // One peer is enough; the other may be down.
             round(&mut watch, 2, right, right.0);
             assert_eq!(watch.check(right.0, right.1), ClockVerdict::Trusted);
         }
     }
 
     #[test]
-    fn a_step_to_where_the_clock_may_be_costs_a_round_trip() {
+    fn step_within_tolerance_suspends_for_one_round_trip() {
         let mut watch = watch();
         watch.check(at(0, 0).0, at(0, 0).1);
         let stepped = at(500, 150);
@@ -251,10 +260,10 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_that_was_paused_goes_on_after_a_round_trip() {
+    fn paused_machine_resumes_after_a_round_trip() {
         let mut watch = watch();
         watch.check(DAY, Duration::ZERO);
-        // The monotonic clock stood still for an hour, and the wall clock did not.
+        // The machine was paused for an hour: the wall clock advanced and the monotonic clock did not.
         let (wall, mono) = (DAY + Duration::from_secs(3600), MS * 10);
         assert_ne!(watch.check(wall, mono), ClockVerdict::Trusted);
         round(&mut watch, 2, (wall, mono), wall);
@@ -263,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn who_differs_from_a_majority_waits_until_it_has_been_close_for_a_while() {
+    fn offset_suspension_lasts_until_the_clock_has_settled() {
         let mut watch = watch();
         let now = |watch: &mut ClockWatch, milliseconds: u32, ahead: u32| {
             let clocks = at(milliseconds, 0);
@@ -279,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn one_peer_that_is_wrong_says_nothing_and_ten_minutes_against_a_majority_are_enough() {
+    fn only_ten_minutes_of_majority_disagreement_are_fatal() {
         let mut watch = watch();
         let clocks = at(0, 0);
         round(&mut watch, 2, clocks, clocks.0 + MS * 5000);
@@ -290,7 +299,7 @@ mod tests {
         let late = at(700_000, 1000);
         assert!(
             matches!(watch.check(late.0, late.1), ClockVerdict::Suspended(_)),
-            "nobody was there to say that it is wrong"
+            "silence from the peers must not be fatal"
         );
         let disagree = |watch: &mut ClockWatch, milliseconds| {
             let clocks = at(milliseconds, 1000);
@@ -305,36 +314,36 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_nobody_answers_because_it_is_ahead_is_outvoted_too() {
+    fn rejections_by_a_majority_count_as_disagreement() {
         let mut watch = watch();
-        let refused = |watch: &mut ClockWatch, milliseconds| {
-            // It was so from the start, and so no step is seen.
+        let rejected = |watch: &mut ClockWatch, milliseconds| {
+            // The clock was wrong from the start, so no step is detected.
             let clocks = at(milliseconds, 10_000);
             [2, 3].map(StoreId).into_iter().for_each(|peer| watch.on_rejection(peer, clocks.1));
             watch.check(clocks.0, clocks.1)
         };
         for milliseconds in (0..601_000).step_by(1000) {
-            assert!(matches!(refused(&mut watch, milliseconds), ClockVerdict::Suspended(SuspendReason::Offset(_))));
+            assert!(matches!(rejected(&mut watch, milliseconds), ClockVerdict::Suspended(SuspendReason::Offset(_))));
         }
-        assert!(matches!(refused(&mut watch, 601_000), ClockVerdict::Fatal(SuspendReason::Offset(_))));
+        assert!(matches!(rejected(&mut watch, 601_000), ClockVerdict::Fatal(SuspendReason::Offset(_))));
         let silence = at(700_000, 10_000);
         assert!(matches!(watch.check(silence.0, silence.1), ClockVerdict::Suspended(_)));
     }
 
     #[test]
-    fn answers_that_take_long_say_nothing_against_the_clock() {
+    fn slow_responses_do_not_suspend() {
         let mut watch = watch();
         for n in 0..20 {
-            let (asked, came) = (at(n * 800, 0), at(n * 800 + 1500, 0));
+            let (sent_at, received) = (at(n * 800, 0), at(n * 800 + 1500, 0));
             for peer in [2, 3].map(StoreId) {
-                watch.on_response(peer, asked.1, asked.0 + MS * 750, came);
+                watch.on_response(peer, sent_at.1, sent_at.0 + MS * 750, received);
             }
-            assert_eq!(watch.check(came.0, came.1), ClockVerdict::Trusted);
+            assert_eq!(watch.check(received.0, received.1), ClockVerdict::Trusted);
         }
     }
 
     #[test]
-    fn of_two_stores_neither_is_suspended_since_nobody_says_which_clock_is_wrong() {
+    fn store_with_one_peer_is_never_suspended() {
         let mut watch = ClockWatch::new(MS * 250);
         watch.set_peers(&BTreeSet::from([StoreId(2)]));
         let clocks = at(0, 0);
@@ -345,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_alone_has_nobody_to_ask() {
+    fn store_without_peers_is_never_suspended() {
         let mut watch = ClockWatch::new(MS * 250);
         watch.check(at(0, 0).0, at(0, 0).1);
         assert_eq!(watch.check(at(500, 9000).0, at(500, 0).1), ClockVerdict::Trusted);

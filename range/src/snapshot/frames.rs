@@ -1,17 +1,17 @@
-//! A snapshot on its way: the replicated content of one range, cut into checked frames.
+//! The wire format of a snapshot: the replicated data of one range as a sequence of checksummed frames.
 //!
-//! The sender walks the four spans of the range in key order on an engine snapshot ([`FrameWriter`]); the receiver
-//! checks every frame as it comes and cuts the pairs into pieces of sorted files ([`Collector`]). A piece never reaches over two
-//! spans, so that ingesting it overlaps nothing in between, and the pieces of a span together cover all of it, so that
-//! whatever the receiver held there before is hidden (docs/design/durability.md, "Snapshots").
+//! The sender ([`FrameWriter`]) scans the range's four key spans in order on an engine snapshot. The receiver
+//! ([`FrameDecoder`]) verifies each frame and groups the key-value pairs into SST chunks. A chunk never crosses spans,
+//! so ingesting it does not overlap the keys in between. The chunks of a span cover all of it, so they hide everything
+//! that the receiver stored there before (docs/design/durability.md, "Snapshots").
 //!
 //! ```text
 //!  frame   = version 1, id (store 8, number 8), frame number 4, span 1, pairs 4, crc 4, lz4(pairs)
 //!  pair    = key length 4, key, value length 4, value
-//!  trailer = a frame of span 255 whose body is: pairs of the whole 8, checksum of the whole 4
+//!  trailer = a frame of span 255 whose body is: total pairs 8, checksum of all bodies 4
 //! ```
-//! All numbers are big-endian. The checksum of a frame covers everything else in it. Left out: resuming. A broken
-//! transfer starts again, since a range is small.
+//! Sizes are in bytes and numbers are big-endian. A frame's checksum covers all its other bytes. Transfers cannot be
+//! resumed: ranges are small, so a failed transfer starts again.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_storage::SstFile;
@@ -25,45 +25,45 @@ use crate::message::SnapshotId;
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 16 + 4 + 1 + 4 + 4;
 const TRAILER_SPAN: u8 = 255;
-/// Pairs are gathered up to this size before they are packed: small enough to pace, large enough to compress.
+/// Target size of a frame before compression: small enough for pacing, large enough to compress well.
 const FRAME_BYTES: usize = 1 << 20;
-/// No frame unpacks to more than this: one value of 8 MiB, its key, and a frame's worth of others.
+/// Limit on the decompressed size of a frame. It allows for a full frame plus one 8 MiB value and its key.
 const FRAME_BYTES_MAX: usize = 32 << 20;
-/// A piece is cut when it holds this much, which bounds the receiver's memory.
-pub(super) const PIECE_BYTES: usize = 16 << 20;
+/// Size at which an SST chunk is closed. It bounds the receiver's memory.
+pub(super) const CHUNK_BYTES: usize = 16 << 20;
 
-/// Why a frame was refused. The transfer ends; the leader starts another.
+/// The reason why a frame was rejected. The transfer fails, and the leader starts a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// Too short, of an unknown version, or inconsistent in itself.
-    #[error("the snapshot frame is malformed: {0}")]
+    /// The frame is truncated, has an unknown version, or is inconsistent.
+    #[error("malformed snapshot frame: {0}")]
     Malformed(&'static str),
-    /// Damaged on its way.
-    #[error("the checksum of snapshot frame {0} does not match")]
+    /// The frame with this number was corrupted in transit.
+    #[error("checksum mismatch in snapshot frame {0}")]
     Checksum(u32),
-    /// Of another transfer, or out of order.
+    /// The frame is out of order or belongs to another transfer.
     #[error("expected snapshot frame {expected} but got {got}")]
     Order {
-        /// The number that was due.
+        /// The expected frame number.
         expected: u32,
-        /// The number that came.
+        /// The received frame number.
         got: u32,
     },
-    /// A key outside its span, or not above the one before.
-    #[error("a snapshot key lies outside its span or out of order")]
+    /// A key is outside its span, out of order, or replica-local.
+    #[error("snapshot key is outside its span or out of order")]
     Key,
-    /// The trailer tells of another content.
+    /// The trailer's pair count or checksum does not match the frames received.
     #[error("the snapshot's trailer does not match its frames")]
     Trailer,
 }
 
-/// Cuts the content of a range into frames.
+/// Encodes the data of a range as frames.
 pub struct FrameWriter<'a> {
     reader: &'a dyn Reader,
     id: SnapshotId,
     spans: [PhysicalSpan; 4],
     span: usize,
-    /// Where the next frame begins in the present span.
+    /// The key in the current span at which the next frame begins.
     from: Vec<u8>,
     number: u32,
     pairs: u64,
@@ -72,16 +72,17 @@ pub struct FrameWriter<'a> {
 }
 
 impl<'a> FrameWriter<'a> {
-    /// Frames of what `reader`, an engine snapshot, holds in the spans. Replica-local records stay behind.
+    /// Creates a writer for the data in `spans`. `reader` must be an engine snapshot. Replica-local records are
+    /// skipped.
     pub fn new(reader: &'a dyn Reader, id: SnapshotId, spans: [PhysicalSpan; 4]) -> Self {
         let from = spans[0].0.clone();
         Self { reader, id, spans, span: 0, from, number: 0, pairs: 0, checksum: 0, done: false }
     }
 
-    /// The next frame, the trailer last, then `None`.
+    /// Returns the next frame. The last frame is the trailer, after which the result is `None`.
     ///
     /// # Errors
-    /// The engine could not be read: end the transfer.
+    /// Reading the engine failed. The caller must abort the transfer.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, EngineError> {
         while self.span < self.spans.len() {
             let (body, count) = self.fill()?;
@@ -104,14 +105,14 @@ impl<'a> FrameWriter<'a> {
         Ok(Some(self.seal(TRAILER_SPAN, 0, &body)))
     }
 
-    /// Gathers pairs of the present span from `from` on and moves `from` behind them.
+    /// Reads one frame's worth of pairs from the current span and advances `from`. Returns the body and the pair count.
     fn fill(&mut self) -> Result<(Vec<u8>, u32), EngineError> {
         let (_, end) = &self.spans[self.span];
         let mut cursor = self.reader.cursor(&self.from, end);
         let (mut body, mut count) = (Vec::new(), 0);
-        let mut there = cursor.seek(&self.from)?;
+        let mut valid = cursor.seek(&self.from)?;
         let mut next = end.clone();
-        while there {
+        while valid {
             if body.len() >= FRAME_BYTES {
                 next = cursor.key().to_vec();
                 break;
@@ -121,7 +122,7 @@ impl<'a> FrameWriter<'a> {
                 put_part(&mut body, cursor.value());
                 count += 1;
             }
-            there = cursor.next()?;
+            valid = cursor.next()?;
         }
         drop(cursor);
         self.from = next;
@@ -150,7 +151,7 @@ fn put_part(body: &mut Vec<u8>, part: &[u8]) {
     body.extend_from_slice(part);
 }
 
-/// One frame, checked by itself.
+/// A frame whose checksum has been verified.
 struct Frame {
     id: SnapshotId,
     number: u32,
@@ -162,7 +163,7 @@ struct Frame {
 impl Frame {
     fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         if bytes.len() < HEADER + 4 || bytes[0] != VERSION {
-            return Err(FrameError::Malformed("too short, or of an unknown version"));
+            return Err(FrameError::Malformed("truncated header or unknown version"));
         }
         let u64_at = |at: usize| bytes[at..at + 8].iter().fold(0, |n, b| n << 8 | u64::from(*b));
         let u32_at = |at: usize| bytes[at..at + 4].iter().fold(0, |n, b| n << 8 | u32::from(*b));
@@ -174,18 +175,18 @@ impl Frame {
         }
         let unpacked = u32::from_le_bytes([packed[0], packed[1], packed[2], packed[3]]);
         if unpacked as usize > FRAME_BYTES_MAX {
-            return Err(FrameError::Malformed("it unpacks to more than a frame may hold"));
+            return Err(FrameError::Malformed("decompressed size exceeds the limit"));
         }
-        let body = lz4_flex::decompress_size_prepended(packed)
-            .map_err(|_| FrameError::Malformed("its content cannot be unpacked"))?;
+        let body =
+            lz4_flex::decompress_size_prepended(packed).map_err(|_| FrameError::Malformed("decompression failed"))?;
         let id = SnapshotId { from: StoreId(u64_at(1)), number: u64_at(9) };
         Ok(Self { id, number, span: bytes[21], pairs: u32_at(22), body })
     }
 }
 
-/// Takes the first length-prefixed part off a frame's body.
+/// Removes the first length-prefixed field from `body` and returns it.
 fn take_part<'a>(body: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
-    let short = FrameError::Malformed("a pair is cut short");
+    let short = FrameError::Malformed("truncated key-value pair");
     let (length, rest) = body.split_first_chunk::<4>().ok_or_else(|| short.clone())?;
     let length = u32::from_be_bytes(*length) as usize;
     let (part, rest) = rest.split_at_checked(length).ok_or(short)?;
@@ -193,18 +194,18 @@ fn take_part<'a>(body: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     Ok(part)
 }
 
-/// What a frame brought.
+/// The SST chunks that a frame completed, in key order.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// These pieces are full, one behind the other. More frames follow.
+    /// More frames follow.
     More(Vec<SstFile>),
-    /// The trailer matched: with these the snapshot is whole.
-    Whole(Vec<SstFile>),
+    /// The trailer matched, and these are the last chunks of the snapshot.
+    Complete(Vec<SstFile>),
 }
 
-/// Checks the frames of one transfer and cuts their pairs into pieces.
+/// Verifies the frames of one transfer and groups their pairs into SST chunks.
 #[derive(Debug)]
-pub struct Collector {
+pub struct FrameDecoder {
     id: SnapshotId,
     pub(super) spans: [PhysicalSpan; 4],
     span: usize,
@@ -215,42 +216,42 @@ pub struct Collector {
     checksum: u32,
 }
 
-impl Collector {
-    /// Waits for the first frame of a transfer. The spans are those of the announced descriptor.
+impl FrameDecoder {
+    /// Creates a decoder for transfer `id`. `spans` come from the descriptor in the snapshot header.
     #[must_use]
     pub fn new(id: SnapshotId, spans: [PhysicalSpan; 4]) -> Self {
         let open = SstFile { start: spans[0].0.clone(), end: Vec::new(), pairs: Vec::new() };
         Self { id, spans, span: 0, open, open_bytes: 0, number: 0, pairs: 0, checksum: 0 }
     }
 
-    /// Takes the next frame.
+    /// Verifies and decodes the next frame.
     ///
     /// # Errors
-    /// The transfer is broken: delete the files that were built, and report the failure.
+    /// The frame is invalid. The caller must delete the files built so far and report the failure.
     pub fn accept(&mut self, bytes: &[u8]) -> Result<Progress, FrameError> {
         let frame = Frame::decode(bytes)?;
         if frame.id != self.id || frame.number != self.number {
             return Err(FrameError::Order { expected: self.number, got: frame.number });
         }
         self.number += 1;
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         if frame.span == TRAILER_SPAN {
             self.check_trailer(&frame.body)?;
-            self.enter(self.spans.len(), &mut pieces);
-            return Ok(Progress::Whole(pieces));
+            self.enter(self.spans.len(), &mut chunks);
+            return Ok(Progress::Complete(chunks));
         }
         let span = usize::from(frame.span);
         if span < self.span || span >= self.spans.len() {
-            return Err(FrameError::Malformed("its span is out of order"));
+            return Err(FrameError::Malformed("span number is out of order"));
         }
-        self.enter(span, &mut pieces);
+        self.enter(span, &mut chunks);
         self.checksum = crc32c::crc32c_append(self.checksum, &frame.body);
         self.pairs += u64::from(frame.pairs);
-        self.take_pairs(&frame, &mut pieces)?;
-        Ok(Progress::More(pieces))
+        self.take_pairs(&frame, &mut chunks)?;
+        Ok(Progress::More(chunks))
     }
 
-    fn take_pairs(&mut self, frame: &Frame, pieces: &mut Vec<SstFile>) -> Result<(), FrameError> {
+    fn take_pairs(&mut self, frame: &Frame, chunks: &mut Vec<SstFile>) -> Result<(), FrameError> {
         let mut body = &frame.body[..];
         let mut count = 0;
         while !body.is_empty() {
@@ -260,14 +261,14 @@ impl Collector {
             if !above || key < self.open.start || key >= self.spans[self.span].1 || is_replica_local(&key) {
                 return Err(FrameError::Key);
             }
-            if self.open_bytes >= PIECE_BYTES {
-                self.close(key.clone(), pieces);
+            if self.open_bytes >= CHUNK_BYTES {
+                self.close(key.clone(), chunks);
             }
             self.open_bytes += key.len() + value.len();
             self.open.pairs.push((key, value));
             count += 1;
         }
-        if count == frame.pairs { Ok(()) } else { Err(FrameError::Malformed("its count of pairs is wrong")) }
+        if count == frame.pairs { Ok(()) } else { Err(FrameError::Malformed("pair count does not match the header")) }
     }
 
     fn check_trailer(&self, body: &[u8]) -> Result<(), FrameError> {
@@ -276,10 +277,10 @@ impl Collector {
         if body == expected { Ok(()) } else { Err(FrameError::Trailer) }
     }
 
-    /// Closes pieces until `span` is the present one; spans without pairs get an empty piece, which empties them.
-    fn enter(&mut self, span: usize, pieces: &mut Vec<SstFile>) {
+    /// Closes chunks until `span` is the current span. A span without pairs gets an empty chunk, which clears it.
+    fn enter(&mut self, span: usize, chunks: &mut Vec<SstFile>) {
         while self.span < span {
-            self.close(self.spans[self.span].1.clone(), pieces);
+            self.close(self.spans[self.span].1.clone(), chunks);
             self.span += 1;
             if let Some((start, _)) = self.spans.get(self.span) {
                 self.open.start.clone_from(start);
@@ -287,13 +288,13 @@ impl Collector {
         }
     }
 
-    /// Ends the open piece at `end` and opens the next one there.
-    fn close(&mut self, end: Vec<u8>, pieces: &mut Vec<SstFile>) {
+    /// Closes the current chunk at `end`, and starts the next chunk there.
+    fn close(&mut self, end: Vec<u8>, chunks: &mut Vec<SstFile>) {
         let next = SstFile { start: end.clone(), end: Vec::new(), pairs: Vec::new() };
         let mut full = std::mem::replace(&mut self.open, next);
         full.end = end;
         self.open_bytes = 0;
-        pieces.push(full);
+        chunks.push(full);
     }
 }
 
@@ -317,7 +318,7 @@ mod tests {
         keys::spans(RANGE, &span())
     }
 
-    /// A range with records, and with values of which some are as large as a frame.
+    /// Returns an engine with a range's records and values, some of which are as large as a frame.
     fn full_engine() -> MemoryEngine {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::default();
@@ -343,17 +344,17 @@ mod tests {
         let mut pairs = Vec::new();
         for (start, end) in spans() {
             let mut cursor = engine.cursor(&start, &end);
-            let mut there = cursor.seek(&start).unwrap();
-            while there {
+            let mut valid = cursor.seek(&start).unwrap();
+            while valid {
                 pairs.push((cursor.key().to_vec(), Bytes::copy_from_slice(cursor.value())));
-                there = cursor.next().unwrap();
+                valid = cursor.next().unwrap();
             }
         }
         pairs
     }
 
     #[test]
-    fn what_is_sent_replaces_all_that_the_receiver_held_and_nothing_else() {
+    fn snapshot_replaces_exactly_the_spans_of_the_range() {
         let sender = full_engine();
         let receiver = MemoryEngine::new();
         let mut old = WriteBatch::default();
@@ -362,20 +363,20 @@ mod tests {
         old.put(outside.clone(), Bytes::from_static(b"a neighbour's"));
         receiver.write(&old).unwrap();
 
-        let mut collector = Collector::new(ID, spans());
+        let mut decoder = FrameDecoder::new(ID, spans());
         let mut files = Vec::new();
-        let mut whole = false;
+        let mut complete = false;
         for frame in frames(&sender) {
-            assert!(!whole, "nothing follows the trailer");
-            match collector.accept(&frame).unwrap() {
+            assert!(!complete, "nothing follows the trailer");
+            match decoder.accept(&frame).unwrap() {
                 Progress::More(more) => files.extend(more),
-                Progress::Whole(last) => {
+                Progress::Complete(last) => {
                     files.extend(last);
-                    whole = true;
+                    complete = true;
                 }
             }
         }
-        assert!(whole);
+        assert!(complete);
         let names: Vec<_> = (0..files.len()).map(|n| format!("f{n}")).collect();
         files.iter().zip(&names).for_each(|(file, name)| receiver.build_sst(name, file).unwrap());
         receiver.flush().unwrap();
@@ -386,20 +387,20 @@ mod tests {
         assert_eq!(content(&receiver), expected);
         assert!(receiver.get(&outside).unwrap().is_some());
         let regions = |file: &SstFile| (file.start[0], file.pairs.iter().all(|(key, _)| key[0] == file.start[0]));
-        assert!(files.iter().all(|file| regions(file).1), "no file reaches over two regions");
+        assert!(files.iter().all(|file| regions(file).1), "no file may span two key regions");
     }
 
     #[test]
-    fn damaged_lost_doubled_and_foreign_frames_are_refused() {
+    fn corrupt_missing_duplicate_and_foreign_frames_are_rejected() {
         let all = frames(&full_engine());
         assert!(all.len() > 4);
-        let fresh = || Collector::new(ID, spans());
+        let fresh = || FrameDecoder::new(ID, spans());
         assert!(matches!(fresh().accept(&all[1]), Err(FrameError::Order { expected: 0, got: 1 })));
-        let mut collector = fresh();
-        collector.accept(&all[0]).unwrap();
-        assert!(matches!(collector.accept(&all[0]), Err(FrameError::Order { .. })));
+        let mut decoder = fresh();
+        decoder.accept(&all[0]).unwrap();
+        assert!(matches!(decoder.accept(&all[0]), Err(FrameError::Order { .. })));
         let other = SnapshotId { number: 10, ..ID };
-        assert!(matches!(Collector::new(other, spans()).accept(&all[0]), Err(FrameError::Order { .. })));
+        assert!(matches!(FrameDecoder::new(other, spans()).accept(&all[0]), Err(FrameError::Order { .. })));
         for at in [0, 5, 20, 22, 26, 40] {
             let mut flipped = all[0].to_vec();
             flipped[at] ^= 1;
@@ -409,15 +410,15 @@ mod tests {
     }
 
     #[test]
-    fn a_trailer_that_comes_early_is_refused() {
+    fn early_trailer_is_rejected() {
         let all = frames(&full_engine());
         let empty = MemoryEngine::new();
         let snapshot = empty.snapshot();
         let mut writer = FrameWriter::new(snapshot.as_ref(), ID, spans());
         writer.number = 1;
         let early = writer.next_frame().unwrap().unwrap();
-        let mut collector = Collector::new(ID, spans());
-        collector.accept(&all[0]).unwrap();
-        assert_eq!(collector.accept(&early), Err(FrameError::Trailer));
+        let mut decoder = FrameDecoder::new(ID, spans());
+        decoder.accept(&all[0]).unwrap();
+        assert_eq!(decoder.accept(&early), Err(FrameError::Trailer));
     }
 }

@@ -1,11 +1,12 @@
-//! Snapshots on their way in, from the last verified frame to the reset of the log (docs/design/durability.md, "Snapshots").
+//! Tracks received snapshots from their last verified frame until the log is reset (docs/design/durability.md,
+//! "Snapshots").
 //!
 //! ```text
-//!  received ─► checked against the map, stepped ─► term and vote synced ─► ingest ─► state read, log reset ─► told
-//!                    └─ refused ─► discard
+//!  received ─► overlap check, raft-rs ─► term and vote synced ─► ingest ─► state loaded, log reset ─► acknowledged
+//!                └─ rejected ─► files deleted
 //! ```
-//! A crash before the ingest leaves the old replica; after it, the applied state says `via_snapshot` and the boot
-//! finishes what is missing.
+//! A crash before the ingest leaves the old replica intact. After the ingest, the applied state has `via_snapshot` set,
+//! and the next start completes the remaining steps.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +15,18 @@ use flotilla_types::{RangeDescriptor, RangeId};
 use crate::event::AppendSeq;
 use crate::message::{SnapshotHeader, SnapshotId};
 
-/// How far one has come.
+/// The progress of installing a received snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// Given to the library, which may refuse it.
+    /// The snapshot was passed to raft-rs, which may still reject it.
     Stepped,
-    /// Term and vote are on their way to the log.
+    /// Term and vote are being written to the log by this append.
     Logging(AppendSeq),
-    /// Being ingested.
+    /// The SSTs are being ingested.
     Ingesting,
 }
 
-/// A snapshot whose frames are all here.
+/// A snapshot whose frames have all been received and verified.
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshot {
     pub(crate) header: SnapshotHeader,
@@ -33,63 +34,65 @@ pub(crate) struct IncomingSnapshot {
     pub(crate) stage: Stage,
 }
 
-/// All of a store: at most one for a range.
+/// The snapshots that a store is installing, at most one per range.
 #[derive(Debug, Default)]
 pub(crate) struct IncomingSnapshots {
-    arrivals: BTreeMap<RangeId, IncomingSnapshot>,
+    snapshots: BTreeMap<RangeId, IncomingSnapshot>,
 }
 
 impl IncomingSnapshots {
-    /// Begins one. The range must have none.
+    /// Starts tracking a snapshot. The range must not already have one.
     pub(crate) fn begin(&mut self, header: SnapshotHeader, files: Vec<String>) {
-        self.arrivals.insert(header.descriptor.range, IncomingSnapshot { header, files, stage: Stage::Stepped });
+        let range = header.descriptor.range;
+        let previous = self.snapshots.insert(range, IncomingSnapshot { header, files, stage: Stage::Stepped });
+        assert!(previous.is_none(), "{range} is already installing a snapshot: {previous:?}");
     }
 
-    /// The range's.
+    /// Returns the range's snapshot, if it has one.
     pub(crate) fn get_mut(&mut self, range: RangeId) -> Option<&mut IncomingSnapshot> {
-        self.arrivals.get_mut(&range)
+        self.snapshots.get_mut(&range)
     }
 
-    /// Whether the range has one.
+    /// Returns whether a snapshot is being installed for the range.
     pub(crate) fn is_receiving(&self, range: RangeId) -> bool {
-        self.arrivals.contains_key(&range)
+        self.snapshots.contains_key(&range)
     }
 
-    /// Another range's arrival that claims keys of this descriptor.
+    /// Returns another range whose incoming snapshot overlaps the span of `descriptor`, if any.
     pub(crate) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let claims = |arrival: &&IncomingSnapshot| {
-            let other = &arrival.header.descriptor;
+        let overlaps = |snapshot: &&IncomingSnapshot| {
+            let other = &snapshot.header.descriptor;
             other.range != descriptor.range && other.span.overlaps(&descriptor.span)
         };
-        self.arrivals.values().find(claims).map(|arrival| arrival.header.descriptor.range)
+        self.snapshots.values().find(overlaps).map(|snapshot| snapshot.header.descriptor.range)
     }
 
-    /// Ends the range's, if the library refused it.
+    /// Removes the range's snapshot if it is still in `Stage::Stepped`, which means that raft-rs rejected it.
     pub(crate) fn take_rejected(&mut self, range: RangeId) -> Option<IncomingSnapshot> {
-        self.arrivals.get(&range).filter(|arrival| arrival.stage == Stage::Stepped)?;
-        self.arrivals.remove(&range)
+        self.snapshots.get(&range).filter(|snapshot| snapshot.stage == Stage::Stepped)?;
+        self.snapshots.remove(&range)
     }
 
-    /// The ranges whose term and vote are durable now.
+    /// Returns the ranges whose term and vote are durable once append `through` is.
     pub(crate) fn logged(&mut self, through: AppendSeq) -> Vec<RangeId> {
-        let due = |arrival: &IncomingSnapshot| matches!(arrival.stage, Stage::Logging(ticket) if ticket <= through);
-        self.arrivals.iter().filter(|(_, arrival)| due(arrival)).map(|(range, _)| *range).collect()
+        let due = |snapshot: &IncomingSnapshot| matches!(snapshot.stage, Stage::Logging(seq) if seq <= through);
+        self.snapshots.iter().filter(|(_, snapshot)| due(snapshot)).map(|(range, _)| *range).collect()
     }
 
-    /// Ends the one that was ingested.
+    /// Removes the snapshot `id` after its ingest.
     pub(crate) fn ingested(&mut self, id: SnapshotId) -> Option<IncomingSnapshot> {
-        let found = self.arrivals.iter().find(|(_, arrival)| arrival.header.id == id).map(|(range, _)| *range)?;
-        self.arrivals.remove(&found)
+        let found = self.snapshots.iter().find(|(_, snapshot)| snapshot.header.id == id).map(|(range, _)| *range)?;
+        self.snapshots.remove(&found)
     }
 
-    /// Whether the range's files are entering the engine.
+    /// Returns whether the range's SSTs are being ingested.
     pub(crate) fn is_ingesting(&self, range: RangeId) -> bool {
-        self.arrivals.get(&range).is_some_and(|arrival| arrival.stage == Stage::Ingesting)
+        self.snapshots.get(&range).is_some_and(|snapshot| snapshot.stage == Stage::Ingesting)
     }
 
-    /// Gives up whatever the range has that is not being ingested yet.
+    /// Removes the range's snapshot unless its ingest has started.
     pub(crate) fn cancel(&mut self, range: RangeId) -> Option<IncomingSnapshot> {
-        self.arrivals.get(&range).filter(|arrival| arrival.stage != Stage::Ingesting)?;
-        self.arrivals.remove(&range)
+        self.snapshots.get(&range).filter(|snapshot| snapshot.stage != Stage::Ingesting)?;
+        self.snapshots.remove(&range)
     }
 }

@@ -1,9 +1,13 @@
-//! Snapshots: the content of a range on its way to a replica that the log cannot bring up to date any more.
+//! Raft snapshots: transfer a range's data to a replica that cannot catch up from the log.
 //!
 //! ```text
-//!  leader's fleet ─► SendSnapshot ─► frames ═ bulk lane ═► intake ─► SnapshotReceived ─► receiver's fleet
-//!  (outgoing)                       SnapshotSent ◄─┘                  (incoming) ─► Ingest ─► Ingested ─► log reset
+//!  leader:    SendSnapshot ─► FrameWriter ═══ bulk connection ═══╗      ─► SnapshotSent
+//!  receiver:  SnapshotReceiver ◄═════════════════════════════════╝
+//!               └─► SnapshotReceived ─► Ingest ─► Ingested ─► log reset
 //! ```
+//!
+//! `frames` defines the wire format and `receiver` builds SSTs from it; the I/O layer runs both. `outgoing` and
+//! `incoming` track the transfers of a store for the raftstore.
 
 pub mod frames;
 mod incoming;

@@ -1,7 +1,7 @@
-//! Snapshots on their way out: which are wanted, which are open, and what they hold back.
+//! Schedules the snapshots that a store sends, and tracks how much Raft log each of them needs retained.
 //!
-//! Every want of the library ends in a report: a replica that waits for a snapshot hears nothing
-//! else. A transfer that failed is not begun again at once.
+//! Every snapshot that raft-rs requests must end in a status report, because raft-rs sends no entries to that replica
+//! until then. Two transfers to the same replica are separated by a pause.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 use crate::message::SnapshotId;
 use crate::raft::{CAUGHT_UP_LAG, Peer};
 
-/// Transfers that a store sends at once.
-const OPEN_MAX: usize = 4;
-/// How long a replica rests after a transfer before it gets another.
-const REST: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent transfers per store.
+const TRANSFERS_MAX: usize = 4;
+/// Minimum pause between two transfers to the same replica.
+const PAUSE: Duration = Duration::from_secs(1);
 
-/// The log that follows a snapshot is kept while its replica catches up, unless it makes no progress for so long.
-const STALLED: Duration = Duration::from_secs(60);
+/// The log after a snapshot is retained while the replica catches up, unless it makes no progress for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How many bytes the log may grow while a replica catches up before the leader stops retaining it for that replica.
 pub(crate) const CATCH_UP_BYTES_MAX: u64 = 1 << 30;
 
@@ -30,77 +30,78 @@ pub(crate) struct LogSize {
     pub(crate) is_small: bool,
 }
 
-/// A transfer under way.
+/// A transfer in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Transfer {
     pub(crate) range: RangeId,
     pub(crate) to: ReplicaId,
-    /// The applied index that it shows: the log keeps what follows.
+    /// The snapshot's applied index. The log must retain the entries after it.
     pub(crate) at: LogIndex,
 }
 
-/// A replica that was sent a snapshot and goes on by the log.
+/// A replica that has received a snapshot and is catching up from the log.
 #[derive(Debug)]
-struct Landed {
-    /// It holds this, or will soon.
+struct CatchUp {
+    /// The last index that the replica has, or will have once it installs the snapshot.
     at: LogIndex,
-    /// Since when that has not grown.
+    /// When `at` last advanced, in monotonic time.
     since: Duration,
-    /// The least that the log has held since the transfer ended: much, if that was long.
+    /// The smallest size of the log since the transfer ended, from which its growth is measured.
     log_bytes: u64,
 }
 
-/// All of a store.
+/// The requested, running and recently finished transfers of a store.
 #[derive(Debug)]
 pub(crate) struct OutgoingSnapshots {
     store: StoreId,
     next: u64,
     open: BTreeMap<SnapshotId, Transfer>,
-    /// Wanted, and from when on.
-    wanted: BTreeMap<(RangeId, ReplicaId), Duration>,
-    /// Ended lately.
-    rests: BTreeMap<(RangeId, ReplicaId), Duration>,
-    landed: BTreeMap<(RangeId, ReplicaId), Landed>,
+    /// Requested snapshots, with the earliest monotonic time at which each may start.
+    requested: BTreeMap<(RangeId, ReplicaId), Duration>,
+    /// Recently finished transfers, with the end of their pause.
+    pauses: BTreeMap<(RangeId, ReplicaId), Duration>,
+    catching_up: BTreeMap<(RangeId, ReplicaId), CatchUp>,
 }
 
 impl OutgoingSnapshots {
     pub(crate) fn new(store: StoreId, boot: u32) -> Self {
         let next = u64::from(boot) << 32;
-        let (open, wanted, rests, landed) = Default::default();
-        Self { store, next, open, wanted, rests, landed }
+        let (open, requested, pauses, catching_up) = Default::default();
+        Self { store, next, open, requested, pauses, catching_up }
     }
 
-    /// A replica waits for a snapshot.
+    /// Queues a snapshot for replica `to`.
     pub(crate) fn request(&mut self, range: RangeId, to: ReplicaId, mono: Duration) {
-        let from = self.rests.get(&(range, to)).copied().unwrap_or_default().max(mono);
-        self.wanted.entry((range, to)).or_insert(from);
+        let from = self.pauses.get(&(range, to)).copied().unwrap_or_default().max(mono);
+        self.requested.entry((range, to)).or_insert(from);
     }
 
-    /// What may be begun now, one transfer of a range at a time.
+    /// Dequeues the requests that may start now. A range has at most one transfer at a time.
     pub(crate) fn due(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {
         let mut due: Vec<(RangeId, ReplicaId)> = Vec::new();
-        for (key, from) in &self.wanted {
+        for (key, from) in &self.requested {
             let busy = self.open.values().any(|open| open.range == key.0) || due.iter().any(|other| other.0 == key.0);
-            if self.open.len() + due.len() < OPEN_MAX && *from <= mono && !busy {
+            if self.open.len() + due.len() < TRANSFERS_MAX && *from <= mono && !busy {
                 due.push(*key);
             }
         }
         for key in &due {
-            self.wanted.remove(key);
+            self.requested.remove(key);
         }
         due
     }
 
-    /// When something wanted has rested enough.
+    /// Returns the earliest monotonic time at which a queued request may start, or `None` if none can until a transfer
+    /// ends.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        if self.open.len() >= OPEN_MAX {
+        if self.open.len() >= TRANSFERS_MAX {
             return None;
         }
-        let free = self.wanted.iter().filter(|((range, _), _)| !self.open.values().any(|open| open.range == *range));
+        let free = self.requested.iter().filter(|((range, _), _)| !self.open.values().any(|open| open.range == *range));
         free.map(|(_, from)| *from).min()
     }
 
-    /// A transfer begins.
+    /// Registers a transfer and returns its id.
     pub(crate) fn begin(&mut self, open: Transfer) -> SnapshotId {
         self.next += 1;
         let id = SnapshotId { from: self.store, number: self.next };
@@ -108,34 +109,37 @@ impl OutgoingSnapshots {
         id
     }
 
-    /// A transfer is over, one way or the other.
+    /// Records the end of a transfer. Returns `None` if the id is unknown.
     pub(crate) fn finish(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Transfer> {
         let open = self.open.remove(&id)?;
         if delivered {
-            self.landed.insert((open.range, open.to), Landed { at: open.at, since: mono, log_bytes: u64::MAX });
+            self.catching_up.insert((open.range, open.to), CatchUp { at: open.at, since: mono, log_bytes: u64::MAX });
         }
-        self.rests.retain(|_, until| *until > mono);
-        self.rests.insert((open.range, open.to), mono + REST);
+        self.pauses.retain(|_, until| *until > mono);
+        self.pauses.insert((open.range, open.to), mono + PAUSE);
         Some(open)
     }
 
-    /// The lowest index that an open transfer of the range shows, or that a replica goes on from which got one.
+    /// Returns the lowest index after which a transfer or a catching-up replica of the range needs the log.
     pub(crate) fn retained_index(&self, range: RangeId) -> Option<LogIndex> {
         let open = self.open.values().filter(|open| open.range == range).map(|open| open.at);
-        open.chain(self.landed_in(range).map(|(_, landed)| landed.at)).min()
+        open.chain(self.catching_up_in(range).map(|(_, catching_up)| catching_up.at)).min()
     }
 
-    fn landed_in(&self, range: RangeId) -> impl Iterator<Item = (&(RangeId, ReplicaId), &Landed)> {
-        self.landed.range((range, ReplicaId(0))..=(range, ReplicaId(u64::MAX)))
+    fn catching_up_in(&self, range: RangeId) -> impl Iterator<Item = (&(RangeId, ReplicaId), &CatchUp)> {
+        self.catching_up.range((range, ReplicaId(0))..=(range, ReplicaId(u64::MAX)))
     }
 
-    /// Whether replicas of the range go on by the log after a snapshot.
+    /// Returns whether a replica of the range is catching up after a snapshot.
     pub(crate) fn is_catching_up(&self, range: RangeId) -> bool {
-        self.landed_in(range).next().is_some()
+        self.catching_up_in(range).next().is_some()
     }
 
-    /// How far the range's replicas hold its log by now; nothing if it is led elsewhere. A small log is kept for all of them, so that
-    /// who is near needs no hold of its own.
+    /// Updates the progress of the range's catching-up replicas, and stops retaining the log for those that have caught
+    /// up, stalled or fallen too far behind.
+    ///
+    /// `peers` is empty if this store no longer leads the range. A small log is retained for all replicas anyway, so in
+    /// that case a replica that is nearly caught up counts as done.
     pub(crate) fn track_catch_up(
         &mut self,
         range: RangeId,
@@ -144,19 +148,19 @@ impl OutgoingSnapshots {
         log: LogSize,
         mono: Duration,
     ) {
-        self.landed.retain(|(of, to), landed| {
+        self.catching_up.retain(|(of, to), catching_up| {
             if *of != range {
                 return true;
             }
             let Some(peer) = peers.iter().find(|peer| peer.replica == *to) else { return false };
-            if peer.matched > landed.at {
-                (landed.at, landed.since) = (peer.matched, mono);
+            if peer.matched > catching_up.at {
+                (catching_up.at, catching_up.since) = (peer.matched, mono);
             }
-            landed.log_bytes = landed.log_bytes.min(log.bytes);
-            let near = if log.is_small { CAUGHT_UP_LAG } else { 0 };
-            let outgrown = log.bytes.saturating_sub(landed.log_bytes) > CATCH_UP_BYTES_MAX;
-            let in_vain = outgrown || mono.saturating_sub(landed.since) >= STALLED;
-            landed.at.0 + near < last.0 && !in_vain
+            catching_up.log_bytes = catching_up.log_bytes.min(log.bytes);
+            let slack = if log.is_small { CAUGHT_UP_LAG } else { 0 };
+            let outgrown = log.bytes.saturating_sub(catching_up.log_bytes) > CATCH_UP_BYTES_MAX;
+            let give_up = outgrown || mono.saturating_sub(catching_up.since) >= STALL_TIMEOUT;
+            catching_up.at.0 + slack < last.0 && !give_up
         });
     }
 }
@@ -166,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_at_once_one_a_range_and_a_rest_between_two_to_the_same_replica() {
+    fn transfers_are_limited_per_store_range_and_replica() {
         let (start, second) = (Duration::from_secs(9), Duration::from_secs(1));
         let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
         for range in 1..=6 {
@@ -177,21 +181,21 @@ mod tests {
         assert_eq!(due, (1..=4).map(|range| (RangeId(range), ReplicaId(4))).collect::<Vec<_>>());
         let begin = |(range, to)| Transfer { range, to, at: LogIndex(range.0 * 10) };
         let ids: Vec<_> = due.into_iter().map(|due| outgoing.begin(begin(due))).collect();
-        assert_eq!((outgoing.due(start), outgoing.next_wake()), (vec![], None), "all places are taken");
+        assert_eq!((outgoing.due(start), outgoing.next_wake()), (vec![], None), "the store is at its transfer limit");
         assert_eq!(outgoing.retained_index(RangeId(1)), Some(LogIndex(10)));
         assert_eq!(outgoing.finish(ids[0], false, start).map(|open| open.range), Some(RangeId(1)));
         assert_eq!((outgoing.retained_index(RangeId(1)), outgoing.finish(ids[0], false, start)), (None, None));
         outgoing.request(RangeId(1), ReplicaId(4), start);
-        assert_eq!(outgoing.due(start), [(RangeId(1), ReplicaId(5))], "another replica need not rest");
+        assert_eq!(outgoing.due(start), [(RangeId(1), ReplicaId(5))], "the pause applies only to the same replica");
         let other = outgoing.begin(begin((RangeId(1), ReplicaId(5))));
         outgoing.finish(ids[1], true, start);
         assert_eq!(outgoing.due(start), [(RangeId(5), ReplicaId(4))]);
-        assert_eq!(outgoing.next_wake(), Some(start), "the sixth");
+        assert_eq!(outgoing.next_wake(), Some(start), "range 6 is still queued");
         outgoing.finish(other, true, start);
         assert_eq!(outgoing.due(start + second), [(RangeId(1), ReplicaId(4)), (RangeId(6), ReplicaId(4))]);
     }
 
-    /// One that has delivered a snapshot after a second.
+    /// Returns the state after a snapshot at index `at` was delivered at time 1 s.
     fn deliver(at: u64) -> OutgoingSnapshots {
         let mut outgoing = OutgoingSnapshots::new(StoreId(1), 3);
         let id = outgoing.begin(Transfer { range: RangeId(1), to: ReplicaId(4), at: LogIndex(at) });
@@ -208,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_grew_large_while_a_snapshot_was_sent_is_kept_unless_it_goes_on_to_grow() {
+    fn large_log_is_retained_after_a_snapshot_unless_it_keeps_growing() {
         let (range, last, gib, second) = (RangeId(1), LogIndex(90_000), 1 << 30, Duration::from_secs(1));
         let mut outgoing = deliver(100);
         for (bytes, held) in [(9 * gib, Some(100)), (10 * gib, Some(100)), (5 * gib, Some(100)), (6 * gib + 1, None)] {
@@ -218,18 +222,22 @@ mod tests {
     }
 
     #[test]
-    fn what_follows_a_snapshot_is_kept_until_its_replica_has_caught_up_or_stalls() {
+    fn log_is_retained_until_the_replica_catches_up_or_stalls() {
         let (range, second) = (RangeId(1), Duration::from_secs(1));
         let (small, large) = (log(1 << 20), log(64 << 20));
         let (mut outgoing, last) = (deliver(100), LogIndex(90_000));
-        // It still installs the snapshot, and has acknowledged nothing.
+        // The replica is still installing the snapshot and has acknowledged nothing.
         outgoing.track_catch_up(range, &peer(0), last, small, second * 30);
         assert_eq!(outgoing.retained_index(range), Some(LogIndex(100)));
         outgoing.track_catch_up(range, &peer(50_000), last, small, second * 59);
         outgoing.track_catch_up(range, &peer(50_000), last, small, second * 100);
         assert_eq!(outgoing.retained_index(range), Some(LogIndex(50_000)));
         outgoing.track_catch_up(range, &peer(89_990), last, large, second * 101);
-        assert_eq!(outgoing.retained_index(range), Some(LogIndex(89_990)), "few entries may be large");
+        assert_eq!(
+            outgoing.retained_index(range),
+            Some(LogIndex(89_990)),
+            "a large log is retained even for a small lag"
+        );
         outgoing.track_catch_up(range, &peer(89_990), last, small, second * 102);
         assert!(!outgoing.is_catching_up(range));
         let mut stalled = deliver(100);

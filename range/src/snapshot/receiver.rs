@@ -1,5 +1,6 @@
-//! What a shell does with the frames of a snapshot: it builds sorted files from them as they come, and later ingests
-//! these. The fleet decides in between (docs/design/durability.md, "Snapshots"). Blocks on the disk: for an IO thread.
+//! Builds SSTs from the frames of a snapshot as they arrive, and later ingests them. In between, the raftstore decides
+//! whether to accept the snapshot (docs/design/durability.md, "Snapshots"). These functions block on the disk and must
+//! run on an I/O thread.
 
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, SstBuilder};
@@ -8,106 +9,109 @@ use flotilla_storage::state::{Applied, encode_replica_id};
 use flotilla_types::{RangeDescriptor, RangeId, ReplicaId};
 use thiserror::Error;
 
-use super::frames::{Collector, FrameError, PIECE_BYTES, Progress};
+use super::frames::{CHUNK_BYTES, FrameDecoder, FrameError, Progress};
 use crate::message::{SnapshotHeader, SnapshotId};
 
-/// Pieces in one sorted file. Few files, since those of a range enter above all levels if some file there holds keys of both its
-/// neighbours, and some dozen above them stop all writes of the store. What a builder keeps in memory is one to four hundredths of its
-/// file, and more only if keys have very long beginnings in common.
-const PIECES_MAX: usize = (4 << 30) / PIECE_BYTES;
+/// Maximum number of chunks per SST, which gives files of up to 4 GiB.
+///
+/// A snapshot should have few files. They are ingested into L0 if an existing file spans both neighbours of the range,
+/// and a few dozen L0 files stall all writes of the store. A builder's memory is 1 to 4 % of its file's size, or more
+/// if keys have very long common prefixes.
+const CHUNKS_MAX: usize = (4 << 30) / CHUNK_BYTES;
 
-/// Why a snapshot was not taken in.
+/// The reason why a snapshot could not be received.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ReceiveError {
-    /// What came is not what was announced.
+    /// A frame is invalid or does not match the header.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// The own disk failed, or is full.
+    /// The local disk failed or is full.
     #[error(transparent)]
     Engine(#[from] EngineError),
 }
 
-/// What the names of a transfer's files start with, for `Engine::discard_ssts`.
+/// Returns the common prefix of the names of a transfer's files, for `Engine::discard_ssts`.
 #[must_use]
 pub fn file_prefix(id: SnapshotId) -> String {
     format!("s{}-{:x}-", id.from.0, id.number)
 }
 
-/// A snapshot that is arriving. If it is given up, delete the files that start with `file_prefix`.
+/// Receives the frames of one snapshot and writes them to SSTs. If the transfer is abandoned, the caller must delete
+/// the files that start with [`file_prefix`].
 pub struct SnapshotReceiver {
-    collector: Collector,
+    decoder: FrameDecoder,
     descriptor: RangeDescriptor,
     me: ReplicaId,
     prefix: String,
     files: Vec<String>,
     open: Option<OpenFile>,
-    whole: bool,
-    /// The applied state and the descriptor were in the frames.
+    complete: bool,
+    /// Whether the frames contained the applied state and the descriptor, respectively.
     records: (bool, bool),
 }
 
-/// A sorted file that more pieces may go to.
+/// An SST that can take more chunks.
 struct OpenFile {
     builder: Box<dyn SstBuilder>,
     start: Vec<u8>,
-    pieces: usize,
+    chunks: usize,
 }
 
 impl SnapshotReceiver {
-    /// Waits for the first frame of an announced transfer.
+    /// Creates a receiver for the transfer that `header` announces.
     #[must_use]
     pub fn new(header: &SnapshotHeader) -> Self {
         let spans = keys::spans(header.descriptor.range, &header.descriptor.span);
         Self {
-            collector: Collector::new(header.id, spans),
+            decoder: FrameDecoder::new(header.id, spans),
             descriptor: header.descriptor.clone(),
             me: header.envelope.to,
             prefix: file_prefix(header.id),
             files: Vec::new(),
             open: None,
-            whole: false,
+            complete: false,
             records: (false, false),
         }
     }
 
-    /// Takes the next frame and writes the pieces that it completes. Says whether the snapshot is whole.
+    /// Processes the next frame and writes the chunks that it completes. Returns whether the snapshot is complete.
     ///
     /// # Errors
-    /// The transfer is over and has failed.
+    /// The frame is invalid or the disk write failed. The transfer cannot continue.
     pub fn accept(&mut self, engine: &dyn Engine, frame: &[u8]) -> Result<bool, ReceiveError> {
-        let (pieces, whole) = match self.collector.accept(frame)? {
-            Progress::More(pieces) => (pieces, false),
-            Progress::Whole(pieces) => (pieces, true),
+        let (chunks, complete) = match self.decoder.accept(frame)? {
+            Progress::More(chunks) => (chunks, false),
+            Progress::Complete(chunks) => (chunks, true),
         };
-        for mut piece in pieces {
-            self.make_own(&mut piece)?;
-            self.write(engine, &piece)?;
+        for mut chunk in chunks {
+            self.localise(&mut chunk)?;
+            self.write(engine, &chunk)?;
         }
-        if whole && self.records != (true, true) {
-            return Err(FrameError::Malformed("it lacks the range's records").into());
+        if complete && self.records != (true, true) {
+            return Err(FrameError::Malformed("the range's applied state or descriptor is missing").into());
         }
-        self.whole |= whole;
-        Ok(self.whole)
+        self.complete |= complete;
+        Ok(self.complete)
     }
 
-    /// The names of all files, once it is whole: for `Event::SnapshotReceived`.
+    /// Returns the names of all files, for `Event::SnapshotReceived`, or `None` if the snapshot is incomplete.
     #[must_use]
     pub fn finish(self) -> Option<Vec<String>> {
-        self.whole.then_some(self.files)
+        self.complete.then_some(self.files)
     }
 
-    /// Adds a piece to the file at hand, which ends with its span or when it is large.
-    fn write(&mut self, engine: &dyn Engine, piece: &SstFile) -> Result<(), EngineError> {
+    /// Adds a chunk to the current SST, and finishes the file at the end of a span or at the size limit.
+    fn write(&mut self, engine: &dyn Engine, chunk: &SstFile) -> Result<(), EngineError> {
         let name = format!("{}{}", self.prefix, self.files.len());
         let mut file = match self.open.take() {
             Some(file) => file,
-            None => OpenFile { builder: engine.begin_sst(&name)?, start: piece.start.clone(), pieces: 0 },
+            None => OpenFile { builder: engine.begin_sst(&name)?, start: chunk.start.clone(), chunks: 0 },
         };
-        file.builder.add(&piece.pairs)?;
-        file.pieces += 1;
-        let ends_span = self.collector.spans.iter().any(|(_, end)| *end == piece.end);
-        if ends_span || file.pieces >= PIECES_MAX {
-            file.builder.finish(&file.start, &piece.end)?;
+        file.builder.add(&chunk.pairs)?;
+        file.chunks += 1;
+        let ends_span = self.decoder.spans.iter().any(|(_, end)| *end == chunk.end);
+        if ends_span || file.chunks >= CHUNKS_MAX {
+            file.builder.finish(&file.start, &chunk.end)?;
             self.files.push(name);
         } else {
             self.open = Some(file);
@@ -115,41 +119,44 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// Marks the applied state as come by a snapshot, and adds what the sender cannot know: this replica's own id.
-    fn make_own(&mut self, piece: &mut SstFile) -> Result<(), FrameError> {
+    /// Sets `via_snapshot` in the applied state, verifies the descriptor, and adds this replica's id, which the sender
+    /// does not include.
+    fn localise(&mut self, chunk: &mut SstFile) -> Result<(), FrameError> {
         let range = self.descriptor.range;
-        let (start, end) = &self.collector.spans[0];
-        if piece.start < *start || piece.end > *end {
+        let (start, end) = &self.decoder.spans[0];
+        if chunk.start < *start || chunk.end > *end {
             return Ok(());
         }
-        for (key, value) in &mut piece.pairs {
+        for (key, value) in &mut chunk.pairs {
             match keys::decode_range_record(key) {
                 Ok((of, RangeRecord::Applied)) if of == range => {
-                    let applied = Applied::decode(value).map_err(|_| FrameError::Malformed("its applied state"))?;
+                    let applied = Applied::decode(value)
+                        .map_err(|_| FrameError::Malformed("the applied state cannot be decoded"))?;
                     *value = Applied { via_snapshot: true, ..applied }.encode();
                     self.records.0 = true;
                 }
                 Ok((of, RangeRecord::Descriptor)) if of == range => {
                     if *value != self.descriptor.encode() {
-                        return Err(FrameError::Malformed("its descriptor is not the announced one"));
+                        return Err(FrameError::Malformed("the descriptor does not match the snapshot header"));
                     }
                     self.records.1 = true;
                 }
                 _ => {}
             }
         }
-        if piece.end == *end {
-            // The last of all kinds: see the key map.
-            piece.pairs.push((keys::range_record(range, RangeRecord::ReplicaId), encode_replica_id(self.me)));
+        if chunk.end == *end {
+            // The replica id sorts after all other range records, so the pairs stay in order.
+            chunk.pairs.push((keys::range_record(range, RangeRecord::ReplicaId), encode_replica_id(self.me)));
         }
         Ok(())
     }
 }
 
-/// Carries out `Effect::Ingest`: everything written before becomes durable first, then all files enter at once (law 1).
+/// Carries out `Effect::Ingest`: flushes all earlier writes, then ingests all files atomically. The flush ensures that
+/// the engine recovers to a consistent earlier state after a crash (docs/design/durability.md, law 1).
 ///
 /// # Errors
-/// The store must stop.
+/// The engine failed, and the store must stop.
 pub fn install(engine: &dyn Engine, id: SnapshotId, files: &[String], cleared: &[SstFile]) -> Result<(), EngineError> {
     let mut names = files.to_vec();
     for (file, number) in cleared.iter().zip(0..) {
@@ -161,11 +168,11 @@ pub fn install(engine: &dyn Engine, id: SnapshotId, files: &[String], cleared: &
     engine.ingest(&names)
 }
 
-/// Files without pairs that hide what a replica held of `old` beyond `new`.
+/// Returns empty SSTs that delete the replica's data in the parts of the `old` span that are outside the `new` one.
 pub(crate) fn cleared(range: RangeId, old: &RangeDescriptor, new: &RangeDescriptor) -> Vec<SstFile> {
     let (before, after) = (keys::spans(range, &old.span), keys::spans(range, &new.span));
     let mut files = Vec::new();
-    // The first span goes by the range's id: it is the same.
+    // The first span is keyed by range id, so it does not change.
     for ((from, to), (start, end)) in before.into_iter().zip(after).skip(1) {
         let left = (from.clone(), to.clone().min(start));
         let right = (from.max(end), to);
@@ -227,15 +234,15 @@ mod tests {
         let view = from.snapshot();
         let spans = keys::spans(RANGE, &header.descriptor.span);
         let mut writer = FrameWriter::new(view.as_ref(), header.id, spans);
-        let mut intake = SnapshotReceiver::new(header);
+        let mut receiver = SnapshotReceiver::new(header);
         while let Some(frame) = writer.next_frame().unwrap() {
-            intake.accept(to, &frame)?;
+            receiver.accept(to, &frame)?;
         }
-        Ok(intake.finish().unwrap())
+        Ok(receiver.finish().unwrap())
     }
 
     #[test]
-    fn a_receiver_ends_with_the_senders_content_its_own_id_and_nothing_of_its_former_span() {
+    fn install_replaces_data_keeps_replica_id_and_clears_the_old_span() {
         let (old, new) = (descriptor("a", "z"), descriptor("b", "m"));
         let (from, to) = (sender(&new), MemoryEngine::new());
         let mut before = WriteBatch::default();
@@ -250,24 +257,24 @@ mod tests {
         let value = |key: &str| mvcc::newest(&to, &user(key)).unwrap().and_then(|version| version.value);
         assert_eq!(["a", "b", "m", "y"].map(value), [None, None, None, None]);
         assert_eq!(value("c"), Some(Bytes::from("new")));
-        assert_eq!(value("z"), Some(Bytes::from("old")), "a neighbour's");
+        assert_eq!(value("z"), Some(Bytes::from("old")), "a neighbouring range's key must survive");
         let record = |record| to.get(&keys::range_record(RANGE, record)).unwrap().unwrap();
         assert!(Applied::decode(&record(RangeRecord::Applied)).unwrap().via_snapshot);
         assert_eq!(record(RangeRecord::ReplicaId), encode_replica_id(ReplicaId(4)));
     }
 
     #[test]
-    fn a_snapshot_without_records_or_of_another_descriptor_is_refused() {
+    fn snapshot_with_missing_records_or_wrong_descriptor_is_rejected() {
         let good = descriptor("b", "m");
         let to = MemoryEngine::new();
-        let refused = |from: &MemoryEngine, header: &SnapshotHeader| {
+        let rejected = |from: &MemoryEngine, header: &SnapshotHeader| {
             matches!(transfer(from, &to, header), Err(ReceiveError::Frame(FrameError::Malformed(_))))
         };
-        assert!(refused(&MemoryEngine::new(), &header(good.clone())));
-        assert!(refused(&sender(&good), &header(descriptor("b", "n"))));
+        assert!(rejected(&MemoryEngine::new(), &header(good.clone())));
+        assert!(rejected(&sender(&good), &header(descriptor("b", "n"))));
         let header = header(good.clone());
         assert!(transfer(&sender(&good), &to, &header).is_ok());
         to.discard_ssts(&file_prefix(header.id)).unwrap();
-        assert!(to.ingest(&[format!("{}0", file_prefix(header.id))]).is_err(), "given up");
+        assert!(to.ingest(&[format!("{}0", file_prefix(header.id))]).is_err(), "the files were discarded");
     }
 }

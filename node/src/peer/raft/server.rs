@@ -86,7 +86,9 @@ async fn admitted(peers: &Arc<Peers>, frames: &mut Frames<'_>) -> Result<Listene
         let mut preface = [0; PREFACE.len()];
         frames.get_mut().read_exact(&mut preface).await?;
         if &preface != PREFACE {
-            return Err(Status::invalid_argument("unknown protocol preface; the caller may run an incompatible version"));
+            return Err(Status::invalid_argument(
+                "unknown protocol preface; the caller may run an incompatible version",
+            ));
         }
         frames.next().await.transpose().map_err(Status::from)
     };

@@ -434,7 +434,11 @@ mod tests {
         let mut batch = Batch::default();
         inbox.take(soon(), true, &mut batch).unwrap();
         assert_eq!(batch.messages.len(), MESSAGES_MAX);
-        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 0, "taking empties the queue");
+        assert_eq!(
+            inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]),
+            0,
+            "taking empties the queue"
+        );
     }
 
     #[test]

@@ -69,7 +69,10 @@ impl Incoming {
         let admitted =
             self.open.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < INCOMING_MAX).then_some(n + 1));
         if admitted.is_err() {
-            return Err(RangeError::Overloaded { queue: "the incoming snapshot queue".into(), retry_after: RETRY_AFTER });
+            return Err(RangeError::Overloaded {
+                queue: "the incoming snapshot queue".into(),
+                retry_after: RETRY_AFTER,
+            });
         }
         let work = Work {
             intake: Some(SnapshotReceiver::new(&header)),

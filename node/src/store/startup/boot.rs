@@ -41,19 +41,13 @@ pub enum StartError {
         synced: LogSeq,
     },
     /// The Raft log is corrupt, or the disk failed.
-    #[error(
-        "{0}; keep this directory, check the disk, and start the node with an empty directory to join again"
-    )]
+    #[error("{0}; keep this directory, check the disk, and start the node with an empty directory to join again")]
     Log(LogFatal),
     /// The KV engine is corrupt, or the disk failed.
-    #[error(
-        "{0}; keep this directory, check the disk, and start the node with an empty directory to join again"
-    )]
+    #[error("{0}; keep this directory, check the disk, and start the node with an empty directory to join again")]
     Engine(EngineError),
     /// The disk is full. Holds the path of the store directory.
-    #[error(
-        "the disk that holds {0} is full; free some space and restart the node (no acknowledged write was lost)"
-    )]
+    #[error("the disk that holds {0} is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull(String),
     /// The Raft log and the KV engine are inconsistent with each other.
     #[error("the Raft log and the engine are inconsistent: {0}; start the node with an empty directory to join again")]

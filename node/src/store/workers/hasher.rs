@@ -83,7 +83,9 @@ impl Hasher {
             return;
         }
         match hash_chunked(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut goes_on) {
-            Ok(None) => tracing::debug!(%range, "abandoned a replica hash: no caller is waiting, or the store is stopping"),
+            Ok(None) => {
+                tracing::debug!(%range, "abandoned a replica hash: no caller is waiting, or the store is stopping")
+            }
             Ok(Some(survey)) => self.hashes.put(range, check, survey),
             Err(error) => {
                 let why = format!("cannot read the replica for a consistency check: {error}");
