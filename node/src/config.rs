@@ -14,10 +14,12 @@ use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
 use flotilla_types::{Limits, Locality};
+use procfs::ProcessCGroup;
+use procfs::process::Process;
 use thiserror::Error;
 
 use crate::peer::member::port;
-use crate::rpc::DoorConfig;
+use crate::rpc::AdmissionConfig;
 
 /// Time that support must last beyond three heartbeat intervals plus the maximum clock offset. Covers one network round
 /// trip and two slow fsyncs (docs/design/leases.md, section 2).
@@ -108,11 +110,11 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT", default_value_t = TxnConfig::default().resolved_per_second)]
     pub txn_resolve_rate: u32,
     /// Linux scheduling policy for the node's threads.
-    #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum, default_value_t = SchedPolicy::Batch)]
+    #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum, default_value_t = SchedPolicy::Normal)]
     pub sched_policy: SchedPolicy,
     /// CPU priority of the thread that writes the Raft log.
-    #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum, default_value_t = Priority::Normal)]
-    pub raft_log_priority: Priority,
+    #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum, default_value_t = RaftLogPriority::Normal)]
+    pub raft_log_priority: RaftLogPriority,
     /// Maximum size of a key (at most 64KiB).
     #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE", default_value = "16KiB")]
     pub key_max: ByteSize,
@@ -123,7 +125,7 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE", default_value = "16MiB")]
     pub request_max: ByteSize,
     /// Maximum number of requests in flight on this node. Further requests are rejected with a retryable error.
-    #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "N", default_value_t = 4096)]
+    #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT", default_value_t = 4096)]
     pub requests_max: usize,
     /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
@@ -156,7 +158,7 @@ pub enum SchedPolicy {
 
 /// Values of `--raft-log-priority`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Priority {
+pub enum RaftLogPriority {
     /// Higher than the node's other threads. Needs CAP_SYS_NICE, or LimitNICE in the systemd unit.
     Raised,
     /// The same as the node's other threads.
@@ -212,7 +214,7 @@ pub struct NodeConfig {
     /// CPU priority of the log writer thread.
     pub raft_log_priority: LogPriority,
     /// Request size limits, concurrency limits and the default timeout.
-    pub door: DoorConfig,
+    pub admission: AdmissionConfig,
     /// For tests: offset added to the wall clock, in milliseconds.
     pub clock_skew_ms: i64,
 }
@@ -222,17 +224,17 @@ pub struct NodeConfig {
 pub enum ConfigError {
     /// `--insecure` was not given.
     #[error(
-        "there is no TLS yet: anybody who reaches the ports can read and write everything. Say --insecure if that is \
-         right, and keep the peer port in a network of its own"
+        "TLS is not implemented yet, so anyone who can reach this node's ports can read and write all data; pass \
+         --insecure to accept this, and keep the peer port on a private network"
     )]
     Insecure,
     /// The support duration is outside the allowed range.
-    #[error("--support-duration {0:?} makes no sense: give {min:?} to {max:?}", min = SUPPORT_RANGE.0, max = SUPPORT_RANGE.1)]
+    #[error("--support-duration {0:?} is out of range: it must be between {min:?} and {max:?}", min = SUPPORT_RANGE.0, max = SUPPORT_RANGE.1)]
     SupportDuration(Duration),
     /// The support duration is too short for the heartbeat interval and the maximum clock offset.
     #[error(
-        "--support-duration {support:?} is too short: it must be at least {least:?}, three times --heartbeat-interval \
-         ({interval:?}), plus --max-offset ({max_offset:?}), plus {margin:?} for the network and the disk",
+        "--support-duration {support:?} is too short: it must be at least {minimum:?}, which is 3 x \
+         --heartbeat-interval ({interval:?}) + --max-offset ({max_offset:?}) + {margin:?} for network and disk latency",
         margin = SUPPORT_MARGIN
     )]
     SupportTooShort {
@@ -243,36 +245,36 @@ pub enum ConfigError {
         /// The configured maximum clock offset.
         max_offset: Duration,
         /// The shortest support duration that these settings allow.
-        least: Duration,
+        minimum: Duration,
     },
     /// The maximum clock offset is below the precision of clock readings.
     #[error(
-        "--max-offset {0:?} is too short: give at least {least:?}, or stores take every jitter for a clock that is wrong",
-        least = MAX_OFFSET_MIN
+        "--max-offset {0:?} is too short: it must be at least {minimum:?}, or normal jitter looks like a clock jump",
+        minimum = MAX_OFFSET_MIN
     )]
     MaxOffset(Duration),
     /// The GC TTL is too short to deduplicate retried requests.
     #[error(
-        "--gc-ttl {0:?} is too short: give at least {least:?}, since a version is also the record that a request was done, \
-         and requests are sent again for a minute",
-        least = GC_TTL_MIN
+        "--gc-ttl {0:?} is too short: it must be at least {minimum:?}, because old MVCC versions are needed to \
+         deduplicate requests, which clients retry for up to a minute",
+        minimum = GC_TTL_MIN
     )]
     GcTtl(Duration),
     /// The named option is zero.
-    #[error("--{0} must be more than nothing")]
+    #[error("--{0} must be greater than zero")]
     Zero(&'static str),
     /// A size is outside the allowed range.
-    #[error("--{option} {given} makes no sense: {why}")]
+    #[error("--{option} {given} is out of range: {reason}")]
     Size {
         /// Name of the option, without the leading dashes.
         option: &'static str,
         /// The rejected size.
         given: ByteSize,
         /// The constraint that the size violates.
-        why: &'static str,
+        reason: &'static str,
     },
     /// An address is not of the form `host:port`.
-    #[error("--{option} '{given}' is not an address: write host:port, as in 127.0.0.1:26257")]
+    #[error("--{option} '{given}' is not a valid address: expected host:port, such as 127.0.0.1:26257")]
     Address {
         /// Name of the option, without the leading dashes.
         option: &'static str,
@@ -280,7 +282,7 @@ pub enum ConfigError {
         given: String,
     },
     /// The node would advertise a wildcard address such as `0.0.0.0`, to which other machines cannot connect.
-    #[error("--{option} {given} is every address of this machine: say with --{advertise} which one others shall use")]
+    #[error("--{option} {given} is a wildcard address: set --{advertise} to an address that others can reach")]
     Unspecified {
         /// Name of the option that holds the wildcard address.
         option: &'static str,
@@ -325,10 +327,10 @@ impl TryFrom<StartArgs> for NodeConfig {
                 ..TxnConfig::default()
             },
             raft_log_priority: match args.raft_log_priority {
-                Priority::Raised => LogPriority::Raised,
-                Priority::Normal => LogPriority::Normal,
+                RaftLogPriority::Raised => LogPriority::Raised,
+                RaftLogPriority::Normal => LogPriority::Normal,
             },
-            door: DoorConfig {
+            admission: AdmissionConfig {
                 limits: limits(args.key_max, args.value_max, args.request_max)?,
                 in_flight_max: args.requests_max,
                 in_flight_bytes_max: bytes(args.request_memory),
@@ -366,7 +368,7 @@ impl NodeConfig {
             gc: GcConfig::default(),
             txn: TxnConfig::default(),
             raft_log_priority: LogPriority::Normal,
-            door: DoorConfig::default(),
+            admission: AdmissionConfig::default(),
             clock_skew_ms: 0,
         }
     }
@@ -383,9 +385,9 @@ impl NodeConfig {
         if support < SUPPORT_RANGE.0 || support > SUPPORT_RANGE.1 {
             return Err(ConfigError::SupportDuration(support));
         }
-        let least = interval.saturating_mul(3).saturating_add(self.max_offset).saturating_add(SUPPORT_MARGIN);
-        if support < least {
-            return Err(ConfigError::SupportTooShort { support, interval, max_offset: self.max_offset, least });
+        let minimum = interval.saturating_mul(3).saturating_add(self.max_offset).saturating_add(SUPPORT_MARGIN);
+        if support < minimum {
+            return Err(ConfigError::SupportTooShort { support, interval, max_offset: self.max_offset, minimum });
         }
         if self.max_offset < MAX_OFFSET_MIN {
             return Err(ConfigError::MaxOffset(self.max_offset));
@@ -395,7 +397,7 @@ impl NodeConfig {
         }
         let times = [
             ("dead-after", self.dead_after),
-            ("request-timeout", self.door.timeout),
+            ("request-timeout", self.admission.timeout),
             ("gc-interval", self.gc.interval),
             ("txn-age-max", self.txn.age_max),
         ];
@@ -404,36 +406,36 @@ impl NodeConfig {
                 return Err(ConfigError::Zero(option));
             }
         }
-        if self.door.in_flight_max == 0 {
+        if self.admission.in_flight_max == 0 {
             return Err(ConfigError::Zero("requests-max"));
         }
         if self.cache_bytes < CACHE_MIN {
-            let why = "the engine needs at least 8 MiB";
-            return Err(ConfigError::Size { option: "cache", given: ByteSize(self.cache_bytes), why });
+            let reason = "it must be at least 8 MiB";
+            return Err(ConfigError::Size { option: "cache", given: ByteSize(self.cache_bytes), reason });
         }
         // Listen addresses may use port 0, which lets the kernel choose. Advertised and join addresses may not.
-        address("listen", &self.listen, 0)?;
-        address("peer-listen", &self.peer_listen, 0)?;
-        self.http.iter().try_for_each(|given| address("http", given, 0))?;
-        self.advertise.iter().try_for_each(|given| address("advertise", given, 1))?;
-        self.peer_advertise.iter().try_for_each(|given| address("peer-advertise", given, 1))?;
-        self.join.iter().try_for_each(|given| address("join", given, 1))?;
-        reachable("listen", &self.listen, "advertise", self.advertise.as_ref())?;
-        reachable("peer-listen", &self.peer_listen, "peer-advertise", self.peer_advertise.as_ref())
+        check_address("listen", &self.listen, 0)?;
+        check_address("peer-listen", &self.peer_listen, 0)?;
+        self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
+        self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
+        self.peer_advertise.iter().try_for_each(|given| check_address("peer-advertise", given, 1))?;
+        self.join.iter().try_for_each(|given| check_address("join", given, 1))?;
+        check_reachable("listen", &self.listen, "advertise", self.advertise.as_ref())?;
+        check_reachable("peer-listen", &self.peer_listen, "peer-advertise", self.peer_advertise.as_ref())
     }
 }
 
 fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, ConfigError> {
-    let refuse = |option, given, why| Err(ConfigError::Size { option, given, why });
+    let reject = |option, given, reason| Err(ConfigError::Size { option, given, reason });
     // A Raft entry and its framing must fit into one message between nodes.
     if request.as_u64() > 16 << 20 || request.as_u64() == 0 {
-        return refuse("request-max", request, "give 1 B to 16 MiB: a larger one does not fit between nodes");
+        return reject("request-max", request, "it must be between 1 B and 16 MiB");
     }
     if value > request {
-        return refuse("value-max", value, "a value must fit into a request (--request-max)");
+        return reject("value-max", value, "it must not exceed --request-max");
     }
     if key.as_u64() == 0 || key.as_u64() > 64 << 10 {
-        return refuse("key-max", key, "give 1 B to 64 KiB");
+        return reject("key-max", key, "it must be between 1 B and 64 KiB");
     }
     Ok(Limits { key_bytes: bytes(key), value_bytes: bytes(value), request_bytes: bytes(request), ..Limits::default() })
 }
@@ -443,7 +445,7 @@ fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, C
 fn default_cache() -> u64 {
     let machine = rustix::system::sysinfo();
     let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram);
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let groups = Process::myself().and_then(|process| process.cgroups()).map_or_else(|_| Vec::new(), |groups| groups.0);
     // Without a limit, the file contains "max" (cgroup v2), which does not parse, or a huge number (cgroup v1).
     let limits = limit_files(&groups).filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
     (limits.fold(machine, u64::min) / 8).max(CACHE_MIN)
@@ -452,41 +454,39 @@ fn default_cache() -> u64 {
 /// Returns the files that may hold a memory limit for a process in `groups`: the file of each cgroup and of all its
 /// ancestors (cgroups(7)). The root is included because a container may see the host's path for its cgroup while that
 /// cgroup is mounted at the root.
-fn limit_files(groups: &str) -> impl Iterator<Item = PathBuf> {
-    let of_line = |line: &str| {
-        let (_, controllers_and_group) = line.split_once(':')?;
-        let (controllers, group) = controllers_and_group.split_once(':')?;
-        let (top, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+fn limit_files(groups: &[ProcessCGroup]) -> impl Iterator<Item = PathBuf> {
+    let files = |group: &ProcessCGroup| {
+        let (root, file) = match &group.controllers[..] {
+            [] => ("/sys/fs/cgroup", "memory.max"),
+            [controller] if controller == "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => return None,
         };
-        let above = Path::new(group.trim_start_matches('/')).ancestors();
-        Some(above.map(|group| Path::new(top).join(group).join(file)).collect::<Vec<_>>())
+        let ancestors = Path::new(group.pathname.trim_start_matches('/')).ancestors();
+        Some(ancestors.map(|path| Path::new(root).join(path).join(file)).collect::<Vec<_>>())
     };
-    groups.lines().filter_map(of_line).flatten()
+    groups.iter().filter_map(files).flatten()
 }
 
 fn bytes(size: ByteSize) -> usize {
     usize::try_from(size.as_u64()).unwrap_or(usize::MAX)
 }
 
-fn address(option: &'static str, given: &str, port_min: u16) -> Result<(), ConfigError> {
+fn check_address(option: &'static str, given: &str, port_min: u16) -> Result<(), ConfigError> {
     if port(given).is_none_or(|port| port < port_min) {
         return Err(ConfigError::Address { option, given: given.to_owned() });
     }
     Ok(())
 }
 
-fn reachable(
+fn check_reachable(
     listen: &'static str,
     given: &str,
     advertise: &'static str,
     advertised: Option<&String>,
 ) -> Result<(), ConfigError> {
-    let (option, said) = advertised.map_or((listen, given), |said| (advertise, said.as_str()));
-    if said.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
-        return Err(ConfigError::Unspecified { option, advertise, given: said.to_owned() });
+    let (option, value) = advertised.map_or((listen, given), |value| (advertise, value.as_str()));
+    if value.parse::<SocketAddr>().is_ok_and(|address| address.ip().is_unspecified()) {
+        return Err(ConfigError::Unspecified { option, advertise, given: value.to_owned() });
     }
     Ok(())
 }
@@ -494,22 +494,23 @@ fn reachable(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use procfs::{FromBufRead, ProcessCGroups};
 
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct Cli {
         #[command(flatten)]
         start: StartArgs,
     }
 
     fn parse(line: &str) -> Result<NodeConfig, ConfigError> {
         let words = format!("flotilla --store /tmp/x {line}");
-        Line::parse_from(words.split_whitespace()).start.try_into()
+        Cli::parse_from(words.split_whitespace()).start.try_into()
     }
 
     #[test]
-    fn the_defaults_make_sense_once_insecure_is_said() {
+    fn defaults_are_valid_with_insecure_flag() {
         assert!(parse("--insecure").is_ok());
         assert_eq!(parse("").unwrap_err(), ConfigError::Insecure);
         let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap();
@@ -518,22 +519,33 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_of_a_control_group_is_limited_by_all_above_it_too() {
-        let files = |groups| limit_files(groups).map(|file| file.display().to_string()).collect::<Vec<_>>();
+    fn batch_scheduling_is_opt_in() {
+        let policy =
+            |flags: &[&str]| Cli::parse_from([&["flotilla", "--store", "x"], flags].concat()).start.sched_policy;
+        assert_eq!(policy(&[]), SchedPolicy::Normal);
+        assert_eq!(policy(&["--sched-policy", "batch"]), SchedPolicy::Batch);
+    }
+
+    #[test]
+    fn memory_limits_of_ancestor_cgroups_apply() {
+        let files = |text: &str| {
+            let groups = ProcessCGroups::from_buf_read(text.as_bytes()).unwrap();
+            limit_files(&groups.0).map(|file| file.display().to_string()).collect::<Vec<_>>()
+        };
         let unified = [
             "/sys/fs/cgroup/a.slice/b.service/memory.max",
             "/sys/fs/cgroup/a.slice/memory.max",
             "/sys/fs/cgroup/memory.max",
         ];
         assert_eq!(files("0::/a.slice/b.service\n"), unified);
-        let first = ["/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-        assert_eq!(files("5:memory:/a\n4:cpu,cpuacct:/a\n"), first);
+        let legacy = ["/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
+        assert_eq!(files("5:memory:/a\n4:cpu,cpuacct:/a\n"), legacy);
         assert!(files("").is_empty());
         assert!(default_cache() >= CACHE_MIN);
     }
 
     #[test]
-    fn settings_that_contradict_each_other_are_refused_with_what_would_do() {
+    fn invalid_settings_are_rejected() {
         let error = parse("--insecure --support-duration 1s").unwrap_err();
         assert!(matches!(error, ConfigError::SupportTooShort { .. }));
         assert!(error.to_string().contains("at least 2.85s"), "{error}");
@@ -549,7 +561,7 @@ mod tests {
         assert!(matches!(advertised, ConfigError::Address { option: "advertise", .. }));
         assert!(matches!(parse("--insecure --listen 0.0.0.0:1").unwrap_err(), ConfigError::Unspecified { .. }));
         assert!(parse("--insecure --listen 0.0.0.0:1 --advertise n1.example:1").is_ok());
-        let everywhere = parse("--insecure --advertise 0.0.0.0:1").unwrap_err();
-        assert!(matches!(everywhere, ConfigError::Unspecified { option: "advertise", .. }));
+        let wildcard = parse("--insecure --advertise 0.0.0.0:1").unwrap_err();
+        assert!(matches!(wildcard, ConfigError::Unspecified { option: "advertise", .. }));
     }
 }

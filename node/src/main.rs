@@ -17,12 +17,13 @@
 //!
 //! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
+use clap_complete::Shell;
 use flotilla_node::config::{LogFormat, NodeConfig, SchedPolicy, StartArgs};
 use flotilla_node::demo::{self, DemoArgs};
 use flotilla_node::microbench::{self, MicrobenchArgs};
@@ -45,14 +46,14 @@ static ALLOCATOR_SETTINGS: &[u8; 52] = b"lg_tcache_nslots_mul:3,tcache_nslots_sm
 
 /// Number of tasks that tokio polls between two checks for I/O and timer events. A high value lets a busy node collect
 /// more events per check and process them as a batch.
-const TURNS_BETWEEN_LOOKS: u32 = 400;
+const EVENT_INTERVAL: u32 = 400;
 /// Maximum time that the runtime waits for remaining tasks when the process exits.
-const LAST: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Flotilla: a sharded, replicated, transactional key-value store.
 #[derive(Debug, Parser)]
 #[command(name = "flotilla", version)]
-struct Line {
+struct Cli {
     #[command(subcommand)]
     command: Command,
 }
@@ -66,25 +67,28 @@ enum Command {
     /// Measure single components of a node in isolation. Used by flotilla-bench.
     #[command(hide = true)]
     Microbench(MicrobenchArgs),
+    /// Print a shell completion script.
+    ///
+    /// For example, add `source <(flotilla completion bash)` to ~/.bashrc.
+    Completion {
+        /// The shell to generate the script for.
+        shell: Shell,
+    },
     #[command(flatten)]
     Client(flotilla_client::cli::Command),
 }
 
 fn main() -> ExitCode {
-    let line = Line::parse();
+    let cli = Cli::parse();
     // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
-    let takes_turns = match &line.command {
-        Command::Start(args) => args.sched_policy == SchedPolicy::Batch,
-        Command::Microbench(_) => true,
-        _ => false,
-    };
-    let turns = if takes_turns { scheduling::use_batch_policy() } else { Ok(()) };
+    let use_batch = matches!(&cli.command, Command::Start(args) if args.sched_policy == SchedPolicy::Batch);
+    let policy = if use_batch { scheduling::use_batch_policy() } else { Ok(()) };
     let runtime = match runtime() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("start the runtime: {error}"), 1),
+        Err(error) => return fail(&format!("cannot start the async runtime: {error}"), 1),
     };
-    let status = match line.command {
-        Command::Start(args) => start(&runtime, *args, turns),
+    let status = match cli.command {
+        Command::Start(args) => start(&runtime, *args, policy),
         Command::Demo(args) => {
             logs::start_quiet();
             runtime.block_on(demo::run(args))
@@ -93,54 +97,69 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string(), 1),
         },
+        Command::Completion { shell } => print_completion(shell),
         Command::Client(command) => runtime.block_on(flotilla_client::cli::run(command)),
     };
-    runtime.shutdown_timeout(LAST);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     status
 }
 
-fn fail(what: &str, status: u8) -> ExitCode {
-    let _ = writeln!(std::io::stderr(), "error: {what}");
+fn fail(message: &str, status: u8) -> ExitCode {
+    let _ = writeln!(std::io::stderr(), "error: {message}");
     ExitCode::from(status)
 }
 
-fn start(runtime: &Runtime, args: StartArgs, turns: std::io::Result<()>) -> ExitCode {
+fn print_completion(shell: Shell) -> ExitCode {
+    // Generate into a buffer, because clap_complete panics if a write fails.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "flotilla", &mut script);
+    match std::io::stdout().write_all(&script) {
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
+            fail(&format!("cannot write the completion script: {error}"), 1)
+        }
+        _ => ExitCode::SUCCESS,
+    }
+}
+
+/// Runs a node until it fails or receives a shutdown signal. `policy` is the result of setting the scheduling policy,
+/// which happened before there was a logger.
+fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> ExitCode {
     let (format, until_stdin_closes) = (args.log_format, args.until_stdin_closes);
     let config = match NodeConfig::try_from(args) {
         Ok(config) => config,
         Err(error) => return fail(&error.to_string(), 2),
     };
     logs::start(format);
-    allow_files();
-    if let Err(error) = turns {
-        tracing::warn!(%error, "the system does not allow SCHED_BATCH: this node does less where its processors are busy");
+    raise_open_file_limit();
+    if let Err(error) = policy {
+        tracing::warn!(%error, "cannot set SCHED_BATCH; keeping the inherited scheduling policy");
     }
-    if until_stdin_closes && let Err(error) = end_with_stdin() {
-        return fail(&format!("watch standard input: {error}"), 1);
+    if until_stdin_closes && let Err(error) = exit_when_stdin_closes() {
+        return fail(&format!("cannot watch standard input: {error}"), 1);
     }
     let metrics = match http::install_metrics() {
         Ok(metrics) => metrics,
-        Err(error) => return fail(&format!("keep metrics: {error}"), 1),
+        Err(error) => return fail(&format!("cannot install the metrics recorder: {error}"), 1),
     };
     let (cache, joins) = (ByteSize(config.cache_bytes), !config.join.is_empty());
-    let ended = runtime.block_on(async {
+    let result = runtime.block_on(async {
         let mut node = Node::start(config, Some(metrics)).await?;
         tracing::info!(
             clients = %node.client_address(),
-            nodes = %node.peer_address(),
-            pages = node.http_address().map(tracing::field::display),
+            peers = %node.peer_address(),
+            http = node.http_address().map(tracing::field::display),
             %cache,
             version = env!("CARGO_PKG_VERSION"),
-            "the node listens"
+            "node is listening"
         );
-        tell_progress(&node, format, joins);
+        log_progress(&node, format, joins);
         tokio::select! {
-            () = stop_asked() => tracing::info!("asked to stop: leaderships are handed over first"),
+            () = shutdown_signal() => tracing::info!("received a shutdown signal; transferring leaderships"),
             () = node.ended() => {}
         }
         node.stop().await
     });
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error @ NodeError::Config(_)) => fail(&error.to_string(), 2),
         Err(error) => fail(&error.to_string(), error.exit_code()),
@@ -149,25 +168,25 @@ fn start(runtime: &Runtime, args: StartArgs, turns: std::io::Result<()>) -> Exit
 
 /// Raises the soft limit on open files to the hard limit. The usual soft limit of 1,024 is too low, because every SST
 /// and every client connection holds a file descriptor.
-fn allow_files() {
-    let allowed = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: allowed.maximum, ..allowed }) {
-        tracing::warn!(%error, allowed = allowed.current, "this node cannot open more files than its shell allows");
+fn raise_open_file_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        tracing::warn!(%error, limit = limit.current, "cannot raise the limit on open files");
     }
 }
 
 /// Logs what the operator must do next if the node is not initialized, and logs again when it becomes a member.
-fn tell_progress(node: &Node, format: LogFormat, joins: bool) {
+fn log_progress(node: &Node, format: LogFormat, joins: bool) {
     let mut progress = node.progress();
-    if *progress.borrow() == Progress::Fresh && format == LogFormat::Text {
+    if !node.is_initialized() && format == LogFormat::Text {
         if joins {
             tracing::info!(
-                "the node joins the cluster of those that --join names; if none has one yet, run `flotilla init` once, \
-                 on one of them"
+                "waiting to join a cluster through the --join addresses; for a new cluster, run `flotilla init` once \
+                 on one of its nodes"
             );
         } else {
             tracing::info!(
-                "the node belongs to no cluster yet: run `flotilla init --host {}` for a new one, or give it --join",
+                "node is not initialized; run `flotilla init --host {}` to create a cluster, or restart with --join",
                 node.client_address()
             );
         }
@@ -175,15 +194,15 @@ fn tell_progress(node: &Node, format: LogFormat, joins: bool) {
     tokio::spawn(async move {
         let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_))).await;
         if let Ok(Progress::Member(cluster)) = member.as_deref() {
-            tracing::info!(%cluster, "the node is a member");
+            tracing::info!(%cluster, "node is a member of the cluster");
         }
     });
 }
 
 /// Waits for SIGTERM or SIGINT.
-async fn stop_asked() {
+async fn shutdown_signal() {
     let (Ok(mut term), Ok(mut int)) = (signal(SignalKind::terminate()), signal(SignalKind::interrupt())) else {
-        tracing::warn!("signals cannot be heard: the node stops only when it is killed");
+        tracing::warn!("cannot install signal handlers; graceful shutdown is unavailable");
         return std::future::pending().await;
     };
     tokio::select! {
@@ -193,10 +212,10 @@ async fn stop_asked() {
 }
 
 /// Spawns a thread that exits the process when standard input closes, which means that the parent process is gone.
-fn end_with_stdin() -> std::io::Result<()> {
+fn exit_when_stdin_closes() -> std::io::Result<()> {
     let watch = || {
-        let mut rest = [0; 64];
-        while std::io::stdin().read(&mut rest).is_ok_and(|read| read > 0) {}
+        let mut buffer = [0; 64];
+        while std::io::stdin().read(&mut buffer).is_ok_and(|read| read > 0) {}
         std::process::exit(1);
     };
     std::thread::Builder::new().name("stdin".to_owned()).spawn(watch).map(drop)
@@ -211,5 +230,5 @@ fn runtime() -> std::io::Result<Runtime> {
     if threads > 1 {
         builder.worker_threads(threads);
     }
-    builder.event_interval(TURNS_BETWEEN_LOOKS).enable_all().thread_name("runtime").build()
+    builder.event_interval(EVENT_INTERVAL).enable_all().thread_name("runtime").build()
 }

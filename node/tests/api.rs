@@ -14,15 +14,15 @@ use tonic::Request;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-use crate::test_node::{Served, cluster, get, put, reason, served, text};
+use crate::test_node::{TestNode, cluster, get, put, reason, start, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_is_read_swapped_batched_scanned_and_removed() {
-    let mut at = cluster(|_| {}).await;
-    let written = at.kv.put(put("a", "1")).await.unwrap().into_inner().timestamp.unwrap();
-    let read = at.kv.get(get("a")).await.unwrap().into_inner();
+async fn basic_operations_work() {
+    let mut server = cluster(|_| {}).await;
+    let written = server.kv.put(put("a", "1")).await.unwrap().into_inner().timestamp.unwrap();
+    let read = server.kv.get(get("a")).await.unwrap().into_inner();
     assert_eq!((read.value, read.written_at), (Some(text("1")), Some(written)));
-    assert_eq!(at.kv.get(get("b")).await.unwrap().into_inner().value, None);
+    assert_eq!(server.kv.get(get("b")).await.unwrap().into_inner().value, None);
 
     let swap = |expected: Option<&str>, new: Option<&str>| v1::CompareAndSwapRequest {
         key: text("a"),
@@ -31,20 +31,20 @@ async fn what_is_written_is_read_swapped_batched_scanned_and_removed() {
         request_id: None,
         ..Default::default()
     };
-    let met = at.kv.compare_and_swap(swap(Some("0"), Some("2"))).await.unwrap().into_inner();
-    assert_eq!((met.swapped, met.actual), (false, Some(text("1"))));
-    assert!(at.kv.compare_and_swap(swap(Some("1"), Some("2"))).await.unwrap().into_inner().swapped);
+    let swapped = server.kv.compare_and_swap(swap(Some("0"), Some("2"))).await.unwrap().into_inner();
+    assert_eq!((swapped.swapped, swapped.actual), (false, Some(text("1"))));
+    assert!(server.kv.compare_and_swap(swap(Some("1"), Some("2"))).await.unwrap().into_inner().swapped);
 
     let put_op =
         |key: &str| v1::BatchOp { op: Some(batch_op::Op::Put(v1::BatchPut { key: text(key), value: text("x") })) };
     let delete_op = v1::BatchOp { op: Some(batch_op::Op::Delete(v1::BatchDelete { key: text("a") })) };
     let ops = vec![put_op("b"), put_op("c"), put_op("d"), delete_op];
-    at.kv.batch(v1::BatchRequest { ops, request_id: None, ..Default::default() }).await.unwrap();
+    server.kv.batch(v1::BatchRequest { ops, request_id: None, ..Default::default() }).await.unwrap();
 
     let scan = v1::ScanRequest { chunk_bytes: 8, ..Default::default() };
-    assert_eq!(keys_of(&mut at.kv, scan.clone()).await, ["b", "c", "d"]);
-    assert_eq!(keys_of(&mut at.kv, v1::ScanRequest { reverse: true, ..scan.clone() }).await, ["d", "c", "b"]);
-    assert_eq!(keys_of(&mut at.kv, v1::ScanRequest { rows_max: 2, ..scan.clone() }).await, ["b", "c"]);
+    assert_eq!(keys_of(&mut server.kv, scan.clone()).await, ["b", "c", "d"]);
+    assert_eq!(keys_of(&mut server.kv, v1::ScanRequest { reverse: true, ..scan.clone() }).await, ["d", "c", "b"]);
+    assert_eq!(keys_of(&mut server.kv, v1::ScanRequest { rows_max: 2, ..scan.clone() }).await, ["b", "c"]);
 
     let delete = v1::DeleteRangeRequest {
         start: text("b"),
@@ -53,39 +53,40 @@ async fn what_is_written_is_read_swapped_batched_scanned_and_removed() {
         request_id: None,
         ..Default::default()
     };
-    assert_eq!(at.kv.delete_range(delete).await.unwrap().into_inner().keys, Some(2));
-    at.kv.delete(v1::DeleteRequest { key: text("d"), request_id: None, ..Default::default() }).await.unwrap();
-    assert!(keys_of(&mut at.kv, scan).await.is_empty());
-    at.node.stop().await.unwrap();
+    assert_eq!(server.kv.delete_range(delete).await.unwrap().into_inner().keys, Some(2));
+    server.kv.delete(v1::DeleteRequest { key: text("d"), request_id: None, ..Default::default() }).await.unwrap();
+    assert!(keys_of(&mut server.kv, scan).await.is_empty());
+    server.node.stop().await.unwrap();
 }
 
 async fn keys_of(kv: &mut KvClient<Channel>, scan: v1::ScanRequest) -> Vec<String> {
     let mut stream = kv.scan(scan).await.unwrap().into_inner();
-    let (mut keys, mut moment) = (Vec::new(), None);
+    let (mut keys, mut timestamp) = (Vec::new(), None);
     while let Some(chunk) = stream.message().await.unwrap() {
-        assert_eq!(*moment.get_or_insert(chunk.timestamp), chunk.timestamp, "one moment");
+        assert_eq!(*timestamp.get_or_insert(chunk.timestamp), chunk.timestamp, "all chunks are read at one timestamp");
         keys.extend(chunk.rows.iter().map(|row| String::from_utf8(row.key.to_vec()).unwrap()));
     }
     keys
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retry_with_the_same_id_is_one_write_and_chunks_keep_to_their_size() {
-    let mut at = cluster(|_| {}).await;
-    let now_ms = at.kv.put(put("x", "first")).await.unwrap().into_inner().timestamp.unwrap().wall / 1_000_000;
+async fn retries_are_deduplicated_and_scan_chunks_are_bounded() {
+    let mut server = cluster(|_| {}).await;
+    let now_ms = server.kv.put(put("x", "first")).await.unwrap().into_inner().timestamp.unwrap().wall / 1_000_000;
     let id = Some(Bytes::copy_from_slice(&RequestId::new(now_ms, 7, 1).0));
     let once = v1::PutRequest { request_id: id.clone(), ..put("x", "once") };
-    let first = at.kv.put(once.clone()).await.unwrap().into_inner();
-    at.kv.put(put("x", "between")).await.unwrap();
-    assert_eq!(at.kv.put(once).await.unwrap().into_inner(), first, "the old answer");
-    assert_eq!(at.kv.get(get("x")).await.unwrap().into_inner().value, Some(text("between")));
+    let first = server.kv.put(once.clone()).await.unwrap().into_inner();
+    server.kv.put(put("x", "between")).await.unwrap();
+    assert_eq!(server.kv.put(once).await.unwrap().into_inner(), first, "a retry returns the original response");
+    assert_eq!(server.kv.get(get("x")).await.unwrap().into_inner().value, Some(text("between")));
 
     let large = "v".repeat(700 << 10);
     for n in 0..4 {
-        at.kv.put(put(&format!("large/{n}"), &large)).await.unwrap();
+        server.kv.put(put(&format!("large/{n}"), &large)).await.unwrap();
     }
-    at.kv.put(put("larger", &"w".repeat(3 << 20))).await.unwrap();
-    let mut chunks = at.kv.scan(v1::ScanRequest { start: text("l"), ..Default::default() }).await.unwrap().into_inner();
+    server.kv.put(put("larger", &"w".repeat(3 << 20))).await.unwrap();
+    let mut chunks =
+        server.kv.scan(v1::ScanRequest { start: text("l"), ..Default::default() }).await.unwrap().into_inner();
     let mut sizes = Vec::new();
     while let Some(chunk) = chunks.message().await.unwrap() {
         let bytes: usize = chunk.rows.iter().map(|row| row.key.len() + row.value.len()).sum();
@@ -93,107 +94,107 @@ async fn a_retry_with_the_same_id_is_one_write_and_chunks_keep_to_their_size() {
         sizes.push(chunk.rows.len());
     }
     assert_eq!(sizes.iter().sum::<usize>(), 6, "{sizes:?}");
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_requests_are_refused_with_reasons_and_what_would_do() {
-    let mut at = served(|_| {}).await;
-    let refused = at.kv.get(get("a")).await.unwrap_err();
-    assert_eq!(reason(&refused), Reason::NotInitialized);
-    let status = at.admin.status(v1::StatusRequest {}).await.unwrap().into_inner();
+async fn invalid_requests_are_rejected_with_reasons() {
+    let mut server = start(|_| {}).await;
+    let error = server.kv.get(get("a")).await.unwrap_err();
+    assert_eq!(reason(&error), Reason::NotInitialized);
+    let status = server.admin.status(v1::StatusRequest {}).await.unwrap().into_inner();
     assert!(status.cluster_id.is_empty());
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 
-    let mut at = cluster(|config| config.door.limits.value_bytes = 1 << 20).await;
-    assert_eq!(reason(&at.admin.init(v1::InitRequest {}).await.unwrap_err()), Reason::AlreadyInitialized);
+    let mut server = cluster(|config| config.admission.limits.value_bytes = 1 << 20).await;
+    assert_eq!(reason(&server.admin.init(v1::InitRequest {}).await.unwrap_err()), Reason::AlreadyInitialized);
     let long = "k".repeat((16 << 10) + 1);
-    assert_eq!(reason(&at.kv.get(get(&long)).await.unwrap_err()), Reason::TooLarge);
-    let refused = at.kv.put(put("a", &"v".repeat((1 << 20) + 1))).await.unwrap_err();
-    assert_eq!(reason(&refused), Reason::TooLarge);
-    assert!(refused.message().contains("1048576"), "{}", refused.message());
-    at.kv.put(put(&"k".repeat(16 << 10), &"v".repeat(1 << 20))).await.unwrap();
+    assert_eq!(reason(&server.kv.get(get(&long)).await.unwrap_err()), Reason::TooLarge);
+    let error = server.kv.put(put("a", &"v".repeat((1 << 20) + 1))).await.unwrap_err();
+    assert_eq!(reason(&error), Reason::TooLarge);
+    assert!(error.message().contains("1048576"), "{}", error.message());
+    server.kv.put(put(&"k".repeat(16 << 10), &"v".repeat(1 << 20))).await.unwrap();
 
     let bad_id = v1::PutRequest { request_id: Some(text("short")), ..put("a", "1") };
-    assert_eq!(reason(&at.kv.put(bad_id).await.unwrap_err()), Reason::Invalid);
+    assert_eq!(reason(&server.kv.put(bad_id).await.unwrap_err()), Reason::Invalid);
     let from_the_future = RequestId::new(9_000_000_000_000, 1, 1).0;
     let future = v1::PutRequest { request_id: Some(Bytes::copy_from_slice(&from_the_future)), ..put("a", "1") };
-    assert_eq!(reason(&at.kv.put(future).await.unwrap_err()), Reason::FutureTimestamp);
+    assert_eq!(reason(&server.kv.put(future).await.unwrap_err()), Reason::FutureTimestamp);
 
     let batch = |keys: &[&str]| {
         let delete = |key: &&str| v1::BatchOp { op: Some(batch_op::Op::Delete(v1::BatchDelete { key: text(key) })) };
         v1::BatchRequest { ops: keys.iter().map(delete).collect(), request_id: None, ..Default::default() }
     };
-    assert_eq!(reason(&at.kv.batch(batch(&[])).await.unwrap_err()), Reason::Invalid);
-    assert_eq!(reason(&at.kv.batch(batch(&["a", "a"])).await.unwrap_err()), Reason::Invalid);
+    assert_eq!(reason(&server.kv.batch(batch(&[])).await.unwrap_err()), Reason::Invalid);
+    assert_eq!(reason(&server.kv.batch(batch(&["a", "a"])).await.unwrap_err()), Reason::Invalid);
     let empty = v1::BatchRequest { ops: vec![v1::BatchOp { op: None }], ..Default::default() };
-    assert_eq!(reason(&at.kv.batch(empty).await.unwrap_err()), Reason::Invalid);
-    at.admin.split(v1::SplitRequest { key: keys::user(b"m").into_bytes() }).await.unwrap();
-    at.kv.batch(batch(&["a", "z"])).await.unwrap();
+    assert_eq!(reason(&server.kv.batch(empty).await.unwrap_err()), Reason::Invalid);
+    server.admin.split(v1::SplitRequest { key: keys::user(b"m").into_bytes() }).await.unwrap();
+    server.kv.batch(batch(&["a", "z"])).await.unwrap();
 
     let backwards = v1::ScanRequest { start: text("b"), end: Some(text("a")), ..Default::default() };
-    assert_eq!(reason(&at.kv.scan(backwards).await.unwrap_err()), Reason::Invalid);
+    assert_eq!(reason(&server.kv.scan(backwards).await.unwrap_err()), Reason::Invalid);
     let future = v1::Timestamp { wall: u64::MAX / 2, logical: 0 };
     let ahead = v1::ScanRequest { at: Some(future), ..Default::default() };
-    let mut stream = at.kv.scan(ahead).await.unwrap().into_inner();
+    let mut stream = server.kv.scan(ahead).await.unwrap().into_inner();
     assert_eq!(reason(&stream.message().await.unwrap_err()), Reason::FutureTimestamp);
 
     let target = v1::ChangeReplicasRequest { range_id: 1, voters: vec![1, 77], learners: vec![] };
-    assert_eq!(reason(&at.admin.change_replicas(target).await.unwrap_err()), Reason::NodeNotFound);
+    assert_eq!(reason(&server.admin.change_replicas(target).await.unwrap_err()), Reason::NodeNotFound);
     let transfer = v1::TransferLeaderRequest { range_id: 999, to_store: 1 };
-    assert_eq!(reason(&at.admin.transfer_leader(transfer).await.unwrap_err()), Reason::RangeNotFound);
-    at.node.stop().await.unwrap();
+    assert_eq!(reason(&server.admin.transfer_leader(transfer).await.unwrap_err()), Reason::RangeNotFound);
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_node_says_when_to_come_again_and_a_deadline_is_kept() {
-    let mut at = cluster(|config| config.door.in_flight_max = 1).await;
+async fn overloaded_node_returns_retry_delay_and_deadlines_are_enforced() {
+    let mut server = cluster(|config| config.admission.in_flight_max = 1).await;
     for n in 0..12 {
-        at.kv.put(put(&format!("{n}"), &"v".repeat(900 << 10))).await.unwrap();
+        server.kv.put(put(&format!("{n}"), &"v".repeat(900 << 10))).await.unwrap();
     }
     // A scan that the client does not read keeps its slot, because it blocks once a few chunks are buffered.
-    let held = at.kv.scan(v1::ScanRequest { chunk_bytes: 1, ..Default::default() }).await.unwrap();
-    let status = at.kv.get(get("0")).await.unwrap_err();
+    let held = server.kv.scan(v1::ScanRequest { chunk_bytes: 1, ..Default::default() }).await.unwrap();
+    let status = server.kv.get(get("0")).await.unwrap_err();
     assert_eq!(reason(&status), Reason::Overloaded);
     assert!(status.get_details_retry_info().and_then(|info| info.retry_delay).is_some());
     drop(held);
     let mut request = Request::new(put("late", "1"));
     request.set_timeout(Duration::from_nanos(1));
-    assert!(at.kv.put(request).await.is_err());
-    at.node.stop().await.unwrap();
+    assert!(server.kv.put(request).await.is_err());
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn health_and_pages_tell_whether_it_serves() {
-    let at = cluster(|_| {}).await;
-    let channel = Channel::from_shared(format!("http://{}", at.node.client_address())).unwrap().connect_lazy();
+async fn health_endpoints_report_whether_node_serves() {
+    let server = cluster(|_| {}).await;
+    let channel = Channel::from_shared(format!("http://{}", server.node.client_address())).unwrap().connect_lazy();
     let mut health = tonic_health::pb::health_client::HealthClient::new(channel);
     let mut serving = false;
     for _ in 0..600 {
-        let asked = tonic_health::pb::HealthCheckRequest { service: "flotilla.v1.Kv".to_owned() };
-        serving = health.check(asked).await.is_ok_and(|answer| answer.into_inner().status == 1);
+        let request = tonic_health::pb::HealthCheckRequest { service: "flotilla.v1.Kv".to_owned() };
+        serving = health.check(request).await.is_ok_and(|response| response.into_inner().status == 1);
         if serving {
             break;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(serving);
-    let page = page(&at, "/healthz").await;
+    let page = http_get(&server, "/healthz").await;
     assert!(page.starts_with("HTTP/1.0 200") || page.starts_with("HTTP/1.1 200"), "{page}");
-    assert!(self::page(&at, "/debug/pprof/profile").await.contains("404"), "nobody has allowed it");
-    at.node.stop().await.unwrap();
+    assert!(http_get(&server, "/debug/pprof/profile").await.contains("404"), "profiling is off by default");
+    server.node.stop().await.unwrap();
 
-    let fresh = served(|config| config.profiling = true).await;
-    assert!(self::page(&fresh, "/debug/pprof/profile?seconds=0").await.contains("400"));
-    let page = self::page(&fresh, "/healthz").await;
+    let fresh = start(|config| config.profiling = true).await;
+    assert!(http_get(&fresh, "/debug/pprof/profile?seconds=0").await.contains("400"));
+    let page = http_get(&fresh, "/healthz").await;
     assert!(page.contains("503") && page.contains("flotilla init"), "{page}");
     fresh.node.stop().await.unwrap();
 }
 
-async fn page(at: &Served, path: &str) -> String {
-    let mut stream = TcpStream::connect(at.node.http_address().unwrap()).await.unwrap();
+async fn http_get(server: &TestNode, path: &str) -> String {
+    let mut stream = TcpStream::connect(server.node.http_address().unwrap()).await.unwrap();
     stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
 }

@@ -14,66 +14,79 @@ fn start(store: &Path, more: &[&str]) -> Output {
     flotilla(&[&all[..], more].concat())
 }
 
-fn refused(output: &Output, status: i32, says: &str) {
+fn assert_fails(output: &Output, status: i32, expected: &str) {
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(status), "{text}");
-    assert!(text.contains(says), "'{says}' is not in: {text}");
+    assert!(text.contains(expected), "'{expected}' is not in: {text}");
 }
 
 #[test]
-fn without_tls_a_node_wants_to_hear_insecure() {
+fn start_requires_insecure_flag() {
     let dir = tempfile::tempdir().unwrap();
-    refused(&start(dir.path(), &[]), 2, "--insecure");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
+    assert_fails(&start(dir.path(), &[]), 2, "--insecure");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files were created");
 }
 
 #[test]
-fn options_that_make_no_sense_are_refused_before_anything_is_touched() {
+fn invalid_options_are_rejected_before_touching_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let start = |more: &[&str]| start(dir.path(), &[&["--insecure"], more].concat());
-    refused(&start(&["--support-duration", "1s"]), 2, "heartbeat-interval");
-    refused(&start(&["--locality", "here"]), 2, "region=eu");
-    refused(&start(&["--join", "somewhere"]), 2, "host:port");
-    refused(&start(&["--cache", "lots"]), 2, "--cache");
-    refused(&flotilla(&["start", "--insecure"]), 2, "--store");
-    refused(&flotilla(&["fly"]), 2, "fly");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "nothing was made");
+    assert_fails(&start(&["--support-duration", "1s"]), 2, "heartbeat-interval");
+    assert_fails(&start(&["--locality", "here"]), 2, "region=eu");
+    assert_fails(&start(&["--join", "somewhere"]), 2, "host:port");
+    assert_fails(&start(&["--cache", "lots"]), 2, "--cache");
+    assert_fails(&flotilla(&["start", "--insecure"]), 2, "--store");
+    assert_fails(&flotilla(&["fly"]), 2, "fly");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files were created");
 }
 
 #[test]
-fn a_directory_of_other_things_is_refused() {
+fn directory_with_foreign_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), "beach").unwrap();
-    refused(&start(dir.path(), &["--insecure"]), 3, "holiday.jpg");
+    assert_fails(&start(dir.path(), &["--insecure"]), 3, "holiday.jpg");
 }
 
 #[test]
-fn a_port_that_is_taken_is_named() {
+fn port_in_use_is_named_in_the_error() {
     let (dir, taken) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
     let address = taken.local_addr().unwrap().to_string();
     let store = dir.path().to_str().unwrap();
-    refused(&flotilla(&["start", "--insecure", "--store", store, "--listen", &address]), 1, &address);
+    assert_fails(&flotilla(&["start", "--insecure", "--store", store, "--listen", &address]), 1, &address);
+}
+
+#[test]
+fn completion_scripts_cover_subcommands_and_flags() {
+    for shell in ["bash", "zsh", "fish"] {
+        let output = flotilla(&["completion", shell]);
+        assert!(output.status.success(), "{shell}: {}", String::from_utf8_lossy(&output.stderr));
+        let script = String::from_utf8(output.stdout).unwrap();
+        for word in ["flotilla", "demo", "scan", "sched-policy"] {
+            assert!(script.contains(word), "the {shell} script does not mention {word}");
+        }
+    }
+    assert_fails(&flotilla(&["completion", "cmd"]), 2, "bash");
 }
 
 /// The demo is the shortest end-to-end test: it starts several processes, kills one, and verifies all writes.
 #[test]
-fn the_demo_loses_nothing_and_its_last_line_is_for_programs() {
+fn demo_loses_no_writes_and_prints_result_line() {
     // Retry if another process takes one of the ports that the demo picked.
     let run = |_| {
         let output = flotilla(&["demo"]);
         let taken = String::from_utf8_lossy(&output.stderr).contains("Address already in use");
         (!taken).then_some(output)
     };
-    let output = (0..3).find_map(run).expect("its ports stay free");
+    let output = (0..3).find_map(run).expect("another process took one of the demo's ports in three attempts");
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     let last = text.lines().last().unwrap();
-    let figure = |name: &str| -> u64 {
+    let field = |name: &str| -> u64 {
         let found = last.split_whitespace().find_map(|word| word.strip_prefix(name)?.strip_prefix('='));
         found.unwrap_or_else(|| panic!("no {name} in: {last}")).parse().unwrap()
     };
     assert!(last.starts_with("result "), "{last}");
-    assert!(figure("acknowledged") >= 1000 && figure("verified") == figure("acknowledged"), "{last}");
-    assert_eq!(figure("lost"), 0);
-    assert!(figure("longest_gap_ms") > 0);
+    assert!(field("acknowledged") >= 1000 && field("verified") == field("acknowledged"), "{last}");
+    assert_eq!(field("lost"), 0);
+    assert!(field("longest_gap_ms") > 0);
 }

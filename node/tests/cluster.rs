@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_client::{Client, Past, Reason, TxnOptions, Wait};
-use flotilla_node::cluster::InitRefused;
+use flotilla_node::cluster::InitRejected;
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_proto::v1::{RangeDescriptor, ReplicaDescriptor, ReplicaKind};
@@ -20,28 +20,28 @@ use flotilla_types::{KeySpan, keys};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::test_node::{is_member, only};
+use crate::test_node::{single_node_client, wait_for_membership};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut look: impl FnMut() -> F) -> T {
+async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
     let start = Instant::now();
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return found;
         }
-        assert!(start.elapsed() < PATIENCE, "{PATIENCE:?} passed without: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {what}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
-    node_that_checks(dir, join, Duration::ZERO).await
+    node_with_checks(dir, join, Duration::ZERO).await
 }
 
-async fn node_that_checks(dir: &Path, join: &[&Node], every: Duration) -> Node {
+async fn node_with_checks(dir: &Path, join: &[&Node], interval: Duration) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
-    config.consistency_check_interval = every;
+    config.consistency_check_interval = interval;
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     Node::start(config, None).await.unwrap()
 }
@@ -53,7 +53,7 @@ async fn three_nodes() -> (Vec<tempfile::TempDir>, [Node; 3]) {
     first.init().await.unwrap();
     let second = node(dirs[1].path(), &[&first]).await;
     let third = node(dirs[2].path(), &[&first, &second]).await;
-    is_member(&third).await;
+    wait_for_membership(&third).await;
     (dirs, [first, second, third])
 }
 
@@ -62,7 +62,7 @@ async fn client(nodes: &[&Node]) -> Client {
 }
 
 /// Returns all ranges if each has three voters. With two voters and a learner, a range could not survive losing a node.
-async fn whole(all: &Client) -> Option<Vec<RangeDescriptor>> {
+async fn fully_replicated(all: &Client) -> Option<Vec<RangeDescriptor>> {
     let ranges = all.ranges(&KeySpan::ALL, 0).await.ok()?;
     let descriptors: Vec<_> = ranges.into_iter().filter_map(|range| range.descriptor).collect();
     let votes = |replica: &ReplicaDescriptor| replica.kind() == ReplicaKind::Voter;
@@ -71,16 +71,16 @@ async fn whole(all: &Client) -> Option<Vec<RangeDescriptor>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_nodes_form_a_cluster_and_lose_nothing_with_their_first() {
+async fn cluster_of_three_survives_losing_first_node() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
     let cluster = first.init().await.unwrap();
-    assert_eq!(first.init().await, Err(InitRefused::Member(cluster)));
+    assert_eq!(first.init().await, Err(InitRejected::Member(cluster)));
     let second = node(dirs[1].path(), &[&first]).await;
     let third = node(dirs[2].path(), &[&first, &second]).await;
     for member in [&second, &third] {
-        is_member(member).await;
-        assert_eq!(member.init().await, Err(InitRefused::Member(cluster)), "one cluster has one beginning");
+        wait_for_membership(member).await;
+        assert_eq!(member.init().await, Err(InitRejected::Member(cluster)), "a member rejects init");
     }
     let all = client(&[&first, &second, &third]).await;
     let put = |key: &'static [u8], value: &'static [u8]| {
@@ -88,13 +88,13 @@ async fn three_nodes_form_a_cluster_and_lose_nothing_with_their_first() {
         async move { all.put(Bytes::from_static(key), Bytes::from_static(value)).await.ok().map(drop) }
     };
     eventually("a write", || put(b"k", b"v")).await;
-    eventually("three voters of every range", || whole(&all)).await;
+    eventually("three voters of every range", || fully_replicated(&all)).await;
     first.stop().await.unwrap();
     let rest = client(&[&second, &third]).await;
     let read = || async { rest.get(Bytes::from_static(b"k")).await.ok()?.map(|row| row.value) };
     assert_eq!(eventually("a read", read).await, Bytes::from_static(b"v"));
     let again = node(dirs[0].path(), &[]).await;
-    is_member(&again).await;
+    wait_for_membership(&again).await;
     let one = client(&[&again]).await;
     let read = || async { one.get(Bytes::from_static(b"k")).await.ok()?.map(|row| row.value) };
     assert_eq!(eventually("a read through the node that came back", read).await, Bytes::from_static(b"v"));
@@ -104,28 +104,28 @@ async fn three_nodes_form_a_cluster_and_lose_nothing_with_their_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_to_join_others_begins_no_cluster_beside_theirs() {
+async fn init_is_rejected_if_join_target_has_cluster() {
     let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
     let second = node(dirs[1].path(), &[&first]).await;
     let cluster = first.init().await.unwrap();
     second.init().await.unwrap_err();
-    is_member(&second).await;
-    assert_eq!(second.init().await, Err(InitRefused::Member(cluster)));
+    wait_for_membership(&second).await;
+    assert_eq!(second.init().await, Err(InitRejected::Member(cluster)));
     for node in [second, first] {
         node.stop().await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_rolls_back_what_its_clients_left_open() {
+async fn shutdown_rolls_back_open_transactions() {
     let (dirs, [mut first, second, third]) = three_nodes().await;
     let rest = client(&[&second, &third]).await;
     let put = || async { rest.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
     eventually("a write", put).await;
-    eventually("three voters of every range", || whole(&rest)).await;
+    eventually("three voters of every range", || fully_replicated(&rest)).await;
     for stops in 1.. {
-        let gateway = only(&first).await;
+        let gateway = single_node_client(&first).await;
         let lock = || async {
             let open = gateway.begin(TxnOptions { durable_locks: true, ..TxnOptions::default() }).await.ok()?;
             open.put(Bytes::from_static(b"k"), Bytes::from_static(b"w")).await.ok()?;
@@ -158,30 +158,30 @@ async fn a_node_that_stops_rolls_back_what_its_clients_left_open() {
 
 /// The fourth node has no replicas, so it cannot learn of its clock skew from peers that support it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fourth_node_whose_clock_lags_behind_misses_no_write_and_finds_out() {
+async fn node_with_slow_clock_detects_skew_without_stale_reads() {
     let (_dirs, [first, second, third]) = three_nodes().await;
-    let sound = only(&first).await;
-    eventually("three voters of every range", || whole(&sound)).await;
+    let healthy = single_node_client(&first).await;
+    eventually("three voters of every range", || fully_replicated(&healthy)).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = NodeConfig::local(dir.path().to_owned());
     config.join = vec![first.peer_address().to_string()];
     config.clock_skew_ms = -60_000;
     let fourth = Node::start(config, None).await.unwrap();
-    is_member(&fourth).await;
-    let put = || async { sound.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
+    wait_for_membership(&fourth).await;
+    let put = || async { healthy.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.ok() };
     eventually("a write", put).await;
-    let behind = only(&fourth).await.with_timeout(Duration::from_secs(1));
-    let found_out = || async {
+    let behind = single_node_client(&fourth).await.with_timeout(Duration::from_secs(1));
+    let distrusts_clock = || async {
         let read = async { behind.begin(TxnOptions::default()).await?.get(Bytes::from_static(b"k")).await };
         match read.await {
             Ok(row) => {
-                assert!(row.is_some(), "it was acknowledged before");
+                assert!(row.is_some(), "the read missed an acknowledged write");
                 None
             }
-            Err(refused) => refused.to_string().contains("clock cannot be trusted").then_some(()),
+            Err(error) => error.to_string().contains("clock cannot be trusted").then_some(()),
         }
     };
-    eventually("a node that does not trust its clock", found_out).await;
+    eventually("a node that does not trust its clock", distrusts_clock).await;
     for node in [fourth, third, second, first] {
         node.stop().await.unwrap();
     }
@@ -189,15 +189,15 @@ async fn a_fourth_node_whose_clock_lags_behind_misses_no_write_and_finds_out() {
 
 /// The node's own replica serves a follower read, although the range has no leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_peers_are_gone_still_answers_for_the_past() {
+async fn isolated_node_serves_follower_reads() {
     let (_dirs, [first, second, third]) = three_nodes().await;
-    let (all, alone) = (client(&[&first, &second]).await, only(&third).await);
+    let (all, alone) = (client(&[&first, &second]).await, single_node_client(&third).await);
     let put = |value: &'static [u8]| {
         let all = all.clone();
         async move { all.put(Bytes::from_static(b"k"), Bytes::from_static(value)).await.ok() }
     };
     let wrote = eventually("a write", || put(b"v")).await;
-    eventually("three voters of every range", || whole(&all)).await;
+    eventually("three voters of every range", || fully_replicated(&all)).await;
     // Let the third node's router cache the range, and its replica learn a closed timestamp above the first write.
     let long_after = wrote.wall + 5_000_000_000;
     eventually("five seconds of writes", || async { put(b"w").await.filter(|now| now.wall > long_after) }).await;
@@ -206,30 +206,30 @@ async fn a_node_whose_peers_are_gone_still_answers_for_the_past() {
     second.stop().await.unwrap();
     let options = TxnOptions { past: Some(Past::Within(Duration::from_secs(600))), ..TxnOptions::default() };
     let read = || async { alone.begin(options).await.ok()?.get(Bytes::from_static(b"k")).await.ok()? };
-    eventually("a read of the past", read).await;
+    eventually("a follower read", read).await;
     let then = alone.get_at(Bytes::from_static(b"k"), wrote).await.unwrap().unwrap();
     assert_eq!(then.value, Bytes::from_static(b"v"));
     third.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_are_changed_by_hand_while_another_node_hangs() {
+async fn change_replicas_works_while_another_node_hangs() {
     let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
     first.init().await.unwrap();
-    let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxy_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
     config.join = vec![first.peer_address().to_string()];
-    config.peer_advertise = Some(front.local_addr().unwrap().to_string());
+    config.peer_advertise = Some(proxy_listener.local_addr().unwrap().to_string());
     let second = Node::start(config, None).await.unwrap();
     let (behind, hangs) = (second.peer_address(), Arc::new(AtomicBool::new(false)));
     let hung = Arc::clone(&hangs);
-    let door = tokio::spawn(async move {
+    let proxy = tokio::spawn(async move {
         let mut open = JoinSet::new();
-        while let Ok((mut from, _)) = front.accept().await {
-            let leads_nowhere = hung.load(Ordering::Relaxed);
+        while let Ok((mut from, _)) = proxy_listener.accept().await {
+            let blackholed = hung.load(Ordering::Relaxed);
             open.spawn(async move {
-                if leads_nowhere {
+                if blackholed {
                     std::future::pending::<()>().await;
                 }
                 let mut to = TcpStream::connect(behind).await?;
@@ -237,10 +237,10 @@ async fn replicas_are_changed_by_hand_while_another_node_hangs() {
             });
         }
     });
-    let alone = only(&first).await;
+    let alone = single_node_client(&first).await;
     let both = || async { alone.nodes().await.ok()?.iter().all(|node| node.live).then_some(()) };
-    is_member(&second).await;
-    eventually("both nodes are up", both).await;
+    wait_for_membership(&second).await;
+    eventually("both nodes to be live", both).await;
     // Existing peer connections stay up, but any new RPC to the second node hangs.
     hangs.store(true, Ordering::Relaxed);
     let change = || async { alone.change_replicas(1, vec![1], Vec::new()).await.ok() };
@@ -249,11 +249,11 @@ async fn replicas_are_changed_by_hand_while_another_node_hangs() {
     for node in [second, first] {
         node.stop().await.unwrap();
     }
-    door.abort();
+    proxy.abort();
 }
 
 /// Overwrites the newest version of `key` directly in a stopped store's RocksDB, bypassing Raft.
-fn flip(dir: &Path, key: &[u8], to: &[u8]) {
+fn corrupt_value(dir: &Path, key: &[u8], to: &[u8]) {
     let options = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
     let engine = RocksEngine::open(&dir.join("kv"), options).unwrap();
     let key = keys::user(key);
@@ -266,26 +266,26 @@ fn flip(dir: &Path, key: &[u8], to: &[u8]) {
 
 /// Starts three nodes with consistency checks, stops the third, applies `damage` to its directory and restarts it.
 /// Asserts that the damaged replica is detected and replaced.
-async fn is_found_and_replaced(damage: impl FnOnce(&Path)) {
-    let every = Duration::from_secs(4);
+async fn assert_detected_and_replaced(damage: impl FnOnce(&Path)) {
+    let interval = Duration::from_secs(4);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let first = node_that_checks(dirs[0].path(), &[], every).await;
+    let first = node_with_checks(dirs[0].path(), &[], interval).await;
     first.init().await.unwrap();
-    let second = node_that_checks(dirs[1].path(), &[&first], every).await;
-    let third = node_that_checks(dirs[2].path(), &[&first, &second], every).await;
-    is_member(&second).await;
-    is_member(&third).await;
+    let second = node_with_checks(dirs[1].path(), &[&first], interval).await;
+    let third = node_with_checks(dirs[2].path(), &[&first, &second], interval).await;
+    wait_for_membership(&second).await;
+    wait_for_membership(&third).await;
     let all = client(&[&first, &second]).await;
     let value = Bytes::from(vec![7; 1000]);
     for n in 0..200 {
         let key = Bytes::from(format!("k{n:03}"));
         eventually("a write", || async { all.put(key.clone(), value.clone()).await.ok().map(drop) }).await;
     }
-    let before = eventually("three voters of every range", || whole(&all)).await;
+    let before = eventually("three voters of every range", || fully_replicated(&all)).await;
     third.stop().await.unwrap();
     damage(dirs[2].path());
-    let third = node_that_checks(dirs[2].path(), &[&first, &second], every).await;
-    is_member(&third).await;
+    let third = node_with_checks(dirs[2].path(), &[&first, &second], interval).await;
+    wait_for_membership(&third).await;
     // Exactly one replica must be new.
     let ids = |ranges: &[RangeDescriptor]| {
         let ids =
@@ -293,14 +293,14 @@ async fn is_found_and_replaced(damage: impl FnOnce(&Path)) {
         ids.collect::<BTreeSet<_>>()
     };
     let before = ids(&before);
-    eventually("another replica in its place", || async {
-        let now = ids(&whole(&all).await?);
+    eventually("a replacement replica", || async {
+        let now = ids(&fully_replicated(&all).await?);
         (now.difference(&before).count() == 1).then_some(())
     })
     .await;
-    eventually("all replicas the same", || async {
+    eventually("matching checksums", || async {
         let mut agree = true;
-        all.checksum(None, |answer| agree &= answer.agree).await.ok()?;
+        all.checksum(None, |response| agree &= response.agree).await.ok()?;
         agree.then_some(())
     })
     .await;
@@ -314,6 +314,6 @@ async fn is_found_and_replaced(damage: impl FnOnce(&Path)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_holds_another_value_is_found_and_replaced() {
-    is_found_and_replaced(|dir| flip(dir, b"k100", b"wrong")).await;
+async fn corrupt_replica_is_detected_and_replaced() {
+    assert_detected_and_replaced(|dir| corrupt_value(dir, b"k100", b"wrong")).await;
 }

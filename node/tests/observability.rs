@@ -16,21 +16,21 @@ use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, mut look: impl FnMut() -> F) -> T {
+async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
     let start = Instant::now();
     loop {
-        match look().await {
+        match poll().await {
             Ok(found) => return found,
-            Err(last) => assert!(start.elapsed() < PATIENCE, "a minute passed without: {what}; last: {last}"),
+            Err(last) => assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}; last error: {last}"),
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[derive(Parser)]
-struct Line {
+struct Cli {
     #[command(subcommand)]
     command: Command,
 }
@@ -39,7 +39,7 @@ struct Line {
 async fn listed(node: &Node, options: &[&str]) -> Result<String, String> {
     let host = format!("--host={}", node.client_address());
     let words = ["flotilla", "txn", "ls", &host].into_iter().chain(options.iter().copied());
-    let command = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command;
+    let command = Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command;
     let mut text = Vec::new();
     match execute(command, &mut text).await {
         Ok(Outcome::Done) => Ok(String::from_utf8(text).unwrap()),
@@ -60,15 +60,15 @@ async fn sample(node: &Node, name: &str) -> Result<f64, String> {
     let mut page = String::new();
     stream.read_to_string(&mut page).await.map_err(|error| error.to_string())?;
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
-    line.ok_or_else(|| format!("no {name} on the page"))
+    line.ok_or_else(|| format!("/metrics has no {name}"))
 }
 
-async fn at_least(node: &Node, name: &str, least: f64) {
-    let look = || async {
+async fn at_least(node: &Node, name: &str, minimum: f64) {
+    let poll = || async {
         let value = sample(node, name).await?;
-        if value >= least { Ok(()) } else { Err(format!("{name} {value}")) }
+        if value >= minimum { Ok(()) } else { Err(format!("{name} {value}")) }
     };
-    eventually(name, look).await;
+    eventually(name, poll).await;
 }
 
 async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_prometheus::PrometheusHandle) -> Node {
@@ -84,11 +84,11 @@ async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_
 async fn client(node: &Node) -> Client {
     let mut options = Options::default();
     options.learn_nodes = false;
-    Client::connect_with([node.client_address().to_string()], options).await.unwrap().with_timeout(PATIENCE)
+    Client::connect_with([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn open_transactions_their_waits_and_their_ends_are_seen() {
+async fn transactions_are_visible_in_cli_and_metrics() {
     let metrics = install_metrics().unwrap();
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let one = start(dirs[0].path(), &[], metrics.clone()).await;
@@ -96,7 +96,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     let two = start(dirs[1].path(), &[&one], metrics).await;
     let mut progress = two.progress();
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
-    tokio::time::timeout(PATIENCE, member).await.unwrap().unwrap();
+    tokio::time::timeout(TIMEOUT, member).await.unwrap().unwrap();
     let (first, second) = (client(&one).await, client(&two).await);
     for client in [&first, &second] {
         let put = || async { client.put("warm", "up").await.map(drop).map_err(|error| error.to_string()) };
@@ -113,7 +113,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
         let done = waiter.put("account/2", "mine").await;
         (waiter, done)
     });
-    let (holds, waits) = eventually("a list of both, and who waits", || async {
+    let (holds, waits) = eventually("both transactions and the lock wait to be listed", || async {
         let mut open = open(&two).await?;
         // Sort by gateway. Start times are only accurate to a few milliseconds, so either may be listed first.
         open.sort_by_key(|txn| txn["node"].as_u64());
@@ -132,10 +132,10 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     assert_eq!(holds["waits_for"], serde_json::json!([]));
     let wait = &waits["waits_for"][0];
     assert_eq!((&wait["holder"], &wait["key"]), (&holds["txn"], &"/user/account/2".into()));
-    let told = format!("/user/account/2 of {}", holds["txn"].as_str().unwrap());
-    eventually("a table that names who waits", || async {
+    let expected = format!("/user/account/2 of {}", holds["txn"].as_str().unwrap());
+    eventually("the table to show the lock wait", || async {
         let table = listed(&two, &[]).await?;
-        if table.contains(&told) { Ok(()) } else { Err(table) }
+        if table.contains(&expected) { Ok(()) } else { Err(table) }
     })
     .await;
     assert_eq!(listed(&two, &["--node", "1", "--json"]).await.unwrap().lines().count(), 1);
@@ -186,7 +186,7 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     let ends = tokio::join!(async { (a.put("account/2", "a").await.is_ok(), a.rollback().await.is_ok()).0 }, async {
         (b.put("account/1", "b").await.is_ok(), b.rollback().await.is_ok()).0
     },);
-    assert_ne!(ends.0, ends.1, "one of them gives way");
+    assert_ne!(ends.0, ends.1, "exactly one transaction is aborted");
     at_least(&one, "flotilla_txn_deadlocks_total", 1.0).await;
     at_least(&one, "flotilla_txn_restarts_total{reason=\"aborted\"}", 1.0).await;
 
@@ -194,9 +194,11 @@ async fn open_transactions_their_waits_and_their_ends_are_seen() {
     let left = first.begin(TxnOptions::default()).await.unwrap();
     left.put("account/5", "open").await.unwrap();
     two.stop().await.unwrap();
-    eventually("a list that says what it lacks", || async {
+    eventually("a partial listing that names the missing node", || async {
         match listed(&one, &[]).await {
-            Err(part) if ["Data(", "node 2: ", "/user/account/5"].iter().all(|told| part.contains(told)) => Ok(()),
+            Err(part) if ["Data(", "node 2: ", "/user/account/5"].iter().all(|expected| part.contains(expected)) => {
+                Ok(())
+            }
             other => Err(format!("{other:?}")),
         }
     })

@@ -15,31 +15,31 @@ use flotilla_types::keys;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::test_node::patient;
+use crate::test_node::stall_tolerant_config;
 
-struct At {
+struct TestNode {
     node: Node,
     kv: KvClient<Channel>,
     admin: AdminClient<Channel>,
 }
 
-impl At {
+impl TestNode {
     async fn start(dir: &Path, ahead: Duration, ttl: Duration) -> Self {
         let gc = GcConfig { ttl, interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
         let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
-        let config = NodeConfig { gc, clock_skew_ms, ..patient(dir.join("store")) };
+        let config = NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.join("store")) };
         let node = Node::start(config, None).await.unwrap();
         let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
         Self { node, kv: KvClient::new(channel.clone()), admin: AdminClient::new(channel) }
     }
 
     async fn put(&mut self, key: &str, value: &str) -> v1::Timestamp {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let put = v1::PutRequest { key: name(key), value: Bytes::from(value.to_owned()), ..Default::default() };
             match self.kv.put(put).await {
                 Ok(done) => return done.into_inner().timestamp.unwrap(),
-                Err(refused) if began.elapsed() > Duration::from_secs(30) => panic!("{refused}"),
+                Err(error) if started.elapsed() > Duration::from_secs(30) => panic!("{error}"),
                 Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
@@ -52,10 +52,10 @@ impl At {
 
     /// Waits until the version of `key` at `at` is below the GC threshold. Keeps writing so that the range does not
     /// fall asleep.
-    async fn until_gone(&mut self, key: &str, at: v1::Timestamp) {
-        let began = Instant::now();
-        while !matches!(self.get_at(key, at).await, Err(refused) if refused.code() == Code::OutOfRange) {
-            assert!(began.elapsed() < Duration::from_secs(60), "old versions of {key} stay");
+    async fn wait_for_gc(&mut self, key: &str, at: v1::Timestamp) {
+        let started = Instant::now();
+        while !matches!(self.get_at(key, at).await, Err(error) if error.code() == Code::OutOfRange) {
+            assert!(started.elapsed() < Duration::from_secs(60), "old versions of {key} were not garbage-collected");
             self.put(&format!("{key}, busy"), "x").await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -71,40 +71,41 @@ fn protect(spans: Vec<KeySpan>, timestamp: Option<v1::Timestamp>) -> v1::Protect
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_protected_is_read_an_hour_later_while_all_else_of_its_age_is_gone() {
+async fn protected_versions_survive_gc() {
     let dir = tempfile::tempdir().unwrap();
-    let mut at = At::start(dir.path(), Duration::ZERO, GcConfig::TTL).await;
-    at.admin.init(v1::InitRequest {}).await.unwrap();
-    at.put("kept", "1").await;
-    let first = at.put("other", "1").await;
-    let cut = keys::user(b"m").into_bytes();
-    at.admin.split(v1::SplitRequest { key: cut.clone() }).await.unwrap();
-    let spans = vec![KeySpan { start: keys::user(b"a").into_bytes(), end: Some(cut) }];
-    let made = at.admin.protect(protect(spans.clone(), Some(first))).await.unwrap().into_inner().protection.unwrap();
-    assert_eq!((made.timestamp, &made.spans), (Some(first), &spans));
-    at.put("kept", "2").await;
-    at.put("other", "2").await;
-    at.node.stop().await.unwrap();
+    let mut server = TestNode::start(dir.path(), Duration::ZERO, GcConfig::TTL).await;
+    server.admin.init(v1::InitRequest {}).await.unwrap();
+    server.put("kept", "1").await;
+    let first = server.put("other", "1").await;
+    let split_key = keys::user(b"m").into_bytes();
+    server.admin.split(v1::SplitRequest { key: split_key.clone() }).await.unwrap();
+    let spans = vec![KeySpan { start: keys::user(b"a").into_bytes(), end: Some(split_key) }];
+    let created =
+        server.admin.protect(protect(spans.clone(), Some(first))).await.unwrap().into_inner().protection.unwrap();
+    assert_eq!((created.timestamp, &created.spans), (Some(first), &spans));
+    server.put("kept", "2").await;
+    server.put("other", "2").await;
+    server.node.stop().await.unwrap();
 
-    let mut at = At::start(dir.path(), Duration::from_secs(3600), Duration::from_secs(240)).await;
-    at.until_gone("other", first).await;
+    let mut server = TestNode::start(dir.path(), Duration::from_secs(3600), Duration::from_secs(240)).await;
+    server.wait_for_gc("other", first).await;
     for _ in 0..20 {
-        at.put("kept, busy", "x").await;
+        server.put("kept, busy", "x").await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(at.get_at("kept", first).await.unwrap(), Some(Bytes::from_static(b"1")));
-    let late = at.admin.protect(protect(Vec::new(), Some(first))).await.unwrap_err();
+    assert_eq!(server.get_at("kept", first).await.unwrap(), Some(Bytes::from_static(b"1")));
+    let late = server.admin.protect(protect(Vec::new(), Some(first))).await.unwrap_err();
     assert_eq!(late.code(), Code::OutOfRange, "{late}");
-    let listed = at.admin.protections(v1::ProtectionsRequest {}).await.unwrap().into_inner().protections;
-    assert_eq!(listed, std::slice::from_ref(&made), "what was refused left nothing");
+    let listed = server.admin.protections(v1::ProtectionsRequest {}).await.unwrap().into_inner().protections;
+    assert_eq!(listed, std::slice::from_ref(&created), "the rejected protection left no record");
 
-    let id = made.protection_id;
+    let id = created.protection_id;
     let renew = v1::RenewProtectionRequest { protection_id: id.clone(), lifetime_ms: 3 * 3_600_000 };
-    let renewed = at.admin.renew_protection(renew.clone()).await.unwrap().into_inner().protection.unwrap();
-    assert!(renewed.expires.unwrap().wall > made.expires.unwrap().wall);
+    let renewed = server.admin.renew_protection(renew.clone()).await.unwrap().into_inner().protection.unwrap();
+    assert!(renewed.expires.unwrap().wall > created.expires.unwrap().wall);
     let release = v1::UnprotectRequest { protection_id: id };
-    assert!(at.admin.unprotect(release).await.unwrap().into_inner().released);
-    assert_eq!(at.admin.renew_protection(renew).await.unwrap_err().code(), Code::NotFound);
-    at.until_gone("kept", first).await;
-    at.node.stop().await.unwrap();
+    assert!(server.admin.unprotect(release).await.unwrap().into_inner().released);
+    assert_eq!(server.admin.renew_protection(renew).await.unwrap_err().code(), Code::NotFound);
+    server.wait_for_gc("kept", first).await;
+    server.node.stop().await.unwrap();
 }

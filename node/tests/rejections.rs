@@ -11,23 +11,23 @@ use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Code, Status};
 
-use crate::test_node::{is_member, only, patient};
+use crate::test_node::{single_node_client, stall_tolerant_config, wait_for_membership};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn first(dir: &Path) -> (Node, Bytes) {
-    let node = Node::start(patient(dir.to_owned()), None).await.unwrap();
+    let node = Node::start(stall_tolerant_config(dir.to_owned()), None).await.unwrap();
     let cluster = node.init().await.unwrap();
     (node, Bytes::copy_from_slice(&cluster.0))
 }
 
-async fn serves(node: &Node) -> Client {
+async fn assert_serves(node: &Node) -> Client {
     let client = Client::connect([node.client_address().to_string()]).await.unwrap();
     client.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.unwrap();
     client
 }
 
-fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Handshake {
+fn handshake(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Handshake {
     let address = "127.0.0.1:9".to_owned();
     let contact = wire::Contact {
         peer_address: address.clone(),
@@ -49,71 +49,91 @@ fn hello(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire::Han
     }
 }
 
-async fn present(node: &Node, hello: wire::Handshake) -> Result<(), Status> {
+async fn send_handshake(node: &Node, handshake: wire::Handshake) -> Result<(), Status> {
     let mut client = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
-    let frame = wire::HeartbeatFrame { handshake: Some(hello), ..wire::HeartbeatFrame::default() };
+    let frame = wire::HeartbeatFrame { handshake: Some(handshake), ..wire::HeartbeatFrame::default() };
     client.heartbeats(tokio_stream::iter([frame])).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_told_why_they_are_turned_away() {
+async fn invalid_peers_are_rejected_with_explanation() {
     let dir = tempfile::tempdir().unwrap();
     let (node, cluster) = first(dir.path()).await;
-    serves(&node).await;
+    assert_serves(&node).await;
     let mut peer = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
     let join = |uuid: u8, max_offset_ns| wire::JoinRequest {
         store_uuid: vec![uuid; 16].into(),
-        contact: hello(&cluster, [1; 16], 2, 1).contact,
+        contact: handshake(&cluster, [1; 16], 2, 1).contact,
         max_offset_ns,
     };
-    let taken = peer.join(join(7, 250_000_000)).await.unwrap().into_inner();
-    assert_eq!((taken.store_id, taken.cluster_id, taken.members.len()), (2, cluster.clone(), 2));
-    assert_eq!(peer.join(join(7, 250_000_000)).await.unwrap().into_inner().store_id, 2, "asked twice, taken once");
+    let joined = peer.join(join(7, 250_000_000)).await.unwrap().into_inner();
+    assert_eq!((joined.store_id, joined.cluster_id, joined.members.len()), (2, cluster.clone(), 2));
+    assert_eq!(
+        peer.join(join(7, 250_000_000)).await.unwrap().into_inner().store_id,
+        2,
+        "a repeated join returns the same store ID"
+    );
 
-    let refused = |answer: Result<(), Status>, code: Code, text: &str| {
-        let status = answer.unwrap_err();
+    let assert_rejected = |result: Result<(), Status>, code: Code, text: &str| {
+        let status = result.unwrap_err();
         assert_eq!(status.code(), code, "{status}");
-        assert!(status.message().contains(text), "'{}' does not say '{text}'", status.message());
+        assert!(status.message().contains(text), "'{}' does not contain '{text}'", status.message());
     };
     let other = peer.join(join(8, 1_000_000)).await.map(drop);
-    refused(other, Code::FailedPrecondition, "--max-offset");
-    refused(present(&node, hello(&Bytes::from(vec![9; 16]), [7; 16], 2, 1)).await, Code::FailedPrecondition, "--join");
-    refused(present(&node, hello(&cluster, [8; 16], 2, 1)).await, Code::FailedPrecondition, "join as a new node");
-    refused(present(&node, hello(&cluster, [9; 16], 99, 1)).await, Code::Unavailable, "not known");
-    present(&node, hello(&cluster, [7; 16], 2, 5)).await.unwrap();
-    let of_the_first = wire::JoinRequest { store_uuid: taken.members[0].store_uuid.clone(), ..join(7, 250_000_000) };
-    for image in [join(7, 250_000_000), of_the_first] {
-        refused(peer.join(image).await.map(drop), Code::FailedPrecondition, "empty directory");
+    assert_rejected(other, Code::FailedPrecondition, "--max-offset");
+    assert_rejected(
+        send_handshake(&node, handshake(&Bytes::from(vec![9; 16]), [7; 16], 2, 1)).await,
+        Code::FailedPrecondition,
+        "--join",
+    );
+    assert_rejected(
+        send_handshake(&node, handshake(&cluster, [8; 16], 2, 1)).await,
+        Code::FailedPrecondition,
+        "join as a new node",
+    );
+    assert_rejected(send_handshake(&node, handshake(&cluster, [9; 16], 99, 1)).await, Code::Unavailable, "not known");
+    send_handshake(&node, handshake(&cluster, [7; 16], 2, 5)).await.unwrap();
+    let as_first_node = wire::JoinRequest { store_uuid: joined.members[0].store_uuid.clone(), ..join(7, 250_000_000) };
+    for image in [join(7, 250_000_000), as_first_node] {
+        assert_rejected(peer.join(image).await.map(drop), Code::FailedPrecondition, "empty directory");
     }
-    refused(present(&node, hello(&cluster, [7; 16], 2, 4)).await, Code::FailedPrecondition, "copies");
-    let astray = wire::Handshake { called_store_id: 3, ..hello(&cluster, [7; 16], 2, 5) };
-    refused(present(&node, astray).await, Code::NotFound, "an address that s3 had");
-    let twin = wire::Handshake { nonce: 2, ..hello(&cluster, [7; 16], 2, 5) };
-    refused(present(&node, twin).await, Code::FailedPrecondition, "copies");
+    assert_rejected(
+        send_handshake(&node, handshake(&cluster, [7; 16], 2, 4)).await,
+        Code::FailedPrecondition,
+        "copies",
+    );
+    let misaddressed = wire::Handshake { called_store_id: 3, ..handshake(&cluster, [7; 16], 2, 5) };
+    assert_rejected(send_handshake(&node, misaddressed).await, Code::NotFound, "an address that s3 had");
+    let duplicate = wire::Handshake { nonce: 2, ..handshake(&cluster, [7; 16], 2, 5) };
+    assert_rejected(send_handshake(&node, duplicate).await, Code::FailedPrecondition, "copies");
     // The peer reports its synced log position. A later boot that recovered less must be running on an older disk
     // image.
     let mut client = PeerClient::connect(format!("http://{}", node.peer_address())).await.unwrap();
-    let first = wire::HeartbeatFrame { handshake: Some(hello(&cluster, [7; 16], 2, 5)), ..Default::default() };
+    let first = wire::HeartbeatFrame { handshake: Some(handshake(&cluster, [7; 16], 2, 5)), ..Default::default() };
     let now = Some(flotilla_proto::v1::Timestamp { wall: 1, logical: 0 });
     let second = wire::HeartbeatFrame { now, synced: 500, ..Default::default() };
-    let mut answers = client.heartbeats(tokio_stream::iter([first, second])).await.unwrap().into_inner();
-    while answers.message().await.unwrap().is_some() {}
-    let rewound = wire::Handshake { recovered: 499, nonce: 3, ..hello(&cluster, [7; 16], 2, 6) };
-    refused(present(&node, rewound.clone()).await, Code::FailedPrecondition, "set back to an older state");
-    present(&node, wire::Handshake { recovered: 500, ..rewound }).await.unwrap();
-    present(&node, hello(&cluster, [7; 16], 2, 7)).await.unwrap_err();
-    let twin = wire::Handshake { nonce: 2, recovered: 500, ..hello(&cluster, [7; 16], 2, 7) };
-    present(&node, twin).await.unwrap();
-    let crooked = wire::Handshake { cluster_id: Bytes::from_static(b"short"), ..hello(&cluster, [7; 16], 2, 7) };
-    refused(present(&node, crooked).await, Code::InvalidArgument, "16 bytes");
+    let mut responses = client.heartbeats(tokio_stream::iter([first, second])).await.unwrap().into_inner();
+    while responses.message().await.unwrap().is_some() {}
+    let rewound = wire::Handshake { recovered: 499, nonce: 3, ..handshake(&cluster, [7; 16], 2, 6) };
+    assert_rejected(
+        send_handshake(&node, rewound.clone()).await,
+        Code::FailedPrecondition,
+        "set back to an older state",
+    );
+    send_handshake(&node, wire::Handshake { recovered: 500, ..rewound }).await.unwrap();
+    send_handshake(&node, handshake(&cluster, [7; 16], 2, 7)).await.unwrap_err();
+    let duplicate = wire::Handshake { nonce: 2, recovered: 500, ..handshake(&cluster, [7; 16], 2, 7) };
+    send_handshake(&node, duplicate).await.unwrap();
+    let malformed = wire::Handshake { cluster_id: Bytes::from_static(b"short"), ..handshake(&cluster, [7; 16], 2, 7) };
+    assert_rejected(send_handshake(&node, malformed).await, Code::InvalidArgument, "16 bytes");
     node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn garbage_on_every_port_disturbs_nobody() {
+async fn garbage_on_any_port_does_not_affect_clients() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = first(dir.path()).await;
-    let client = serves(&node).await;
+    let client = assert_serves(&node).await;
     let ports = [node.client_address(), node.peer_address(), node.http_address().unwrap()];
     let mut silent = tokio::net::TcpStream::connect(node.client_address()).await.unwrap();
     for round in 0..20u8 {
@@ -127,8 +147,8 @@ async fn garbage_on_every_port_disturbs_nobody() {
             let _ = tokio::time::timeout(Duration::from_millis(20), stream.read_to_end(&mut Vec::new())).await;
         }
     }
-    let hung_up = tokio::time::timeout(PATIENCE, silent.read(&mut [0])).await;
-    assert!(matches!(hung_up, Ok(Ok(0))), "it never said a word: {hung_up:?}");
+    let hung_up = tokio::time::timeout(TIMEOUT, silent.read(&mut [0])).await;
+    assert!(matches!(hung_up, Ok(Ok(0))), "the silent connection was not closed: {hung_up:?}");
     let value = client.get(Bytes::from_static(b"k")).await.unwrap().unwrap().value;
     assert_eq!(value, Bytes::from_static(b"v"));
     node.stop().await.unwrap();
@@ -148,16 +168,16 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Waits until `node` reaches all known peers, which have then seen its current boot counter.
-async fn reaches_all(node: &Node) {
-    let (client, start) = (only(node).await, Instant::now());
+async fn wait_for_all_live(node: &Node) {
+    let (client, start) = (single_node_client(node).await, Instant::now());
     while !client.nodes().await.is_ok_and(|nodes| nodes.iter().all(|node| node.live)) {
-        assert!(start.elapsed() < PATIENCE, "not all nodes are live");
+        assert!(start.elapsed() < TIMEOUT, "not all nodes are live");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_first_node_that_is_restored_from_an_image_of_when_it_was_alone_ends() {
+async fn first_node_restored_from_old_image_is_fenced() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     // Listen on 127.0.0.2. Outgoing connections use 127.0.0.1, so none can take the port while the node is down.
     let mut config =
@@ -170,37 +190,37 @@ async fn a_first_node_that_is_restored_from_an_image_of_when_it_was_alone_ends()
     let one = Node::start(config.clone(), None).await.unwrap();
     let join = vec![config.peer_listen.clone()];
     let two = Node::start(NodeConfig { join, ..NodeConfig::local(dirs[2].path().to_owned()) }, None).await.unwrap();
-    is_member(&two).await;
-    reaches_all(&one).await;
+    wait_for_membership(&two).await;
+    wait_for_all_live(&one).await;
     one.stop().await.unwrap();
     let mut image = Node::start(NodeConfig { store: dirs[1].path().to_owned(), ..config }, None).await.unwrap();
-    tokio::time::timeout(PATIENCE, image.ended()).await.expect("it ends by itself");
+    tokio::time::timeout(TIMEOUT, image.ended()).await.expect("the restored node must stop itself");
     let error = image.stop().await.unwrap_err();
     assert!(matches!(error, NodeError::Fenced(_)), "{error}");
     two.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_nodes_with_one_identity_the_later_must_end() {
+async fn second_node_with_same_identity_is_fenced() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let (one, _) = first(dirs[0].path()).await;
-    serves(&one).await;
+    assert_serves(&one).await;
     let mut config = NodeConfig::local(dirs[1].path().to_owned());
     config.join = vec![one.peer_address().to_string()];
     let two = Node::start(config.clone(), None).await.unwrap();
-    is_member(&two).await;
+    wait_for_membership(&two).await;
     two.stop().await.unwrap();
     copy(dirs[1].path(), dirs[2].path());
     let two = Node::start(config.clone(), None).await.unwrap();
     // Make sure that the first node sees the original before the copy.
-    serves(&one).await;
-    reaches_all(&one).await;
-    let mut twin = Node::start(NodeConfig { store: dirs[2].path().to_owned(), ..config }, None).await.unwrap();
-    tokio::time::timeout(PATIENCE, twin.ended()).await.expect("the copy ends by itself");
-    let error = twin.stop().await.unwrap_err();
+    assert_serves(&one).await;
+    wait_for_all_live(&one).await;
+    let mut duplicate = Node::start(NodeConfig { store: dirs[2].path().to_owned(), ..config }, None).await.unwrap();
+    tokio::time::timeout(TIMEOUT, duplicate.ended()).await.expect("the copy must stop itself");
+    let error = duplicate.stop().await.unwrap_err();
     assert!(matches!(error, NodeError::Fenced(_)), "{error}");
     assert!(error.to_string().contains("copies of a store directory"), "{error}");
-    serves(&one).await;
+    assert_serves(&one).await;
     two.stop().await.unwrap();
     one.stop().await.unwrap();
 }

@@ -13,26 +13,26 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::test_node::{self, Served, reason, text};
+use crate::test_node::{self, TestNode, reason, text};
 
 /// Starts a single-node cluster with splits at `c`, `e` and `g`.
-async fn cluster() -> Served {
+async fn cluster() -> TestNode {
     cluster_with(TxnConfig::default()).await
 }
 
-async fn cluster_with(txn: TxnConfig) -> Served {
-    let mut served = test_node::cluster(|config| config.txn = txn).await;
-    for cut in ["c", "e", "g"] {
-        served.admin.split(v1::SplitRequest { key: keys::user(cut.as_bytes()).into_bytes() }).await.unwrap();
+async fn cluster_with(txn: TxnConfig) -> TestNode {
+    let mut server = test_node::cluster(|config| config.txn = txn).await;
+    for split_key in ["c", "e", "g"] {
+        server.admin.split(v1::SplitRequest { key: keys::user(split_key.as_bytes()).into_bytes() }).await.unwrap();
     }
-    served
+    server
 }
 
-impl Served {
+impl TestNode {
     async fn value(&mut self, key: &str) -> Option<String> {
-        let answer =
+        let reply =
             self.kv.get(v1::GetRequest { key: name(key), at: None, ..Default::default() }).await.unwrap().into_inner();
-        answer.value.map(|value| String::from_utf8(value.to_vec()).unwrap())
+        reply.value.map(|value| String::from_utf8(value.to_vec()).unwrap())
     }
 
     async fn put(&mut self, key: &str, value: &str) -> v1::Timestamp {
@@ -43,9 +43,9 @@ impl Served {
     async fn txn(&self, begin: v1::TxnBegin) -> Txn {
         let (steps, requests) = mpsc::channel(4);
         let mut kv = self.kv.clone();
-        let answers = kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
-        let mut txn = Txn { id: Bytes::new(), steps, answers, handle: None, failures: 0 };
-        let Reply::Begun(begun) = txn.step(Step::Begin(begin)).await else { panic!("it did not begin") };
+        let responses = kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
+        let mut txn = Txn { id: Bytes::new(), steps, responses, handle: None, failures: 0 };
+        let Reply::Begun(begun) = txn.step(Step::Begin(begin)).await else { panic!("begin failed") };
         txn.id = begun.txn_id;
         txn
     }
@@ -55,23 +55,23 @@ impl Served {
 struct Txn {
     id: Bytes,
     steps: mpsc::Sender<v1::TxnRequest>,
-    answers: Streaming<v1::TxnResponse>,
+    responses: Streaming<v1::TxnResponse>,
     handle: Option<Bytes>,
     failures: u32,
 }
 
 impl Txn {
-    async fn ask(&mut self, request: v1::TxnRequest) -> Reply {
+    async fn send(&mut self, request: v1::TxnRequest) -> Reply {
         self.steps.send(request).await.unwrap();
-        let response = self.answers.message().await.unwrap().unwrap();
+        let response = self.responses.message().await.unwrap().unwrap();
         self.handle = response.handle.or(self.handle.take());
-        let answer = response.reply.unwrap();
-        self.failures += u32::from(matches!(answer, Reply::Failure(_)));
-        answer
+        let reply = response.reply.unwrap();
+        self.failures += u32::from(matches!(reply, Reply::Failure(_)));
+        reply
     }
 
     async fn step(&mut self, step: Step) -> Reply {
-        self.ask(v1::TxnRequest { step: Some(step), ..Default::default() }).await
+        self.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await
     }
 
     async fn get(&mut self, key: &str) -> Option<String> {
@@ -104,19 +104,19 @@ fn begin() -> v1::TxnBegin {
     v1::TxnBegin::default()
 }
 
-fn failed(answer: &Reply) -> &str {
-    if let Reply::Failure(failure) = answer { &failure.reason } else { panic!("{answer:?}") }
+fn failed(reply: &Reply) -> &str {
+    if let Reply::Failure(failure) = reply { &failure.reason } else { panic!("{reply:?}") }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_transaction_writes_is_there_after_its_commit_and_not_before() {
-    let mut at = cluster().await;
-    let mut txn = at.txn(begin()).await;
+async fn writes_become_visible_at_commit() {
+    let mut server = cluster().await;
+    let mut txn = server.txn(begin()).await;
     assert_eq!(txn.get("a").await, None);
     for key in ["a", "c", "e", "g"] {
         assert!(matches!(txn.put(key, "1").await, Reply::Done(_)));
     }
-    assert_eq!(txn.get("c").await.as_deref(), Some("1"), "it sees its own writes");
+    assert_eq!(txn.get("c").await.as_deref(), Some("1"), "a transaction reads its own writes");
     let scan = v1::TxnScan { start: text("a"), chunk_bytes: 0, ..Default::default() };
     let Reply::Scan(chunk) = txn.step(Step::Scan(scan)).await else { panic!() };
     let keys: Vec<_> = chunk.rows.iter().map(|row| row.key.clone()).collect();
@@ -124,61 +124,61 @@ async fn what_a_transaction_writes_is_there_after_its_commit_and_not_before() {
     let handle = txn.handle.clone().unwrap();
     let Reply::Committed(committed) = txn.commit().await else { panic!() };
     for key in ["a", "c", "e", "g"] {
-        assert_eq!(at.value(key).await.as_deref(), Some("1"));
+        assert_eq!(server.value(key).await.as_deref(), Some("1"));
     }
-    let outcome = at.kv.outcome(v1::OutcomeRequest { handle }).await.unwrap().into_inner();
+    let outcome = server.kv.outcome(v1::OutcomeRequest { handle }).await.unwrap().into_inner();
     assert_eq!((outcome.outcome(), outcome.timestamp), (Outcome::Committed, committed.timestamp));
-    let before = at.put("a", "2").await;
-    at.put("a", "3").await;
+    let before = server.put("a", "2").await;
+    server.put("a", "3").await;
     let past = v1::GetRequest { key: name("a"), at: Some(before), ..Default::default() };
-    assert_eq!(at.kv.get(past).await.unwrap().into_inner().value, Some(text("2")));
-    at.node.stop().await.unwrap();
+    assert_eq!(server.kv.get(past).await.unwrap().into_inner().value, Some(text("2")));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_that_leaves_is_rolled_back() {
-    let mut at = cluster().await;
-    let mut txn = at.txn(begin()).await;
+async fn disconnect_rolls_back_transaction() {
+    let mut server = cluster().await;
+    let mut txn = server.txn(begin()).await;
     txn.put("a", "1").await;
     txn.put("e", "1").await;
     let handle = txn.handle.clone().unwrap();
     drop(txn);
     // These puts wait for the transaction's locks.
-    at.put("a", "2").await;
-    at.put("e", "2").await;
-    assert_eq!(at.value("a").await.as_deref(), Some("2"));
-    let outcome = at.kv.outcome(v1::OutcomeRequest { handle }).await.unwrap().into_inner();
+    server.put("a", "2").await;
+    server.put("e", "2").await;
+    assert_eq!(server.value("a").await.as_deref(), Some("2"));
+    let outcome = server.kv.outcome(v1::OutcomeRequest { handle }).await.unwrap().into_inner();
     assert_eq!(outcome.outcome(), Outcome::Aborted);
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_that_is_too_old_gives_way_although_its_client_is_there() {
-    let mut at = cluster_with(TxnConfig { age_max: Duration::from_secs(1), ..TxnConfig::default() }).await;
-    let mut txn = at.txn(begin()).await;
+async fn expired_transaction_is_aborted_despite_live_client() {
+    let mut server = cluster_with(TxnConfig { age_max: Duration::from_secs(1), ..TxnConfig::default() }).await;
+    let mut txn = server.txn(begin()).await;
     txn.put("a", "1").await;
     let second = txn.put("e", "1").await;
     // These puts wait for the transaction's locks.
-    at.put("a", "2").await;
-    at.put("e", "2").await;
+    server.put("a", "2").await;
+    server.put("e", "2").await;
     // On a slow machine, the second put may already fail.
-    let told = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
-    assert_eq!(failed(&told), "TXN_TOO_OLD");
-    assert_eq!(at.value("a").await.as_deref(), Some("2"));
-    let mut reader = at.txn(begin()).await;
-    let began = Instant::now();
+    let reply = if matches!(second, Reply::Done(_)) { txn.commit().await } else { second };
+    assert_eq!(failed(&reply), "TXN_TOO_OLD");
+    assert_eq!(server.value("a").await.as_deref(), Some("2"));
+    let mut reader = server.txn(begin()).await;
+    let started = Instant::now();
     while reader.get_or_failure("a").await.is_ok() {
-        assert!(began.elapsed() < Duration::from_secs(20), "it reads on for ever");
+        assert!(started.elapsed() < Duration::from_secs(20), "the transaction never expired");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(reader.get_or_failure("a").await, Err("TXN_FAILED".to_owned()));
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn savepoints_take_back_what_came_after_and_keep_what_came_before() {
-    let mut at = cluster().await;
-    let mut txn = at.txn(begin()).await;
+async fn rollback_to_savepoint_undoes_only_later_writes() {
+    let mut server = cluster().await;
+    let mut txn = server.txn(begin()).await;
     txn.put("a", "1").await;
     assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
     txn.put("a", "2").await;
@@ -189,66 +189,66 @@ async fn savepoints_take_back_what_came_after_and_keep_what_came_before() {
     assert_eq!(failed(&txn.step(Step::RollbackTo("t".to_owned())).await), "INVALID");
     txn.put("g", "3").await;
     assert!(matches!(txn.commit().await, Reply::Committed(_)));
-    assert_eq!(at.value("a").await.as_deref(), Some("1"));
-    assert_eq!(at.value("e").await, None);
-    assert_eq!(at.value("g").await.as_deref(), Some("3"));
-    at.node.stop().await.unwrap();
+    assert_eq!(server.value("a").await.as_deref(), Some("1"));
+    assert_eq!(server.value("e").await, None);
+    assert_eq!(server.value("g").await.as_deref(), Some("3"));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_want_to_wait_for_a_lock_is_told_whose_it_is() {
-    let mut at = cluster().await;
-    at.put("a", "0").await;
+async fn wait_policies_apply_and_lock_error_names_holder() {
+    let mut server = cluster().await;
+    server.put("a", "0").await;
     // Use durable locks, because on a loaded machine the range may elect a new leader during the test.
     let durable = v1::TxnBegin { durable_locks: true, ..begin() };
-    let (mut holder, mut other) = (at.txn(durable).await, at.txn(begin()).await);
+    let (mut holder, mut other) = (server.txn(durable).await, server.txn(begin()).await);
     let lock = v1::TxnGet { key: name("a"), lock: v1::LockStrength::Update.into() };
     assert!(matches!(holder.step(Step::Get(lock.clone())).await, Reply::Value(_)));
-    let hurried = |wait: v1::WaitPolicy| v1::TxnRequest {
+    let with_policy = |wait: v1::WaitPolicy| v1::TxnRequest {
         step: Some(Step::Get(lock.clone())),
         wait: wait.into(),
         ..Default::default()
     };
-    let Reply::Failure(failure) = other.ask(hurried(v1::WaitPolicy::Error)).await else { panic!() };
+    let Reply::Failure(failure) = other.send(with_policy(v1::WaitPolicy::Error)).await else { panic!() };
     assert_eq!((&failure.reason[..], failure.key), ("LOCKED", Some(name("a"))));
     assert_eq!(failure.other_txn_id.as_ref(), Some(&holder.id));
-    let Reply::Value(skipped) = other.ask(hurried(v1::WaitPolicy::Skip)).await else { panic!() };
+    let Reply::Value(skipped) = other.send(with_policy(v1::WaitPolicy::Skip)).await else { panic!() };
     assert_eq!(skipped.value, None);
-    assert_eq!(other.get("a").await.as_deref(), Some("0"), "a lock without a value stops no reader");
-    // An eighth of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
+    assert_eq!(other.get("a").await.as_deref(), Some("0"), "a lock without an intent does not block readers");
+    // A fraction of the timeout is reserved for returning the error. A stalled machine may miss that margin and get an
     // ambiguous result, but not three times in a row.
-    let short = v1::TxnRequest { timeout_ms: 1_700, ..hurried(v1::WaitPolicy::Block) };
+    let short = v1::TxnRequest { timeout_ms: 1_700, ..with_policy(v1::WaitPolicy::Block) };
     for tries in 1.. {
-        let answer = other.ask(short.clone()).await;
-        if failed(&answer) == "LOCKED" {
+        let reply = other.send(short.clone()).await;
+        if failed(&reply) == "LOCKED" {
             break;
         }
-        assert!(tries < 3, "{answer:?}");
-        other = at.txn(begin()).await;
+        assert!(tries < 3, "{reply:?}");
+        other = server.txn(begin()).await;
     }
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
-    assert!(matches!(other.ask(hurried(v1::WaitPolicy::Block)).await, Reply::Value(_)));
-    at.node.stop().await.unwrap();
+    assert!(matches!(other.send(with_policy(v1::WaitPolicy::Block)).await, Reply::Value(_)));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_to_begin_again_is_told_because_of_which_key_and_whom() {
-    let mut at = cluster().await;
-    at.put("a", "0").await;
-    let (mut reader, mut writer) = (at.txn(begin()).await, at.txn(begin()).await);
+async fn retry_error_names_conflicting_key_and_transaction() {
+    let mut server = cluster().await;
+    server.put("a", "0").await;
+    let (mut reader, mut writer) = (server.txn(begin()).await, server.txn(begin()).await);
     assert_eq!(reader.get("a").await.as_deref(), Some("0"));
     writer.put("a", "1").await;
     assert!(matches!(writer.commit().await, Reply::Committed(_)));
     let Reply::Failure(failure) = reader.put("a", "2").await else { panic!("its snapshot is too old") };
     assert_eq!((&failure.reason[..], failure.key), ("RETRY_TXN", Some(name("a"))));
     assert_eq!(failure.other_txn_id.as_ref(), Some(&writer.id), "{}", failure.message);
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_that_read_what_the_other_writes_one_fails() {
-    let at = cluster().await;
-    let (mut one, mut two) = (at.txn(begin()).await, at.txn(begin()).await);
+async fn write_skew_aborts_one_transaction() {
+    let server = cluster().await;
+    let (mut one, mut two) = (server.txn(begin()).await, server.txn(begin()).await);
     assert_eq!(one.get("a").await, None);
     assert_eq!(two.get("e").await, None);
     one.put("e", "1").await;
@@ -258,58 +258,62 @@ async fn of_two_that_read_what_the_other_writes_one_fails() {
     assert_eq!(committed, 1, "{ends:?}");
     let failure = if matches!(ends.0, Reply::Committed(_)) { &ends.1 } else { &ends.0 };
     assert!(["RETRY_TXN", "TXN_ABORTED"].contains(&failed(failure)), "{failure:?}");
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deadlock_of_five_over_ranges_costs_one_of_them() {
-    let at = cluster().await;
+async fn five_way_deadlock_across_ranges_has_one_victim() {
+    let server = cluster().await;
     let keys = ["a", "c", "d", "e", "g"];
     let mut txns = Vec::new();
     for key in keys {
-        let mut txn = at.txn(begin()).await;
+        let mut txn = server.txn(begin()).await;
         assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
         txns.push(txn);
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let waits = txns.into_iter().zip(keys.into_iter().cycle().skip(1)).map(|(mut txn, next)| async move {
-        let answer = txn.put(next, "next").await;
-        let done = matches!(answer, Reply::Done(_)) && matches!(txn.commit().await, Reply::Committed(_));
-        (done, began.elapsed())
+        let reply = txn.put(next, "next").await;
+        let done = matches!(reply, Reply::Done(_)) && matches!(txn.commit().await, Reply::Committed(_));
+        (done, started.elapsed())
     });
     let ends = futures::future::join_all(waits).await;
     assert_eq!(ends.iter().filter(|(done, _)| !done).count(), 1, "{ends:?}");
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_savepoint_does_not_bring_back_what_others_have_aborted() {
-    let at = cluster().await;
+async fn savepoint_does_not_revive_aborted_transaction() {
+    let server = cluster().await;
     let mut txns = Vec::new();
     for key in ["a", "e"] {
-        let mut txn = at.txn(begin()).await;
+        let mut txn = server.txn(begin()).await;
         assert!(matches!(txn.put(key, "own").await, Reply::Done(_)));
         assert!(matches!(txn.step(Step::Savepoint("s".to_owned())).await, Reply::Done(_)));
         txns.push(txn);
     }
     // The survivor stays open until the victim has received its error. Otherwise the victim could acquire its lock.
     let waits = txns.iter_mut().zip(["e", "a"]).map(|(txn, next)| txn.put(next, "next"));
-    let answers = futures::future::join_all(waits).await;
-    let victim = answers.iter().position(|answer| !matches!(answer, Reply::Done(_))).expect("one is aborted");
-    assert_eq!(failed(&answers[victim]), "TXN_ABORTED");
-    assert!(matches!(answers[1 - victim], Reply::Done(_)));
+    let responses = futures::future::join_all(waits).await;
+    let victim = responses.iter().position(|reply| !matches!(reply, Reply::Done(_))).expect("one is aborted");
+    assert_eq!(failed(&responses[victim]), "TXN_ABORTED");
+    assert!(matches!(responses[1 - victim], Reply::Done(_)));
     assert_eq!(failed(&txns[victim].step(Step::RollbackTo("s".to_owned())).await), "TXN_ABORTED");
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn counters_and_conditional_transactions_take_effect_once() {
-    let mut at = cluster().await;
+async fn increments_and_conditional_transactions_apply_once() {
+    let mut server = cluster().await;
     let id = flotilla_types::RequestId::new(now_ms(), 7, 1);
     let id = Some(Bytes::copy_from_slice(&id.0));
     let increment = v1::IncrementRequest { key: name("a"), by: 5, request_id: id.clone(), ..Default::default() };
     for _ in 0..2 {
-        assert_eq!(at.kv.increment(increment.clone()).await.unwrap().into_inner().value, 5, "the same, once");
+        assert_eq!(
+            server.kv.increment(increment.clone()).await.unwrap().into_inner().value,
+            5,
+            "a retry does not increment again"
+        );
     }
     let op = |op| v1::TransactOp { op: Some(op) };
     let request = v1::TransactRequest {
@@ -323,10 +327,10 @@ async fn counters_and_conditional_transactions_take_effect_once() {
         request_id: None,
         ..Default::default()
     };
-    let first = at.kv.transact(request.clone()).await.unwrap().into_inner();
+    let first = server.kv.transact(request.clone()).await.unwrap().into_inner();
     assert!(first.succeeded);
     assert_eq!(first.results[1].value, Some(Bytes::copy_from_slice(&6i64.to_be_bytes())));
-    let second = at.kv.transact(request).await.unwrap().into_inner();
+    let second = server.kv.transact(request).await.unwrap().into_inner();
     assert!(!second.succeeded);
     assert_eq!(second.results[0].value, Some(text("1")));
     // A branch that writes a key twice is executed step by step. Its retry must still be deduplicated.
@@ -339,22 +343,22 @@ async fn counters_and_conditional_transactions_take_effect_once() {
         ..Default::default()
     };
     for _ in 0..2 {
-        assert!(at.kv.transact(request.clone()).await.unwrap().into_inner().succeeded);
+        assert!(server.kv.transact(request.clone()).await.unwrap().into_inner().succeeded);
     }
-    let mut txn = at.txn(begin()).await;
+    let mut txn = server.txn(begin()).await;
     let delete = v1::TxnDeleteRange { start: text("a"), end: Some(text("z")) };
     assert_eq!(txn.step(Step::DeleteRange(delete)).await, Reply::Deleted(5));
     assert!(matches!(txn.commit().await, Reply::Committed(_)));
-    assert_eq!(at.value("g").await, None);
-    let wrong = at.kv.outcome(v1::OutcomeRequest { handle: text("nonsense") }).await.unwrap_err();
+    assert_eq!(server.value("g").await, None);
+    let wrong = server.kv.outcome(v1::OutcomeRequest { handle: text("nonsense") }).await.unwrap_err();
     assert_eq!(wrong.code(), tonic::Code::InvalidArgument);
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_batch_over_ranges_shows_all_or_nothing() {
-    let mut at = cluster().await;
-    let mut writer = at.kv.clone();
+async fn batch_across_ranges_is_atomic() {
+    let mut server = cluster().await;
+    let mut writer = server.kv.clone();
     let puts = tokio::spawn(async move {
         for n in 0..40 {
             let op = |key: &&str| {
@@ -366,7 +370,7 @@ async fn a_batch_over_ranges_shows_all_or_nothing() {
         }
     });
     while !puts.is_finished() {
-        let mut txn = at.txn(begin()).await;
+        let mut txn = server.txn(begin()).await;
         let mut seen = Vec::new();
         for key in ["a", "c", "e", "g"] {
             match txn.step(Step::Get(v1::TxnGet { key: name(key), lock: 0 })).await {
@@ -379,17 +383,17 @@ async fn a_batch_over_ranges_shows_all_or_nothing() {
         txn.step(Step::Rollback(v1::TxnRollback {})).await;
     }
     puts.await.unwrap();
-    assert_eq!(at.value("g").await.as_deref(), Some("39"));
-    at.node.stop().await.unwrap();
+    assert_eq!(server.value("g").await.as_deref(), Some("39"));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_range_delete_takes_all_or_nothing_and_once() {
-    let mut at = cluster().await;
+async fn delete_range_is_atomic_and_deduplicated() {
+    let mut server = cluster().await;
     for key in ["a", "c", "e", "g"] {
-        at.put(key, "1").await;
+        server.put(key, "1").await;
     }
-    let mut holder = at.txn(begin()).await;
+    let mut holder = server.txn(begin()).await;
     holder.put("e", "2").await;
     let id = Some(Bytes::from(flotilla_types::RequestId::new(now_ms(), 1, 1).0.to_vec()));
     let delete = |end: &str, id| v1::DeleteRangeRequest {
@@ -400,61 +404,66 @@ async fn a_range_delete_takes_all_or_nothing_and_once() {
     };
     let mut short = tonic::Request::new(delete("z", None));
     short.set_timeout(Duration::from_millis(500));
-    assert!(at.kv.delete_range(short).await.is_err(), "a key of it is locked");
-    assert_eq!(at.value("a").await.as_deref(), Some("1"), "nothing was removed");
+    assert!(server.kv.delete_range(short).await.is_err(), "a key in the span is locked");
+    assert_eq!(server.value("a").await.as_deref(), Some("1"), "nothing was removed");
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
-    let first = at.kv.delete_range(delete("z", id.clone())).await.unwrap().into_inner();
+    let first = server.kv.delete_range(delete("z", id.clone())).await.unwrap().into_inner();
     assert_eq!((first.keys, first.resume), (Some(4), None));
-    at.put("c", "3").await;
-    let second = at.kv.delete_range(delete("z", id)).await.unwrap().into_inner();
-    assert_eq!((second.keys, second.timestamp), (None, first.timestamp), "it was done before");
-    assert_eq!(at.value("c").await.as_deref(), Some("3"));
-    at.put("g", "3").await;
+    server.put("c", "3").await;
+    let second = server.kv.delete_range(delete("z", id)).await.unwrap().into_inner();
+    assert_eq!((second.keys, second.timestamp), (None, first.timestamp), "a retry is deduplicated");
+    assert_eq!(server.value("c").await.as_deref(), Some("3"));
+    server.put("g", "3").await;
     let id = Some(Bytes::from(flotilla_types::RequestId::new(now_ms(), 1, 2).0.to_vec()));
     let bounded = v1::DeleteRangeRequest { keys_max: 1, ..delete("z", id) };
-    assert_eq!(at.kv.delete_range(bounded.clone()).await.unwrap().into_inner().keys, Some(1));
-    let again = at.kv.delete_range(bounded).await.unwrap().into_inner();
-    assert_eq!((again.keys, again.resume), (None, Some(text("a"))), "it does not say that all is done");
-    assert_eq!(at.value("g").await.as_deref(), Some("3"));
-    at.node.stop().await.unwrap();
+    assert_eq!(server.kv.delete_range(bounded.clone()).await.unwrap().into_inner().keys, Some(1));
+    let again = server.kv.delete_range(bounded).await.unwrap().into_inner();
+    assert_eq!(
+        (again.keys, again.resume),
+        (None, Some(text("a"))),
+        "a deduplicated retry must not claim that the span is finished"
+    );
+    assert_eq!(server.value("g").await.as_deref(), Some("3"));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_at_a_past_timestamp_sees_what_was_there_then_and_writes_nothing() {
-    let mut at = cluster().await;
-    let before = at.put("a", "1").await;
-    let after = at.put("a", "2").await;
-    let mut past = at.txn(v1::TxnBegin { at: Some(before), ..begin() }).await;
+async fn historical_transaction_reads_old_versions_and_rejects_writes() {
+    let mut server = cluster().await;
+    let before = server.put("a", "1").await;
+    let after = server.put("a", "2").await;
+    let mut past = server.txn(v1::TxnBegin { at: Some(before), ..begin() }).await;
     assert_eq!(past.get("a").await.as_deref(), Some("1"));
     assert_eq!(past.get("e").await, None);
     assert_eq!(failed(&past.put("e", "1").await), "INVALID");
     let Reply::Committed(committed) = past.commit().await else { panic!() };
     assert_eq!(committed.timestamp, Some(before));
     let hour_ago = v1::Timestamp { wall: before.wall - 3_600_000_000_000, logical: 0 };
-    let mut long_past = at.txn(v1::TxnBegin { at: Some(hour_ago), ..begin() }).await;
+    let mut long_past = server.txn(v1::TxnBegin { at: Some(hour_ago), ..begin() }).await;
     assert_eq!(long_past.get("a").await, None, "an hour ago there was nothing");
-    let mut stale = at.txn(v1::TxnBegin { staleness_ms: 60_000, ..begin() }).await;
+    let mut stale = server.txn(v1::TxnBegin { staleness_ms: 60_000, ..begin() }).await;
     let seen = stale.get("a").await;
     let Reply::Committed(v1::TxnCommitted { timestamp: Some(then) }) = stale.commit().await else { panic!() };
     let is_then = |wrote: &v1::Timestamp| (wrote.wall, wrote.logical) <= (then.wall, then.logical);
     let was_there = [(&after, "2"), (&before, "1")].into_iter().find(|(wrote, _)| is_then(wrote));
     assert_eq!(seen.as_deref(), was_there.map(|(_, value)| value));
-    assert!(then.wall + 60_000_000_000 >= after.wall, "longer ago than allowed: {then:?}");
-    at.node.stop().await.unwrap();
+    assert!(then.wall + 60_000_000_000 >= after.wall, "staler than the bound: {then:?}");
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_orders_what_comes_after_it_and_a_foreign_one_is_refused() {
-    let mut at = cluster().await;
-    let token = at.put("a", "1").await;
+async fn causality_token_orders_writes_and_far_future_token_is_rejected() {
+    let mut server = cluster().await;
+    let token = server.put("a", "1").await;
     let ahead = v1::Timestamp { wall: token.wall + 100_000_000, logical: 0 };
-    let put = |after| v1::PutRequest { key: name("c"), value: text("1"), causality_token: after, ..Default::default() };
-    let later = at.kv.put(put(Some(ahead))).await.unwrap().into_inner().timestamp.unwrap();
+    let put =
+        |causality_token| v1::PutRequest { key: name("c"), value: text("1"), causality_token, ..Default::default() };
+    let later = server.kv.put(put(Some(ahead))).await.unwrap().into_inner().timestamp.unwrap();
     assert!((later.wall, later.logical) > (ahead.wall, ahead.logical));
     let foreign = v1::Timestamp { wall: token.wall + 60_000_000_000, logical: 0 };
-    let refused = at.kv.put(put(Some(foreign))).await.unwrap_err();
-    assert_eq!(refused.code(), tonic::Code::InvalidArgument);
-    at.node.stop().await.unwrap();
+    let error = server.kv.put(put(Some(foreign))).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::InvalidArgument);
+    server.node.stop().await.unwrap();
 }
 
 /// Returns the Unix time in milliseconds.
@@ -464,8 +473,8 @@ fn now_ms() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn steps_behind_a_refused_begin_are_not_done() {
-    let mut at = cluster().await;
+async fn steps_after_failed_begin_are_not_executed() {
+    let mut server = cluster().await;
     let (steps, requests) = mpsc::channel(4);
     // Pipeline the steps without waiting for responses.
     let unknown = Step::Begin(v1::TxnBegin { isolation: 99, ..begin() });
@@ -473,17 +482,17 @@ async fn steps_behind_a_refused_begin_are_not_done() {
     for step in [unknown, put, Step::Commit(v1::TxnCommit::default())] {
         steps.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
     }
-    let mut answers = at.kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
-    assert_eq!(failed(&answers.message().await.unwrap().unwrap().reply.unwrap()), "INVALID");
-    assert!(answers.message().await.unwrap().is_none(), "the stream ends there");
-    assert_eq!(at.value("a").await, None);
-    at.node.stop().await.unwrap();
+    let mut responses = server.kv.txn(ReceiverStream::new(requests)).await.unwrap().into_inner();
+    assert_eq!(failed(&responses.message().await.unwrap().unwrap().reply.unwrap()), "INVALID");
+    assert!(responses.message().await.unwrap().is_none(), "the stream ends after a failed begin");
+    assert_eq!(server.value("a").await, None);
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_who_holds_it() {
-    let at = cluster().await;
-    let mut holder = at.txn(begin()).await;
+async fn many_pipelined_steps_do_not_close_shared_connection() {
+    let server = cluster().await;
+    let mut holder = server.txn(begin()).await;
     assert!(matches!(holder.put("a", "1").await, Reply::Done(_)));
     let put = Step::Put(v1::BatchPut { key: name("a"), value: text("2") });
     let put = v1::TxnRequest { step: Some(put), ..Default::default() };
@@ -496,18 +505,18 @@ async fn thousands_of_steps_that_wait_for_a_lock_do_not_close_the_connection_of_
             tokio::task::yield_now().await;
             step
         });
-        others.push(at.kv.clone().txn(steps).await.unwrap());
+        others.push(server.kv.clone().txn(steps).await.unwrap());
         assert!(sent.recv().await.is_none());
     }
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
-    let mut at = test_node::cluster(|config| {
-        config.door.limits.request_bytes = 64 << 10;
-        config.door.in_flight_bytes_max = 64 << 10;
+async fn transactional_writes_reserve_and_wait_for_write_memory() {
+    let mut server = test_node::cluster(|config| {
+        config.admission.limits.request_bytes = 64 << 10;
+        config.admission.in_flight_bytes_max = 64 << 10;
     })
     .await;
     // Only one such write fits into the write memory.
@@ -516,81 +525,85 @@ async fn writes_of_transactions_take_the_memory_for_writes_and_wait_for_it() {
         let put = Step::Put(v1::BatchPut { key: name(key), value: text(&large) });
         v1::TxnRequest { step: Some(put), timeout_ms: 60_000, ..Default::default() }
     };
-    let (mut holder, mut second, mut waiting) = (at.txn(begin()).await, at.txn(begin()).await, Vec::new());
+    let (mut holder, mut second, mut waiting) = (server.txn(begin()).await, server.txn(begin()).await, Vec::new());
     holder.put("a", "1").await;
-    let (began, other) = (Instant::now(), v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() });
-    let refused = loop {
-        if waiting.len() as u64 <= began.elapsed().as_secs() / 3 {
+    let (started, other) =
+        (Instant::now(), v1::PutRequest { key: name("c"), value: text(&large), ..Default::default() });
+    let error = loop {
+        if waiting.len() as u64 <= started.elapsed().as_secs() / 3 {
             // This write reserves the memory and blocks on the lock, unless one of the puts holds the memory for too
             // long.
-            let txn = at.txn(begin()).await;
+            let txn = server.txn(begin()).await;
             txn.steps.send(put("a")).await.unwrap();
             waiting.push(txn);
         }
-        match at.kv.put(other.clone()).await {
-            Ok(_) => assert!(began.elapsed() < Duration::from_secs(30), "what waits for a lock takes no room"),
-            Err(refused) => break refused,
+        match server.kv.put(other.clone()).await {
+            Ok(_) => assert!(started.elapsed() < Duration::from_secs(30), "the blocked write did not reserve memory"),
+            Err(error) => break error,
         }
     };
-    assert_eq!(reason(&refused), Reason::Overloaded);
-    assert!(matches!(holder.put("g", &large).await, Reply::Done(_)), "who has the room waits for its locks");
+    assert_eq!(reason(&error), Reason::Overloaded);
+    assert!(
+        matches!(holder.put("g", &large).await, Reply::Done(_)),
+        "the lock holder proceeds although its waiters hold the memory"
+    );
     second.steps.send(put("e")).await.unwrap();
     assert!(matches!(holder.commit().await, Reply::Committed(_)));
     for txn in [&mut waiting[0], &mut second] {
-        let answer = txn.answers.message().await.unwrap().unwrap().reply;
-        assert!(matches!(answer, Some(Reply::Done(_))), "{answer:?}");
+        let reply = txn.responses.message().await.unwrap().unwrap().reply;
+        assert!(matches!(reply, Some(Reply::Done(_))), "{reply:?}");
     }
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_that_was_sent_before_its_client_knew_of_a_failure_commits_nothing() {
-    let mut at = cluster().await;
+async fn pipelined_commit_after_failed_step_commits_nothing() {
+    let mut server = cluster().await;
     let too_long = "b".repeat(20 << 10);
     let put = |key: &str| Step::Put(v1::BatchPut { key: name(key), value: text("1") });
-    let mut hasty = at.txn(begin()).await;
+    let mut pipelined = server.txn(begin()).await;
     for step in [put("a"), put(&too_long), Step::Commit(v1::TxnCommit::default())] {
-        hasty.steps.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
+        pipelined.steps.send(v1::TxnRequest { step: Some(step), ..Default::default() }).await.unwrap();
     }
-    let mut answers = Vec::new();
-    while let Some(response) = hasty.answers.message().await.unwrap() {
-        answers.push(response.reply.unwrap());
+    let mut responses = Vec::new();
+    while let Some(response) = pipelined.responses.message().await.unwrap() {
+        responses.push(response.reply.unwrap());
     }
-    assert!(matches!(answers[0], Reply::Done(_)));
-    assert_eq!(answers[1..].iter().map(failed).collect::<Vec<_>>(), ["TOO_LARGE", "TXN_FAILED"]);
-    assert_eq!(at.value("a").await, None);
+    assert!(matches!(responses[0], Reply::Done(_)));
+    assert_eq!(responses[1..].iter().map(failed).collect::<Vec<_>>(), ["TOO_LARGE", "TXN_FAILED"]);
+    assert_eq!(server.value("a").await, None);
     // A client that acknowledges the failure can commit the remaining steps.
-    let mut txn = at.txn(begin()).await;
+    let mut txn = server.txn(begin()).await;
     txn.put("a", "2").await;
     assert_eq!(failed(&txn.put(&too_long, "2").await), "TOO_LARGE");
     assert!(matches!(txn.commit().await, Reply::Committed(_)));
-    assert_eq!(at.value("a").await.as_deref(), Some("2"));
-    at.node.stop().await.unwrap();
+    assert_eq!(server.value("a").await.as_deref(), Some("2"));
+    server.node.stop().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_a_transaction_open_is_told_why_its_node_ends_it() {
-    let at = cluster().await;
-    let (mut large, mut idle) = (at.txn(begin()).await, at.txn(begin()).await);
+async fn stream_ended_by_node_carries_reason() {
+    let server = cluster().await;
+    let (mut large, mut idle) = (server.txn(begin()).await, server.txn(begin()).await);
     let put = Step::Put(v1::BatchPut { key: name("a"), value: vec![0; 18 << 20].into() });
     large.steps.send(v1::TxnRequest { step: Some(put), ..Default::default() }).await.unwrap();
-    assert_eq!(reason(&large.answers.message().await.unwrap_err()), Reason::TooLarge);
-    at.node.stop().await.unwrap();
-    assert_eq!(reason(&idle.answers.message().await.unwrap_err()), Reason::NodeNotServing);
+    assert_eq!(reason(&large.responses.message().await.unwrap_err()), Reason::TooLarge);
+    server.node.stop().await.unwrap();
+    assert_eq!(reason(&idle.responses.message().await.unwrap_err()), Reason::NodeNotServing);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_that_reads_more_than_an_answer_holds_is_refused_before_it_is_read() {
-    let mut at = cluster().await;
+async fn conditional_transaction_with_oversized_result_is_rejected() {
+    let mut server = cluster().await;
     let large = "x".repeat(6 << 20);
-    at.put("a", &large).await;
-    at.put("h", &large).await;
+    server.put("a", &large).await;
+    server.put("h", &large).await;
     let read = |key: &str| v1::TransactOp { op: Some(Op::Get(name(key))) };
     // Read within one range, then across two.
     for keys in [["a"; 8], ["a", "h", "a", "h", "a", "h", "a", "h"]] {
         let request = v1::TransactRequest { success: keys.map(read).into(), ..Default::default() };
-        let refused = at.kv.transact(request).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{}", refused.message());
+        let error = server.kv.transact(request).await.unwrap_err();
+        assert_eq!(error.code(), tonic::Code::InvalidArgument, "{}", error.message());
     }
-    at.node.stop().await.unwrap();
+    server.node.stop().await.unwrap();
 }

@@ -25,20 +25,20 @@ use super::range_worker::RangeWorker;
 use crate::store::StoreHandle;
 
 /// Timeout of one range's check. Stores can hash a few hundred MiB in this time.
-const CHECK_TIME: Duration = Duration::from_secs(120);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which the list of ranges is refreshed.
-const LIST_EVERY: Duration = Duration::from_secs(900);
-const LIST_TIME: Duration = Duration::from_secs(20);
+const LIST_INTERVAL: Duration = Duration::from_secs(900);
+const LIST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum delay before a new or changed range is due, and before a failed check is retried.
-const SOON: Duration = Duration::from_secs(600);
+const PRIORITY_DELAY: Duration = Duration::from_secs(600);
 /// Interval at which a node that does not lead the system range checks whether it has become the leader.
-const ELSEWHERE: Duration = Duration::from_secs(30);
+const STANDBY_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause between two checks, which bounds the load regardless of the number of ranges.
-const GAP: Duration = Duration::from_secs(2);
+const CHECK_GAP_MIN: Duration = Duration::from_secs(2);
 /// Minimum time to wait for the remaining replicas after one has returned its hash.
-const LAGGARD: Duration = Duration::from_secs(3);
+const STRAGGLER_WAIT_MIN: Duration = Duration::from_secs(3);
 /// Delay before rechecking a range that has no majority, and before retrying a failed listing.
-const AGAIN: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The background task that schedules and evaluates consistency checks.
 pub(super) struct ConsistencyChecker {
@@ -46,18 +46,18 @@ pub(super) struct ConsistencyChecker {
     pub(super) router: Router,
     pub(super) store: StoreHandle,
     /// Used to wake the placement driver, which runs on the same node.
-    pub(super) keeper: Arc<RangeWorker>,
+    pub(super) range_worker: Arc<RangeWorker>,
     /// Interval between checks of each range.
-    pub(super) every: Duration,
+    pub(super) interval: Duration,
 }
 
 /// The check history of one range, and when its next check is due.
-struct Known {
+struct RangeSchedule {
     span: KeySpan,
     generation: Generation,
     /// Sum of the boot counters of the range's stores. A change means that a store has restarted and lost the results
     /// of earlier checks.
-    starts: u64,
+    boots: u64,
     /// A check found a mismatch, and no later check found all replicas equal.
     differs: bool,
     /// A check found no majority, and no later check found all replicas equal.
@@ -65,51 +65,51 @@ struct Known {
     due: Duration,
 }
 
-impl Known {
+impl RangeSchedule {
     /// Records the result of a check (`None` if it failed) and returns the delay until the next one.
-    fn pause(&mut self, found: Option<&CheckOutcome>, every: Duration) -> Duration {
-        match found {
+    fn record(&mut self, outcome: Option<&CheckOutcome>, interval: Duration) -> Duration {
+        match outcome {
             Some(CheckOutcome::Consistent) => (self.differs, self.diverged) = (false, false),
             Some(CheckOutcome::Inconsistent(_)) => self.differs = true,
             Some(CheckOutcome::NoMajority) => (self.differs, self.diverged) = (true, true),
             Some(CheckOutcome::Inconclusive | CheckOutcome::Incomplete) | None => {}
         }
-        let pause = match found {
-            _ if self.diverged => AGAIN,
-            Some(CheckOutcome::Inconclusive) | None => SOON,
-            Some(_) => every,
+        let pause = match outcome {
+            _ if self.diverged => RETRY_DELAY,
+            Some(CheckOutcome::Inconclusive) | None => PRIORITY_DELAY,
+            Some(_) => interval,
         };
-        pause.min(every)
+        pause.min(interval)
     }
 }
 
 /// The check schedule. It is not persisted: a new leader of the system range starts with an empty one.
 #[derive(Default)]
-struct Memory {
-    ranges: BTreeMap<RangeId, Known>,
+struct Schedule {
+    ranges: BTreeMap<RangeId, RangeSchedule>,
     /// Monotonic time at which the ranges are listed next.
     list_at: Duration,
 }
 
-impl Memory {
+impl Schedule {
     /// Replaces the set of ranges with a new listing. New and changed ranges become due at `soon`. `boot` returns the
     /// boot counter of a store.
-    fn learn(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, start: impl Fn(StoreId) -> u32) {
+    fn update_ranges(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, boot: impl Fn(StoreId) -> u32) {
         let mut known = std::mem::take(&mut self.ranges);
         let disputed = known.values().filter(|known| known.differs);
         let disputed: Vec<_> = disputed.map(|known| (known.span.clone(), known.diverged)).collect();
         for RangeDescriptor { range, span, generation, replicas, .. } in ranges {
-            let starts: u64 = replicas.iter().map(|replica| u64::from(start(replica.store))).sum();
-            let mut now = Known { span, generation, starts, differs: false, diverged: false, due: soon };
+            let boots: u64 = replicas.iter().map(|replica| u64::from(boot(replica.store))).sum();
+            let mut current = RangeSchedule { span, generation, boots, differs: false, diverged: false, due: soon };
             if let Some(before) = known.remove(&range) {
-                let same = (before.generation, before.starts) == (generation, starts);
-                now.due = if same { before.due } else { before.due.min(soon) };
-                (now.differs, now.diverged) = (before.differs, before.diverged);
-            } else if let Some((_, diverged)) = disputed.iter().find(|(span, _)| span.contains(&now.span.start)) {
+                let same = (before.generation, before.boots) == (generation, boots);
+                current.due = if same { before.due } else { before.due.min(soon) };
+                (current.differs, current.diverged) = (before.differs, before.diverged);
+            } else if let Some((_, diverged)) = disputed.iter().find(|(span, _)| span.contains(&current.span.start)) {
                 // If the split happened during the parent's check, no store has been told about this range's mismatch.
-                (now.differs, now.diverged, now.due) = (true, *diverged, Duration::ZERO);
+                (current.differs, current.diverged, current.due) = (true, *diverged, Duration::ZERO);
             }
-            self.ranges.insert(range, now);
+            self.ranges.insert(range, current);
         }
     }
 }
@@ -117,158 +117,167 @@ impl Memory {
 impl ConsistencyChecker {
     /// Runs checks until the task is aborted.
     pub(super) async fn run(self) {
-        let mut memory = Memory::default();
+        let mut schedule = Schedule::default();
         // Scale the pauses down for the short intervals that tests configure.
-        let (gap, list_every) = (GAP.min(self.every / 4), LIST_EVERY.min(self.every));
+        let (gap, list_interval) = (CHECK_GAP_MIN.min(self.interval / 4), LIST_INTERVAL.min(self.interval));
         let mut pause = gap;
         loop {
             tokio::time::sleep(pause).await;
             pause = gap;
             if !self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads) {
-                memory = Memory::default();
-                pause = ELSEWHERE.min(self.every);
+                schedule = Schedule::default();
+                pause = STANDBY_INTERVAL.min(self.interval);
                 continue;
             }
             let mono = self.store.clock().mono();
-            if memory.list_at <= mono {
-                let listed = self.list(&mut memory).await;
-                memory.list_at = mono + if listed.is_ok() { list_every } else { AGAIN.min(list_every) };
+            if schedule.list_at <= mono {
+                let listed = self.list(&mut schedule).await;
+                schedule.list_at = mono + if listed.is_ok() { list_interval } else { RETRY_DELAY.min(list_interval) };
                 if let Err(error) = listed {
                     // Keep checking the known ranges: an unreadable addressing record must not stop all checks.
-                    tracing::debug!(%error, "the ranges could not be listed");
+                    tracing::debug!(%error, "cannot list ranges for consistency checks");
                 }
             }
-            let next = memory.ranges.iter().min_by_key(|(_, known)| known.due);
+            let next = schedule.ranges.iter().min_by_key(|(_, known)| known.due);
             let Some((range, known)) = next.filter(|(_, known)| known.due <= mono) else {
-                let due = next.map_or(memory.list_at, |(_, known)| known.due.min(memory.list_at));
-                pause = due.saturating_sub(mono).clamp(gap, list_every);
+                let due = next.map_or(schedule.list_at, |(_, known)| known.due.min(schedule.list_at));
+                pause = due.saturating_sub(mono).clamp(gap, list_interval);
                 continue;
             };
             let (range, start) = (*range, known.span.start.clone());
-            tracing::debug!(%range, "a check begins");
-            let found = self.check(&start).await;
-            if let Err(error) = &found {
-                tracing::debug!(%range, %error, "the range could not be checked");
+            tracing::debug!(%range, "starting consistency check");
+            let outcome = self.check(&start).await;
+            if let Err(error) = &outcome {
+                tracing::debug!(%range, %error, "consistency check failed to run");
             }
-            if let Some(known) = memory.ranges.get_mut(&range) {
+            if let Some(known) = schedule.ranges.get_mut(&range) {
                 let differed = known.differs;
-                known.due = self.store.clock().mono() + known.pause(found.as_ref().ok(), self.every);
+                known.due = self.store.clock().mono() + known.record(outcome.as_ref().ok(), self.interval);
                 if known.differs && !differed {
                     // List the ranges again, to find any that were split off during the check.
-                    memory.list_at = Duration::ZERO;
+                    schedule.list_at = Duration::ZERO;
                 }
             }
         }
     }
 
-    async fn list(&self, memory: &mut Memory) -> Result<(), KvError> {
+    async fn list(&self, schedule: &mut Schedule) -> Result<(), KvError> {
         let mono = self.store.clock().mono();
-        let ranges = self.router.ranges(&KeySpan::ALL, mono + LIST_TIME).await?;
-        let soon = mono + SOON.min(self.every / 10);
-        memory.learn(ranges, soon, |store| self.cluster.peers.directory.boot(store));
+        let ranges = self.router.ranges(&KeySpan::ALL, mono + LIST_TIMEOUT).await?;
+        let soon = mono + PRIORITY_DELAY.min(self.interval / 10);
+        schedule.update_ranges(ranges, soon, |store| self.cluster.peers.directory.boot(store));
         Ok(())
     }
 
     /// Checks the range that contains `start`: proposes the check, compares the hashes, and acts on the result.
     async fn check(&self, start: &Key) -> Result<CheckOutcome, KvError> {
         let check = CheckId(rand::random());
-        let deadline = self.store.clock().mono() + CHECK_TIME;
+        let deadline = self.store.clock().mono() + CHECK_TIMEOUT;
         let range = self.router.check(start, check, deadline).await?;
-        tracing::debug!(range = %range.range, %start, "a check is in the log");
-        let surveys = self.surveys(&range, check, deadline).await;
-        let hashes: Vec<ReplicaHash> = surveys.iter().map(|survey| survey.hash).collect();
-        let finding = compare(&range, &hashes);
-        metrics::counter!("flotilla_range_checks_total", "found" => label(&finding)).increment(1);
-        match &finding {
+        tracing::debug!(range = %range.range, %start, "consistency check is in the Raft log");
+        let chunked_hashes = self.collect_hashes(&range, check, deadline).await;
+        let hashes: Vec<ReplicaHash> = chunked_hashes.iter().map(|chunked| chunked.hash).collect();
+        let outcome = compare(&range, &hashes);
+        metrics::counter!("flotilla_range_checks_total", "result" => label(&outcome)).increment(1);
+        match &outcome {
             CheckOutcome::Inconclusive | CheckOutcome::Incomplete => {}
-            CheckOutcome::Consistent => self.tell_diverged(&range, false).await,
-            CheckOutcome::Inconsistent(wrong) => self.replace(&range, wrong, &surveys).await,
+            CheckOutcome::Consistent => self.report_diverged(&range, false).await,
+            CheckOutcome::Inconsistent(inconsistent) => self.quarantine(&range, inconsistent, &chunked_hashes).await,
             CheckOutcome::NoMajority => {
-                let other = surveys.iter().find(|survey| survey.hash.hash != surveys[0].hash.hash);
-                let differs = other.and_then(|other| first_difference(&surveys[0].chunks, &other.chunks));
-                let differs = differs.map_or_else(String::new, |key| at(&key));
+                let other = chunked_hashes.iter().find(|chunked| chunked.hash.hash != chunked_hashes[0].hash.hash);
+                let differs = other.and_then(|other| first_difference(&chunked_hashes[0].chunks, &other.chunks));
+                let differs = differs.map_or_else(String::new, |key| describe_difference(&key));
                 tracing::error!(
                     range = %range.range, ?hashes, differs,
-                    "the replicas of a range differ and no majority says which is right: it serves nobody until a person \
-                     decides (docs/guides/operations.md)"
+                    "replicas are inconsistent and no majority agrees; the range is unavailable until an operator \
+                     repairs it (docs/guides/operations.md)"
                 );
-                self.tell_diverged(&range, true).await;
+                self.report_diverged(&range, true).await;
             }
         }
-        Ok(finding)
+        Ok(outcome)
     }
 
     /// Collects the replicas' hashes. After each hash arrives, waits for the rest only as long as the check has taken
     /// so far, and at least `STRAGGLER_WAIT_MIN`. A replica that skipped the check's log entry by applying a snapshot
     /// never responds.
-    async fn surveys(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<ChunkedHash> {
-        let asked = range.replicas.iter().map(|replica| async move {
-            let survey = self.cluster.survey(replica.store, range.range, check, deadline).await;
-            let survey = survey.inspect_err(|why| tracing::debug!(store = %replica.store, why, "no hash")).ok();
+    async fn collect_hashes(&self, range: &RangeDescriptor, check: CheckId, deadline: Duration) -> Vec<ChunkedHash> {
+        let requests = range.replicas.iter().map(|replica| async move {
+            let chunked = self.cluster.replica_hash(replica.store, range.range, check, deadline).await;
+            let chunked = chunked
+                .inspect_err(|reason| tracing::debug!(store = %replica.store, reason, "cannot fetch replica hash"))
+                .ok();
             // Another node may have taken over a lost node's address. Its replica must not be counted twice.
-            survey.filter(|survey| survey.hash.replica == replica.replica)
+            chunked.filter(|chunked| chunked.hash.replica == replica.replica)
         });
-        let mut asked: FuturesUnordered<_> = asked.collect();
-        let mut surveys = Vec::new();
-        let began = Instant::now();
-        let mut until = began + CHECK_TIME;
-        while let Ok(Some(survey)) = tokio::time::timeout_at(until.into(), asked.next()).await {
-            if let Some(survey) = survey {
-                surveys.push(survey);
+        let mut requests: FuturesUnordered<_> = requests.collect();
+        let mut chunked_hashes = Vec::new();
+        let started = Instant::now();
+        let mut until = started + CHECK_TIMEOUT;
+        while let Ok(Some(chunked)) = tokio::time::timeout_at(until.into(), requests.next()).await {
+            if let Some(chunked) = chunked {
+                chunked_hashes.push(chunked);
                 let now = Instant::now();
-                until = now + (now - began).max(LAGGARD);
+                until = now + (now - started).max(STRAGGLER_WAIT_MIN);
             }
         }
-        surveys
+        chunked_hashes
     }
 
     /// Quarantines the replicas that disagree with the majority. The placement driver then replaces them.
-    async fn replace(&self, range: &RangeDescriptor, wrong: &[ReplicaId], surveys: &[ChunkedHash]) {
-        let right = surveys.iter().find(|survey| !wrong.contains(&survey.hash.replica));
-        let Some(right) = right else { return };
-        for survey in surveys.iter().filter(|survey| wrong.contains(&survey.hash.replica)) {
-            let Some(replica) = range.replica(survey.hash.replica) else { continue };
-            let differs = first_difference(&survey.chunks, &right.chunks).map_or_else(String::new, |key| at(&key));
-            let why = format!(
-                "a check at {} found {} with {} pairs here (hash {:016x}) and {} pairs elsewhere (hash {:016x}){differs}",
-                survey.hash.applied,
+    async fn quarantine(&self, range: &RangeDescriptor, inconsistent: &[ReplicaId], chunked_hashes: &[ChunkedHash]) {
+        let majority = chunked_hashes.iter().find(|chunked| !inconsistent.contains(&chunked.hash.replica));
+        let Some(majority) = majority else { return };
+        for chunked in chunked_hashes.iter().filter(|chunked| inconsistent.contains(&chunked.hash.replica)) {
+            let Some(replica) = range.replica(chunked.hash.replica) else { continue };
+            let differs = first_difference(&chunked.chunks, &majority.chunks)
+                .map_or_else(String::new, |key| describe_difference(&key));
+            let reason = format!(
+                "consistency check at {} of {}: this replica has {} key-value pairs (hash {:016x}), the majority has \
+                 {} (hash {:016x}){differs}",
+                chunked.hash.applied,
                 range.range,
-                survey.hash.pairs,
-                survey.hash.hash,
-                right.hash.pairs,
-                right.hash.hash
+                chunked.hash.pairs,
+                chunked.hash.hash,
+                majority.hash.pairs,
+                majority.hash.hash
             );
-            tracing::error!(store = %replica.store, replica = %replica.replica, why, "a replica is wrong and is given up");
-            if let Err(why) = self.cluster.judge(replica.store, range.range, Some((replica.replica, why)), false).await
+            tracing::error!(
+                store = %replica.store, replica = %replica.replica, reason,
+                "quarantining inconsistent replica"
+            );
+            if let Err(reason) =
+                self.cluster.report_check(replica.store, range.range, Some((replica.replica, reason)), false).await
             {
-                tracing::warn!(store = %replica.store, why, "the store could not be told; the next check will try again");
+                tracing::warn!(store = %replica.store, reason, "cannot quarantine replica; the next check will retry");
             }
         }
-        self.keeper.moved.notify_one();
+        self.range_worker.placement_changed.notify_one();
     }
 
-    async fn tell_diverged(&self, range: &RangeDescriptor, diverged: bool) {
-        let told = range.replicas.iter().map(|replica| self.cluster.judge(replica.store, range.range, None, diverged));
-        for why in join_all(told).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(range = %range.range, why, "a store could not be told");
+    async fn report_diverged(&self, range: &RangeDescriptor, diverged: bool) {
+        let reports =
+            range.replicas.iter().map(|replica| self.cluster.report_check(replica.store, range.range, None, diverged));
+        for reason in join_all(reports).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(range = %range.range, reason, "cannot report the check result to a store");
         }
     }
 }
 
 /// Describes the engine key at which two replicas start to differ, as a suffix for a log message.
-fn at(physical: &[u8]) -> String {
+fn describe_difference(physical: &[u8]) -> String {
     match keys::decode_version(physical) {
-        Ok((key, timestamp)) => format!("; they differ at or behind {key} at {timestamp}"),
-        Err(_) => "; they differ in the range's own records".to_owned(),
+        Ok((key, timestamp)) => format!("; the first difference is at or after {key} at {timestamp}"),
+        Err(_) => "; the difference is in the range's metadata".to_owned(),
     }
 }
 
-const fn label(finding: &CheckOutcome) -> &'static str {
-    match finding {
-        CheckOutcome::Inconclusive => "nothing",
+const fn label(outcome: &CheckOutcome) -> &'static str {
+    match outcome {
+        CheckOutcome::Inconclusive => "inconclusive",
         CheckOutcome::Incomplete => "incomplete",
-        CheckOutcome::Consistent => "same",
-        CheckOutcome::Inconsistent(_) => "wrong",
+        CheckOutcome::Consistent => "consistent",
+        CheckOutcome::Inconsistent(_) => "inconsistent",
         CheckOutcome::NoMajority => "no_majority",
     }
 }
@@ -281,55 +290,59 @@ mod tests {
     const DAY: Duration = Duration::from_secs(24 * 3600);
 
     /// Returns a range on three stores, and the schedule after a listing in which every store is in its first boot.
-    fn listed() -> (RangeDescriptor, Memory) {
-        let (range, mut memory) = (range_on(3), Memory::default());
-        memory.learn(vec![range.clone()], SOON, |_| 1);
-        (range, memory)
+    fn listed() -> (RangeDescriptor, Schedule) {
+        let (range, mut schedule) = (range_on(3), Schedule::default());
+        schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
+        (range, schedule)
     }
 
     #[test]
-    fn the_ranges_of_a_store_that_started_again_come_soon_however_short_it_was_away() {
-        let (range, mut memory) = listed();
-        memory.ranges.get_mut(&RangeId(7)).unwrap().due = DAY;
-        memory.learn(vec![range.clone()], SOON, |_| 1);
-        assert_eq!(memory.ranges[&RangeId(7)].due, DAY);
-        memory.learn(vec![range], SOON, |store| if store == StoreId(2) { 2 } else { 1 });
-        assert_eq!(memory.ranges[&RangeId(7)].due, SOON);
+    fn store_restart_makes_its_ranges_due_soon() {
+        let (range, mut schedule) = listed();
+        schedule.ranges.get_mut(&RangeId(7)).unwrap().due = DAY;
+        schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
+        assert_eq!(schedule.ranges[&RangeId(7)].due, DAY);
+        schedule.update_ranges(vec![range], PRIORITY_DELAY, |store| if store == StoreId(2) { 2 } else { 1 });
+        assert_eq!(schedule.ranges[&RangeId(7)].due, PRIORITY_DELAY);
     }
 
     #[test]
-    fn a_range_without_a_majority_is_looked_at_again_and_again_until_its_replicas_are_the_same() {
-        let (range, mut memory) = listed();
-        let mut pause = |found: Option<CheckOutcome>| {
+    fn diverged_range_is_rechecked_until_consistent() {
+        let (range, mut schedule) = listed();
+        let mut pause = |outcome: Option<CheckOutcome>| {
             // The ranges are listed again between checks.
-            memory.learn(vec![range.clone()], SOON, |_| 1);
-            memory.ranges.get_mut(&RangeId(7)).unwrap().pause(found.as_ref(), DAY)
+            schedule.update_ranges(vec![range.clone()], PRIORITY_DELAY, |_| 1);
+            schedule.ranges.get_mut(&RangeId(7)).unwrap().record(outcome.as_ref(), DAY)
         };
-        assert_eq!(pause(Some(CheckOutcome::Inconclusive)), SOON);
-        assert_eq!(pause(Some(CheckOutcome::Incomplete)), DAY, "it is too large, or a store is away for long");
-        for found in
+        assert_eq!(pause(Some(CheckOutcome::Inconclusive)), PRIORITY_DELAY);
+        assert_eq!(
+            pause(Some(CheckOutcome::Incomplete)),
+            DAY,
+            "a large range or a store that is down must not cause rapid retries"
+        );
+        for outcome in
             [Some(CheckOutcome::NoMajority), Some(CheckOutcome::Inconclusive), Some(CheckOutcome::Incomplete), None]
         {
-            assert_eq!(pause(found), AGAIN);
+            assert_eq!(pause(outcome), RETRY_DELAY);
         }
         assert_eq!(pause(Some(CheckOutcome::Consistent)), DAY);
-        assert_eq!(pause(None), SOON);
+        assert_eq!(pause(None), PRIORITY_DELAY);
     }
 
     #[test]
-    fn what_was_cut_off_a_range_whose_replicas_differ_comes_at_once() {
-        for (found, due, again) in [
-            (CheckOutcome::Consistent, SOON, DAY),
+    fn range_split_off_inconsistent_range_is_due_immediately() {
+        for (outcome, due, retry_delay) in [
+            (CheckOutcome::Consistent, PRIORITY_DELAY, DAY),
             (CheckOutcome::Inconsistent(vec![ReplicaId(2)]), Duration::ZERO, DAY),
-            (CheckOutcome::NoMajority, Duration::ZERO, AGAIN),
+            (CheckOutcome::NoMajority, Duration::ZERO, RETRY_DELAY),
         ] {
-            let (range, mut memory) = listed();
-            memory.ranges.get_mut(&RangeId(7)).unwrap().pause(Some(&found), DAY);
+            let (range, mut schedule) = listed();
+            schedule.ranges.get_mut(&RangeId(7)).unwrap().record(Some(&outcome), DAY);
             let (left, right) = range.split(&Key::new("m"), RangeId(8)).unwrap();
-            memory.learn(vec![left, right], SOON, |_| 1);
-            let cut_off = memory.ranges.get_mut(&RangeId(8)).unwrap();
-            assert_eq!(cut_off.due, due, "{found:?}");
-            assert_eq!(cut_off.pause(Some(&CheckOutcome::Incomplete), DAY), again, "{found:?}");
+            schedule.update_ranges(vec![left, right], PRIORITY_DELAY, |_| 1);
+            let split_off = schedule.ranges.get_mut(&RangeId(8)).unwrap();
+            assert_eq!(split_off.due, due, "{outcome:?}");
+            assert_eq!(split_off.record(Some(&CheckOutcome::Incomplete), DAY), retry_delay, "{outcome:?}");
         }
     }
 }

@@ -24,21 +24,21 @@ use crate::peer::Peers;
 use crate::store::StoreHandle;
 
 /// Interval at which store states are updated on the leader of the system range.
-const EVERY: Duration = Duration::from_secs(1);
+const TICK: Duration = Duration::from_secs(1);
 /// Interval at which store states are updated on other nodes, so that a new leader already knows which stores are
 /// unreachable. A node is notified immediately when it becomes the leader.
-const ELSEWHERE: Duration = Duration::from_secs(5);
+const STANDBY_TICK: Duration = Duration::from_secs(5);
 /// Interval at which stores are polled for changes.
-const ASK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which all ranges are scanned even if no change is known.
-const FULL_EVERY: Duration = Duration::from_secs(3600);
+const FULL_SCAN_INTERVAL: Duration = Duration::from_secs(3600);
 /// Maximum number of concurrent operators. Each moves at most one replica.
 const OPERATORS_MAX: usize = 16;
 /// Timeout of an operator. After it, the next scan plans the range again.
-const OPERATOR_TIME: Duration = Duration::from_secs(60);
-const LOOK_TIME: Duration = Duration::from_secs(20);
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(60);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for polling a store. A store that misses it is polled again in the next round.
-const ASK_TIME: Duration = Duration::from_secs(2);
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time without contact after which a store receives no new replicas.
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 
@@ -47,7 +47,7 @@ pub(super) struct Driver {
     pub(super) router: Router,
     pub(super) store: StoreHandle,
     pub(super) peers: Arc<Peers>,
-    pub(super) keeper: Arc<RangeWorker>,
+    pub(super) range_worker: Arc<RangeWorker>,
     pub(super) config: CheckerConfig,
     /// Time without contact after which a store is dead and its replicas are replaced. The effective value is at least
     /// `SUSPECT_AFTER + TICK`.
@@ -56,41 +56,41 @@ pub(super) struct Driver {
 
 /// State that the driver keeps between rounds.
 #[derive(Default)]
-struct Memory {
+struct DriverState {
     /// Monotonic time at which each store was last known to be alive.
-    heard: BTreeMap<StoreId, Duration>,
-    states: BTreeMap<StoreId, StoreState>,
+    last_alive: BTreeMap<StoreId, Duration>,
+    store_states: BTreeMap<StoreId, StoreState>,
     pending: BTreeMap<RangeId, ConfTarget>,
     /// Number of consecutive failed operators per range. Ranges with fewer failures are planned first.
-    given_up: BTreeMap<RangeId, u32>,
-    asked: Option<Duration>,
-    looked: Option<Duration>,
+    failed_attempts: BTreeMap<RangeId, u32>,
+    last_poll: Option<Duration>,
+    last_scan: Option<Duration>,
     /// The report of each store at the time of the last scan.
-    said: BTreeMap<StoreId, Said>,
+    reports: BTreeMap<StoreId, StoreReport>,
     /// Stores that are connected but missed the last poll (for example with a hung disk or thread), or that reach too
     /// few other stores.
-    mute: BTreeSet<StoreId>,
+    unresponsive: BTreeSet<StoreId>,
     /// Whether a scan is needed, because something changed or the last scan left work undone.
-    restless: bool,
+    needs_scan: bool,
 }
 
 /// A store's response to a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Said {
+struct StoreReport {
     /// Counter of range changes on the store.
     changes: u64,
     /// Whether the store lacks the disk space for another replica.
     full: bool,
 }
 
-impl Memory {
+impl DriverState {
     /// Records that the operator for `range` has finished, successfully if `done`.
-    fn ended(&mut self, range: RangeId, done: bool) {
+    fn operator_finished(&mut self, range: RangeId, done: bool) {
         self.pending.remove(&range);
         if done {
-            self.given_up.remove(&range);
+            self.failed_attempts.remove(&range);
         } else {
-            *self.given_up.entry(range).or_default() += 1;
+            *self.failed_attempts.entry(range).or_default() += 1;
         }
     }
 
@@ -99,21 +99,21 @@ impl Memory {
     ///
     /// `others` holds the stores reached by each responding store. If none of several stores responded, this node is
     /// more likely the one that is partitioned, and all unreachable stores stay suspect.
-    fn hear_through(&mut self, others: &[Vec<u64>], reached: &BTreeSet<StoreId>, mono: Duration) {
-        let cut_off = others.is_empty() && self.heard.len() > reached.len() + 1;
-        for (store, heard) in self.heard.iter_mut().filter(|(store, _)| !reached.contains(*store)) {
+    fn update_indirect_liveness(&mut self, others: &[Vec<u64>], reached: &BTreeSet<StoreId>, mono: Duration) {
+        let partitioned = others.is_empty() && self.last_alive.len() > reached.len() + 1;
+        for (store, last_alive) in self.last_alive.iter_mut().filter(|(store, _)| !reached.contains(*store)) {
             let reaching = others.iter().filter(|reaches| reaches.contains(&store.0)).count();
-            if cut_off || reaching * 2 > others.len() {
-                *heard = (*heard).max(mono.saturating_sub(SUSPECT_AFTER));
+            if partitioned || reaching * 2 > others.len() {
+                *last_alive = (*last_alive).max(mono.saturating_sub(SUSPECT_AFTER));
             }
         }
     }
 
-    fn state(&self, store: StoreId) -> StoreState {
-        let full = self.said.get(&store).is_some_and(|said| said.full);
-        match self.states.get(&store) {
+    fn store_state(&self, store: StoreId) -> StoreState {
+        let full = self.reports.get(&store).is_some_and(|report| report.full);
+        match self.store_states.get(&store) {
             Some(StoreState::Up) if full => StoreState::Full,
-            state => state.copied().unwrap_or(StoreState::Suspect),
+            health => health.copied().unwrap_or(StoreState::Suspect),
         }
     }
 }
@@ -121,156 +121,167 @@ impl Memory {
 impl Driver {
     /// Runs the driver until the task is aborted.
     pub(super) async fn run(self) {
-        let mut memory = Memory { restless: true, ..Memory::default() };
+        let mut state = DriverState { needs_scan: true, ..DriverState::default() };
         let mut operators = JoinSet::new();
         let mut pause = Duration::ZERO;
         loop {
-            let mut moved = false;
+            let mut notified = false;
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
-                () = self.keeper.moved.notified() => (memory.restless, moved) = (true, true),
+                () = self.range_worker.placement_changed.notified() => (state.needs_scan, notified) = (true, true),
                 Some(done) = operators.join_next() => {
                     if let Ok((range, done)) = done {
-                        memory.ended(range, done);
+                        state.operator_finished(range, done);
                     }
-                    memory.restless = true;
+                    state.needs_scan = true;
                 }
             }
-            self.note_stores(&mut memory);
+            self.update_store_states(&mut state);
             let leads = self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads);
             // The notification of a new leadership arrives before the leader can serve, so check again soon.
-            pause = if leads || moved { EVERY } else { ELSEWHERE };
+            pause = if leads || notified { TICK } else { STANDBY_TICK };
             if !leads {
                 // Running operators continue in their ranges. The next leader sees their progress in the descriptors.
-                memory.looked = None;
-                memory.mute.clear();
-                memory.restless = true;
+                state.last_scan = None;
+                state.unresponsive.clear();
+                state.needs_scan = true;
                 continue;
             }
-            if let Err(error) = self.look(&mut memory, &mut operators).await {
-                tracing::debug!(%error, "the ranges could not be looked at");
-                memory.restless = true;
+            if let Err(error) = self.run_round(&mut state, &mut operators).await {
+                tracing::debug!(%error, "placement round failed");
+                state.needs_scan = true;
             }
         }
     }
 
-    fn note_stores(&self, memory: &mut Memory) {
+    fn update_store_states(&self, state: &mut DriverState) {
         let (mono, support) = (self.store.clock().mono(), self.store.support());
-        let mut states = BTreeMap::new();
+        let mut store_states = BTreeMap::new();
         for member in self.peers.directory.members() {
             let store = member.store;
             let alive = store == self.store.store()
-                || (self.peers.is_up(store) && !memory.mute.contains(&store))
+                || (self.peers.is_up(store) && !state.unresponsive.contains(&store))
                 || support.given(store).is_some_and(|given| given.active);
-            let heard = memory.heard.entry(store).or_insert(mono);
+            let last_alive = state.last_alive.entry(store).or_insert(mono);
             if alive {
-                *heard = mono;
+                *last_alive = mono;
             }
-            let silent = mono.saturating_sub(*heard);
-            let state = match silent {
+            let silent = mono.saturating_sub(*last_alive);
+            let health = match silent {
                 _ if silent < SUSPECT_AFTER => StoreState::Up,
                 // A store known only through other stores always appears silent for `SUSPECT_AFTER`. That alone must
                 // not make it dead.
-                _ if silent < self.dead_after.max(SUSPECT_AFTER + EVERY) => StoreState::Suspect,
+                _ if silent < self.dead_after.max(SUSPECT_AFTER + TICK) => StoreState::Suspect,
                 _ => StoreState::Dead,
             };
-            states.insert(store, state);
+            store_states.insert(store, health);
         }
-        if states != memory.states {
-            memory.states = states;
-            memory.restless = true;
+        if store_states != state.store_states {
+            state.store_states = store_states;
+            state.needs_scan = true;
         }
     }
 
-    async fn look(&self, memory: &mut Memory, operators: &mut JoinSet<(RangeId, bool)>) -> Result<(), KvError> {
+    async fn run_round(
+        &self,
+        state: &mut DriverState,
+        operators: &mut JoinSet<(RangeId, bool)>,
+    ) -> Result<(), KvError> {
         let mono = self.store.clock().mono();
-        let over = |at: Option<Duration>, time| at.is_none_or(|at| mono.saturating_sub(at) >= time);
+        let elapsed = |at: Option<Duration>, time| at.is_none_or(|at| mono.saturating_sub(at) >= time);
         // Rate-limit the rounds, because the operators of one round immediately trigger the next.
-        let restless = memory.restless && over(memory.asked, EVERY / 2);
-        if !(restless || over(memory.asked, ASK_EVERY)) || operators.len() >= OPERATORS_MAX {
+        let needs_scan = state.needs_scan && elapsed(state.last_poll, TICK / 2);
+        if !(needs_scan || elapsed(state.last_poll, POLL_INTERVAL)) || operators.len() >= OPERATORS_MAX {
             return Ok(());
         }
-        memory.asked = Some(mono);
-        memory.restless = false;
-        let (lost, said) = self.ask_stores(memory).await;
+        state.last_poll = Some(mono);
+        state.needs_scan = false;
+        let (quarantined, reports) = self.poll_stores(state).await;
         // Update the states again, because a store that responded is alive.
-        self.note_stores(memory);
-        if !restless && lost.is_empty() && said == memory.said && !over(memory.looked, FULL_EVERY) {
+        self.update_store_states(state);
+        if !needs_scan
+            && quarantined.is_empty()
+            && reports == state.reports
+            && !elapsed(state.last_scan, FULL_SCAN_INTERVAL)
+        {
             return Ok(());
         }
-        (memory.looked, memory.said) = (Some(mono), said);
-        let ranges = self.router.ranges(&KeySpan::ALL, mono + LOOK_TIME).await?;
+        (state.last_scan, state.reports) = (Some(mono), reports);
+        let ranges = self.router.ranges(&KeySpan::ALL, mono + SCAN_TIMEOUT).await?;
         let starts: BTreeMap<RangeId, Key> =
             ranges.iter().map(|range| (range.range, range.span.start.clone())).collect();
-        let replaced: Vec<_> = ranges.iter().filter_map(|range| replacement(range, &lost, memory)).collect();
-        let mut view = self.view(memory, ranges);
+        let removals: Vec<_> =
+            ranges.iter().filter_map(|range| remove_quarantined(range, &quarantined, state)).collect();
+        let mut view = self.view(state, ranges);
         // Remove quarantined replicas first. A later round brings those ranges back to full replication.
-        view.ranges.retain(|range| !replaced.iter().any(|operator| operator.range == range.descriptor.range));
-        for operator in replaced.into_iter().chain(check(&view, &self.config)) {
+        view.ranges.retain(|range| !removals.iter().any(|operator| operator.range == range.descriptor.range));
+        for operator in removals.into_iter().chain(check(&view, &self.config)) {
             if operators.len() >= OPERATORS_MAX {
-                memory.restless = true;
+                state.needs_scan = true;
                 break;
             }
             let Some(start) = starts.get(&operator.range) else { continue };
-            memory.pending.insert(operator.range, operator.target.clone());
-            operators.spawn(carry_out(self.router.clone(), start.clone(), operator));
+            state.pending.insert(operator.range, operator.target.clone());
+            operators.spawn(execute(self.router.clone(), start.clone(), operator));
         }
         Ok(())
     }
 
     /// Polls this store and all connected ones. Returns their quarantined replicas by range, and each store's report. A
     /// store that does not respond keeps its previous report.
-    async fn ask_stores(
+    async fn poll_stores(
         &self,
-        memory: &mut Memory,
-    ) -> (BTreeMap<RangeId, BTreeSet<ReplicaId>>, BTreeMap<StoreId, Said>) {
+        state: &mut DriverState,
+    ) -> (BTreeMap<RangeId, BTreeSet<ReplicaId>>, BTreeMap<StoreId, StoreReport>) {
         let mut reached = self.peers.reached();
-        memory.mute = reached.clone();
+        state.unresponsive = reached.clone();
         reached.insert(self.store.store());
-        let asked = memory.mute.iter().copied().map(|store| {
-            self.peers.ask(store, ASK_TIME, move |mut client: wire::peer_client::PeerClient<_>| async move {
+        let polls = state.unresponsive.iter().copied().map(|store| {
+            self.peers.ask(store, POLL_TIMEOUT, move |mut client: wire::peer_client::PeerClient<_>| async move {
                 client
                     .unhealthy_replicas(wire::UnhealthyReplicasRequest {})
                     .await
-                    .map(|answer| (store, answer.into_inner()))
+                    .map(|response| (store, response.into_inner()))
             })
         });
-        let answers: Vec<_> = join_all(asked).await.into_iter().filter_map(Result::ok).collect();
+        let responses: Vec<_> = join_all(polls).await.into_iter().filter_map(Result::ok).collect();
         let (mut found, changes) = self.store.out_of_order().await;
-        let mut said = memory.said.clone();
-        said.insert(self.store.store(), Said { changes, full: self.store.is_full() });
+        let mut reports = state.reports.clone();
+        reports.insert(self.store.store(), StoreReport { changes, full: self.store.is_full() });
         let mut others = Vec::new();
-        for (store, answer) in answers {
-            if takes_part(&answer.reached, &reached) {
-                memory.mute.remove(&store);
-                others.push(answer.reached);
+        for (store, response) in responses {
+            if reaches_majority(&response.reached, &reached) {
+                state.unresponsive.remove(&store);
+                others.push(response.reached);
             }
-            said.insert(store, Said { changes: answer.changes, full: answer.disk_full });
+            reports.insert(store, StoreReport { changes: response.changes, full: response.disk_full });
             // The first range has no addressing record, so its newest descriptor must come from the stores that host
             // it.
-            if let Some(Ok(root)) = answer.root.map(RangeDescriptor::try_from) {
+            if let Some(Ok(root)) = response.root.map(RangeDescriptor::try_from) {
                 self.peers.directory.learn_root(root);
             }
-            found.extend(answer.replicas.iter().map(|broken| (RangeId(broken.range_id), ReplicaId(broken.replica_id))));
+            found.extend(
+                response.replicas.iter().map(|replica| (RangeId(replica.range_id), ReplicaId(replica.replica_id))),
+            );
         }
-        memory.hear_through(&others, &reached, self.store.clock().mono());
-        let mut lost: BTreeMap<RangeId, BTreeSet<ReplicaId>> = BTreeMap::new();
+        state.update_indirect_liveness(&others, &reached, self.store.clock().mono());
+        let mut quarantined: BTreeMap<RangeId, BTreeSet<ReplicaId>> = BTreeMap::new();
         for (range, replica) in found {
-            lost.entry(range).or_default().insert(replica);
+            quarantined.entry(range).or_default().insert(replica);
         }
-        (lost, said)
+        (quarantined, reports)
     }
 
-    fn view(&self, memory: &Memory, ranges: Vec<RangeDescriptor>) -> ClusterView {
+    fn view(&self, state: &DriverState, ranges: Vec<RangeDescriptor>) -> ClusterView {
         let members = self.peers.directory.members();
         let stores = members.into_iter().map(|member| StoreView {
             store: member.store,
             locality: member.contact.locality,
-            state: memory.state(member.store),
+            state: state.store_state(member.store),
         });
         let ranges = ranges.into_iter().map(|descriptor| RangeView {
-            pending: memory.pending.get(&descriptor.range).cloned(),
-            failed_attempts: memory.given_up.get(&descriptor.range).copied().unwrap_or_default(),
+            pending: state.pending.get(&descriptor.range).cloned(),
+            failed_attempts: state.failed_attempts.get(&descriptor.range).copied().unwrap_or_default(),
             descriptor,
         });
         ClusterView { stores: stores.collect(), ranges: ranges.collect() }
@@ -279,41 +290,41 @@ impl Driver {
 
 /// Returns whether a responding store reaches more than half of the stores that this node reaches. Each node dials its
 /// own connections, so a store that can only accept them receives leaders' messages but can never reply.
-fn takes_part(reaches: &[u64], reached: &BTreeSet<StoreId>) -> bool {
+fn reaches_majority(reaches: &[u64], reached: &BTreeSet<StoreId>) -> bool {
     let common = reaches.iter().filter(|store| reached.contains(&StoreId(**store))).count();
     // Older versions do not report which stores they reach.
     reaches.is_empty() || common * 2 > reached.len()
 }
 
 /// Returns an operator that removes the range's quarantined replicas, if it has any and they can be removed now.
-fn replacement(
+fn remove_quarantined(
     descriptor: &RangeDescriptor,
-    lost: &BTreeMap<RangeId, BTreeSet<ReplicaId>>,
-    memory: &Memory,
+    quarantined: &BTreeMap<RangeId, BTreeSet<ReplicaId>>,
+    state: &DriverState,
 ) -> Option<Operator> {
     let range = descriptor.range;
-    if memory.pending.contains_key(&range) {
+    if state.pending.contains_key(&range) {
         return None;
     }
-    let lives = |store: StoreId| memory.states.get(&store).is_some_and(|state| *state != StoreState::Dead);
-    let target = without_unhealthy(descriptor, lost.get(&range)?, lives)?;
-    tracing::info!(%range, ?target, "a replica that is out of order is taken out of its range");
+    let is_alive = |store: StoreId| state.store_states.get(&store).is_some_and(|health| *health != StoreState::Dead);
+    let target = without_unhealthy(descriptor, quarantined.get(&range)?, is_alive)?;
+    tracing::info!(%range, ?target, "removing quarantined replica from its range");
     Some(Operator { range, generation: descriptor.generation, urgency: Urgency::Replace, target })
 }
 
 /// Executes an operator. Returns its range and whether it succeeded.
-async fn carry_out(router: Router, start: Key, operator: Operator) -> (RangeId, bool) {
+async fn execute(router: Router, start: Key, operator: Operator) -> (RangeId, bool) {
     let Operator { range, urgency, target, .. } = operator;
-    tracing::debug!(%range, ?urgency, ?target, "an operator begins");
-    let deadline = router.clock().mono() + OPERATOR_TIME;
+    tracing::debug!(%range, ?urgency, ?target, "starting operator");
+    let deadline = router.clock().mono() + OPERATOR_TIMEOUT;
     let done = router.change_replicas(&start, target, deadline).await;
     match &done {
         Ok(_) => metrics::counter!("flotilla_operators_done_total").increment(1),
         Err(error) => {
-            tracing::info!(%range, ?urgency, %error, "an operator was given up");
+            tracing::info!(%range, ?urgency, %error, "operator failed");
             metrics::counter!("flotilla_operators_failed_total").increment(1);
             // Back off, so that a range that cannot make progress is not retried immediately.
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(TICK).await;
         }
     }
     (range, done.is_ok())
@@ -327,8 +338,9 @@ mod tests {
     use crate::fixture::range_on;
 
     /// Returns a view of stores 1 to 5, and of one range with voters on stores 1 to 3 and a learner on store 4.
-    fn with_a_learner_on_4(memory: &Memory) -> ClusterView {
-        let view = |n| StoreView { store: StoreId(n), locality: Locality::default(), state: memory.state(StoreId(n)) };
+    fn with_a_learner_on_4(state: &DriverState) -> ClusterView {
+        let view =
+            |n| StoreView { store: StoreId(n), locality: Locality::default(), state: state.store_state(StoreId(n)) };
         let mut descriptor = range_on(4);
         descriptor.replicas[3].kind = ReplicaKind::Learner;
         ClusterView {
@@ -338,43 +350,52 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_can_be_called_and_cannot_call_is_not_taken_for_alive() {
-        let takes_part = |reaches: &[u64], stores: u64| takes_part(reaches, &(1..=stores).map(StoreId).collect());
-        assert!(!takes_part(&[4, 5, 6], 6), "a datacenter of three that is cut off");
-        assert!(takes_part(&[], 6), "an older version");
-        assert!(takes_part(&[2, 3, 4, 5, 6], 6), "only the driver's node is not reached");
-        assert!(!takes_part(&[3], 3) && takes_part(&[2, 3], 3));
-        assert!(!takes_part(&[2], 2) && takes_part(&[1, 2], 2));
-        assert!(takes_part(&[1, 2, 3, 4, 5], 2), "the driver's node reaches few itself");
+    fn store_that_cannot_dial_out_is_not_alive() {
+        let reaches_majority =
+            |reaches: &[u64], stores: u64| reaches_majority(reaches, &(1..=stores).map(StoreId).collect());
+        assert!(!reaches_majority(&[4, 5, 6], 6), "three stores in a partitioned datacenter");
+        assert!(reaches_majority(&[], 6), "an older version");
+        assert!(reaches_majority(&[2, 3, 4, 5, 6], 6), "only the driver's node is not reached");
+        assert!(!reaches_majority(&[3], 3) && reaches_majority(&[2, 3], 3));
+        assert!(!reaches_majority(&[2], 2) && reaches_majority(&[1, 2], 2));
+        assert!(reaches_majority(&[1, 2, 3, 4, 5], 2), "the driver's node itself reaches few stores");
     }
 
     #[test]
-    fn a_store_that_only_the_drivers_node_does_not_reach_is_heard_of_through_the_others() {
+    fn store_reachable_only_by_others_stays_suspect() {
         let long_ago = Duration::from_secs(1);
-        let mut memory = Memory { heard: (1..=6).map(|n| (StoreId(n), long_ago)).collect(), ..Memory::default() };
+        let mut state =
+            DriverState { last_alive: (1..=6).map(|n| (StoreId(n), long_ago)).collect(), ..DriverState::default() };
         let others = [vec![1, 2, 3, 4, 5], vec![1, 2, 3, 4]];
-        memory.hear_through(&others, &[1, 2, 3].map(StoreId).into(), long_ago * 1000);
-        let heard_of = |n| memory.heard[&StoreId(n)] > long_ago;
-        assert!(heard_of(4), "both others reach it");
-        assert!(!heard_of(5) && !heard_of(6), "one of them reaches it, or none");
-        assert!(!heard_of(3), "it is reached from here, and speaks for itself");
-        assert_eq!(memory.heard[&StoreId(4)] + SUSPECT_AFTER, long_ago * 1000, "it gets no replicas");
-        memory.hear_through(&[], &[StoreId(1)].into(), long_ago * 1000);
-        assert!(memory.heard[&StoreId(6)] > long_ago, "nobody answered, which is no word against it");
-        let mut pair = Memory { heard: (1..=2).map(|n| (StoreId(n), long_ago)).collect(), ..Memory::default() };
-        pair.hear_through(&[], &[StoreId(1)].into(), long_ago * 1000);
-        assert_eq!(pair.heard[&StoreId(2)], long_ago, "there is nobody else who could have answered");
+        state.update_indirect_liveness(&others, &[1, 2, 3].map(StoreId).into(), long_ago * 1000);
+        let is_alive = |n| state.last_alive[&StoreId(n)] > long_ago;
+        assert!(is_alive(4), "both others reach it");
+        assert!(!is_alive(5) && !is_alive(6), "one of them reaches it, or none");
+        assert!(!is_alive(3), "a directly reachable store is not updated indirectly");
+        assert_eq!(
+            state.last_alive[&StoreId(4)] + SUSPECT_AFTER,
+            long_ago * 1000,
+            "an indirectly reachable store stays suspect"
+        );
+        state.update_indirect_liveness(&[], &[StoreId(1)].into(), long_ago * 1000);
+        assert!(state.last_alive[&StoreId(6)] > long_ago, "without any response, this node may be the partitioned one");
+        let mut pair =
+            DriverState { last_alive: (1..=2).map(|n| (StoreId(n), long_ago)).collect(), ..DriverState::default() };
+        pair.update_indirect_liveness(&[], &[StoreId(1)].into(), long_ago * 1000);
+        assert_eq!(pair.last_alive[&StoreId(2)], long_ago, "with two stores there is no third party to consult");
     }
 
     #[test]
-    fn a_store_that_says_it_is_full_is_passed_over() {
-        let state = |n| if n == 2 { StoreState::Dead } else { StoreState::Up };
-        let mut memory = Memory { states: (1..=5).map(|n| (StoreId(n), state(n))).collect(), ..Memory::default() };
-        let chosen = |memory: &Memory| check(&with_a_learner_on_4(memory), &CheckerConfig::default())[0].target.clone();
-        assert_eq!(chosen(&memory).voters, [1, 3, 4].map(StoreId).into(), "the learner is there already");
-        memory.said.insert(StoreId(4), Said { changes: 0, full: true });
-        assert_eq!(chosen(&memory).voters, [1, 3, 5].map(StoreId).into());
-        memory.said.insert(StoreId(2), Said { changes: 0, full: true });
-        assert_eq!(memory.state(StoreId(2)), StoreState::Dead, "what it said last does not keep it alive");
+    fn full_store_receives_no_replicas() {
+        let health = |n| if n == 2 { StoreState::Dead } else { StoreState::Up };
+        let mut state =
+            DriverState { store_states: (1..=5).map(|n| (StoreId(n), health(n))).collect(), ..DriverState::default() };
+        let chosen =
+            |state: &DriverState| check(&with_a_learner_on_4(state), &CheckerConfig::default())[0].target.clone();
+        assert_eq!(chosen(&state).voters, [1, 3, 4].map(StoreId).into(), "the learner is there already");
+        state.reports.insert(StoreId(4), StoreReport { changes: 0, full: true });
+        assert_eq!(chosen(&state).voters, [1, 3, 5].map(StoreId).into());
+        state.reports.insert(StoreId(2), StoreReport { changes: 0, full: true });
+        assert_eq!(state.store_state(StoreId(2)), StoreState::Dead, "an old report does not keep a store alive");
     }
 }

@@ -10,9 +10,9 @@ use flotilla_types::{RangeId, Write, WriteResult, keys};
 use tokio::sync::Mutex;
 
 /// Number of IDs reserved at a time: few splits wait for the system range, and a restart wastes few IDs.
-const BLOCK: u64 = 64;
+const BLOCK_SIZE: u64 = 64;
 /// The first ID to allocate. Lower IDs are reserved for the ranges created at bootstrap.
-const FIRST: u64 = 16;
+const FIRST_ID: u64 = 16;
 
 /// The range IDs that this node has reserved and not used yet.
 #[derive(Default)]
@@ -26,7 +26,7 @@ impl RangeIds {
     pub(super) async fn next(&self, router: &Router, deadline: Duration) -> Result<RangeId, KvError> {
         let mut block = self.block.lock().await;
         if block.is_empty() {
-            *block = take(router, deadline).await?;
+            *block = reserve_block(router, deadline).await?;
         }
         let id = block.start;
         block.start += 1;
@@ -34,17 +34,16 @@ impl RangeIds {
     }
 }
 
-async fn take(router: &Router, deadline: Duration) -> Result<Range<u64>, KvError> {
+async fn reserve_block(router: &Router, deadline: Duration) -> Result<Range<u64>, KvError> {
     let key = keys::system("range_ids");
     loop {
         let expected = router.get(key.clone(), deadline).await?.row.map(|row| row.value);
-        let start = expected.as_ref().map_or(Some(FIRST), |bytes| bytes[..].try_into().ok().map(u64::from_be_bytes));
-        let start =
-            start.ok_or_else(|| KvError::Invalid { message: "the record of range ids is damaged".to_owned() })?;
-        let new = Some(Bytes::copy_from_slice(&(start + BLOCK).to_be_bytes()));
+        let start = expected.as_ref().map_or(Some(FIRST_ID), |bytes| bytes[..].try_into().ok().map(u64::from_be_bytes));
+        let start = start.ok_or_else(|| KvError::Invalid { message: "the range ID counter is corrupt".to_owned() })?;
+        let new = Some(Bytes::copy_from_slice(&(start + BLOCK_SIZE).to_be_bytes()));
         let write = Write::CompareAndSwap { key: key.clone(), expected, new };
         match router.write(router.request_id()?, write, deadline).await {
-            Ok((WriteResult::Done, _)) => return Ok(start..start + BLOCK),
+            Ok((WriteResult::Done, _)) => return Ok(start..start + BLOCK_SIZE),
             // Another node won the race, or the result is ambiguous. The block may not be ours, so reserve another.
             Ok(_) | Err(KvError::Ambiguous { .. }) => {}
             Err(error) => return Err(error),

@@ -24,24 +24,24 @@ use crate::store::FreshDir;
 
 /// Timeout for one node in `--join`, which may be waiting for the system range or still starting.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-const PAUSE_MIN: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// The reason why a node rejected `init`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum InitRefused {
+pub enum InitRejected {
     /// The node already belongs to this cluster.
-    #[error("this node belongs to cluster {0} already: a cluster is initialised once, through one node")]
+    #[error("node already belongs to cluster {0}; run `flotilla init` only once per cluster")]
     Member(ClusterId),
     /// The node is joining a cluster, or a node in `--join` has one or is bootstrapping one.
-    #[error("this node joins the cluster that a node of --join belongs to, or begins at this moment")]
+    #[error("node is joining the cluster that a node in --join already has or is creating; no init is needed")]
     Joining,
     /// Bootstrapping failed, for example because of a disk error or a shutdown.
-    #[error("the cluster was not made: {0}")]
+    #[error("cannot initialize the cluster: {0}")]
     Failed(String),
 }
 
-type InitAnswer = oneshot::Sender<Result<ClusterId, InitRefused>>;
+type InitReply = oneshot::Sender<Result<ClusterId, InitRejected>>;
 
 /// Forwards `init` requests to [`become_member`] while the node is fresh, and rejects them afterwards.
 pub struct InitHandler {
@@ -49,7 +49,7 @@ pub struct InitHandler {
 }
 
 enum InitState {
-    Open(mpsc::Sender<InitAnswer>),
+    Open(mpsc::Sender<InitReply>),
     Joining,
     Member(ClusterId),
 }
@@ -57,32 +57,32 @@ enum InitState {
 impl InitHandler {
     /// Returns a handler, and the receiver of its requests to pass to [`become_member`].
     #[must_use]
-    pub fn new() -> (Self, mpsc::Receiver<InitAnswer>) {
-        let (asks, asked) = mpsc::channel(1);
-        (Self { state: Mutex::new(InitState::Open(asks)) }, asked)
+    pub fn new() -> (Self, mpsc::Receiver<InitReply>) {
+        let (sender, requests) = mpsc::channel(1);
+        (Self { state: Mutex::new(InitState::Open(sender)) }, requests)
     }
 
     /// Bootstraps a new cluster with this node as its first member.
     ///
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if bootstrapping fails.
-    pub async fn init(&self) -> Result<ClusterId, InitRefused> {
-        let (answer, outcome) = oneshot::channel();
-        let asked = self.asks()?.try_send(answer);
-        asked.map_err(|_| InitRefused::Failed("another init is under way".to_owned()))?;
+    pub async fn init(&self) -> Result<ClusterId, InitRejected> {
+        let (reply, outcome) = oneshot::channel();
+        let sent = self.sender()?.try_send(reply);
+        sent.map_err(|_| InitRejected::Failed("another init is in progress".to_owned()))?;
         outcome.await.unwrap_or_else(|_| {
             // The request was dropped, perhaps because the node has joined a cluster meanwhile. If so, report that.
-            self.asks()?;
-            Err(InitRefused::Failed("another init came first, or the node stops".to_owned()))
+            self.sender()?;
+            Err(InitRejected::Failed("another init came first, or the node is shutting down".to_owned()))
         })
     }
 
     /// Returns the channel for `init` requests, or the reason why they are no longer accepted.
-    fn asks(&self) -> Result<mpsc::Sender<InitAnswer>, InitRefused> {
+    fn sender(&self) -> Result<mpsc::Sender<InitReply>, InitRejected> {
         match &*lock(&self.state) {
-            InitState::Open(asks) => Ok(asks.clone()),
-            InitState::Joining => Err(InitRefused::Joining),
-            InitState::Member(cluster) => Err(InitRefused::Member(*cluster)),
+            InitState::Open(sender) => Ok(sender.clone()),
+            InitState::Joining => Err(InitRejected::Joining),
+            InitState::Member(cluster) => Err(InitRejected::Member(*cluster)),
         }
     }
 
@@ -100,76 +100,82 @@ impl InitHandler {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Membership {
     /// The node bootstraps a new cluster.
-    Begins(ClusterId),
+    Bootstrap(ClusterId),
     /// The node joins an existing cluster, which assigned it this store ID.
-    Joins(ClusterId, StoreId),
+    Join(ClusterId, StoreId),
 }
 
 /// Waits until an `init` request is accepted or the node has joined a cluster. The caller then creates the store and,
 /// after an `init`, responds through the returned sender.
 pub async fn become_member(
     fresh: &FreshDir,
-    me: &Contact,
+    local: &Contact,
     join: &[String],
     peers: &Peers,
-    desk: &InitHandler,
-    asked: mpsc::Receiver<InitAnswer>,
-) -> (Membership, Option<InitAnswer>) {
+    handler: &InitHandler,
+    requests: mpsc::Receiver<InitReply>,
+) -> (Membership, Option<InitReply>) {
     tokio::select! {
-        membership = be_taken_in(fresh, me, join, peers, desk) => (membership, None),
-        (cluster, answer) = begin(me, join, peers, asked) => (Membership::Begins(cluster), Some(answer)),
+        membership = join_cluster(fresh, local, join, peers, handler) => (membership, None),
+        (cluster, reply) = await_init(local, join, peers, requests) => (Membership::Bootstrap(cluster), Some(reply)),
     }
 }
 
 /// Sends join requests to the nodes in `--join`, with exponential backoff, until one succeeds.
-async fn be_taken_in(fresh: &FreshDir, me: &Contact, join: &[String], peers: &Peers, desk: &InitHandler) -> Membership {
-    let mut pause = PAUSE_MIN;
-    let mut told = BTreeMap::new();
+async fn join_cluster(
+    fresh: &FreshDir,
+    local: &Contact,
+    join: &[String],
+    peers: &Peers,
+    handler: &InitHandler,
+) -> Membership {
+    let mut backoff = BACKOFF_MIN;
+    let mut last_errors = BTreeMap::new();
     loop {
-        for address in join.iter().filter(|address| **address != me.peer_address) {
+        for address in join.iter().filter(|address| **address != local.peer_address) {
             let request = wire::JoinRequest {
                 store_uuid: fresh.uuid().0.to_vec().into(),
-                contact: Some(me.into()),
+                contact: Some(local.into()),
                 max_offset_ns: nanoseconds(peers.max_offset()),
             };
-            match ask(address, request).await.and_then(|answer| taken_in(answer, peers)) {
+            match request_join(address, request).await.and_then(|response| accept_join_response(response, peers)) {
                 Ok(membership) => {
-                    desk.joining();
+                    handler.joining();
                     return membership;
                 }
                 Err(status) => {
-                    let why = status.message().to_owned();
+                    let reason = status.message().to_owned();
                     // Log only when the reason changes.
-                    if told.insert(address, why.clone()).as_ref() != Some(&why) {
-                        tracing::info!(address, why, "not taken into a cluster yet");
+                    if last_errors.insert(address, reason.clone()).as_ref() != Some(&reason) {
+                        tracing::info!(address, reason, "cannot join a cluster yet; retrying");
                     }
                 }
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
 /// Waits for an `init` request that can proceed, because no node in `--join` has a cluster.
-async fn begin(
-    me: &Contact,
+async fn await_init(
+    local: &Contact,
     join: &[String],
     peers: &Peers,
-    mut asked: mpsc::Receiver<InitAnswer>,
-) -> (ClusterId, InitAnswer) {
-    while let Some(answer) = asked.recv().await {
+    mut requests: mpsc::Receiver<InitReply>,
+) -> (ClusterId, InitReply) {
+    while let Some(reply) = requests.recv().await {
         let cluster = ClusterId(rand::random());
         // Announce the ID before querying the other nodes. Of two nodes that receive `init` concurrently, at least one
         // then sees the other.
         peers.name_cluster(Some(cluster));
-        let others = join.iter().filter(|address| **address != me.peer_address);
-        match try_join_all(others.map(|address| has_none(address, cluster))).await {
-            Ok(_) => return (cluster, answer),
-            Err(refused) => {
+        let others = join.iter().filter(|address| **address != local.peer_address);
+        match try_join_all(others.map(|address| confirm_no_cluster(address, cluster))).await {
+            Ok(_) => return (cluster, reply),
+            Err(error) => {
                 peers.name_cluster(None);
                 // The caller of `init` may have disconnected.
-                let _ = answer.send(Err(refused));
+                let _ = reply.send(Err(error));
             }
         }
     }
@@ -178,25 +184,25 @@ async fn begin(
 
 /// Waits until the node at `address` confirms that it has no cluster. Retries because the node may still be starting,
 /// and fails on timeout because an unreachable node may have one.
-async fn has_none(address: &str, mine: ClusterId) -> Result<(), InitRefused> {
-    let told = async {
+async fn confirm_no_cluster(address: &str, proposed: ClusterId) -> Result<(), InitRejected> {
+    let confirmed = async {
         loop {
-            match ask_root(address).await {
+            match request_root(address).await {
                 // Our own cluster ID means that the address leads back to this node.
-                Ok(other) if other.cluster_id.is_empty() || other.cluster_id == mine.0[..] => return Ok(()),
+                Ok(other) if other.cluster_id.is_empty() || other.cluster_id == proposed.0[..] => return Ok(()),
                 // A node that is only about to bootstrap has no members yet. Among such nodes, the lowest cluster ID
                 // wins.
-                Ok(other) if !other.members.is_empty() || other.cluster_id < mine.0[..] => {
-                    return Err(InitRefused::Joining);
+                Ok(other) if !other.members.is_empty() || other.cluster_id < proposed.0[..] => {
+                    return Err(InitRejected::Joining);
                 }
-                _ => tokio::time::sleep(PAUSE_MIN).await,
+                _ => tokio::time::sleep(BACKOFF_MIN).await,
             }
         }
     };
-    tokio::time::timeout(JOIN_TIMEOUT, told).await.unwrap_or_else(|_| {
-        Err(InitRefused::Failed(format!(
-            "{address} does not answer as a node does, and may have one: start it first, or take it out of --join, which names \
-             peer addresses"
+    tokio::time::timeout(JOIN_TIMEOUT, confirmed).await.unwrap_or_else(|_| {
+        Err(InitRejected::Failed(format!(
+            "no Flotilla node responds at {address}, so it may already have a cluster; start that node first, or \
+             remove it from --join (which takes peer addresses, not client addresses)"
         )))
     })
 }
@@ -204,65 +210,70 @@ async fn has_none(address: &str, mine: ClusterId) -> Result<(), InitRefused> {
 /// Asks the nodes in `--join` for the current member addresses, for as long as this node cannot reach the registry or
 /// any peer. That happens if the peers changed their addresses or the saved peer directory was lost. The registry
 /// cannot help, because reading it requires reaching those peers.
-pub(super) async fn find_others(cluster: Arc<Cluster>, join: Vec<String>) {
-    let (me, directory) = (&cluster.me, &cluster.peers.directory);
+pub(super) async fn rediscover_peers(cluster: Arc<Cluster>, join: Vec<String>) {
+    let (local, directory) = (&cluster.local, &cluster.peers.directory);
     let is_alone = || directory.members().len() > 1 && cluster.peers.reached().is_empty();
-    let mut pause = PAUSE_MIN;
-    while !join.is_empty() && (!cluster.entered.load(Ordering::Relaxed) || is_alone()) {
-        for address in join.iter().filter(|address| **address != me.contact.peer_address) {
-            match ask_root(address).await.and_then(|answer| others(answer, cluster.id, me.store, directory)) {
+    let mut backoff = BACKOFF_MIN;
+    while !join.is_empty() && (!cluster.registered.load(Ordering::Relaxed) || is_alone()) {
+        for address in join.iter().filter(|address| **address != local.contact.peer_address) {
+            match request_root(address)
+                .await
+                .and_then(|response| trusted_members(response, cluster.id, local.store, directory))
+            {
                 Ok(others) => directory.learn(others),
-                Err(status) => tracing::debug!(address, why = status.message(), "the others are not found yet"),
+                Err(status) => {
+                    tracing::debug!(address, reason = status.message(), "cannot fetch member addresses; retrying");
+                }
             }
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(BACKOFF_MAX);
     }
 }
 
-fn others(
-    answer: wire::RootResponse,
+fn trusted_members(
+    response: wire::RootResponse,
     cluster: ClusterId,
-    me: StoreId,
+    local: StoreId,
     directory: &Directory,
 ) -> Result<Vec<Member>, Status> {
-    if answer.cluster_id != cluster.0[..] {
-        return Err(Status::failed_precondition("it is no member of this node's cluster"));
+    if response.cluster_id != cluster.0[..] {
+        return Err(Status::failed_precondition("the responding node is not a member of this cluster"));
     }
     // Accept an address only if its owner reported it to the responder directly, or if we have none. Otherwise it may
     // be as stale as ours.
-    let tells = |other: StoreId| answer.presented.contains(&other.0) || directory.contact(other).is_none();
-    let members = members(answer.members)?.into_iter();
-    Ok(members.filter(|member| member.store != me && tells(member.store)).collect())
+    let is_trusted = |other: StoreId| response.presented.contains(&other.0) || directory.contact(other).is_none();
+    let members = members(response.members)?.into_iter();
+    Ok(members.filter(|member| member.store != local && is_trusted(member.store)).collect())
 }
 
-fn members(told: Vec<wire::Member>) -> Result<Vec<Member>, Status> {
-    told.into_iter().map(Member::try_from).collect::<Result<Vec<_>, _>>().map_err(|error| malformed(&error))
+fn members(members: Vec<wire::Member>) -> Result<Vec<Member>, Status> {
+    members.into_iter().map(Member::try_from).collect::<Result<Vec<_>, _>>().map_err(|error| malformed(&error))
 }
 
-async fn ask(address: &str, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
-    in_time(async { PeerClient::new(connect(address).await?).join(request).await }).await
+async fn request_join(address: &str, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
+    with_timeout(async { PeerClient::new(connect(address).await?).join(request).await }).await
 }
 
-async fn ask_root(address: &str) -> Result<wire::RootResponse, Status> {
-    in_time(async { PeerClient::new(connect(address).await?).root(wire::RootRequest {}).await }).await
+async fn request_root(address: &str) -> Result<wire::RootResponse, Status> {
+    with_timeout(async { PeerClient::new(connect(address).await?).root(wire::RootRequest {}).await }).await
 }
 
-async fn in_time<T>(asked: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    match tokio::time::timeout(JOIN_TIMEOUT, asked).await {
-        Ok(answer) => answer.map(Response::into_inner),
-        Err(_) => Err(Status::unavailable("it did not answer in time")),
+async fn with_timeout<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    match tokio::time::timeout(JOIN_TIMEOUT, call).await {
+        Ok(response) => response.map(Response::into_inner),
+        Err(_) => Err(Status::unavailable("request timed out")),
     }
 }
 
-fn taken_in(answer: wire::JoinResponse, peers: &Peers) -> Result<Membership, Status> {
-    let cluster = ClusterId::try_from(&answer.cluster_id[..]).map_err(|error| malformed(&error))?;
-    peers.directory.learn(members(answer.members)?);
-    if answer.store_id == 0 {
-        return Err(Status::data_loss("the cluster gave no number"));
+fn accept_join_response(response: wire::JoinResponse, peers: &Peers) -> Result<Membership, Status> {
+    let cluster = ClusterId::try_from(&response.cluster_id[..]).map_err(|error| malformed(&error))?;
+    peers.directory.learn(members(response.members)?);
+    if response.store_id == 0 {
+        return Err(Status::data_loss("join response has no store ID"));
     }
     peers.name_cluster(Some(cluster));
-    Ok(Membership::Joins(cluster, StoreId(answer.store_id)))
+    Ok(Membership::Join(cluster, StoreId(response.store_id)))
 }
 
 #[cfg(test)]
@@ -276,17 +287,17 @@ mod tests {
     }
 
     #[test]
-    fn where_nodes_have_said_themselves_that_they_are_is_believed_and_what_others_remember_is_not() {
+    fn only_first_hand_addresses_replace_known_ones() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn((1..=4).map(|n| member(n, u16::from(n))).collect());
-        let answer = wire::RootResponse {
+        let response = wire::RootResponse {
             cluster_id: vec![7u8; 16].into(),
             descriptor: None,
             members: [member(2, 20), member(3, 30), member(4, 40), member(5, 50)].iter().map(Into::into).collect(),
             presented: vec![2, 3],
         };
-        let others = others(answer, ClusterId([7; 16]), StoreId(1), &directory).unwrap();
+        let others = trusted_members(response, ClusterId([7; 16]), StoreId(1), &directory).unwrap();
         assert_eq!(others, [member(2, 20), member(3, 30), member(5, 50)]);
     }
 }

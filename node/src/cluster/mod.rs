@@ -34,8 +34,8 @@ use tonic::{Response, Status};
 use self::consistency::ConsistencyChecker;
 use self::driver::Driver;
 use self::ids::RangeIds;
-use self::joining::find_others;
-pub use self::joining::{InitHandler, InitRefused, Membership, become_member};
+use self::joining::rediscover_peers;
+pub use self::joining::{InitHandler, InitRejected, Membership, become_member};
 pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::survey_in;
@@ -44,23 +44,23 @@ use crate::peer::{JoinHandler, Peers, check_offset, malformed};
 use crate::store::StoreHandle;
 
 /// Interval at which the registry is reread if nothing else triggers a refresh.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum pause between registry reads, so that connections from unknown nodes cannot cause a flood of reads.
-const LOOK_PAUSE: Duration = Duration::from_millis(300);
-const LOOK_TIME: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(500);
+const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// This node's view of its cluster. Handles join requests, and queries other nodes on behalf of the `Admin` service and
 /// the consistency checker.
 pub struct Cluster {
     id: ClusterId,
-    me: Member,
+    local: Member,
     router: Router,
     peers: Arc<Peers>,
     store: StoreHandle,
     ids: RangeIds,
     /// Whether this node has recorded its current addresses in the registry since it started.
-    entered: AtomicBool,
+    registered: AtomicBool,
 }
 
 /// Settings of the cluster's background tasks.
@@ -86,42 +86,47 @@ impl Cluster {
         contact: Contact,
         router: &Router,
         peers: &Arc<Peers>,
-        keeper: &Arc<RangeWorker>,
+        range_worker: &Arc<RangeWorker>,
         config: ClusterConfig,
     ) -> (Arc<Self>, JoinSet<()>) {
         let identity = store.identity();
-        let me = Member { store: identity.store, uuid: identity.uuid, contact };
+        let local = Member { store: identity.store, uuid: identity.uuid, contact };
         let cluster = Arc::new(Self {
             id: identity.cluster,
-            me,
+            local,
             router: router.clone(),
             peers: Arc::clone(peers),
             store: store.clone(),
             ids: RangeIds::default(),
-            entered: AtomicBool::new(false),
+            registered: AtomicBool::new(false),
         });
         peers.set_desk(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
         let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(keeper).run(router.clone(), store.clone()));
-        tasks.spawn(Arc::clone(keeper).push_all(router.clone(), store.clone()));
+        tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone()));
+        tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(&cluster).follow_registry());
-        tasks.spawn(find_others(Arc::clone(&cluster), config.join));
-        tasks.spawn(protections::follow(router.clone(), store.clone(), config.gc_interval));
+        tasks.spawn(rediscover_peers(Arc::clone(&cluster), config.join));
+        tasks.spawn(protections::poll(router.clone(), store.clone(), config.gc_interval));
         let driver = Driver {
             router: router.clone(),
             store: store.clone(),
             peers: Arc::clone(peers),
-            keeper: Arc::clone(keeper),
+            range_worker: Arc::clone(range_worker),
             config: config.checker,
             dead_after: config.dead_after,
         };
         tasks.spawn(driver.run());
         if !config.consistency_check_interval.is_zero() {
-            let (router, store, keeper) = (router.clone(), store.clone(), Arc::clone(keeper));
+            let (router, store, range_worker) = (router.clone(), store.clone(), Arc::clone(range_worker));
             let cluster = Arc::clone(&cluster);
-            let auditor =
-                ConsistencyChecker { cluster, router, store, keeper, every: config.consistency_check_interval };
-            tasks.spawn(auditor.run());
+            let checker = ConsistencyChecker {
+                cluster,
+                router,
+                store,
+                range_worker,
+                interval: config.consistency_check_interval,
+            };
+            tasks.spawn(checker.run());
         }
         (cluster, tasks)
     }
@@ -129,7 +134,7 @@ impl Cluster {
     /// Returns all known nodes, each with whether it is reachable from this one.
     #[must_use]
     pub fn nodes(&self) -> Vec<(Member, bool)> {
-        let live = |member: &Member| member.store == self.me.store || self.peers.is_up(member.store);
+        let live = |member: &Member| member.store == self.local.store || self.peers.is_up(member.store);
         self.peers.directory.members().into_iter().map(|member| (member.clone(), live(&member))).collect()
     }
 
@@ -151,30 +156,31 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unreachable or the hash is not ready by `deadline`.
-    pub async fn survey(
+    pub async fn replica_hash(
         &self,
         store: StoreId,
         range: RangeId,
         check: CheckId,
         deadline: Duration,
     ) -> Result<ChunkedHash, String> {
-        let late = || format!("the replica on {store} did not hash {range} in time");
-        if store == self.me.store {
-            let survey = self.store.hash(range, check, deadline).await;
-            return survey.map(|survey| (*survey).clone()).ok_or_else(late);
+        let timed_out = || format!("timed out waiting for the hash of {range} on {store}");
+        if store == self.local.store {
+            let chunked = self.store.hash(range, check, deadline).await;
+            return chunked.map(|chunked| (*chunked).clone()).ok_or_else(timed_out);
         }
         let request = wire::HashRequest { range_id: range.0, check_id: check.0 };
         loop {
-            let left = deadline.saturating_sub(self.router.clock().mono());
-            if left.is_zero() {
-                return Err(late());
+            let remaining = deadline.saturating_sub(self.router.clock().mono());
+            if remaining.is_zero() {
+                return Err(timed_out());
             }
-            let ask = |mut client: wire::peer_client::PeerClient<_>| async move {
+            let call = |mut client: wire::peer_client::PeerClient<_>| async move {
                 client.hash(request).await.map(Response::into_inner)
             };
-            let answer = self.peers.ask(store, left, ask).await.map_err(|status| status.message().to_owned())?;
-            if let Some(survey) = survey_in(answer) {
-                return Ok(survey);
+            let response =
+                self.peers.ask(store, remaining, call).await.map_err(|status| status.message().to_owned())?;
+            if let Some(chunked) = survey_in(response) {
+                return Ok(chunked);
             }
         }
     }
@@ -185,25 +191,25 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails if the node is unreachable.
-    async fn judge(
+    async fn report_check(
         &self,
         store: StoreId,
         range: RangeId,
-        wrong: Option<(ReplicaId, String)>,
+        inconsistent: Option<(ReplicaId, String)>,
         diverged: bool,
     ) -> Result<(), String> {
-        if store == self.me.store {
-            match wrong {
-                Some((replica, why)) => self.store.give_up(range, replica, why),
+        if store == self.local.store {
+            match inconsistent {
+                Some((replica, message)) => self.store.give_up(range, replica, message),
                 None => self.store.diverged(range, diverged),
             }
             return Ok(());
         }
-        let (replica, why) = wrong.unwrap_or_default();
-        let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message: why, diverged };
-        let ask =
+        let (replica, message) = inconsistent.unwrap_or_default();
+        let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message, diverged };
+        let call =
             |mut client: wire::peer_client::PeerClient<_>| async move { client.report_check(request).await.map(drop) };
-        self.peers.ask(store, LOOK_TIME, ask).await.map_err(|status| status.message().to_owned())
+        self.peers.ask(store, REQUEST_TIMEOUT, call).await.map_err(|status| status.message().to_owned())
     }
 
     /// Fetches the number of replicas and of leaders on another node.
@@ -211,10 +217,10 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond within `timeout`.
     pub async fn counts(&self, store: StoreId, timeout: Duration) -> Result<(u64, u64), String> {
-        let ask =
+        let call =
             |mut client: wire::peer_client::PeerClient<_>| async move { client.counts(wire::CountsRequest {}).await };
         let counts =
-            self.peers.ask(store, timeout, ask).await.map_err(|status| status.message().to_owned())?.into_inner();
+            self.peers.ask(store, timeout, call).await.map_err(|status| status.message().to_owned())?.into_inner();
         Ok((counts.replicas, counts.leaders))
     }
 
@@ -223,8 +229,8 @@ impl Cluster {
     /// # Errors
     /// Fails if the node does not respond by `deadline`.
     pub async fn replicas(&self, store: StoreId, deadline: Duration) -> Result<Vec<wire::Replica>, String> {
-        let left = deadline.saturating_sub(self.router.clock().mono());
-        let ask = |mut client: wire::peer_client::PeerClient<_>| async move {
+        let remaining = deadline.saturating_sub(self.router.clock().mono());
+        let call = |mut client: wire::peer_client::PeerClient<_>| async move {
             let mut pages = client.replicas(wire::ReplicasRequest {}).await?.into_inner();
             let mut replicas = Vec::new();
             while let Some(page) = pages.message().await? {
@@ -232,41 +238,44 @@ impl Cluster {
             }
             Ok(replicas)
         };
-        self.peers.ask(store, left, ask).await.map_err(|status| status.message().to_owned())
+        self.peers.ask(store, remaining, call).await.map_err(|status| status.message().to_owned())
     }
 
     /// Registers this node's addresses, then keeps the peer directory in sync with the registry.
     async fn follow_registry(self: Arc<Self>) {
         let mut unknown = self.peers.unknown_callers();
         loop {
-            match self.look().await {
-                Ok(()) => self.entered.store(true, Ordering::Relaxed),
-                Err(error) => tracing::info!(%error, "the registry of nodes is not reached; trying again"),
+            match self.refresh().await {
+                Ok(()) => self.registered.store(true, Ordering::Relaxed),
+                Err(error) => tracing::info!(%error, "cannot reach the node registry; retrying"),
             }
-            if !self.entered.load(Ordering::Relaxed) {
-                tokio::time::sleep(PAUSE).await;
+            if !self.registered.load(Ordering::Relaxed) {
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(REFRESH_INTERVAL) => {}
                 Ok(()) = unknown.changed() => {
                     let (caller, address) = unknown.borrow_and_update().clone();
                     self.peers.present_to(caller, &address).await;
                 }
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(REFRESH_PAUSE_MIN).await;
         }
     }
 
-    async fn look(&self) -> Result<(), RegistryError> {
-        let deadline = self.router.clock().mono() + LOOK_TIME;
-        let registry = if self.entered.load(Ordering::Relaxed) {
+    async fn refresh(&self) -> Result<(), RegistryError> {
+        let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
+        let registry = if self.registered.load(Ordering::Relaxed) {
             Registry::read(&self.router, deadline).await?
         } else {
-            let enter = |registry: &mut Registry| registry.enter(self.me.uuid, &self.me.contact);
-            let (registry, store) = Registry::update(&self.router, deadline, enter).await?;
-            if store != self.me.store {
-                tracing::error!(known = %store, mine = %self.me.store, "the registry knows this store by another number");
+            let register = |registry: &mut Registry| registry.register(self.local.uuid, &self.local.contact);
+            let (registry, store) = Registry::update(&self.router, deadline, register).await?;
+            if store != self.local.store {
+                tracing::error!(
+                    registered = %store, local = %self.local.store,
+                    "the node registry has a different ID for this store"
+                );
             }
             registry
         };
@@ -279,31 +288,31 @@ impl Cluster {
 impl JoinHandler for Cluster {
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
         let uuid = StoreUuid::try_from(&request.store_uuid[..]).map_err(|error| malformed(&error))?;
-        let contact = request.contact.ok_or_else(|| Status::invalid_argument("the caller's contact is missing"))?;
+        let contact = request.contact.ok_or_else(|| Status::invalid_argument("join request has no contact"))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
         check_offset(request.max_offset_ns, self.peers.max_offset())?;
         // A node never asks to join once it has created its store, so this request comes from a copy of the directory.
         // Accepting it would replace the member with an empty store that has forgotten its Raft votes.
-        if uuid == self.me.uuid || self.peers.directory.has_started(uuid) {
+        if uuid == self.local.uuid || self.peers.directory.has_started(uuid) {
             return Err(Status::failed_precondition(format!(
-                "a member has the store directory {uuid} already: that of the caller was copied from it, or set back to an \
-                 older state (a restored image or snapshot): give the node an empty directory"
+                "store directory {uuid} already belongs to a member: the joining node's directory is a copy, or was \
+                 restored from an older image or snapshot; start the node with an empty directory"
             )));
         }
-        let deadline = self.router.clock().mono() + LOOK_TIME;
+        let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
         // The first node may not have registered yet. Register it first, so that the joining node does not get its
         // store ID.
-        let mine = (self.me.uuid, &self.me.contact);
-        let enter = |registry: &mut Registry| {
+        let local = (self.local.uuid, &self.local.contact);
+        let register = |registry: &mut Registry| {
             if registry.members.is_empty() {
-                registry.enter(mine.0, mine.1);
+                registry.register(local.0, local.1);
             }
-            registry.enter(uuid, &contact)
+            registry.register(uuid, &contact)
         };
-        let (registry, store) = Registry::update(&self.router, deadline, enter)
+        let (registry, store) = Registry::update(&self.router, deadline, register)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        tracing::info!(%store, %uuid, address = contact.peer_address, "a node was taken in");
+        tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
         self.peers.directory.learn(registry.members.clone());
         Ok(wire::JoinResponse {
             cluster_id: self.id.0.to_vec().into(),

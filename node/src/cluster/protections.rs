@@ -11,23 +11,23 @@ use tokio::time::MissedTickBehavior;
 use crate::store::StoreHandle;
 
 /// Maximum interval between reads. A GC threshold lags behind the present by the TTL plus up to this interval.
-const READ_EVERY: Duration = Duration::from_secs(30);
-const READ_TIME: Duration = Duration::from_secs(10);
+const READ_INTERVAL: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polls until the task is aborted, at least once per `gc_interval`.
-pub(super) async fn follow(router: Router, store: StoreHandle, looks: Duration) {
-    let mut ticks = tokio::time::interval(READ_EVERY.min(looks));
+pub(super) async fn poll(router: Router, store: StoreHandle, gc_interval: Duration) {
+    let mut ticks = tokio::time::interval(READ_INTERVAL.min(gc_interval));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        match router.protections(router.clock().mono() + READ_TIME).await {
+        match router.protections(router.clock().mono() + READ_TIMEOUT).await {
             Ok(protections) => {
                 metrics::gauge!("flotilla_protections").set(protections.list.len() as f64);
                 store.protections(protections);
             }
             Err(error) => {
                 metrics::counter!("flotilla_protection_read_errors_total").increment(1);
-                tracing::info!(%error, "what is protected cannot be read: old versions stay until it can");
+                tracing::info!(%error, "cannot read protected timestamps; MVCC garbage collection is held back");
             }
         }
     }

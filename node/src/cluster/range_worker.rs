@@ -20,32 +20,32 @@ use crate::ports::{Push, RangeTasks};
 use crate::store::StoreHandle;
 
 /// Maximum number of concurrent addressing record updates or lookups.
-const PARALLEL: usize = 8;
+const CONCURRENCY: usize = 8;
 /// Maximum number of queued pushes.
-const PUSHES_MAX: usize = 4096;
+const PUSH_QUEUE_MAX: usize = 4096;
 /// Maximum number of concurrent pushes. The limit is high because a push to an unavailable transaction record takes
 /// seconds, and must not delay the pushes of other ranges.
-const PUSHES_AT_ONCE: usize = 4096;
-const DEADLINE: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(200);
+const PUSH_CONCURRENCY: usize = 4096;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Implements [`RangeTasks`] by queueing each request for a background task that executes it through the KV router.
 pub struct RangeWorker {
-    wanted: Mutex<Wanted>,
+    pending: Mutex<Pending>,
     /// Notified when an entry is added to `pending`.
-    filled: Notify,
+    work_added: Notify,
     /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
-    to_push: Mutex<Option<mpsc::Receiver<Push>>>,
+    push_receiver: Mutex<Option<mpsc::Receiver<Push>>>,
     /// Wakes the placement driver when a descriptor changed or a replica was quarantined.
-    pub(super) moved: Notify,
+    pub(super) placement_changed: Notify,
     directory: Arc<Directory>,
 }
 
 #[derive(Default)]
-struct Wanted {
-    lead: BTreeMap<RangeId, RangeDescriptor>,
-    confirm: BTreeMap<RangeId, Key>,
+struct Pending {
+    descriptors: BTreeMap<RangeId, RangeDescriptor>,
+    lookups: BTreeMap<RangeId, Key>,
 }
 
 impl RangeWorker {
@@ -53,29 +53,29 @@ impl RangeWorker {
     /// `Cluster::start` spawns the tasks that drain the queues.
     #[must_use]
     pub fn new(directory: Arc<Directory>) -> Arc<Self> {
-        let (pushes, to_push) = mpsc::channel(PUSHES_MAX);
+        let (pushes, push_receiver) = mpsc::channel(PUSH_QUEUE_MAX);
         Arc::new(Self {
-            wanted: Mutex::default(),
-            filled: Notify::new(),
+            pending: Mutex::default(),
+            work_added: Notify::new(),
             pushes,
-            to_push: Mutex::new(Some(to_push)),
-            moved: Notify::new(),
+            push_receiver: Mutex::new(Some(push_receiver)),
+            placement_changed: Notify::new(),
             directory,
         })
     }
 
     /// Pushes the transactions that block requests and returns the results to the store. Runs until the task is
     /// aborted.
-    pub(super) async fn push_all(self: Arc<Self>, router: Router, store: StoreHandle) {
-        let taken = lock(&self.to_push).take();
-        let Some(pushes) = taken else { return };
-        let pushed = ReceiverStream::new(pushes).for_each_concurrent(PUSHES_AT_ONCE, |push| {
+    pub(super) async fn run_pushes(self: Arc<Self>, router: Router, store: StoreHandle) {
+        let receiver = lock(&self.push_receiver).take();
+        let Some(pushes) = receiver else { return };
+        let pushed = ReceiverStream::new(pushes).for_each_concurrent(PUSH_CONCURRENCY, |push| {
             let (router, store) = (router.clone(), store.clone());
             async move {
                 let Push { range, number, keys, push } = push;
                 let result = router.push(*push, keys).await;
                 if let Err(error) = &result {
-                    tracing::debug!(%range, %error, "a transaction's record was not asked; the range asks again");
+                    tracing::debug!(%range, %error, "transaction push failed; the range will retry");
                 }
                 store.pushed(range, number, result.ok());
             }
@@ -86,16 +86,16 @@ impl RangeWorker {
     /// Processes addressing record updates and owner lookups until the task is aborted.
     pub(super) async fn run(self: Arc<Self>, router: Router, store: StoreHandle) {
         loop {
-            self.filled.notified().await;
+            self.work_added.notified().await;
             loop {
-                let Wanted { lead, confirm } = std::mem::take(&mut *self.wanted());
-                if lead.is_empty() && confirm.is_empty() {
+                let Pending { descriptors, lookups } = std::mem::take(&mut *self.pending());
+                if descriptors.is_empty() && lookups.is_empty() {
                     break;
                 }
-                let failed = self.keep_all(&router, lead).await;
-                self.confirm_all(&router, &store, confirm).await;
+                let failed = self.publish_descriptors(&router, descriptors).await;
+                self.look_up_descriptors(&router, &store, lookups).await;
                 if failed {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -103,37 +103,38 @@ impl RangeWorker {
 
     /// Writes the addressing records of `descriptors`. Failed updates are requeued unless a newer descriptor has
     /// arrived. Returns whether any update failed.
-    async fn keep_all(&self, router: &Router, lead: BTreeMap<RangeId, RangeDescriptor>) -> bool {
-        let kept = stream::iter(lead.into_values()).map(|descriptor| async {
-            let deadline = router.clock().mono() + DEADLINE;
+    async fn publish_descriptors(&self, router: &Router, descriptors: BTreeMap<RangeId, RangeDescriptor>) -> bool {
+        let results = stream::iter(descriptors.into_values()).map(|descriptor| async {
+            let deadline = router.clock().mono() + REQUEST_TIMEOUT;
             (router.update_meta_record(descriptor.clone(), deadline).await, descriptor)
         });
-        let kept: Vec<(Result<(), KvError>, RangeDescriptor)> = kept.buffer_unordered(PARALLEL).collect().await;
+        let results: Vec<(Result<(), KvError>, RangeDescriptor)> =
+            results.buffer_unordered(CONCURRENCY).collect().await;
         let mut failed = false;
-        for (result, descriptor) in kept {
+        for (result, descriptor) in results {
             if let Err(error) = result {
-                tracing::info!(range = %descriptor.range, %error, "its addressing record is not written yet");
+                tracing::info!(range = %descriptor.range, %error, "cannot update the addressing record; retrying");
                 failed = true;
-                self.wanted().lead.entry(descriptor.range).or_insert(descriptor);
+                self.pending().descriptors.entry(descriptor.range).or_insert(descriptor);
             }
         }
-        self.moved.notify_one();
+        self.placement_changed.notify_one();
         failed
     }
 
-    async fn confirm_all(&self, router: &Router, store: &StoreHandle, confirm: BTreeMap<RangeId, Key>) {
-        let asked = stream::iter(confirm).map(|(range, key)| async move {
-            let deadline = router.clock().mono() + DEADLINE;
+    async fn look_up_descriptors(&self, router: &Router, store: &StoreHandle, lookups: BTreeMap<RangeId, Key>) {
+        let requests = stream::iter(lookups).map(|(range, key)| async move {
+            let deadline = router.clock().mono() + REQUEST_TIMEOUT;
             // If the lookup fails, the replica requests it again.
             if let Ok(current) = router.owner(&key, deadline).await {
                 store.confirmed(range, current);
             }
         });
-        asked.buffer_unordered(PARALLEL).collect::<Vec<()>>().await;
+        requests.buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
     }
 
-    fn wanted(&self) -> MutexGuard<'_, Wanted> {
-        lock(&self.wanted)
+    fn pending(&self) -> MutexGuard<'_, Pending> {
+        lock(&self.pending)
     }
 }
 
@@ -141,15 +142,15 @@ impl RangeTasks for RangeWorker {
     fn lead(&self, descriptor: RangeDescriptor) {
         if descriptor.range == RangeId::META1 {
             self.directory.learn_root(descriptor);
-            return self.moved.notify_one();
+            return self.placement_changed.notify_one();
         }
-        self.wanted().lead.insert(descriptor.range, descriptor);
-        self.filled.notify_one();
+        self.pending().descriptors.insert(descriptor.range, descriptor);
+        self.work_added.notify_one();
     }
 
     fn confirm(&self, range: RangeId, key: Key) {
-        self.wanted().confirm.insert(range, key);
-        self.filled.notify_one();
+        self.pending().lookups.insert(range, key);
+        self.work_added.notify_one();
     }
 
     fn push(&self, push: Push) {
@@ -158,9 +159,9 @@ impl RangeTasks for RangeWorker {
         }
     }
 
-    fn lost(&self, range: RangeId, why: &str) {
-        tracing::error!(%range, why, "a replica is out of order and waits to be replaced");
+    fn lost(&self, range: RangeId, reason: &str) {
+        tracing::error!(%range, reason, "replica is quarantined until it is replaced");
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
-        self.moved.notify_one();
+        self.placement_changed.notify_one();
     }
 }

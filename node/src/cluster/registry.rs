@@ -27,13 +27,13 @@ pub struct Registry {
 #[derive(Debug, Error)]
 pub enum RegistryError {
     /// The request to the system range failed.
-    #[error("the registry of nodes: {0}")]
+    #[error("cannot access the node registry: {0}")]
     Kv(#[from] KvError),
     /// The stored record is corrupt.
-    #[error("the registry of nodes cannot be read: {0}")]
+    #[error("the node registry is corrupt: {0}")]
     Record(#[from] RecordError),
     /// A member entry in the record is malformed.
-    #[error("the registry of nodes cannot be read: {0}")]
+    #[error("the node registry is corrupt: {0}")]
     Member(String),
 }
 
@@ -66,7 +66,7 @@ impl Registry {
     }
 
     /// Adds a node, or updates its addresses, and returns its store ID. The same `uuid` always gets the same ID.
-    pub fn enter(&mut self, uuid: flotilla_types::StoreUuid, contact: &crate::peer::member::Contact) -> StoreId {
+    pub fn register(&mut self, uuid: flotilla_types::StoreUuid, contact: &crate::peer::member::Contact) -> StoreId {
         if let Some(member) = self.members.iter_mut().find(|member| member.uuid == uuid) {
             member.contact = contact.clone();
             return member.store;
@@ -110,7 +110,7 @@ impl Registry {
                 Err(error) => return Err(error.into()),
             }
             if router.clock().mono() >= deadline {
-                let why = "others keep changing the registry of nodes".to_owned();
+                let why = "concurrent updates of the node registry kept conflicting".to_owned();
                 return Err(KvError::DeadlineExceeded { message: why }.into());
             }
         }
@@ -133,23 +133,23 @@ mod tests {
     use crate::peer::member::Contact;
 
     #[test]
-    fn a_directory_keeps_its_number_and_a_number_its_directory() {
+    fn store_ids_are_stable_and_never_reused() {
         let mut registry = Registry::default();
-        let first = registry.enter(StoreUuid([1; 16]), &Contact::local(1));
-        let second = registry.enter(StoreUuid([2; 16]), &Contact::local(2));
+        let first = registry.register(StoreUuid([1; 16]), &Contact::local(1));
+        let second = registry.register(StoreUuid([2; 16]), &Contact::local(2));
         assert_eq!((first, second), (StoreId(1), StoreId(2)));
-        assert_eq!(registry.enter(StoreUuid([1; 16]), &Contact::local(9)), first);
+        assert_eq!(registry.register(StoreUuid([1; 16]), &Contact::local(9)), first);
         registry.members.retain(|member| member.store != second);
-        let third = registry.enter(StoreUuid([3; 16]), &Contact::local(3));
-        assert_eq!(third, StoreId(3), "not that of the node that left");
+        let third = registry.register(StoreUuid([3; 16]), &Contact::local(3));
+        assert_eq!(third, StoreId(3), "the ID of a removed node is not reused");
         assert_eq!(Registry::decode(&registry.encode()).unwrap(), registry);
     }
 
     #[test]
-    fn a_cut_record_is_refused() {
+    fn truncated_record_is_rejected() {
         let mut registry = Registry::default();
-        registry.enter(StoreUuid([1; 16]), &Contact::local(1));
+        registry.register(StoreUuid([1; 16]), &Contact::local(1));
         let bytes = registry.encode();
-        assert!((0..bytes.len()).all(|cut| Registry::decode(&bytes[..cut]).is_err()));
+        assert!((0..bytes.len()).all(|length| Registry::decode(&bytes[..length]).is_err()));
     }
 }

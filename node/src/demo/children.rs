@@ -15,38 +15,38 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{DemoError, PAUSE, failed};
+use super::{DemoError, POLL_INTERVAL, failed};
 
 /// Time allowed for a graceful shutdown before a node is killed.
-const STOP: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of log lines to show when a node exits unexpectedly.
-const LAST_LINES: usize = 5;
+const LOG_TAIL_LINES: usize = 5;
 
 /// A node process could not be started, or exited unexpectedly.
 #[derive(Debug, Error)]
 pub enum ChildError {
     /// A system call failed.
-    #[error("{doing}: {source}")]
+    #[error("cannot {action}: {source}")]
     System {
         /// The operation that failed.
-        doing: &'static str,
+        action: &'static str,
         /// The underlying I/O error.
         source: std::io::Error,
     },
     /// A node exited unexpectedly.
-    #[error("node {number} ended with {status}; its last words:\n{last_words}")]
-    Ended {
+    #[error("node {number} exited unexpectedly ({status}); the end of its log:\n{log_tail}")]
+    Exited {
         /// Position of the node in the demo, starting at 1.
         number: usize,
         /// Exit status of the process.
         status: std::process::ExitStatus,
         /// The last lines of the node's log, copied because the temporary directory is about to be removed.
-        last_words: String,
+        log_tail: String,
     },
 }
 
-fn system(doing: &'static str) -> impl Fn(std::io::Error) -> ChildError {
-    move |source| ChildError::System { doing, source }
+fn system(action: &'static str) -> impl Fn(std::io::Error) -> ChildError {
+    move |source| ChildError::System { action, source }
 }
 
 /// The client, peer and HTTP addresses of one node.
@@ -75,7 +75,7 @@ impl Children {
             nodes.children.push(Some(child));
         }
         for n in 0..usize::from(count) {
-            nodes.answers(n).await?;
+            nodes.wait_listening(n).await?;
         }
         Ok(nodes)
     }
@@ -93,7 +93,7 @@ impl Children {
     }
 
     fn spawn(&self, n: usize) -> Result<Child, ChildError> {
-        let program = std::env::current_exe().map_err(system("find this program"))?;
+        let program = std::env::current_exe().map_err(system("locate the flotilla binary"))?;
         let log =
             OpenOptions::new().create(true).append(true).open(self.log(n)).map_err(system("open a node's log"))?;
         let errors = log.try_clone().map_err(system("open a node's log"))?;
@@ -117,44 +117,44 @@ impl Children {
     }
 
     /// Waits until node `n` accepts connections on its client port.
-    async fn answers(&mut self, n: usize) -> Result<(), DemoError> {
+    async fn wait_listening(&mut self, n: usize) -> Result<(), DemoError> {
         let started = Instant::now();
         while TcpStream::connect(&self.ports[n].client).await.is_err() {
             self.check(n)?;
-            if started.elapsed() > super::STEP {
-                return Err(DemoError::Slow(format!("node {} listens", n + 1)));
+            if started.elapsed() > super::STEP_TIMEOUT {
+                return Err(DemoError::Timeout(format!("node {} to listen", n + 1)));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     fn check(&mut self, n: usize) -> Result<(), ChildError> {
         let Some(child) = &mut self.children[n] else { return Ok(()) };
-        let Some(status) = child.try_wait().map_err(system("look after a node"))? else { return Ok(()) };
+        let Some(status) = child.try_wait().map_err(system("check a node's process"))? else { return Ok(()) };
         let log = std::fs::read_to_string(self.log(n)).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
-        let last_words = lines[lines.len().saturating_sub(LAST_LINES)..].join("\n");
-        Err(ChildError::Ended { number: n + 1, status, last_words })
+        let log_tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+        Err(ChildError::Exited { number: n + 1, status, log_tail })
     }
 
     /// Waits until node `n` passes its health check.
-    pub(super) async fn serves(&mut self, n: usize, patience: Duration) -> Result<(), DemoError> {
+    pub(super) async fn wait_healthy(&mut self, n: usize, timeout: Duration) -> Result<(), DemoError> {
         let started = Instant::now();
         while !healthy(&self.ports[n].http).await {
             self.check(n)?;
-            if started.elapsed() > patience {
-                return Err(DemoError::Slow(format!("node {} serves", n + 1)));
+            if started.elapsed() > timeout {
+                return Err(DemoError::Timeout(format!("node {} to pass its health check", n + 1)));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until all nodes pass their health checks.
-    pub(super) async fn all_serve(&mut self, patience: Duration) -> Result<(), DemoError> {
+    pub(super) async fn wait_all_healthy(&mut self, timeout: Duration) -> Result<(), DemoError> {
         for n in 0..self.ports.len() {
-            self.serves(n, patience).await?;
+            self.wait_healthy(n, timeout).await?;
         }
         Ok(())
     }
@@ -177,7 +177,7 @@ impl Children {
     /// Restarts a killed node on its existing store.
     pub(super) async fn restart(&mut self, n: usize) -> Result<(), DemoError> {
         self.children[n] = Some(self.spawn(n)?);
-        self.answers(n).await
+        self.wait_listening(n).await
     }
 
     /// Stops all nodes with SIGTERM, and kills those that do not exit within `STOP_TIMEOUT`.
@@ -190,7 +190,7 @@ impl Children {
             }
         }
         for child in self.children.iter_mut().flatten() {
-            if tokio::time::timeout(STOP, child.wait()).await.is_err() {
+            if tokio::time::timeout(STOP_TIMEOUT, child.wait()).await.is_err() {
                 let _ = child.kill().await;
             }
         }
@@ -209,15 +209,15 @@ fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
 
 /// Returns whether `/healthz` responds with status 200.
 async fn healthy(address: &str) -> bool {
-    let ask = async {
+    let poll = async {
         let mut stream = TcpStream::connect(address).await?;
         stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await?;
-        let mut answer = String::new();
-        stream.take(4096).read_to_string(&mut answer).await?;
-        std::io::Result::Ok(answer)
+        let mut response = String::new();
+        stream.take(4096).read_to_string(&mut response).await?;
+        std::io::Result::Ok(response)
     };
-    match tokio::time::timeout(Duration::from_secs(2), ask).await {
-        Ok(Ok(answer)) => answer.split_whitespace().nth(1) == Some("200"),
+    match tokio::time::timeout(Duration::from_secs(2), poll).await {
+        Ok(Ok(response)) => response.split_whitespace().nth(1) == Some("200"),
         _ => false,
     }
 }

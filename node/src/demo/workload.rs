@@ -10,7 +10,7 @@ use bytes::Bytes;
 use flotilla_client::{Client, ScanOptions, Span};
 use tokio::task::JoinSet;
 
-use super::{DemoError, PAUSE, failed, only};
+use super::{DemoError, POLL_INTERVAL, failed, single_node_client};
 use crate::lock::lock;
 
 /// Number of writers per range. Each has one write in flight, so an unavailable range shows up immediately as a pause.
@@ -35,34 +35,34 @@ pub(super) struct Written {
     /// Every acknowledged key with its value.
     pub(super) acknowledged: BTreeMap<Bytes, Bytes>,
     /// Number of writes whose outcome is unknown.
-    pub(super) doubtful: usize,
+    pub(super) ambiguous: usize,
 }
 
 /// The acknowledged writes of one range, and the times of their acknowledgements.
 #[derive(Default)]
-struct Lane {
+struct RangeLog {
     at: Vec<Instant>,
     acknowledged: BTreeMap<Bytes, Bytes>,
 }
 
 struct Shared {
-    lanes: Vec<Mutex<Lane>>,
-    doubtful: AtomicUsize,
+    range_logs: Vec<Mutex<RangeLog>>,
+    ambiguous: AtomicUsize,
     next: AtomicUsize,
     stop: AtomicBool,
 }
 
 /// The running writers. Dropping this value aborts them.
-pub(super) struct Work {
+pub(super) struct Workload {
     shared: Arc<Shared>,
     writers: tokio::sync::Mutex<JoinSet<()>>,
 }
 
-impl Work {
+impl Workload {
     pub(super) fn start(client: Client, ranges: usize) -> Self {
         let shared = Arc::new(Shared {
-            lanes: (0..ranges).map(|_| Mutex::default()).collect(),
-            doubtful: AtomicUsize::new(0),
+            range_logs: (0..ranges).map(|_| Mutex::default()).collect(),
+            ambiguous: AtomicUsize::new(0),
             next: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
         });
@@ -74,45 +74,45 @@ impl Work {
     }
 
     pub(super) fn acknowledged(&self) -> usize {
-        (0..self.shared.lanes.len()).map(|range| self.shared.lane(range).at.len()).sum()
+        (0..self.shared.range_logs.len()).map(|range| self.shared.range_log(range).at.len()).sum()
     }
 
     /// Waits until `count` writes have been acknowledged in total.
-    pub(super) async fn wait_for(&self, count: usize, patience: Duration) -> Result<(), DemoError> {
+    pub(super) async fn wait_for(&self, count: usize, timeout: Duration) -> Result<(), DemoError> {
         let started = Instant::now();
         while self.acknowledged() < count {
-            if started.elapsed() > patience {
-                return Err(DemoError::Slow(format!("{count} writes are acknowledged ({} are)", self.acknowledged())));
+            if started.elapsed() > timeout {
+                return Err(DemoError::Timeout(format!("{count} acknowledged writes (got {})", self.acknowledged())));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until every range has acknowledged a write at least 500 ms after the kill.
-    pub(super) async fn recovered(&self, killed: Instant, patience: Duration) -> Result<(), DemoError> {
+    pub(super) async fn wait_recovered(&self, killed: Instant, timeout: Duration) -> Result<(), DemoError> {
         // Responses that were already in flight at the kill do not show that a range has recovered.
         let alive = killed + Duration::from_millis(500);
         loop {
-            let silent = (0..self.shared.lanes.len())
-                .find(|range| self.shared.lane(*range).at.last().is_none_or(|last| *last < alive));
-            let Some(silent) = silent else { return Ok(()) };
-            if killed.elapsed() > patience {
-                return Err(DemoError::Slow(format!("writes to {} succeed again", prefix(silent))));
+            let stalled = (0..self.shared.range_logs.len())
+                .find(|range| self.shared.range_log(*range).at.last().is_none_or(|last| *last < alive));
+            let Some(stalled) = stalled else { return Ok(()) };
+            if killed.elapsed() > timeout {
+                return Err(DemoError::Timeout(format!("writes to {} to resume", prefix(stalled))));
             }
-            tokio::time::sleep(PAUSE / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     }
 
     /// Returns each range's longest pause since its last acknowledgement before the kill.
     pub(super) fn gaps(&self, killed: Instant) -> Vec<Gap> {
         let gap = |range| {
-            let lane = self.shared.lane(range);
-            let before = lane.at.partition_point(|at| *at <= killed).saturating_sub(1);
-            let longest = lane.at[before..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+            let range_log = self.shared.range_log(range);
+            let before = range_log.at.partition_point(|at| *at <= killed).saturating_sub(1);
+            let longest = range_log.at[before..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
             Gap { prefix: prefix(range), longest }
         };
-        (0..self.shared.lanes.len()).map(gap).collect()
+        (0..self.shared.range_logs.len()).map(gap).collect()
     }
 
     /// Stops the writers, letting each finish its current write.
@@ -121,16 +121,16 @@ impl Work {
         let mut writers = self.writers.lock().await;
         while writers.join_next().await.is_some() {}
         let mut acknowledged = BTreeMap::new();
-        for range in 0..self.shared.lanes.len() {
-            acknowledged.append(&mut self.shared.lane(range).acknowledged);
+        for range in 0..self.shared.range_logs.len() {
+            acknowledged.append(&mut self.shared.range_log(range).acknowledged);
         }
-        Written { acknowledged, doubtful: self.shared.doubtful.load(Ordering::Relaxed) }
+        Written { acknowledged, ambiguous: self.shared.ambiguous.load(Ordering::Relaxed) }
     }
 }
 
 impl Shared {
-    fn lane(&self, range: usize) -> MutexGuard<'_, Lane> {
-        lock(&self.lanes[range])
+    fn range_log(&self, range: usize) -> MutexGuard<'_, RangeLog> {
+        lock(&self.range_logs[range])
     }
 }
 
@@ -141,16 +141,16 @@ async fn write(shared: Arc<Shared>, client: Client, range: usize) {
         let value = Bytes::from(format!("value {n} of {}", prefix(range)));
         match client.put(key.clone(), value.clone()).await {
             Ok(_) => {
-                let mut lane = shared.lane(range);
-                lane.at.push(Instant::now());
-                lane.acknowledged.insert(key, value);
+                let mut range_log = shared.range_log(range);
+                range_log.at.push(Instant::now());
+                range_log.acknowledged.insert(key, value);
             }
             Err(error) => {
                 if error.is_ambiguous() {
-                    shared.doubtful.fetch_add(1, Ordering::Relaxed);
+                    shared.ambiguous.fetch_add(1, Ordering::Relaxed);
                 }
-                tracing::info!(%error, "a write of the demo was not acknowledged");
-                tokio::time::sleep(PAUSE).await;
+                tracing::info!(%error, "write failed");
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
@@ -159,10 +159,10 @@ async fn write(shared: Arc<Shared>, client: Client, range: usize) {
 /// Scans all of the demo's keys through one node. Returns the number of acknowledged writes that are missing or have
 /// the wrong value.
 pub(super) async fn verify(address: &str, acknowledged: &BTreeMap<Bytes, Bytes>) -> Result<usize, DemoError> {
-    let client = only(address).await?;
+    let client = single_node_client(address).await?;
     let mut rows = client.scan(Span::prefix("demo/"), ScanOptions::default());
     let mut found = 0;
-    while let Some(row) = rows.next().await.map_err(failed("read everything back"))? {
+    while let Some(row) = rows.next().await.map_err(failed("read the data back"))? {
         found += usize::from(acknowledged.get(&row.key).is_some_and(|value| *value == row.value));
     }
     Ok(acknowledged.len() - found)

@@ -28,7 +28,7 @@ const KEYS: u64 = 1_000_000;
 
 /// The result of one measurement, printed as a line of JSON.
 #[derive(Serialize)]
-struct Done {
+struct Measurement {
     part: &'static str,
     /// Number of writes per batch.
     at_once: u16,
@@ -38,30 +38,30 @@ struct Done {
     cpu_seconds: f64,
 }
 
-pub(super) fn measure(dir: &Path, at_once: &[u16], duration: Duration) -> Result<(), MicrobenchError> {
+pub(super) fn measure(dir: &Path, batch_sizes: &[u16], duration: Duration) -> Result<(), MicrobenchError> {
     std::fs::create_dir_all(dir)?;
     let mut file = File::create(dir.join("file"))?;
-    for at_once in at_once {
-        let bytes = noise(BYTES * usize::from(*at_once));
-        tell(&repeat("sync", *at_once, duration, || {
+    for at_once in batch_sizes {
+        let bytes = random_bytes(BYTES * usize::from(*at_once));
+        print(&repeat("sync", *at_once, duration, || {
             file.write_all(&bytes)?;
             Ok(file.sync_data()?)
         })?)?;
     }
     let mut log = Log::open(&dir.join("log"))?;
-    for at_once in at_once {
-        tell(&repeat("log", *at_once, duration, || log.append(*at_once))?)?;
+    for at_once in batch_sizes {
+        print(&repeat("log", *at_once, duration, || log.append(*at_once))?)?;
     }
     let engine = RocksEngine::open(&dir.join("engine"), StoreConfig::default().engine)?;
     let mut number = 0;
-    for at_once in at_once {
-        tell(&repeat("engine", *at_once, duration, || write(&engine, *at_once, &mut number))?)?;
+    for at_once in batch_sizes {
+        print(&repeat("engine", *at_once, duration, || write(&engine, *at_once, &mut number))?)?;
     }
     Ok(())
 }
 
-fn tell(done: &Done) -> Result<(), std::io::Error> {
-    writeln!(std::io::stdout(), "{}", serde_json::to_string(done)?)
+fn print(measurement: &Measurement) -> Result<(), std::io::Error> {
+    writeln!(std::io::stdout(), "{}", serde_json::to_string(measurement)?)
 }
 
 /// Calls `write` repeatedly for `duration`. Each call must write one batch.
@@ -70,19 +70,25 @@ fn repeat(
     at_once: u16,
     duration: Duration,
     mut write: impl FnMut() -> Result<(), MicrobenchError>,
-) -> Result<Done, MicrobenchError> {
-    let (began, cpu, mut writes) = (Instant::now(), cpu_seconds(), 0);
-    while began.elapsed() < duration {
+) -> Result<Measurement, MicrobenchError> {
+    let (started, cpu, mut writes) = (Instant::now(), cpu_seconds(), 0);
+    while started.elapsed() < duration {
         write()?;
         writes += u64::from(at_once);
     }
-    Ok(Done { part, at_once, writes, seconds: began.elapsed().as_secs_f64(), cpu_seconds: cpu_seconds() - cpu })
+    Ok(Measurement {
+        part,
+        at_once,
+        writes,
+        seconds: started.elapsed().as_secs_f64(),
+        cpu_seconds: cpu_seconds() - cpu,
+    })
 }
 
 /// A Raft log whose entries are spread evenly over `RANGES` ranges.
 struct Log {
     log: EngineLog,
-    turn: u64,
+    seq: u64,
     data: Bytes,
 }
 
@@ -97,19 +103,19 @@ impl Log {
             hard: HardState::default(),
         };
         log.write(&LogBatch { ops: (1..=RANGES).map(create).collect() })?;
-        Ok(Self { log, turn: 0, data: noise(BYTES) })
+        Ok(Self { log, seq: 0, data: random_bytes(BYTES) })
     }
 
     /// Appends `count` entries to the ranges in round-robin order, with a single fsync.
     fn append(&mut self, count: u16) -> Result<(), MicrobenchError> {
-        let entry = |turn: u64| {
-            let pos = LogPos { index: LogIndex(turn / RANGES + 1), term: Term(1) };
+        let entry = |seq: u64| {
+            let pos = LogPos { index: LogIndex(seq / RANGES + 1), term: Term(1) };
             let entry = LogEntry { pos, kind: 0, data: self.data.clone(), context: Bytes::new() };
-            LogOp::Append { range: RangeId(turn % RANGES + 1), entries: vec![entry] }
+            LogOp::Append { range: RangeId(seq % RANGES + 1), entries: vec![entry] }
         };
-        let turns = self.turn..self.turn + u64::from(count);
-        self.turn = turns.end;
-        self.log.write(&LogBatch { ops: turns.map(entry).collect() })?;
+        let seqs = self.seq..self.seq + u64::from(count);
+        self.seq = seqs.end;
+        self.log.write(&LogBatch { ops: seqs.map(entry).collect() })?;
         Ok(())
     }
 }
@@ -117,17 +123,17 @@ impl Log {
 /// Writes `count` MVCC versions in one batch.
 fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), MicrobenchError> {
     let mut batch = WriteBatch::default();
-    let value = noise(BYTES);
+    let value = random_bytes(BYTES);
     for _ in 0..count {
         *number += 1;
-        let key = Key::new(format!("limits/{:012}", rand::random_range(0..KEYS)).into_bytes());
+        let key = Key::new(format!("sample/{:012}", rand::random_range(0..KEYS)).into_bytes());
         batch.put(keys::version(&key, Timestamp { wall: *number, logical: 0 }), value.clone());
     }
     Ok(engine.write(&batch)?)
 }
 
 /// Returns random, incompressible bytes.
-fn noise(length: usize) -> Bytes {
+fn random_bytes(length: usize) -> Bytes {
     let mut bytes = vec![0; length];
     rand::fill(&mut bytes[..]);
     bytes.into()

@@ -20,25 +20,27 @@ type Codec<Request, Response> = SmallBuffers<Response, Request>;
 
 /// A service that returns success without doing any work.
 #[derive(Clone, Copy)]
-struct Nothing;
+struct NoopService;
 
 /// Handles one request. Runs on the same HTTP/2 server as a node's client port.
-pub(super) async fn answer(request: http::Request<Incoming>) -> Result<http::Response<Body>, Infallible> {
+pub(super) async fn handle(request: http::Request<Incoming>) -> Result<http::Response<Body>, Infallible> {
     Ok(match request.uri().path() {
-        "/flotilla.v1.Kv/Put" => Grpc::new(Codec::<v1::PutRequest, _>::default()).unary(Nothing, request).await,
+        "/flotilla.v1.Kv/Put" => Grpc::new(Codec::<v1::PutRequest, _>::default()).unary(NoopService, request).await,
         "/flotilla.v1.Kv/Stream" => {
-            Grpc::new(Codec::<v1::StreamRequest, _>::default()).streaming(Nothing, request).await
+            Grpc::new(Codec::<v1::StreamRequest, _>::default()).streaming(NoopService, request).await
         }
         // The SDK calls `Status` to read the cluster's time, and `Nodes` periodically to discover nodes.
         "/flotilla.v1.Admin/Status" => {
-            Grpc::new(Codec::<v1::StatusRequest, _>::default()).unary(Nothing, request).await
+            Grpc::new(Codec::<v1::StatusRequest, _>::default()).unary(NoopService, request).await
         }
-        "/flotilla.v1.Admin/Nodes" => Grpc::new(Codec::<v1::NodesRequest, _>::default()).unary(Nothing, request).await,
-        _ => Status::unimplemented("this server only takes puts, and does not keep them").into_http(),
+        "/flotilla.v1.Admin/Nodes" => {
+            Grpc::new(Codec::<v1::NodesRequest, _>::default()).unary(NoopService, request).await
+        }
+        _ => Status::unimplemented("the microbenchmark server supports only puts").into_http(),
     })
 }
 
-impl UnaryService<v1::PutRequest> for Nothing {
+impl UnaryService<v1::PutRequest> for NoopService {
     type Response = v1::PutResponse;
     type Future = Ready<Result<Response<v1::PutResponse>, Status>>;
 
@@ -47,7 +49,7 @@ impl UnaryService<v1::PutRequest> for Nothing {
     }
 }
 
-impl UnaryService<v1::StatusRequest> for Nothing {
+impl UnaryService<v1::StatusRequest> for NoopService {
     type Response = v1::StatusResponse;
     type Future = Ready<Result<Response<v1::StatusResponse>, Status>>;
 
@@ -56,7 +58,7 @@ impl UnaryService<v1::StatusRequest> for Nothing {
     }
 }
 
-impl UnaryService<v1::NodesRequest> for Nothing {
+impl UnaryService<v1::NodesRequest> for NoopService {
     type Response = v1::NodesResponse;
     type Future = Ready<Result<Response<v1::NodesResponse>, Status>>;
 
@@ -65,20 +67,20 @@ impl UnaryService<v1::NodesRequest> for Nothing {
     }
 }
 
-impl StreamingService<v1::StreamRequest> for Nothing {
+impl StreamingService<v1::StreamRequest> for NoopService {
     type Response = v1::StreamResponse;
     type ResponseStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
     type Future = Ready<Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Streaming<v1::StreamRequest>>) -> Self::Future {
-        let answered = |request: v1::StreamRequest| {
+        let respond = |request: v1::StreamRequest| {
             let put = || Some(Reply::Put(v1::PutResponse { timestamp: now() }));
             let operations = request.operations.into_iter();
-            let answers =
+            let results =
                 operations.map(|operation| v1::StreamResult { operation_id: operation.operation_id, reply: put() });
-            v1::StreamResponse { results: answers.collect(), leaders: Vec::new() }
+            v1::StreamResponse { results: results.collect(), leaders: Vec::new() }
         };
-        ready(Ok(Response::new(request.into_inner().map_ok(answered).boxed())))
+        ready(Ok(Response::new(request.into_inner().map_ok(respond).boxed())))
     }
 }
 

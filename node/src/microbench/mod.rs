@@ -67,7 +67,7 @@ pub enum MicrobenchError {
 pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
     match args.part {
         Part::Grpc { listen } => {
-            rpc::serve(grpc::answer, TcpListener::bind(listen).await?, pending()).await;
+            rpc::serve(grpc::handle, TcpListener::bind(listen).await?, pending()).await;
             Ok(())
         }
         // Blocking the runtime is harmless here, because it has no other tasks.

@@ -11,6 +11,7 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use procfs::process::Process;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::net::TcpListener;
 
@@ -18,31 +19,31 @@ use super::profile::{self, ProfileError};
 
 /// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
 /// until the next scrape.
-const UPKEEP: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Upper bounds of the buckets of `*_seconds` histograms; all other histograms use `COUNT_BUCKETS`. Buckets are
 /// exported instead of quantiles because they can be aggregated across nodes.
-const SECONDS: [f64; 22] = [
+const SECONDS_BUCKETS: [f64; 22] = [
     1e-5, 2e-5, 5e-5, 1e-4, 2e-4, 5e-4, 1e-3, 2e-3, 5e-3, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0,
     50.0, 100.0,
 ];
-const COUNTS: [f64; 13] = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4];
+const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3, 2e3, 5e3, 1e4];
 /// Duration of a profile if the request has no `seconds` parameter. Matches the default of Go's `net/http/pprof`.
-const PROFILE_SECONDS: u64 = 30;
+const DEFAULT_PROFILE_SECONDS: u64 = 30;
 
 /// Returns the reason why the node is not serving, or `None` if it is healthy.
-pub type Ailing = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+pub type HealthCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Updates the gauges that are only computed at scrape time.
-pub type Measure = Arc<dyn Fn() + Send + Sync>;
+pub type UpdateGauges = Arc<dyn Fn() + Send + Sync>;
 
 /// The data sources behind the HTTP endpoints.
 #[derive(Clone)]
-pub struct Pages {
+pub struct Endpoints {
     /// Renders the metrics of the process. With `None`, `/metrics` returns 404.
     pub metrics: Option<PrometheusHandle>,
     /// Backs `/healthz`.
-    pub ailing: Ailing,
+    pub health_check: HealthCheck,
     /// Called before each scrape of `/metrics`.
-    pub measure: Measure,
+    pub update_gauges: UpdateGauges,
     /// Whether `/debug/pprof/profile` is served.
     pub profiling: bool,
 }
@@ -53,7 +54,10 @@ pub struct Pages {
 /// Fails if a recorder is already installed.
 pub fn install_metrics() -> Result<PrometheusHandle, BuildError> {
     let seconds = Matcher::Suffix("_seconds".to_owned());
-    PrometheusBuilder::new().set_buckets_for_metric(seconds, &SECONDS)?.set_buckets(&COUNTS)?.install_recorder()
+    PrometheusBuilder::new()
+        .set_buckets_for_metric(seconds, &SECONDS_BUCKETS)?
+        .set_buckets(&COUNT_BUCKETS)?
+        .install_recorder()
 }
 
 /// Serves the endpoints on `listener` until `stop` resolves.
@@ -62,52 +66,52 @@ pub fn install_metrics() -> Result<PrometheusHandle, BuildError> {
 /// Returns an I/O error of the listener.
 pub async fn serve(
     listener: TcpListener,
-    pages: Pages,
+    endpoints: Endpoints,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let upkeep = pages.metrics.clone();
-    let mut routes = Router::new().route("/metrics", get(show_metrics)).route("/healthz", get(show_health));
-    if pages.profiling {
-        routes = routes.route("/debug/pprof/profile", get(show_profile));
+    let upkeep = endpoints.metrics.clone();
+    let mut routes = Router::new().route("/metrics", get(get_metrics)).route("/healthz", get(get_health));
+    if endpoints.profiling {
+        routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
-    let served = axum::serve(listener, routes.with_state(pages)).with_graceful_shutdown(stop).into_future();
-    let keep = async {
+    let served = axum::serve(listener, routes.with_state(endpoints)).with_graceful_shutdown(stop).into_future();
+    let run_upkeep = async {
         loop {
-            tokio::time::sleep(UPKEEP).await;
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
             if let Some(metrics) = &upkeep {
                 metrics.run_upkeep();
             }
         }
     };
     tokio::select! {
-        ended = served => ended,
-        () = keep => Ok(()),
+        result = served => result,
+        () = run_upkeep => Ok(()),
     }
 }
 
-async fn show_metrics(State(pages): State<Pages>) -> Response {
-    let Some(metrics) = pages.metrics else {
-        return (StatusCode::NOT_FOUND, "this process keeps no metrics\n").into_response();
+async fn get_metrics(State(endpoints): State<Endpoints>) -> Response {
+    let Some(metrics) = endpoints.metrics else {
+        return (StatusCode::NOT_FOUND, "metrics are not enabled in this process\n").into_response();
     };
-    (pages.measure)();
+    (endpoints.update_gauges)();
     let mut text = metrics.render();
-    text.push_str(&process());
+    text.push_str(&process_metrics());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
 
-async fn show_health(State(pages): State<Pages>) -> Response {
-    match (pages.ailing)() {
+async fn get_health(State(endpoints): State<Endpoints>) -> Response {
+    match (endpoints.health_check)() {
         None => "ok\n".into_response(),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),
     }
 }
 
-async fn show_profile(uri: Uri) -> Response {
-    let Some(time) = profile_time(uri.query().unwrap_or_default()) else {
-        let what = format!("seconds must be a number from 1 to {}\n", profile::TIME_MAX.as_secs());
-        return (StatusCode::BAD_REQUEST, what).into_response();
+async fn get_profile(uri: Uri) -> Response {
+    let Some(duration) = profile_duration(uri.query().unwrap_or_default()) else {
+        let message = format!("seconds must be an integer from 1 to {}\n", profile::DURATION_MAX.as_secs());
+        return (StatusCode::BAD_REQUEST, message).into_response();
     };
-    match profile::take(time).await {
+    match profile::collect(duration).await {
         Ok(profile) => ([(header::CONTENT_TYPE, "application/octet-stream")], profile).into_response(),
         Err(error @ ProfileError::Busy) => (StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")).into_response(),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")).into_response(),
@@ -115,14 +119,14 @@ async fn show_profile(uri: Uri) -> Response {
 }
 
 /// Parses the profile duration from a query string. Returns `None` if `seconds` is malformed or out of range.
-fn profile_time(query: &str) -> Option<Duration> {
-    let asked = query.split('&').find_map(|pair| pair.strip_prefix("seconds="));
-    let seconds = asked.map_or(Some(PROFILE_SECONDS), |seconds| seconds.parse().ok())?;
-    (1..=profile::TIME_MAX.as_secs()).contains(&seconds).then(|| Duration::from_secs(seconds))
+fn profile_duration(query: &str) -> Option<Duration> {
+    let requested = query.split('&').find_map(|pair| pair.strip_prefix("seconds="));
+    let seconds = requested.map_or(Some(DEFAULT_PROFILE_SECONDS), |seconds| seconds.parse().ok())?;
+    (1..=profile::DURATION_MAX.as_secs()).contains(&seconds).then(|| Duration::from_secs(seconds))
 }
 
 /// Renders the CPU and memory usage of the process under the standard Prometheus metric names.
-fn process() -> String {
+fn process_metrics() -> String {
     let mut text = String::new();
     let mut sample = |name: &str, kind: &str, value: f64| {
         text.push_str(&format!("# TYPE {name} {kind}\n{name} {value}\n"));
@@ -141,10 +145,8 @@ pub(crate) fn cpu_seconds() -> f64 {
 }
 
 fn resident_bytes() -> Option<f64> {
-    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
-    let pages: f64 = statm.split_whitespace().nth(1)?.parse().ok()?;
-    let size = rustix::param::page_size() as f64;
-    Some(pages * size)
+    let statm = Process::myself().and_then(|process| process.statm()).ok()?;
+    Some((statm.resident * procfs::page_size()) as f64)
 }
 
 #[cfg(test)]
@@ -152,17 +154,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_profile_has_a_length_that_makes_sense() {
-        assert_eq!(profile_time(""), Some(Duration::from_secs(30)));
-        assert_eq!(profile_time("debug=0&seconds=5"), Some(Duration::from_secs(5)));
-        for wrong in ["seconds=", "seconds=0", "seconds=-1", "seconds=1e3", "seconds=301"] {
-            assert_eq!(profile_time(wrong), None, "{wrong}");
+    fn profile_duration_is_validated() {
+        assert_eq!(profile_duration(""), Some(Duration::from_secs(30)));
+        assert_eq!(profile_duration("debug=0&seconds=5"), Some(Duration::from_secs(5)));
+        for invalid in ["seconds=", "seconds=0", "seconds=-1", "seconds=1e3", "seconds=301"] {
+            assert_eq!(profile_duration(invalid), None, "{invalid}");
         }
     }
 
     #[test]
-    fn the_process_knows_what_it_costs() {
-        let text = process();
+    fn process_metrics_include_cpu_and_memory() {
+        let text = process_metrics();
         assert!(
             text.contains("process_cpu_seconds_total ") && text.contains("process_resident_memory_bytes "),
             "{text}"

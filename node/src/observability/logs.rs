@@ -8,11 +8,11 @@ use crate::config::LogFormat;
 
 /// Filter used when `RUST_LOG` is not set. raft-rs logs every role change at INFO, which is too much with thousands of
 /// ranges.
-const DEFAULT: &str = "info,raft=warn,raft_engine=warn,h2=warn,hyper=warn,tonic=warn";
+const DEFAULT_FILTER: &str = "info,raft=warn,raft_engine=warn,h2=warn,hyper=warn,tonic=warn";
 
 /// Installs the global logger. Does nothing if one is already installed.
 pub fn start(format: LogFormat) {
-    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT));
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(DEFAULT_FILTER));
     let logger = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     // Drop messages that cannot be written. Reporting the failure would write to the same broken stderr and panic the
     // thread that logs.

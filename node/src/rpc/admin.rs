@@ -19,85 +19,85 @@ use super::admission::{Admission, Method};
 use super::context::{InitError, NodeContext, NodeView, ReplicaView};
 use super::convert;
 use super::protect;
-use super::status::{of_kv, refusal};
+use super::status::{error_status, kv_status};
 
 /// Number of ranges per message of a listing, which is about 200 KiB.
 const RANGES_PER_PAGE: usize = 500;
 /// Number of ranges that are checksummed concurrently. A checksum reads all of the range's data on every replica.
-const CHECKS_AT_ONCE: usize = 4;
+const CHECK_CONCURRENCY: usize = 4;
 /// Number of transactions listed if the client sets no limit. `TRANSACTIONS_MAX` keeps the response to a few MB.
 const TRANSACTIONS_DEFAULT: usize = 1000;
 const TRANSACTIONS_MAX: usize = 10_000;
 /// Number of messages buffered in a response stream.
-const AHEAD: usize = 2;
+const STREAM_BUFFER: usize = 2;
 /// Maximum wait for another node's statistics. They are omitted if the node does not respond in time.
-const FIGURES_TIMEOUT: Duration = Duration::from_secs(2);
+const STATS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of `ChangeReplicas` if the client sets no deadline. The usual default is too short to copy a range.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Implements `flotilla.v1.Admin`.
 #[derive(Clone)]
 pub(crate) struct AdminService {
-    pub(crate) door: Admission,
+    pub(crate) admission: Admission,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    async fn init(&self, _: Request<v1::InitRequest>) -> Answer<v1::InitResponse> {
-        match self.door.site.init().await {
+    async fn init(&self, _: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
+        match self.admission.context.init().await {
             Ok(cluster) => Ok(Response::new(v1::InitResponse { cluster_id: Bytes::copy_from_slice(&cluster.0) })),
-            Err(InitError::Already(what)) => Err(refusal(Reason::AlreadyInitialized, &what)),
-            Err(InitError::Failed(what)) => Err(refusal(Reason::NodeNotServing, &what)),
+            Err(InitError::Already(text)) => Err(error_status(Reason::AlreadyInitialized, &text)),
+            Err(InitError::Failed(text)) => Err(error_status(Reason::NodeNotServing, &text)),
         }
     }
 
-    async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
-        let site = &self.door.site;
-        let mut answer = v1::StatusResponse {
+    async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+        let context = &self.admission.context;
+        let mut response = v1::StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            timestamp: site.timestamp().map(Into::into),
+            timestamp: context.timestamp().map(Into::into),
             ..Default::default()
         };
-        let Some((cluster, node)) = site.identity() else { return Ok(Response::new(answer)) };
-        answer.cluster_id = Bytes::copy_from_slice(&cluster.0);
-        answer.node_id = node.0;
-        (answer.replicas, answer.leaders) = site.counts().await;
-        if let Some(router) = site.router() {
+        let Some((cluster, node)) = context.identity() else { return Ok(Response::new(response)) };
+        response.cluster_id = Bytes::copy_from_slice(&cluster.0);
+        response.node_id = node.0;
+        (response.replicas, response.leaders) = context.counts().await;
+        if let Some(router) = context.router() {
             // Report this node's own status even if the other nodes cannot be listed.
-            let timeout = self.door.timeout(request.metadata()).min(FIGURES_TIMEOUT);
-            if let Ok(nodes) = site.nodes(router.clock().mono() + timeout).await {
-                answer.nodes = nodes.len() as u64;
-                answer.nodes_live = nodes.iter().filter(|node| node.live).count() as u64;
+            let timeout = self.admission.timeout(request.metadata()).min(STATS_TIMEOUT);
+            if let Ok(nodes) = context.nodes(router.clock().mono() + timeout).await {
+                response.nodes = nodes.len() as u64;
+                response.nodes_live = nodes.iter().filter(|node| node.live).count() as u64;
             }
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
-    async fn nodes(&self, request: Request<v1::NodesRequest>) -> Answer<v1::NodesResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        let nodes = self.door.site.nodes(entered.deadline).await.map_err(|error| of_kv(&error))?;
+    async fn nodes(&self, request: Request<v1::NodesRequest>) -> RpcResult<v1::NodesResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let nodes = self.admission.context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?;
         Ok(Response::new(v1::NodesResponse { nodes: nodes.into_iter().map(convert::node).collect() }))
     }
 
     type RangesStream = ReceiverStream<Result<v1::RangesResponse, Status>>;
 
-    async fn ranges(&self, request: Request<v1::RangesRequest>) -> Answer<Self::RangesStream> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        let asked = request.into_inner();
-        let span = protect::span_in(v1::KeySpan { start: asked.start, end: asked.end })?;
-        let mut ranges = entered.router.ranges(&span, entered.deadline).await.map_err(|error| of_kv(&error))?;
-        if asked.ranges_max > 0 {
-            ranges.truncate(usize::try_from(asked.ranges_max).unwrap_or(usize::MAX));
+    async fn ranges(&self, request: Request<v1::RangesRequest>) -> RpcResult<Self::RangesStream> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let request = request.into_inner();
+        let span = protect::parse_span(v1::KeySpan { start: request.start, end: request.end })?;
+        let mut ranges = admitted.router.ranges(&span, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        if request.ranges_max > 0 {
+            ranges.truncate(usize::try_from(request.ranges_max).unwrap_or(usize::MAX));
         }
-        let leaders = leaders(&self.door.site, &entered.router, entered.deadline).await;
-        let (to, pages) = mpsc::channel(AHEAD);
+        let leaders = leaders(&self.admission.context, &admitted.router, admitted.deadline).await;
+        let (sender, pages) = mpsc::channel(STREAM_BUFFER);
         tokio::spawn(async move {
-            let _entered = entered;
+            let _admitted = admitted;
             for page in ranges.chunks(RANGES_PER_PAGE) {
                 let page = page.iter().map(|range| convert::range(range, leaders.get(&range.range))).collect();
-                if to.send(Ok(v1::RangesResponse { ranges: page })).await.is_err() {
+                if sender.send(Ok(v1::RangesResponse { ranges: page })).await.is_err() {
                     return;
                 }
             }
@@ -105,104 +105,113 @@ impl Admin for AdminService {
         Ok(Response::new(ReceiverStream::new(pages)))
     }
 
-    async fn split(&self, request: Request<v1::SplitRequest>) -> Answer<v1::SplitResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
+    async fn split(&self, request: Request<v1::SplitRequest>) -> RpcResult<v1::SplitResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
         let key = Key::new(request.into_inner().key);
         if key <= flotilla_types::keys::META2 || key >= Key::MAX {
-            return Err(refusal(Reason::Invalid, "a range cannot be cut there: give a logical key above 02"));
+            return Err(error_status(
+                Reason::Invalid,
+                "invalid split key: it must be a logical key above 0x02 and below the maximum key",
+            ));
         }
-        let right = self.door.site.next_range_id(entered.deadline).await.map_err(|error| of_kv(&error))?;
-        let halves = entered.router.split(&key, right, entered.deadline).await.map_err(|error| of_kv(&error))?;
+        let right = self.admission.context.next_range_id(admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        let halves = admitted.router.split(&key, right, admitted.deadline).await.map_err(|error| kv_status(&error))?;
         let (left, right) = ((&halves.left).into(), (&halves.right).into());
         Ok(Response::new(v1::SplitResponse { left: Some(left), right: Some(right) }))
     }
 
-    async fn transfer_leader(&self, request: Request<v1::TransferLeaderRequest>) -> Answer<v1::TransferLeaderResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        let asked = request.into_inner();
-        let range = entered.router.range(RangeId(asked.range_id), entered.deadline).await;
-        let range = range.map_err(|error| of_kv(&error))?;
-        let done = entered.router.transfer(&range.span.start, StoreId(asked.to_store), entered.deadline).await;
-        done.map_err(|error| of_kv(&error))?;
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::TransferLeaderRequest>,
+    ) -> RpcResult<v1::TransferLeaderResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let request = request.into_inner();
+        let range = admitted.router.range(RangeId(request.range_id), admitted.deadline).await;
+        let range = range.map_err(|error| kv_status(&error))?;
+        let done = admitted.router.transfer(&range.span.start, StoreId(request.to_store), admitted.deadline).await;
+        done.map_err(|error| kv_status(&error))?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
-    async fn change_replicas(&self, request: Request<v1::ChangeReplicasRequest>) -> Answer<v1::ChangeReplicasResponse> {
-        let mut entered = self.door.enter(Method::Admin, request.metadata())?;
+    async fn change_replicas(
+        &self,
+        request: Request<v1::ChangeReplicasRequest>,
+    ) -> RpcResult<v1::ChangeReplicasResponse> {
+        let mut admitted = self.admission.admit(Method::Admin, request.metadata())?;
         if !request.metadata().contains_key("grpc-timeout") {
-            entered.deadline = entered.router.clock().mono() + MOVE_TIMEOUT;
+            admitted.deadline = admitted.router.clock().mono() + MOVE_TIMEOUT;
         }
-        let asked = request.into_inner();
+        let request = request.into_inner();
         let stores = |ids: Vec<u64>| ids.into_iter().map(StoreId).collect();
-        let target = ConfTarget { voters: stores(asked.voters), learners: stores(asked.learners) };
+        let target = ConfTarget { voters: stores(request.voters), learners: stores(request.learners) };
         self.check_target(&target)?;
-        let range = entered.router.range(RangeId(asked.range_id), entered.deadline).await;
-        let range = range.map_err(|error| of_kv(&error))?;
-        let changed = entered.router.change_replicas(&range.span.start, target, entered.deadline).await;
-        let changed = changed.map_err(|error| of_kv(&error))?;
+        let range = admitted.router.range(RangeId(request.range_id), admitted.deadline).await;
+        let range = range.map_err(|error| kv_status(&error))?;
+        let changed = admitted.router.change_replicas(&range.span.start, target, admitted.deadline).await;
+        let changed = changed.map_err(|error| kv_status(&error))?;
         Ok(Response::new(v1::ChangeReplicasResponse { descriptor: Some((&changed).into()) }))
     }
 
     type ChecksumStream = ReceiverStream<Result<v1::ChecksumResponse, Status>>;
 
-    async fn checksum(&self, request: Request<v1::ChecksumRequest>) -> Answer<Self::ChecksumStream> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        let patience = self.door.timeout(request.metadata()).max(Duration::from_secs(30));
+    async fn checksum(&self, request: Request<v1::ChecksumRequest>) -> RpcResult<Self::ChecksumStream> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let timeout = self.admission.timeout(request.metadata()).max(Duration::from_secs(30));
         let ranges = match request.into_inner().range_id {
-            Some(range) => entered.router.range(RangeId(range), entered.deadline).await.map(|range| vec![range]),
-            None => entered.router.ranges(&KeySpan::ALL, entered.deadline).await,
+            Some(range) => admitted.router.range(RangeId(range), admitted.deadline).await.map(|range| vec![range]),
+            None => admitted.router.ranges(&KeySpan::ALL, admitted.deadline).await,
         };
-        let ranges = ranges.map_err(|error| of_kv(&error))?;
-        let (to, answers) = mpsc::channel(AHEAD);
-        let site = Arc::clone(&self.door.site);
+        let ranges = ranges.map_err(|error| kv_status(&error))?;
+        let (sender, responses) = mpsc::channel(STREAM_BUFFER);
+        let context = Arc::clone(&self.admission.context);
         tokio::spawn(async move {
-            let check = |range| check(Arc::clone(&site), entered.router.clone(), range, patience);
-            let mut checks = stream::iter(ranges).map(check).buffered(CHECKS_AT_ONCE);
-            while let Some(answer) = checks.next().await {
-                if to.send(Ok(answer)).await.is_err() {
+            let check = |range| check(Arc::clone(&context), admitted.router.clone(), range, timeout);
+            let mut checks = stream::iter(ranges).map(check).buffered(CHECK_CONCURRENCY);
+            while let Some(response) = checks.next().await {
+                if sender.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
         });
-        Ok(Response::new(ReceiverStream::new(answers)))
+        Ok(Response::new(ReceiverStream::new(responses)))
     }
 
-    async fn transactions(&self, request: Request<v1::TransactionsRequest>) -> Answer<v1::TransactionsResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
+    async fn transactions(&self, request: Request<v1::TransactionsRequest>) -> RpcResult<v1::TransactionsResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
         let max = match request.into_inner().transactions_max {
             0 => TRANSACTIONS_DEFAULT,
-            asked => usize::try_from(asked).unwrap_or(usize::MAX).min(TRANSACTIONS_MAX),
+            limit => usize::try_from(limit).unwrap_or(usize::MAX).min(TRANSACTIONS_MAX),
         };
-        let (open, transactions) = entered.router.open_transactions(max);
+        let (open, transactions) = admitted.router.open_transactions(max);
         Ok(Response::new(v1::TransactionsResponse {
-            node_id: self.door.site.identity().map_or(0, |(_, node)| node.0),
+            node_id: self.admission.context.identity().map_or(0, |(_, node)| node.0),
             transactions: transactions.into_iter().map(convert::transaction).collect(),
-            waits: entered.router.lock_waits().into_iter().map(convert::lock_wait).collect(),
+            waits: admitted.router.lock_waits().into_iter().map(convert::lock_wait).collect(),
             open: open as u64,
         }))
     }
 
-    async fn protect(&self, request: Request<v1::ProtectRequest>) -> Answer<v1::ProtectResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        protect::protect(&entered, request.into_inner()).await.map(Response::new)
+    async fn protect(&self, request: Request<v1::ProtectRequest>) -> RpcResult<v1::ProtectResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        protect::protect(&admitted, request.into_inner()).await.map(Response::new)
     }
 
     async fn renew_protection(
         &self,
         request: Request<v1::RenewProtectionRequest>,
-    ) -> Answer<v1::RenewProtectionResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        protect::renew(&entered, request.into_inner()).await.map(Response::new)
+    ) -> RpcResult<v1::RenewProtectionResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        protect::renew(&admitted, request.into_inner()).await.map(Response::new)
     }
 
-    async fn unprotect(&self, request: Request<v1::UnprotectRequest>) -> Answer<v1::UnprotectResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        protect::unprotect(&entered, request.into_inner()).await.map(Response::new)
+    async fn unprotect(&self, request: Request<v1::UnprotectRequest>) -> RpcResult<v1::UnprotectResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        protect::unprotect(&admitted, request.into_inner()).await.map(Response::new)
     }
 
-    async fn protections(&self, request: Request<v1::ProtectionsRequest>) -> Answer<v1::ProtectionsResponse> {
-        let entered = self.door.enter(Method::Admin, request.metadata())?;
-        protect::list(&entered).await.map(Response::new)
+    async fn protections(&self, request: Request<v1::ProtectionsRequest>) -> RpcResult<v1::ProtectionsResponse> {
+        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        protect::list(&admitted).await.map(Response::new)
     }
 }
 
@@ -210,16 +219,19 @@ impl AdminService {
     /// Checks that `target` has at least one voter, and names only known stores, each once. Uses the local peer
     /// directory instead of contacting nodes, because one of them may hang.
     fn check_target(&self, target: &ConfTarget) -> Result<(), Status> {
-        let mut named: Vec<StoreId> = target.voters.iter().chain(&target.learners).copied().collect();
-        named.sort_unstable();
-        if target.voters.is_empty() || named.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(refusal(Reason::Invalid, "name at least one voter, and each store once"));
+        let mut stores: Vec<StoreId> = target.voters.iter().chain(&target.learners).copied().collect();
+        stores.sort_unstable();
+        if target.voters.is_empty() || stores.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(error_status(
+                Reason::Invalid,
+                "the target must have at least one voter and must not list a store twice",
+            ));
         }
-        let site = &self.door.site;
-        match named.into_iter().find(|store| site.client_address(NodeId::from(*store)).is_none()) {
-            Some(stranger) => Err(refusal(
+        let context = &self.admission.context;
+        match stores.into_iter().find(|store| context.client_address(NodeId::from(*store)).is_none()) {
+            Some(unknown) => Err(error_status(
                 Reason::NodeNotFound,
-                &format!("the cluster has no store {stranger}: see `flotilla node ls`"),
+                &format!("store {unknown} is not in the cluster; see `flotilla node ls`"),
             )),
             None => Ok(()),
         }
@@ -228,20 +240,20 @@ impl AdminService {
 
 /// Returns the leader of each range, as reported by the nodes that respond in time.
 async fn leaders(
-    site: &Arc<dyn NodeContext>,
+    context: &Arc<dyn NodeContext>,
     router: &Router,
     deadline: Duration,
 ) -> BTreeMap<RangeId, (NodeId, ReplicaView)> {
     // Each of the two phases gets its own timeout, because a hung node exhausts both.
-    let figures_by = || deadline.min(router.clock().mono() + FIGURES_TIMEOUT);
-    let nodes = site.nodes(figures_by()).await.unwrap_or_default();
+    let stats_deadline = || deadline.min(router.clock().mono() + STATS_TIMEOUT);
+    let nodes = context.nodes(stats_deadline()).await.unwrap_or_default();
     let live = nodes.into_iter().filter(|node| node.live);
-    let asked = live.map(|NodeView { node, .. }| {
-        let answer = site.replicas(node, figures_by());
-        async move { (node, answer.await.unwrap_or_default()) }
+    let fetches = live.map(|NodeView { node, .. }| {
+        let response = context.replicas(node, stats_deadline());
+        async move { (node, response.await.unwrap_or_default()) }
     });
     let mut leaders: BTreeMap<RangeId, (NodeId, ReplicaView)> = BTreeMap::new();
-    for (node, replicas) in futures::future::join_all(asked).await {
+    for (node, replicas) in futures::future::join_all(fetches).await {
         for replica in replicas.into_iter().filter(|replica| replica.leads) {
             // If two replicas claim leadership, the one with the higher term wins.
             let known = leaders.get(&replica.range).is_some_and(|(_, known)| known.term > replica.term);
@@ -256,29 +268,29 @@ async fn leaders(
 /// Compares the checksums of one range's replicas. Errors are reported in the response, so that the remaining ranges
 /// are still checked.
 async fn check(
-    site: Arc<dyn NodeContext>,
+    context: Arc<dyn NodeContext>,
     router: Router,
     range: RangeDescriptor,
-    patience: Duration,
+    timeout: Duration,
 ) -> v1::ChecksumResponse {
     let check = CheckId(rand::random());
-    let deadline = router.clock().mono() + patience;
+    let deadline = router.clock().mono() + timeout;
     let (range, failed) = match router.check(&range.span.start, check, deadline).await {
         Ok(checked) => (checked, None),
         Err(error) => (range, Some(error.to_string())),
     };
-    let asked = range.replicas.iter().map(|replica| {
-        let answer = match &failed {
-            Some(why) => Box::pin(futures::future::ready(Err(why.clone()))),
-            None => site.hash(replica.store, range.range, check, deadline),
+    let fetches = range.replicas.iter().map(|replica| {
+        let response = match &failed {
+            Some(message) => Box::pin(futures::future::ready(Err(message.clone()))),
+            None => context.hash(replica.store, range.range, check, deadline),
         };
-        async move { convert::hash(replica, answer.await) }
+        async move { convert::hash(replica, response.await) }
     });
-    let hashes = futures::future::join_all(asked).await;
+    let hashes = futures::future::join_all(fetches).await;
     let states: Vec<_> = hashes.iter().map(|hash| (hash.applied_index, hash.hash, hash.pairs)).collect();
     let agree = hashes.iter().all(|hash| hash.error.is_none()) && states.windows(2).all(|pair| pair[0] == pair[1]);
     if !agree {
-        tracing::warn!(range = %range.range, ?states, "a check did not find the replicas alike");
+        tracing::warn!(range = %range.range, ?states, "replica checksums differ or are missing");
     }
     v1::ChecksumResponse { range_id: range.range.0, hashes, agree }
 }

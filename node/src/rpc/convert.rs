@@ -40,20 +40,20 @@ pub(crate) fn hash(replica: &ReplicaDescriptor, hash: Result<ReplicaHash, String
             pairs: hash.pairs,
             error: None,
         },
-        Err(why) => v1::ReplicaHash { replica_id, store_id, error: Some(why), ..Default::default() },
+        Err(message) => v1::ReplicaHash { replica_id, store_id, error: Some(message), ..Default::default() },
     }
 }
 
-pub(crate) fn transaction(open: OpenTxn) -> v1::OpenTransaction {
+pub(crate) fn transaction(txn: OpenTxn) -> v1::OpenTransaction {
     v1::OpenTransaction {
-        txn_id: Bytes::copy_from_slice(&open.id.0),
-        age_ms: milliseconds(open.age),
-        isolation: v1::Isolation::from(open.isolation).into(),
-        priority: v1::Priority::from(open.priority).into(),
-        locks: open.locks as u64,
-        first_locks: open.first_locks.into_iter().map(Key::into_bytes).collect(),
-        anchor: open.anchor.map(Key::into_bytes),
-        aborted: open.aborted,
+        txn_id: Bytes::copy_from_slice(&txn.id.0),
+        age_ms: milliseconds(txn.age),
+        isolation: v1::Isolation::from(txn.isolation).into(),
+        priority: v1::Priority::from(txn.priority).into(),
+        locks: txn.locks as u64,
+        first_locks: txn.first_locks.into_iter().map(Key::into_bytes).collect(),
+        anchor: txn.anchor.map(Key::into_bytes),
+        aborted: txn.aborted,
     }
 }
 

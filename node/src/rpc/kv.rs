@@ -12,34 +12,34 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Admission, Entered, Method};
-use super::status::{internal, of_kv};
+use super::admission::{Admission, Admitted, Method};
+use super::status::{internal, kv_status};
 use super::{operations, stream, txn};
 
 /// Number of scan chunks or transaction responses buffered for a slow client.
-const CHUNKS_AHEAD: usize = 2;
+const STREAM_BUFFER: usize = 2;
 
 /// Implements `flotilla.v1.Kv`.
 #[derive(Clone)]
 pub(crate) struct KvService {
-    pub(crate) door: Admission,
+    pub(crate) admission: Admission,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl KvService {
     /// Admits and executes a unary RPC. If another node leads the range, adds a leader hint to the response metadata.
-    async fn answer<M, T>(
+    async fn unary<M, T>(
         &self,
         method: Method,
         request: Request<M>,
         key: fn(&M) -> Option<&Bytes>,
-        operate: impl AsyncFnOnce(&Admission, &Entered, M) -> Result<T, Status>,
-    ) -> Answer<T> {
-        let entered = self.door.enter(method, request.metadata())?;
-        let asked = request.into_inner();
-        let leader = self.door.other_leader(&entered.router, key(&asked));
-        let mut response = Response::new(operate(&self.door, &entered, asked).await?);
+        execute: impl AsyncFnOnce(&Admission, &Admitted, M) -> Result<T, Status>,
+    ) -> RpcResult<T> {
+        let admitted = self.admission.admit(method, request.metadata())?;
+        let request = request.into_inner();
+        let leader = self.admission.leader_hint(&admitted.router, key(&request));
+        let mut response = Response::new(execute(&self.admission, &admitted, request).await?);
         if let Some(leader) = leader {
             leader.write_to(response.metadata_mut());
         }
@@ -49,113 +49,117 @@ impl KvService {
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
-        self.answer(Method::Get, request, |get| Some(&get.key), operations::get).await
+    async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
+        self.unary(Method::Get, request, |get| Some(&get.key), operations::get).await
     }
 
-    async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
-        self.answer(Method::Put, request, |put| Some(&put.key), operations::put).await
+    async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
+        self.unary(Method::Put, request, |put| Some(&put.key), operations::put).await
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
-        self.answer(Method::Delete, request, |delete| Some(&delete.key), operations::delete).await
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
+        self.unary(Method::Delete, request, |delete| Some(&delete.key), operations::delete).await
     }
 
-    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
-        let entered = self.door.enter(Method::DeleteRange, request.metadata())?;
+    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> RpcResult<v1::DeleteRangeResponse> {
+        let admitted = self.admission.admit(Method::DeleteRange, request.metadata())?;
         let delete = request.into_inner();
-        entered.after(delete.causality_token).await?;
-        let span = self.door.span(&delete.start, delete.end.as_ref())?;
-        let id = entered.request_id(delete.request_id.as_ref())?;
+        admitted.wait_for_token(delete.causality_token).await?;
+        let span = self.admission.user_span(&delete.start, delete.end.as_ref())?;
+        let id = admitted.request_id(delete.request_id.as_ref())?;
         let deleted = if delete.resumable {
-            entered.router.delete_range(id, span, delete.keys_max, entered.deadline).await
+            admitted.router.delete_range(id, span, delete.keys_max, admitted.deadline).await
         } else {
-            entered.router.delete_range_atomically(id, span, delete.keys_max, entered.deadline).await
+            admitted.router.delete_range_atomically(id, span, delete.keys_max, admitted.deadline).await
         };
-        let deleted = deleted.map_err(|error| of_kv(&error))?;
-        let resume = deleted.resume.as_ref().map(body).transpose()?;
+        let deleted = deleted.map_err(|error| kv_status(&error))?;
+        let resume = deleted.resume.as_ref().map(user_body).transpose()?;
         let timestamp = Some(deleted.timestamp.into());
         Ok(Response::new(v1::DeleteRangeResponse { keys: deleted.keys, resume, timestamp }))
     }
 
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
-    async fn scan(&self, request: Request<v1::ScanRequest>) -> Answer<Self::ScanStream> {
-        let entered = self.door.enter(Method::Scan, request.metadata())?;
+    async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
+        let admitted = self.admission.admit(Method::Scan, request.metadata())?;
         let scan = request.into_inner();
-        entered.after(scan.causality_token).await?;
-        let span = self.door.span(&scan.start, scan.end.as_ref())?;
-        let (bytes_max, at) = (self.door.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
+        admitted.wait_for_token(scan.causality_token).await?;
+        let span = self.admission.user_span(&scan.start, scan.end.as_ref())?;
+        let (bytes_max, at) = (self.admission.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
-        let (to, chunks) = mpsc::channel(CHUNKS_AHEAD);
+        let (sender, chunks) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the scan completes or the client disconnects.
-        tokio::spawn(send_chunks(entered, first, to));
+        tokio::spawn(send_chunks(admitted, first, sender));
         Ok(Response::new(ReceiverStream::new(chunks)))
     }
 
     async fn compare_and_swap(
         &self,
         request: Request<v1::CompareAndSwapRequest>,
-    ) -> Answer<v1::CompareAndSwapResponse> {
-        self.answer(Method::CompareAndSwap, request, |swap| Some(&swap.key), operations::compare_and_swap).await
+    ) -> RpcResult<v1::CompareAndSwapResponse> {
+        self.unary(Method::CompareAndSwap, request, |swap| Some(&swap.key), operations::compare_and_swap).await
     }
 
-    async fn batch(&self, request: Request<v1::BatchRequest>) -> Answer<v1::BatchResponse> {
-        self.answer(Method::Batch, request, v1::BatchRequest::first_key, operations::batch).await
+    async fn batch(&self, request: Request<v1::BatchRequest>) -> RpcResult<v1::BatchResponse> {
+        self.unary(Method::Batch, request, v1::BatchRequest::first_key, operations::batch).await
     }
 
-    async fn increment(&self, request: Request<v1::IncrementRequest>) -> Answer<v1::IncrementResponse> {
-        self.answer(Method::Increment, request, |increment| Some(&increment.key), operations::increment).await
+    async fn increment(&self, request: Request<v1::IncrementRequest>) -> RpcResult<v1::IncrementResponse> {
+        self.unary(Method::Increment, request, |increment| Some(&increment.key), operations::increment).await
     }
 
-    async fn transact(&self, request: Request<v1::TransactRequest>) -> Answer<v1::TransactResponse> {
-        self.answer(Method::Transact, request, v1::TransactRequest::first_key, operations::transact).await
+    async fn transact(&self, request: Request<v1::TransactRequest>) -> RpcResult<v1::TransactResponse> {
+        self.unary(Method::Transact, request, v1::TransactRequest::first_key, operations::transact).await
     }
 
     type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
 
-    async fn stream(&self, request: Request<tonic::Streaming<v1::StreamRequest>>) -> Answer<Self::StreamStream> {
-        Ok(Response::new(stream::answers(self.door.clone(), request.into_inner())))
+    async fn stream(&self, request: Request<tonic::Streaming<v1::StreamRequest>>) -> RpcResult<Self::StreamStream> {
+        Ok(Response::new(stream::serve(self.admission.clone(), request.into_inner())))
     }
 
     type TxnStream = ReceiverStream<Result<v1::TxnResponse, Status>>;
 
-    async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> Answer<Self::TxnStream> {
-        let entered = self.door.enter(Method::Txn, request.metadata())?;
-        let (to, answers) = mpsc::channel(CHUNKS_AHEAD);
+    async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> RpcResult<Self::TxnStream> {
+        let admitted = self.admission.admit(Method::Txn, request.metadata())?;
+        let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the transaction or the client's stream ends.
-        tokio::spawn(txn::converse(self.door.clone(), entered, request.into_inner(), to));
-        Ok(Response::new(ReceiverStream::new(answers)))
+        tokio::spawn(txn::serve(self.admission.clone(), admitted, request.into_inner(), sender));
+        Ok(Response::new(ReceiverStream::new(responses)))
     }
 
-    async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> Answer<v1::OutcomeResponse> {
-        let entered = self.door.enter(Method::Outcome, request.metadata())?;
-        txn::outcome(&entered, &request.get_ref().handle).await.map(Response::new)
+    async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::OutcomeResponse> {
+        let admitted = self.admission.admit(Method::Outcome, request.metadata())?;
+        txn::outcome(&admitted, &request.get_ref().handle).await.map(Response::new)
     }
 }
 
 /// Streams a scan chunk by chunk, all at the timestamp of the first chunk. Each chunk gets the full timeout of the
 /// request, so that a long scan does not time out while it makes progress. Stops if the client disconnects.
-async fn send_chunks(entered: Entered, mut next: ScanRequest, to: mpsc::Sender<Result<v1::ScanResponse, Status>>) {
+async fn send_chunks(
+    admitted: Admitted,
+    mut next: ScanRequest,
+    sender: mpsc::Sender<Result<v1::ScanResponse, Status>>,
+) {
     let rows_max = next.rows_max;
-    let patience: Duration = entered.deadline.saturating_sub(entered.router.clock().mono());
+    let timeout: Duration = admitted.deadline.saturating_sub(admitted.router.clock().mono());
     let mut rows: u64 = 0;
     loop {
-        let deadline = entered.router.clock().mono() + patience;
+        let deadline = admitted.router.clock().mono() + timeout;
         let chunk = tokio::select! {
-            chunk = entered.router.scan(next.clone(), deadline) => chunk,
-            () = to.closed() => return,
+            chunk = admitted.router.scan(next.clone(), deadline) => chunk,
+            () = sender.closed() => return,
         };
         let chunk = match chunk {
             Ok(chunk) => chunk,
-            Err(error) => return drop(to.send(Err(of_kv(&error))).await),
+            Err(error) => return drop(sender.send(Err(kv_status(&error))).await),
         };
         rows += chunk.rows.len() as u64;
         let ended = rows_max > 0 && rows >= rows_max;
         let rest = chunk.resume.clone().filter(|_| !ended);
         next.at = Some(chunk.timestamp);
         next.rows_max = if rows_max == 0 { 0 } else { rows_max - rows.min(rows_max) };
-        if to.send(message(chunk)).await.is_err() {
+        if sender.send(scan_response(chunk)).await.is_err() {
             return;
         }
         match rest {
@@ -166,16 +170,16 @@ async fn send_chunks(entered: Entered, mut next: ScanRequest, to: mpsc::Sender<R
     }
 }
 
-pub(super) fn message(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
+pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
     let row = |row: flotilla_types::Row| {
-        Ok(v1::Row { key: body(&row.key)?, value: row.value, timestamp: Some(row.timestamp.into()) })
+        Ok(v1::Row { key: user_body(&row.key)?, value: row.value, timestamp: Some(row.timestamp.into()) })
     };
     let rows = chunk.rows.into_iter().map(row).collect::<Result<_, Status>>()?;
-    let resume = chunk.resume.as_ref().map(body).transpose()?;
+    let resume = chunk.resume.as_ref().map(user_body).transpose()?;
     Ok(v1::ScanResponse { rows, resume, timestamp: Some(chunk.timestamp.into()) })
 }
 
 /// Strips the user keyspace prefix from `key`.
-fn body(key: &Key) -> Result<Bytes, Status> {
-    keys::user_body(key).ok_or_else(|| internal("a key of another keyspace in an application's answer"))
+fn user_body(key: &Key) -> Result<Bytes, Status> {
+    keys::user_body(key).ok_or_else(|| internal("response contains a key outside the user keyspace"))
 }

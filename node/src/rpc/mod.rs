@@ -34,7 +34,7 @@ use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-pub use admission::DoorConfig;
+pub use admission::AdmissionConfig;
 pub use context::{InitError, NodeContext, NodeView, ReplicaView};
 pub use router::GrpcRouter;
 pub use serve::serve;
@@ -57,7 +57,7 @@ const CONNECTION_WINDOW: u32 = 16 << 20;
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The file descriptor set compiled in for reflection is invalid, which indicates a broken build.
-    #[error("describe the services: {0}")]
+    #[error("cannot build the gRPC reflection service: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
 }
 
@@ -69,14 +69,14 @@ pub type Health = tonic_health::server::HealthReporter;
 /// # Errors
 /// Fails if the reflection descriptors are invalid.
 pub async fn services(
-    site: Arc<dyn NodeContext>,
-    config: DoorConfig,
+    context: Arc<dyn NodeContext>,
+    config: AdmissionConfig,
     stop: CancellationToken,
 ) -> Result<(GrpcRouter, Health), ServeError> {
     let max = config.limits.message_bytes();
-    let door = Admission::new(site, config, stop);
-    let kv = KvServer::new(KvService { door: door.clone() });
-    let admin = AdminServer::new(AdminService { door });
+    let admission = Admission::new(context, config, stop);
+    let kv = KvServer::new(KvService { admission: admission.clone() });
+    let admin = AdminServer::new(AdminService { admission });
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_not_serving::<KvServer<KvService>>().await;
     reporter.set_serving::<AdminServer<AdminService>>().await;
@@ -86,17 +86,17 @@ pub async fn services(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     // Many deployed clients still use the v1alpha reflection service.
-    let (reflection, older) = (describe().build_v1()?, describe().build_v1alpha()?);
+    let (reflection, reflection_v1alpha) = (describe().build_v1()?, describe().build_v1alpha()?);
     let kv = kv.max_decoding_message_size(max).max_encoding_message_size(max);
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
         .add_service(health)
         .add_service(reflection)
-        .add_service(older);
+        .add_service(reflection_v1alpha);
     Ok((GrpcRouter { kv, others }, reporter))
 }
 
 /// Sets the health status of the `Kv` service and of the server as a whole.
-pub async fn report(health: &Health, serving: bool) {
+pub async fn report_serving(health: &Health, serving: bool) {
     if serving {
         health.set_serving::<KvServer<KvService>>().await;
         health.set_service_status("", tonic_health::ServingStatus::Serving).await;
@@ -108,8 +108,8 @@ pub async fn report(health: &Health, serving: bool) {
 
 /// Reports `NOT_SERVING` and ends all health watch streams, which would otherwise keep their connections open during
 /// shutdown.
-pub async fn report_end(mut health: Health) {
-    report(&health, false).await;
+pub async fn report_shutdown(mut health: Health) {
+    report_serving(&health, false).await;
     for service in ["", kv_server::SERVICE_NAME, admin_server::SERVICE_NAME] {
         health.clear_service_status(service).await;
     }

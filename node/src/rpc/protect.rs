@@ -9,57 +9,60 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan, Protection, RequestId, keys};
 use tonic::Status;
 
-use super::admission::Entered;
-use super::status::{of_kv, refusal};
+use super::admission::Admitted;
+use super::status::{error_status, kv_status};
 
-pub(super) async fn protect(entered: &Entered, asked: v1::ProtectRequest) -> Result<v1::ProtectResponse, Status> {
-    let spans: Vec<KeySpan> = if asked.spans.is_empty() {
+pub(super) async fn protect(admitted: &Admitted, request: v1::ProtectRequest) -> Result<v1::ProtectResponse, Status> {
+    let spans: Vec<KeySpan> = if request.spans.is_empty() {
         vec![KeySpan { start: keys::SQL, end: Key::MAX }]
     } else {
-        asked.spans.into_iter().map(span_in).collect::<Result<_, _>>()?
+        request.spans.into_iter().map(parse_span).collect::<Result<_, _>>()?
     };
-    let asked = ProtectRequest {
-        id: entered.request_id(asked.request_id.as_ref())?,
+    let request = ProtectRequest {
+        id: admitted.request_id(request.request_id.as_ref())?,
         spans,
-        timestamp: asked.timestamp.map(Into::into),
-        lifetime: Duration::from_millis(asked.lifetime_ms),
-        owner: asked.owner,
+        timestamp: request.timestamp.map(Into::into),
+        lifetime: Duration::from_millis(request.lifetime_ms),
+        owner: request.owner,
     };
-    let protection = entered.router.protect(asked, entered.deadline).await.map_err(|error| of_kv(&error))?;
-    Ok(v1::ProtectResponse { protection: Some(protection_out(protection)) })
+    let protection = admitted.router.protect(request, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+    Ok(v1::ProtectResponse { protection: Some(protection_message(protection)) })
 }
 
 pub(super) async fn renew(
-    entered: &Entered,
-    asked: v1::RenewProtectionRequest,
+    admitted: &Admitted,
+    request: v1::RenewProtectionRequest,
 ) -> Result<v1::RenewProtectionResponse, Status> {
-    let (id, lifetime) = (id_in(&asked.protection_id)?, Duration::from_millis(asked.lifetime_ms));
-    let renewed = entered.router.renew_protection(id, lifetime, entered.deadline).await;
-    let protection = renewed.map_err(|error| of_kv(&error))?;
-    Ok(v1::RenewProtectionResponse { protection: Some(protection_out(protection)) })
+    let (id, lifetime) = (parse_id(&request.protection_id)?, Duration::from_millis(request.lifetime_ms));
+    let renewed = admitted.router.renew_protection(id, lifetime, admitted.deadline).await;
+    let protection = renewed.map_err(|error| kv_status(&error))?;
+    Ok(v1::RenewProtectionResponse { protection: Some(protection_message(protection)) })
 }
 
-pub(super) async fn unprotect(entered: &Entered, asked: v1::UnprotectRequest) -> Result<v1::UnprotectResponse, Status> {
-    let id = id_in(&asked.protection_id)?;
-    let released = entered.router.unprotect(id, entered.deadline).await.map_err(|error| of_kv(&error))?;
+pub(super) async fn unprotect(
+    admitted: &Admitted,
+    request: v1::UnprotectRequest,
+) -> Result<v1::UnprotectResponse, Status> {
+    let id = parse_id(&request.protection_id)?;
+    let released = admitted.router.unprotect(id, admitted.deadline).await.map_err(|error| kv_status(&error))?;
     Ok(v1::UnprotectResponse { released })
 }
 
-pub(super) async fn list(entered: &Entered) -> Result<v1::ProtectionsResponse, Status> {
-    let protections = entered.router.protections(entered.deadline).await.map_err(|error| of_kv(&error))?;
-    Ok(v1::ProtectionsResponse { protections: protections.list.into_iter().map(protection_out).collect() })
+pub(super) async fn list(admitted: &Admitted) -> Result<v1::ProtectionsResponse, Status> {
+    let protections = admitted.router.protections(admitted.deadline).await.map_err(|error| kv_status(&error))?;
+    Ok(v1::ProtectionsResponse { protections: protections.list.into_iter().map(protection_message).collect() })
 }
 
-fn id_in(bytes: &Bytes) -> Result<RequestId, Status> {
-    RequestId::try_from(&bytes[..]).map_err(|error| refusal(Reason::Invalid, &format!("protection_id: {error}")))
+fn parse_id(bytes: &Bytes) -> Result<RequestId, Status> {
+    RequestId::try_from(&bytes[..]).map_err(|error| error_status(Reason::Invalid, &format!("protection_id: {error}")))
 }
 
-pub(super) fn span_in(span: v1::KeySpan) -> Result<KeySpan, Status> {
+pub(super) fn parse_span(span: v1::KeySpan) -> Result<KeySpan, Status> {
     let end = span.end.map_or(Key::MAX, Key::new);
-    KeySpan::new(Key::new(span.start), end).map_err(|error| refusal(Reason::Invalid, &error.to_string()))
+    KeySpan::new(Key::new(span.start), end).map_err(|error| error_status(Reason::Invalid, &error.to_string()))
 }
 
-fn protection_out(protection: Protection) -> v1::Protection {
+fn protection_message(protection: Protection) -> v1::Protection {
     v1::Protection {
         protection_id: Bytes::copy_from_slice(&protection.id.0),
         spans: protection.spans.into_iter().map(Into::into).collect(),

@@ -20,16 +20,16 @@ pub struct GrpcRouter {
     pub(super) others: Routes,
 }
 
-fn is_for_data(path: &str) -> bool {
+fn is_kv_path(path: &str) -> bool {
     path.strip_prefix('/').and_then(|path| path.strip_prefix(SERVICE_NAME)).is_some_and(|rest| rest.starts_with('/'))
 }
 
-type Answering = Either<BoxFuture<Response<Body>, Infallible>, <Routes as Service<Request<Incoming>>>::Future>;
+type ResponseFuture = Either<BoxFuture<Response<Body>, Infallible>, <Routes as Service<Request<Incoming>>>::Future>;
 
 impl GrpcRouter {
     /// Dispatches a request to its service. Skips `poll_ready`, because these services are always ready.
-    pub(crate) fn answer(&self, request: Request<Incoming>) -> Answering {
-        if is_for_data(request.uri().path()) {
+    pub(crate) fn dispatch(&self, request: Request<Incoming>) -> ResponseFuture {
+        if is_kv_path(request.uri().path()) {
             Either::Left(self.kv.clone().call(request))
         } else {
             Either::Right(self.others.clone().call(request))
@@ -42,10 +42,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_name_counts() {
-        assert!(is_for_data("/flotilla.v1.Kv/Put"));
-        assert!(!is_for_data("/flotilla.v1.KvOther/Put"));
-        assert!(!is_for_data("/flotilla.v1.Admin/Init"));
-        assert!(!is_for_data("flotilla.v1.Kv/Put"));
+    fn only_the_exact_service_name_matches() {
+        assert!(is_kv_path("/flotilla.v1.Kv/Put"));
+        assert!(!is_kv_path("/flotilla.v1.KvOther/Put"));
+        assert!(!is_kv_path("/flotilla.v1.Admin/Init"));
+        assert!(!is_kv_path("flotilla.v1.Kv/Put"));
     }
 }

@@ -27,10 +27,10 @@ use super::{CONNECTION_WINDOW, KEEPALIVE, KEEPALIVE_TIMEOUT, STREAM_WINDOW};
 const STREAMS_MAX: u32 = 1 << 16;
 /// Maximum number of streams per connection that the client may reset before they are accepted. h2 treats many of these
 /// as an attack, but on a busy node they are ordinary timeouts.
-const GIVEN_UP_MAX: usize = 1 << 10;
+const PENDING_RESETS_MAX: usize = 1 << 10;
 
 /// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish.
-pub async fn serve<A, F>(answer: A, mut listener: TcpListener, stop: impl Future<Output = ()>)
+pub async fn serve<A, F>(handler: A, mut listener: TcpListener, stop: impl Future<Output = ()>)
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
@@ -43,7 +43,7 @@ where
             // axum's `accept` backs off and retries when the process runs out of file descriptors.
             accepted = Listener::accept(&mut listener) => accepted,
         };
-        connections.spawn(converse(stream, answer.clone(), closing.child_token()));
+        connections.spawn(serve_client(stream, handler.clone(), closing.child_token()));
     }
     // Close the listener first, so that new clients fail immediately and try another node.
     drop(listener);
@@ -53,7 +53,7 @@ where
 }
 
 /// Serves one connection until the client closes it, or until `closing` is cancelled and no request is in flight.
-async fn converse<A, F>(stream: TcpStream, answer: A, closing: CancellationToken)
+async fn serve_client<A, F>(stream: TcpStream, handler: A, closing: CancellationToken)
 where
     A: Fn(Request<Incoming>) -> F,
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
@@ -62,23 +62,23 @@ where
     let _ = stream.set_nodelay(true);
     // Keepalive pings start only after the HTTP/2 handshake, so a client that never sends a byte needs its own timeout.
     let mut byte = [0];
-    let speaks = tokio::select! {
+    let sent_data = tokio::select! {
         first = timeout(KEEPALIVE_TIMEOUT, stream.peek(&mut byte)) => matches!(first, Ok(Ok(1..))),
         () = closing.cancelled() => false,
     };
-    if !speaks {
+    if !sent_data {
         return;
     }
-    let mut connection = pin!(settings().serve_connection(TokioIo::new(Connection::from(stream)), service_fn(answer)));
-    let ended = tokio::select! {
-        ended = &mut connection => ended,
+    let mut connection = pin!(settings().serve_connection(TokioIo::new(Connection::from(stream)), service_fn(handler)));
+    let result = tokio::select! {
+        result = &mut connection => result,
         () = closing.cancelled() => {
             connection.as_mut().graceful_shutdown();
             connection.await
         }
     };
-    if let Err(error) = ended {
-        tracing::debug!(?error, "a client's connection broke");
+    if let Err(error) = result {
+        tracing::debug!(?error, "client connection failed");
     }
 }
 
@@ -91,7 +91,7 @@ fn settings() -> Builder<TokioExecutor> {
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(GIVEN_UP_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         // A client may keep sending on a stream that was rejected. That must not close its connection.
         .max_local_error_reset_streams(None::<usize>)
         .auto_date_header(false);

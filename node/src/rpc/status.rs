@@ -17,49 +17,49 @@ const UNAVAILABLE_RETRY: Duration = Duration::from_millis(500);
 
 /// Length, in bytes, above which an error message is shortened. A status travels in HTTP/2 headers, whose size clients
 /// limit, and a message may quote a long key.
-const TEXT_MAX: usize = 1 << 10;
+const MESSAGE_MAX: usize = 1 << 10;
 
 /// Builds an error status with the given reason.
-pub(crate) fn refusal(reason: Reason, what: &str) -> Status {
-    with(reason, what, None, HashMap::new())
+pub(crate) fn error_status(reason: Reason, text: &str) -> Status {
+    build(reason, text, None, HashMap::new())
 }
 
 /// Builds an `OVERLOADED` status for a limit that applies to the whole node rather than to one range.
-pub(crate) fn overloaded(queue: &str, retry_after: Duration) -> Status {
-    let what = format!("too many requests in {queue}; try again in {retry_after:?}");
+pub(crate) fn overloaded(cause: &str, retry_after: Duration) -> Status {
+    let text = format!("node is overloaded: {cause}; retry in {retry_after:?}");
     let node_wide = HashMap::from([(NODE_WIDE.to_owned(), "true".to_owned())]);
-    with(Reason::Overloaded, &what, Some(retry_after), node_wide)
+    build(Reason::Overloaded, &text, Some(retry_after), node_wide)
 }
 
 /// Converts an error of the KV router.
-pub(crate) fn of_kv(error: &KvError) -> Status {
-    with(reason(error), &error.to_string(), retry_after(error), HashMap::new())
+pub(crate) fn kv_status(error: &KvError) -> Status {
+    build(reason(error), &error.to_string(), retry_after(error), HashMap::new())
 }
 
 /// Logs a violated invariant as an error and builds an `INTERNAL` status.
-pub(crate) fn internal(what: &str) -> Status {
-    tracing::error!(what, "a request met a broken invariant");
-    refusal(Reason::Internal, what)
+pub(crate) fn internal(text: &str) -> Status {
+    tracing::error!(error = text, "internal error while handling a request");
+    error_status(Reason::Internal, text)
 }
 
-fn with(reason: Reason, what: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
-    let what = shortened(what);
+fn build(reason: Reason, text: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
+    let text = shortened(text);
     metrics::counter!("flotilla_request_errors_total", "reason" => reason.as_str()).increment(1);
     let mut details = ErrorDetails::new();
     details.set_error_info(reason.as_str(), DOMAIN, metadata);
     if let Some(retry_after) = retry_after {
         details.set_retry_info(Some(retry_after));
     }
-    Status::with_error_details(reason.code(), what, details)
+    Status::with_error_details(reason.code(), text, details)
 }
 
 /// Cuts the middle out of a long message. The end is kept because it usually says what to do.
 fn shortened(text: &str) -> Cow<'_, str> {
-    if text.len() <= TEXT_MAX {
+    if text.len() <= MESSAGE_MAX {
         return text.into();
     }
     let boundary = |from: usize| (from..text.len()).find(|at| text.is_char_boundary(*at)).unwrap_or(text.len());
-    let (start, end) = (&text[..boundary(TEXT_MAX / 2)], &text[boundary(text.len() - TEXT_MAX / 2)..]);
+    let (start, end) = (&text[..boundary(MESSAGE_MAX / 2)], &text[boundary(text.len() - MESSAGE_MAX / 2)..]);
     format!("{start} … {end}").into()
 }
 
@@ -106,15 +106,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_text_keeps_its_ends() {
-        let status = refusal(Reason::Invalid, &format!("{} is no counter: delete it first", "ä".repeat(9_000)));
-        assert!(status.message().len() < TEXT_MAX + 10, "{}", status.message().len());
+    fn long_message_keeps_its_start_and_end() {
+        let status = error_status(Reason::Invalid, &format!("{} is no counter: delete it first", "ä".repeat(9_000)));
+        assert!(status.message().len() < MESSAGE_MAX + 10, "{}", status.message().len());
         assert!(status.message().starts_with("ää") && status.message().ends_with("ä is no counter: delete it first"));
     }
 
     #[test]
-    fn a_refusal_carries_reason_and_retry() {
-        let status = of_kv(&KvError::Overloaded { queue: "x".into(), retry_after: Duration::from_millis(50) });
+    fn status_carries_reason_and_retry_delay() {
+        let status = kv_status(&KvError::Overloaded { queue: "x".into(), retry_after: Duration::from_millis(50) });
         assert_eq!(status.code(), Code::ResourceExhausted);
         let details = status.get_error_details();
         assert_eq!(details.error_info().map(|info| info.reason.as_str()), Some("OVERLOADED"));

@@ -30,106 +30,106 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Entered, Method, Places, full};
+use super::admission::{Admission, Admitted, Method, StreamSlots, too_many_requests};
 use super::operations;
-use super::status::refusal;
+use super::status::error_status;
 
 /// Base limit on the operations in flight per stream: enough to saturate a node, and a quarter of the default
 /// `--requests-max`.
-const UNDER_WAY_MAX: usize = 1024;
+const IN_FLIGHT_BASE: usize = 1024;
 /// If a stream stays at its limit for this long and few operations finish, they are probably blocked, for example on a
 /// lock. The limit is then raised so that unrelated operations can proceed.
-const STANDS_STILL: Duration = Duration::from_millis(100);
+const STALL_TIMEOUT: Duration = Duration::from_millis(100);
 /// Size at which a response message is sent without collecting more results. The largest possible result still fits on
 /// top of this without exceeding the message size limit.
-const ENOUGH_BYTES: usize = 256 << 10;
+const RESPONSE_TARGET_BYTES: usize = 256 << 10;
 /// Number of keys per request message that are sampled for leader hints. A client with stale routing information sends
 /// many messages, so a small sample corrects it quickly.
-const LOOKS: usize = 4;
+const HINT_SAMPLES: usize = 4;
 
 /// An admitted operation, with the data needed to respond to it.
-struct Begun {
-    number: u64,
+struct AdmittedOp {
+    operation_id: u64,
     method: Method,
     since: Instant,
-    entered: Entered,
+    admitted: Admitted,
     operation: Operation,
 }
 
 /// The operations of one request message that have not started yet.
-struct Waiting {
+struct Queued {
     operations: std::vec::IntoIter<StreamOperation>,
     router: Router,
     since: Instant,
     /// Arrival time on the router's monotonic clock, from which deadlines are computed.
-    came: Duration,
+    arrived: Duration,
 }
 
 /// The limit on one stream's operations in flight. Starts at `IN_FLIGHT_BASE` and grows while operations are stalled.
-struct Most {
+struct InFlightLimit {
     count: usize,
     /// Number of operations started so far.
-    begun: u64,
+    started: u64,
     /// Runs while the stream is at its limit. `started_at_arm` is the value of `started` when the timer was last armed.
-    full: Option<Pin<Box<Sleep>>>,
-    begun_then: u64,
+    stall_timer: Option<Pin<Box<Sleep>>>,
+    started_at_arm: u64,
     /// Number of operations that started before the timer was armed and have finished since.
-    answered: usize,
+    finished: usize,
 }
 
-impl Most {
+impl InFlightLimit {
     const fn new() -> Self {
-        Self { count: UNDER_WAY_MAX, begun: 0, full: None, begun_then: 0, answered: 0 }
+        Self { count: IN_FLIGHT_BASE, started: 0, stall_timer: None, started_at_arm: 0, finished: 0 }
     }
 
     /// Returns the sequence number of a newly started operation.
-    const fn begins(&mut self) -> u64 {
-        self.begun += 1;
-        self.begun
+    const fn on_start(&mut self) -> u64 {
+        self.started += 1;
+        self.started
     }
 
     /// Records that the operation with sequence number `seq` has finished.
-    const fn ends(&mut self, begun: u64) {
-        if begun <= self.begun_then {
-            self.answered += 1;
+    const fn on_finish(&mut self, seq: u64) {
+        if seq <= self.started_at_arm {
+            self.finished += 1;
         }
     }
 
     /// Raises the limit if the stream is stalled, and returns whether it did. While the stream stays at its limit,
     /// registers a wake-up for the next check.
-    fn grows(&mut self, running: usize, places: &Places, context: &mut Context<'_>) -> bool {
-        if running < UNDER_WAY_MAX {
-            self.count = UNDER_WAY_MAX;
+    fn grow_if_stalled(&mut self, running: usize, slots: &StreamSlots, context: &mut Context<'_>) -> bool {
+        if running < IN_FLIGHT_BASE {
+            self.count = IN_FLIGHT_BASE;
         }
         if running < self.count {
-            self.full = None;
+            self.stall_timer = None;
             return false;
         }
-        let full = self.full.get_or_insert_with(|| {
-            (self.begun_then, self.answered) = (self.begun, 0);
-            Box::pin(sleep(STANDS_STILL))
+        let stall_timer = self.stall_timer.get_or_insert_with(|| {
+            (self.started_at_arm, self.finished) = (self.started, 0);
+            Box::pin(sleep(STALL_TIMEOUT))
         });
-        while full.as_mut().poll(context).is_ready() {
-            let moves = self.answered >= self.count / 8;
-            (self.begun_then, self.answered) = (self.begun, 0);
-            let more = if moves { 0 } else { places.spare().min(UNDER_WAY_MAX) };
+        while stall_timer.as_mut().poll(context).is_ready() {
+            let progressing = self.finished >= self.count / 8;
+            (self.started_at_arm, self.finished) = (self.started, 0);
+            let more = if progressing { 0 } else { slots.spare().min(IN_FLIGHT_BASE) };
             if more > 0 {
                 self.count += more;
-                self.full = None;
+                self.stall_timer = None;
                 return true;
             }
-            full.set(sleep(STANDS_STILL));
+            stall_timer.set(sleep(STALL_TIMEOUT));
         }
         false
     }
 }
 
 /// The receiving half of a stream: reads request messages and admits their operations.
-struct Intake {
-    door: Arc<Admission>,
-    places: Places,
+struct Inbound {
+    admission: Arc<Admission>,
+    slots: StreamSlots,
     requests: Pin<Box<TakeUntil<Streaming<v1::StreamRequest>, WaitForCancellationFutureOwned>>>,
-    waiting: Option<Waiting>,
+    queued: Option<Queued>,
     /// Leader hints to send with the next response.
     leaders: Vec<v1::RangeLeader>,
     /// Set when no more messages will be read: the client closed its half, the node is shutting down, or a message
@@ -138,133 +138,136 @@ struct Intake {
 }
 
 /// Returns the response stream, which ends once the request stream has ended and every operation has a result.
-pub(super) fn answers(
-    door: Admission,
+pub(super) fn serve(
+    admission: Admission,
     requests: Streaming<v1::StreamRequest>,
 ) -> BoxStream<'static, Result<StreamResponse, Status>> {
-    let stop = door.stop.clone().cancelled_owned();
-    let mut intake = Intake {
-        places: Places::new(door.clone()),
-        door: Arc::new(door),
+    let stop = admission.stop.clone().cancelled_owned();
+    let mut inbound = Inbound {
+        slots: StreamSlots::new(admission.clone()),
+        admission: Arc::new(admission),
         requests: Box::pin(requests.take_until(stop)),
-        waiting: None,
+        queued: None,
         leaders: Vec::new(),
         ended: None,
     };
     let mut running = FuturesUnordered::new();
-    let mut most = Most::new();
-    let turn = move |context: &mut Context<'_>| {
+    let mut limit = InFlightLimit::new();
+    let poll_response = move |context: &mut Context<'_>| {
         let mut response = StreamResponse::default();
-        while running.len() < most.count
-            && response.results.len() < UNDER_WAY_MAX
-            && intake.has_waiting(context, &mut response)
+        while running.len() < limit.count
+            && response.results.len() < IN_FLIGHT_BASE
+            && inbound.has_queued(context, &mut response)
         {
-            for begun in intake.begin(most.count - running.len(), &mut response) {
-                let (door, begun_as) = (Arc::clone(&intake.door), most.begins());
+            for op in inbound.admit(limit.count - running.len(), &mut response) {
+                let (admission, seq) = (Arc::clone(&inbound.admission), limit.on_start());
                 running.push(async move {
-                    let Begun { number, method, since, entered, operation } = begun;
-                    let answer = match operation {
-                        Operation::Batch(_) | Operation::Transact(_) => apart(door, entered, operation).await,
-                        operation => operate(&door, &entered, operation).await,
+                    let AdmittedOp { operation_id, method, since, admitted, operation } = op;
+                    let reply = match operation {
+                        Operation::Batch(_) | Operation::Transact(_) => {
+                            execute_in_task(admission, admitted, operation).await
+                        }
+                        operation => execute(&admission, &admitted, operation).await,
                     };
-                    (begun_as, number, method, since, answer)
+                    (seq, operation_id, method, since, reply)
                 });
             }
         }
-        let (mut finished, mut weight, now) = (0, 0, Instant::now());
-        while weight < ENOUGH_BYTES
-            && let Poll::Ready(Some((begun_as, number, method, since, answer))) = running.poll_next_unpin(context)
+        let (mut finished, mut size, now) = (0, 0, Instant::now());
+        while size < RESPONSE_TARGET_BYTES
+            && let Poll::Ready(Some((seq, operation_id, method, since, reply))) = running.poll_next_unpin(context)
         {
-            let answer = answer.and_then(|answer| intake.weigh(answer, &mut weight));
-            response.results.push(answered(number, answer));
-            intake.door.answered(method, now.saturating_duration_since(since));
-            most.ends(begun_as);
+            let reply = reply.and_then(|reply| inbound.add_size(reply, &mut size));
+            response.results.push(stream_result(operation_id, reply));
+            inbound.admission.record_latency(method, now.saturating_duration_since(since));
+            limit.on_finish(seq);
             finished += 1;
         }
-        intake.places.give_back(finished);
+        inbound.slots.release(finished);
         if !response.results.is_empty() {
-            response.leaders = std::mem::take(&mut intake.leaders);
+            response.leaders = std::mem::take(&mut inbound.leaders);
             return Poll::Ready(Some(Ok(response)));
         }
-        match intake.ended.take_if(|_| running.is_empty()) {
+        match inbound.ended.take_if(|_| running.is_empty()) {
             Some(ended) => Poll::Ready(ended.err().map(Err)),
             None => {
-                if most.grows(running.len(), &intake.places, context) {
+                if limit.grow_if_stalled(running.len(), &inbound.slots, context) {
                     context.waker().wake_by_ref();
                 }
                 Poll::Pending
             }
         }
     };
-    stream::poll_fn(turn).boxed()
+    stream::poll_fn(poll_response).boxed()
 }
 
-impl Intake {
+impl Inbound {
     /// Returns whether operations are queued, reading the next request message if the queue is empty.
-    fn has_waiting(&mut self, context: &mut Context<'_>, response: &mut StreamResponse) -> bool {
-        if self.waiting.is_some() {
+    fn has_queued(&mut self, context: &mut Context<'_>, response: &mut StreamResponse) -> bool {
+        if self.queued.is_some() {
             return true;
         }
         while self.ended.is_none() {
             let Poll::Ready(message) = self.requests.poll_next_unpin(context) else { return false };
             match message {
-                Some(Ok(message)) => self.take_in(message, response),
-                Some(Err(status)) => self.ended = Some(Err(unreadable(&status))),
+                Some(Ok(message)) => self.enqueue(message, response),
+                Some(Err(status)) => self.ended = Some(Err(decode_error(&status))),
                 None => self.ended = Some(Ok(())),
             }
-            if self.waiting.is_some() {
+            if self.queued.is_some() {
                 return true;
             }
         }
         false
     }
 
-    fn take_in(&mut self, message: v1::StreamRequest, response: &mut StreamResponse) {
-        match self.door.router() {
+    fn enqueue(&mut self, message: v1::StreamRequest, response: &mut StreamResponse) {
+        match self.admission.router() {
             Ok(router) => {
-                self.look(&router, &message.operations);
-                let came = router.clock().mono();
+                self.collect_hints(&router, &message.operations);
+                let arrived = router.clock().mono();
                 let operations = message.operations.into_iter();
-                self.waiting = Some(Waiting { operations, router, since: Instant::now(), came });
+                self.queued = Some(Queued { operations, router, since: Instant::now(), arrived });
             }
-            Err(status) => response.results.extend(refused(message.operations.into_iter(), &status)),
+            Err(status) => response.results.extend(reject_all(message.operations.into_iter(), &status)),
         }
     }
 
     /// Admits up to `capacity` queued operations. Those over the node-wide limit are rejected individually, and the
     /// stream stays open.
-    fn begin(&mut self, room: usize, response: &mut StreamResponse) -> Vec<Begun> {
-        let Some(mut waiting) = self.waiting.take() else { return Vec::new() };
-        let wanted = room.min(waiting.operations.len());
-        let places = self.places.take(wanted);
-        let mut begun = Vec::with_capacity(places);
-        for StreamOperation { number, timeout_ms, operation } in waiting.operations.by_ref().take(places) {
+    fn admit(&mut self, capacity: usize, response: &mut StreamResponse) -> Vec<AdmittedOp> {
+        let Some(mut queued) = self.queued.take() else { return Vec::new() };
+        let wanted = capacity.min(queued.operations.len());
+        let slots = self.slots.acquire(wanted);
+        let mut ops = Vec::with_capacity(slots);
+        for StreamOperation { operation_id, timeout_ms, operation } in queued.operations.by_ref().take(slots) {
             let Some(operation) = operation else {
-                let what = "the operation is none that this node knows";
-                response.results.push(answered(number, Err(refusal(Reason::Invalid, what))));
-                self.places.give_back(1);
+                let text = "operation is empty or of a type that this node does not support";
+                response.results.push(stream_result(operation_id, Err(error_status(Reason::Invalid, text))));
+                self.slots.release(1);
                 continue;
             };
-            let timeout = self.door.within(Some(timeout_ms).filter(|ms| *ms > 0).map(Duration::from_millis));
-            let entered = Entered::by_stream(waiting.router.clone(), waiting.came + timeout);
-            begun.push(Begun { number, method: method(&operation), since: waiting.since, entered, operation });
+            let timeout =
+                self.admission.effective_timeout(Some(timeout_ms).filter(|ms| *ms > 0).map(Duration::from_millis));
+            let admitted = Admitted::for_stream(queued.router.clone(), queued.arrived + timeout);
+            ops.push(AdmittedOp { operation_id, method: method(&operation), since: queued.since, admitted, operation });
         }
-        if places < wanted {
-            response.results.extend(refused(waiting.operations.by_ref().take(wanted - places), &full()));
+        if slots < wanted {
+            response.results.extend(reject_all(queued.operations.by_ref().take(wanted - slots), &too_many_requests()));
         }
-        self.waiting = Some(waiting).filter(|waiting| waiting.operations.len() > 0);
-        begun
+        self.queued = Some(queued).filter(|queued| queued.operations.len() > 0);
+        ops
     }
 
     /// Samples the keys of `operations` and collects hints for the ranges that other nodes lead.
-    fn look(&mut self, router: &Router, operations: &[StreamOperation]) {
-        if self.leaders.len() >= LOOKS {
+    fn collect_hints(&mut self, router: &Router, operations: &[StreamOperation]) {
+        if self.leaders.len() >= HINT_SAMPLES {
             return;
         }
-        for operation in operations.iter().step_by(operations.len().div_ceil(LOOKS).max(1)) {
+        for operation in operations.iter().step_by(operations.len().div_ceil(HINT_SAMPLES).max(1)) {
             let key = operation.operation.as_ref().and_then(Operation::key);
-            let Some(leader) = self.door.other_leader(router, key) else { continue };
-            if self.leaders.iter().all(|told| told.start != leader.start) {
+            let Some(leader) = self.admission.leader_hint(router, key) else { continue };
+            if self.leaders.iter().all(|hint| hint.start != leader.start) {
                 self.leaders.push(leader);
             }
         }
@@ -272,8 +275,8 @@ impl Intake {
 
     /// Adds the size of a result's values to `size`. A result that is too large for a message fails only its own
     /// operation, not the stream. This can happen if the limits were lowered after a value was written.
-    fn weigh(&self, answer: Reply, weight: &mut usize) -> Result<Reply, Status> {
-        let bytes = match &answer {
+    fn add_size(&self, reply: Reply, size: &mut usize) -> Result<Reply, Status> {
+        let bytes = match &reply {
             Reply::Get(got) => got.value.as_ref().map_or(0, |value| value.len()),
             Reply::CompareAndSwap(swap) => swap.actual.as_ref().map_or(0, |value| value.len()),
             Reply::Transact(done) => {
@@ -281,36 +284,38 @@ impl Intake {
             }
             _ => 0,
         };
-        let max = self.door.config.limits.request_bytes;
+        let max = self.admission.config.limits.request_bytes;
         if bytes > max {
-            let what = format!("the answer has {bytes} bytes and {max} are allowed: read it by a call of its own");
-            return Err(refusal(Reason::TooLarge, &what));
+            let text = format!("result is too large for a stream: {bytes} bytes, the limit is {max}; use a unary RPC");
+            return Err(error_status(Reason::TooLarge, &text));
         }
-        *weight += bytes;
-        Ok(answer)
+        *size += bytes;
+        Ok(reply)
     }
 }
 
 /// Runs an operation in its own task, so that it progresses even if the client stops reading responses. Other clients
 /// may be waiting for its locks.
-async fn apart(door: Arc<Admission>, entered: Entered, operation: Operation) -> Result<Reply, Status> {
-    let work = async move { operate(&door, &entered, operation).await };
+async fn execute_in_task(admission: Arc<Admission>, admitted: Admitted, operation: Operation) -> Result<Reply, Status> {
+    let work = async move { execute(&admission, &admitted, operation).await };
     let done = AbortOnDropHandle::new(tokio::spawn(work)).await;
-    done.unwrap_or_else(|error| Err(refusal(Reason::Internal, &format!("an operation ended early: {error}"))))
+    done.unwrap_or_else(|error| Err(error_status(Reason::Internal, &format!("operation task failed: {error}"))))
 }
 
 /// Executes one operation. The large futures are boxed to keep this future small for the common operations.
-async fn operate(door: &Admission, entered: &Entered, operation: Operation) -> Result<Reply, Status> {
+async fn execute(admission: &Admission, admitted: &Admitted, operation: Operation) -> Result<Reply, Status> {
     Ok(match operation {
-        Operation::Get(asked) => Reply::Get(operations::get(door, entered, asked).await?),
-        Operation::Put(asked) => Reply::Put(operations::put(door, entered, asked).await?),
-        Operation::Delete(asked) => Reply::Delete(operations::delete(door, entered, asked).await?),
-        Operation::Increment(asked) => Reply::Increment(operations::increment(door, entered, asked).await?),
-        Operation::CompareAndSwap(asked) => {
-            Reply::CompareAndSwap(operations::compare_and_swap(door, entered, asked).await?)
+        Operation::Get(request) => Reply::Get(operations::get(admission, admitted, request).await?),
+        Operation::Put(request) => Reply::Put(operations::put(admission, admitted, request).await?),
+        Operation::Delete(request) => Reply::Delete(operations::delete(admission, admitted, request).await?),
+        Operation::Increment(request) => Reply::Increment(operations::increment(admission, admitted, request).await?),
+        Operation::CompareAndSwap(request) => {
+            Reply::CompareAndSwap(operations::compare_and_swap(admission, admitted, request).await?)
         }
-        Operation::Batch(asked) => Reply::Batch(Box::pin(operations::batch(door, entered, asked)).await?),
-        Operation::Transact(asked) => Reply::Transact(Box::pin(operations::transact(door, entered, asked)).await?),
+        Operation::Batch(request) => Reply::Batch(Box::pin(operations::batch(admission, admitted, request)).await?),
+        Operation::Transact(request) => {
+            Reply::Transact(Box::pin(operations::transact(admission, admitted, request)).await?)
+        }
     })
 }
 
@@ -326,19 +331,19 @@ const fn method(operation: &Operation) -> Method {
     }
 }
 
-fn answered(number: u64, answer: Result<Reply, Status>) -> v1::StreamResult {
-    let answer = answer.unwrap_or_else(|status| Reply::Failure(failure(&status)));
-    v1::StreamResult { operation_id: number, reply: Some(answer) }
+fn stream_result(operation_id: u64, reply: Result<Reply, Status>) -> v1::StreamResult {
+    let reply = reply.unwrap_or_else(|status| Reply::Failure(failure(&status)));
+    v1::StreamResult { operation_id, reply: Some(reply) }
 }
 
 /// Fails each of `operations` with the same status.
-fn refused(
+fn reject_all(
     operations: impl Iterator<Item = StreamOperation>,
     status: &Status,
 ) -> impl Iterator<Item = v1::StreamResult> {
     let failure = failure(status);
-    operations.map(move |StreamOperation { operation_id: number, .. }| v1::StreamResult {
-        operation_id: number,
+    operations.map(move |StreamOperation { operation_id, .. }| v1::StreamResult {
+        operation_id,
         reply: Some(Reply::Failure(failure.clone())),
     })
 }
@@ -358,7 +363,7 @@ fn failure(status: &Status) -> v1::StreamFailure {
 
 /// Builds the status that ends a stream after an undecodable message. The stream cannot continue, because the start of
 /// the next message is unknown.
-pub(super) fn unreadable(status: &Status) -> Status {
+pub(super) fn decode_error(status: &Status) -> Status {
     let reason = if status.code() == Code::OutOfRange { Reason::TooLarge } else { Reason::Invalid };
-    refusal(reason, &format!("a message of the stream cannot be read: {}", status.message()))
+    error_status(reason, &format!("cannot decode a stream message: {}", status.message()))
 }

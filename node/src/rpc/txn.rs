@@ -18,10 +18,10 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Entered, not_serving};
-use super::kv::message;
-use super::status::{of_kv, reason, refusal};
-use super::stream::unreadable;
+use super::admission::{Admission, Admitted, not_serving};
+use super::kv::scan_response;
+use super::status::{error_status, kv_status, reason};
+use super::stream::decode_error;
 
 const HANDLE_VERSION: u8 = 1;
 /// Maximum number of open savepoints per transaction.
@@ -31,13 +31,13 @@ const NAME_MAX: usize = 256;
 
 /// Maximum size of the pipelined steps buffered per stream, in bytes. Each step counts as at least `STEP_BYTES_MIN`, so
 /// at most 1,024 are buffered.
-const AHEAD_MAX: usize = 256 << 10;
-const SMALL: usize = 256;
+const BUFFER_BYTES_MAX: usize = 256 << 10;
+const STEP_BYTES_MIN: usize = 256;
 
 /// A failed step, reported in the step's response. Either the transaction returned an error or the step was invalid.
-struct Failed(v1::TxnFailure);
+struct StepError(v1::TxnFailure);
 
-impl From<KvError> for Failed {
+impl From<KvError> for StepError {
     fn from(error: KvError) -> Self {
         let (key, other) = match &error {
             KvError::RetryTxn { key, other, .. } => (key.clone(), *other),
@@ -54,7 +54,7 @@ impl From<KvError> for Failed {
     }
 }
 
-impl From<Status> for Failed {
+impl From<Status> for StepError {
     /// Converts a validation or admission error, which does not depend on the state of the transaction.
     fn from(status: Status) -> Self {
         let details = status.get_error_details();
@@ -64,12 +64,12 @@ impl From<Status> for Failed {
 }
 
 /// The server-side state of one `Kv.Txn` stream.
-struct Conversation {
-    door: Admission,
-    entered: Entered,
+struct Session {
+    admission: Admission,
+    admitted: Admitted,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
-    told_handle: bool,
+    handle_sent: bool,
     /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
     /// partial transaction by accident.
     failures: u32,
@@ -79,26 +79,27 @@ struct Conversation {
 /// too many small unread frames.
 struct Steps {
     from: Streaming<v1::TxnRequest>,
-    ahead: VecDeque<(usize, Result<Option<v1::TxnRequest>, Status>)>,
+    buffered: VecDeque<(usize, Result<Option<v1::TxnRequest>, Status>)>,
     bytes: usize,
 }
 
 impl Steps {
     /// Returns the next step, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<v1::TxnRequest>, Status> {
-        let Some((bytes, next)) = self.ahead.pop_front() else { return self.from.message().await };
+        let Some((bytes, next)) = self.buffered.pop_front() else { return self.from.message().await };
         self.bytes -= bytes;
         next
     }
 
     /// Reads ahead until the buffer is full. Never completes, so it can run in a `select!` beside any other future.
-    async fn gather<T>(&mut self) -> T {
-        while self.bytes < AHEAD_MAX {
+    async fn read_ahead<T>(&mut self) -> T {
+        while self.bytes < BUFFER_BYTES_MAX {
             let next = self.from.message().await;
             // The end of the stream, or an error, counts as a full buffer so that nothing is read after it.
-            let bytes = if let Ok(Some(step)) = &next { step.encoded_len().max(SMALL) } else { AHEAD_MAX };
+            let bytes =
+                if let Ok(Some(step)) = &next { step.encoded_len().max(STEP_BYTES_MIN) } else { BUFFER_BYTES_MAX };
             self.bytes += bytes;
-            self.ahead.push_back((bytes, next));
+            self.buffered.push_back((bytes, next));
         }
         pending().await
     }
@@ -106,67 +107,67 @@ impl Steps {
 
 /// Executes steps until the transaction or the client's stream ends. If the node must end the stream, it sends an error
 /// status with the reason.
-pub(super) async fn converse(
-    door: Admission,
-    entered: Entered,
+pub(super) async fn serve(
+    admission: Admission,
+    admitted: Admitted,
     steps: Streaming<v1::TxnRequest>,
-    to: mpsc::Sender<Result<v1::TxnResponse, Status>>,
+    sender: mpsc::Sender<Result<v1::TxnResponse, Status>>,
 ) {
-    let stop = door.stop.clone();
-    let mut steps = Steps { from: steps, ahead: VecDeque::new(), bytes: 0 };
-    let mut conversation =
-        Conversation { door, entered, txn: None, savepoints: Vec::new(), told_handle: false, failures: 0 };
+    let stop = admission.stop.clone();
+    let mut steps = Steps { from: steps, buffered: VecDeque::new(), bytes: 0 };
+    let mut session =
+        Session { admission, admitted, txn: None, savepoints: Vec::new(), handle_sent: false, failures: 0 };
     let ended = loop {
         // Shutdown interrupts every step except a commit. The node can still roll the transaction back, and the client
         // retries on another node.
         let step = tokio::select! {
             step = steps.next() => step,
-            () = to.closed() => return,
-            () = stop.cancelled() => break not_serving("it stops"),
+            () = sender.closed() => return,
+            () = stop.cancelled() => break not_serving("node is shutting down"),
         };
         let request = match step {
             Ok(Some(request)) => request,
             Ok(None) => return,
-            Err(status) => break unreadable(&status),
+            Err(status) => break decode_error(&status),
         };
         let commits = matches!(request.step, Some(Step::Commit(_)));
-        let answer = tokio::select! {
-            answer = conversation.step(request) => answer,
-            answer = steps.gather() => answer,
-            () = to.closed() => return,
-            () = stop.cancelled(), if !commits => break not_serving("it stops"),
+        let reply = tokio::select! {
+            reply = session.step(request) => reply,
+            reply = steps.read_ahead() => reply,
+            () = sender.closed() => return,
+            () = stop.cancelled(), if !commits => break not_serving("node is shutting down"),
         };
-        let answer = answer.unwrap_or_else(|Failed(failure)| {
-            conversation.failures += 1;
+        let reply = reply.unwrap_or_else(|StepError(failure)| {
+            session.failures += 1;
             Reply::Failure(failure)
         });
-        let handle = conversation.new_handle();
-        let response = v1::TxnResponse { reply: Some(answer), handle };
+        let handle = session.new_handle();
+        let response = v1::TxnResponse { reply: Some(reply), handle };
         let sent = tokio::select! {
-            sent = to.send(Ok(response)) => sent,
-            sent = steps.gather() => sent,
+            sent = sender.send(Ok(response)) => sent,
+            sent = steps.read_ahead() => sent,
         };
         // Stop if no transaction is open, after a commit, a rollback or a failed begin. Otherwise the next pipelined
         // step would implicitly begin a new one.
-        if sent.is_err() || conversation.txn.is_none() {
+        if sent.is_err() || session.txn.is_none() {
             return;
         }
     };
     // Start the rollback first, because sending may block on a slow client.
-    drop(conversation);
-    drop(to.send(Err(ended)).await);
+    drop(session);
+    drop(sender.send(Err(ended)).await);
 }
 
-impl Conversation {
-    async fn step(&mut self, request: v1::TxnRequest) -> Result<Reply, Failed> {
-        let wait = Wait::from(known::<v1::WaitPolicy>(request.wait, "wait")?);
-        let patience = match request.timeout_ms {
-            0 => self.door.config.timeout,
+impl Session {
+    async fn step(&mut self, request: v1::TxnRequest) -> Result<Reply, StepError> {
+        let wait = Wait::from(parse_enum::<v1::WaitPolicy>(request.wait, "wait")?);
+        let timeout = match request.timeout_ms {
+            0 => self.admission.config.timeout,
             given => Duration::from_millis(given),
         };
-        let deadline = self.entered.router.clock().mono() + patience;
+        let deadline = self.admitted.router.clock().mono() + timeout;
         let Some(step) = request.step else {
-            return Err(refusal(Reason::Invalid, "a step of a transaction says nothing").into());
+            return Err(error_status(Reason::Invalid, "transaction step is empty or of an unknown type").into());
         };
         if let Step::Begin(begin) = step {
             return self.begin(&begin);
@@ -175,17 +176,17 @@ impl Conversation {
             self.begin(&v1::TxnBegin::default())?;
         }
         let Some(mut txn) = self.txn.take() else {
-            return Err(refusal(Reason::Invalid, "the transaction has ended").into());
+            return Err(error_status(Reason::Invalid, "transaction has already ended").into());
         };
         match step {
             Step::Commit(v1::TxnCommit { failures }) => {
                 if failures < self.failures {
-                    let what = format!(
-                        "steps that failed: {}, and the commit's `failures` says {failures}: nothing was done. Who goes on after a \
-                         failure counts it there",
+                    let text = format!(
+                        "transaction was not committed: {} steps failed, but the commit acknowledges only {failures}; \
+                         to commit despite failed steps, set `failures` to their number",
                         self.failures
                     );
-                    return Err(refusal(Reason::TxnFailed, &what).into());
+                    return Err(error_status(Reason::TxnFailed, &text).into());
                 }
                 let Committed { at } = txn.commit(deadline).await?;
                 Ok(Reply::Committed(v1::TxnCommitted { timestamp: Some(at.into()) }))
@@ -195,88 +196,88 @@ impl Conversation {
                 Ok(Reply::Done(v1::TxnDone {}))
             }
             step => {
-                let answer = self.work(&mut txn, step, wait, deadline).await;
+                let reply = self.execute(&mut txn, step, wait, deadline).await;
                 self.txn = Some(txn);
-                answer
+                reply
             }
         }
     }
 
-    fn begin(&mut self, begin: &v1::TxnBegin) -> Result<Reply, Failed> {
+    fn begin(&mut self, begin: &v1::TxnBegin) -> Result<Reply, StepError> {
         if self.txn.is_some() {
-            return Err(refusal(Reason::Invalid, "begin comes first, and once").into());
+            return Err(error_status(Reason::Invalid, "begin must be the first step of a transaction").into());
         }
         let options = TxnOptions {
-            isolation: known::<v1::Isolation>(begin.isolation, "isolation")?.into(),
-            priority: known::<v1::Priority>(begin.priority, "priority")?.into(),
+            isolation: parse_enum::<v1::Isolation>(begin.isolation, "isolation")?.into(),
+            priority: parse_enum::<v1::Priority>(begin.priority, "priority")?.into(),
             strict: begin.strict,
             causality_token: begin.causality_token.map(Into::into),
-            as_of: past(begin)?,
+            as_of: read_time(begin)?,
             durable_locks: begin.durable_locks,
         };
-        self.door.begins(options.priority)?;
-        let txn = self.entered.router.begin(options)?;
+        self.admission.check_txn_priority(options.priority)?;
+        let txn = self.admitted.router.begin(options)?;
         let txn_id = Bytes::copy_from_slice(&txn.id().0);
         self.txn = Some(txn);
         Ok(Reply::Begun(v1::TxnBegun { txn_id }))
     }
 
-    async fn work(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Reply, Failed> {
-        let door = &self.door;
-        let time = deadline.saturating_sub(self.entered.router.clock().mono());
+    async fn execute(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Reply, StepError> {
+        let admission = &self.admission;
+        let time = deadline.saturating_sub(self.admitted.router.clock().mono());
         Ok(match step {
             Step::Get(get) => {
-                let key = door.key(&get.key)?;
-                let row = match known::<v1::LockStrength>(get.lock, "lock")? {
+                let key = admission.user_key(&get.key)?;
+                let row = match parse_enum::<v1::LockStrength>(get.lock, "lock")? {
                     v1::LockStrength::Unspecified => txn.get(key, wait, deadline).await?,
                     v1::LockStrength::Share => txn.get_and_lock(key, Strength::Shared, wait, deadline).await?,
                     v1::LockStrength::Update => txn.get_and_lock(key, Strength::Exclusive, wait, deadline).await?,
                 };
-                let (value, written) = row.map(|row| (row.value, row.timestamp.into())).unzip();
-                Reply::Value(v1::TxnValue { value, written_at: written })
+                let (value, written_at) = row.map(|row| (row.value, row.timestamp.into())).unzip();
+                Reply::Value(v1::TxnValue { value, written_at })
             }
             Step::Put(put) => {
-                let key = door.key(&put.key)?;
-                door.value(&put.value)?;
-                let _room = door.step(put.key.len() + put.value.len(), time).await?;
+                let key = admission.user_key(&put.key)?;
+                admission.check_value(&put.value)?;
+                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), time).await?;
                 txn.write(key, Some(put.value), wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
             Step::Delete(delete) => {
-                txn.write(door.key(&delete.key)?, None, wait, deadline).await?;
+                txn.write(admission.user_key(&delete.key)?, None, wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
             Step::Scan(scan) => {
-                let span = door.span(&scan.start, scan.end.as_ref())?;
+                let span = admission.user_span(&scan.start, scan.end.as_ref())?;
                 let (reverse, rows_max) = (scan.reverse, scan.rows_max);
-                let bytes_max = door.chunk_bytes(scan.chunk_bytes);
+                let bytes_max = admission.chunk_bytes(scan.chunk_bytes);
                 let request = ScanRequest { span, reverse, rows_max, bytes_max, at: None };
                 let chunk = txn.scan(request, wait, deadline).await?;
-                Reply::Scan(message(chunk)?)
+                Reply::Scan(scan_response(chunk)?)
             }
             Step::DeleteRange(delete) => {
-                let span = door.span(&delete.start, delete.end.as_ref())?;
+                let span = admission.user_span(&delete.start, delete.end.as_ref())?;
                 Reply::Deleted(txn.delete_range(span, 0, wait, deadline).await?.0)
             }
             Step::CompareAndSet(v1::TxnCompareAndSet { key: body, expected, new }) => {
-                let key = door.key(&body)?;
-                expected.iter().chain(&new).try_for_each(|value| door.value(value))?;
+                let key = admission.user_key(&body)?;
+                expected.iter().chain(&new).try_for_each(|value| admission.check_value(value))?;
                 let values: usize = expected.iter().chain(&new).map(Bytes::len).sum();
-                let _room = door.step(body.len() + values, time).await?;
+                let _memory = admission.reserve_txn_memory(body.len() + values, time).await?;
                 let (swapped, actual) = txn.compare_and_set(key, expected, new, wait, deadline).await?;
                 Reply::Compared(v1::TxnCompared { swapped, actual })
             }
             Step::Increment(v1::TransactIncrement { key, by }) => {
-                Reply::Number(txn.increment(door.key(&key)?, by, wait, deadline).await?)
+                Reply::Number(txn.increment(admission.user_key(&key)?, by, wait, deadline).await?)
             }
             Step::Savepoint(name) => {
                 if self.savepoints.len() == SAVEPOINTS_MAX {
-                    let what = format!("{SAVEPOINTS_MAX} savepoints are open: release some");
-                    return Err(refusal(Reason::Invalid, &what).into());
+                    let text = format!("too many open savepoints: the limit is {SAVEPOINTS_MAX}; release some first");
+                    return Err(error_status(Reason::Invalid, &text).into());
                 }
                 if name.len() > NAME_MAX {
-                    let what = format!("a savepoint's name has at most {NAME_MAX} bytes, not {}", name.len());
-                    return Err(refusal(Reason::Invalid, &what).into());
+                    let text = format!("savepoint name is too long: {} bytes, the limit is {NAME_MAX}", name.len());
+                    return Err(error_status(Reason::Invalid, &text).into());
                 }
                 self.savepoints.push((name, txn.savepoint()?));
                 Reply::Done(v1::TxnDone {})
@@ -294,32 +295,34 @@ impl Conversation {
                 Reply::Done(v1::TxnDone {})
             }
             Step::Begin(_) | Step::Commit(_) | Step::Rollback(_) => {
-                return Err(refusal(Reason::Internal, "a step was taken for another").into());
+                return Err(
+                    error_status(Reason::Internal, "begin, commit or rollback was dispatched as a data step").into()
+                );
             }
         })
     }
 
     /// Returns the index of the newest savepoint named `name`.
-    fn savepoint(&self, name: &str) -> Result<usize, Failed> {
+    fn savepoint(&self, name: &str) -> Result<usize, StepError> {
         let found = self.savepoints.iter().rposition(|(known, _)| known == name);
-        found.ok_or_else(|| refusal(Reason::Invalid, &format!("there is no savepoint '{name}'")).into())
+        found.ok_or_else(|| error_status(Reason::Invalid, &format!("savepoint '{name}' does not exist")).into())
     }
 
     /// Returns the encoded handle for `Kv.Outcome` the first time that the transaction has one, and `None` otherwise.
     fn new_handle(&mut self) -> Option<Bytes> {
-        if self.told_handle {
+        if self.handle_sent {
             return None;
         }
         let handle = self.txn.as_ref()?.handle()?;
-        self.told_handle = true;
-        Some(encode(&handle))
+        self.handle_sent = true;
+        Some(encode_handle(&handle))
     }
 }
 
 /// Returns the read time of a historical transaction, or `None` for an ordinary one.
-fn past(begin: &v1::TxnBegin) -> Result<Option<AsOf>, Status> {
+fn read_time(begin: &v1::TxnBegin) -> Result<Option<AsOf>, Status> {
     match (begin.at, begin.staleness_ms) {
-        (Some(_), 1..) => Err(refusal(Reason::Invalid, "at and staleness_ms exclude each other")),
+        (Some(_), 1..) => Err(error_status(Reason::Invalid, "`at` and `staleness_ms` are mutually exclusive")),
         (Some(at), 0) => Ok(Some(AsOf::At(at.into()))),
         (None, 0) => Ok(None),
         (None, bound) => Ok(Some(AsOf::MaxStaleness(Duration::from_millis(bound)))),
@@ -328,24 +331,24 @@ fn past(begin: &v1::TxnBegin) -> Result<Option<AsOf>, Status> {
 
 /// Decodes an enum field. Unknown values are rejected, because a fallback could drop a guarantee that a newer client
 /// relies on.
-fn known<E: TryFrom<i32>>(value: i32, name: &str) -> Result<E, Status> {
-    E::try_from(value).map_err(|_| refusal(Reason::Invalid, &format!("{name} {value} is none that this node knows")))
+fn parse_enum<E: TryFrom<i32>>(value: i32, name: &str) -> Result<E, Status> {
+    E::try_from(value).map_err(|_| error_status(Reason::Invalid, &format!("unknown value {value} for `{name}`")))
 }
 
 /// Encodes a handle with a checksum. Without one, a corrupted handle would name a transaction that never existed, and
 /// the client would wrongly learn that its transaction did not commit.
-fn encode(handle: &TxnHandle) -> Bytes {
+fn encode_handle(handle: &TxnHandle) -> Bytes {
     let record = RecordWriter::new(HANDLE_VERSION).bytes(&handle.id.0).bytes(handle.anchor.as_bytes());
     let mut bytes = record.timestamp(handle.anchored).bytes(&handle.commit_id.0).finish();
-    let sum = crc32c::crc32c(&bytes);
-    bytes.extend_from_slice(&sum.to_be_bytes());
+    let checksum = crc32c::crc32c(&bytes);
+    bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes.into()
 }
 
-fn decode(bytes: &[u8]) -> Result<TxnHandle, Status> {
+fn decode_handle(bytes: &[u8]) -> Result<TxnHandle, Status> {
     let read = || {
-        let (bytes, sum) = bytes.split_last_chunk::<4>()?;
-        if crc32c::crc32c(bytes).to_be_bytes() != *sum {
+        let (bytes, checksum) = bytes.split_last_chunk::<4>()?;
+        if crc32c::crc32c(bytes).to_be_bytes() != *checksum {
             return None;
         }
         let mut record = RecordReader::new("handle", HANDLE_VERSION, bytes).ok()?;
@@ -356,13 +359,14 @@ fn decode(bytes: &[u8]) -> Result<TxnHandle, Status> {
         record.end().ok()?;
         keys::user_body(&anchor).map(|_| TxnHandle { id, anchor, anchored, commit_id })
     };
-    read().ok_or_else(|| refusal(Reason::Invalid, "this is no handle of a transaction: send it as it came"))
+    read()
+        .ok_or_else(|| error_status(Reason::Invalid, "invalid transaction handle: pass the bytes exactly as received"))
 }
 
 /// Looks up the outcome of the transaction that `handle` identifies.
-pub(super) async fn outcome(entered: &Entered, handle: &[u8]) -> Result<v1::OutcomeResponse, Status> {
-    let handle = decode(handle)?;
-    let outcome = entered.router.outcome(&handle, entered.deadline).await.map_err(|error| of_kv(&error))?;
+pub(super) async fn outcome(admitted: &Admitted, handle: &[u8]) -> Result<v1::OutcomeResponse, Status> {
+    let handle = decode_handle(handle)?;
+    let outcome = admitted.router.outcome(&handle, admitted.deadline).await.map_err(|error| kv_status(&error))?;
     let (outcome, timestamp) = match outcome {
         Some(Outcome::Committed { at }) => (v1::outcome_response::Outcome::Committed, Some(at.into())),
         Some(Outcome::Aborted) => (v1::outcome_response::Outcome::Aborted, None),

@@ -13,64 +13,65 @@ use tokio_util::sync::CancellationToken;
 
 use super::member::Member;
 use crate::clock::{NodeClock, ticks};
-use crate::cluster::{Cluster, InitHandler, InitRefused};
+use crate::cluster::{Cluster, InitHandler, InitRejected};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
 
 /// Interval at which the status of the gRPC health service is updated.
-const REPORT_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+const NOT_INITIALIZED: &str = "node is not initialized";
 
 /// The state of the node that is shared with its services. `parts` is empty until the store is open.
-pub(super) struct NodeSite {
+pub(super) struct NodeState {
     clock: Arc<NodeClock>,
-    desk: Arc<InitHandler>,
+    init_handler: Arc<InitHandler>,
     /// Set as soon as the node belongs to a cluster, before its store is open.
     identity: OnceLock<Identity>,
-    parts: ArcSwapOption<Parts>,
+    components: ArcSwapOption<Components>,
     stopping: AtomicBool,
 }
 
-struct Parts {
+struct Components {
     store: StoreHandle,
     router: Router,
     cluster: Arc<Cluster>,
 }
 
-impl NodeSite {
-    pub(super) fn new(clock: Arc<NodeClock>, desk: InitHandler) -> Arc<Self> {
-        let parts = ArcSwapOption::empty();
+impl NodeState {
+    pub(super) fn new(clock: Arc<NodeClock>, init_handler: InitHandler) -> Arc<Self> {
+        let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
-        Arc::new(Self { clock, desk: Arc::new(desk), identity, parts, stopping })
+        Arc::new(Self { clock, init_handler: Arc::new(init_handler), identity, components, stopping })
     }
 
-    pub(super) fn init_desk(&self) -> &InitHandler {
-        &self.desk
+    pub(super) fn init_handler(&self) -> &InitHandler {
+        &self.init_handler
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
-    pub(super) fn belongs(&self, identity: Identity) {
+    pub(super) fn set_identity(&self, identity: Identity) {
         // The identity never changes, so a repeated call has no effect.
         let _ = self.identity.set(identity);
-        self.desk.close(identity.cluster);
+        self.init_handler.close(identity.cluster);
     }
 
     /// Makes the open store, the router and the cluster available to the services.
-    pub(super) fn is_member(&self, member: &Member) {
+    pub(super) fn set_member(&self, member: &Member) {
         let Member { store, router, cluster, .. } = member;
-        let parts = Parts { store: store.clone(), router: router.clone(), cluster: Arc::clone(cluster) };
-        self.parts.store(Some(Arc::new(parts)));
+        let components = Components { store: store.clone(), router: router.clone(), cluster: Arc::clone(cluster) };
+        self.components.store(Some(Arc::new(components)));
     }
 
-    pub(super) fn stopping(&self) {
+    pub(super) fn set_stopping(&self) {
         self.stopping.store(true, Ordering::Release);
     }
 
     pub(super) fn store(&self) -> Option<StoreHandle> {
-        self.parts.load().as_ref().map(|parts| parts.store.clone())
+        self.components.load().as_ref().map(|components| components.store.clone())
     }
 
-    fn no_cluster<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
-        Box::pin(async { Err("this node belongs to no cluster yet".to_owned()) })
+    fn not_initialized<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
+        Box::pin(async { Err(NOT_INITIALIZED.to_owned()) })
     }
 }
 
@@ -78,7 +79,7 @@ fn unavailable(why: String) -> KvError {
     KvError::Unavailable { range: None, message: why }
 }
 
-impl NodeContext for NodeSite {
+impl NodeContext for NodeState {
     fn identity(&self) -> Option<(ClusterId, NodeId)> {
         let identity = self.identity.get()?;
         Some((identity.cluster, identity.store.into()))
@@ -90,24 +91,24 @@ impl NodeContext for NodeSite {
         if !self.clock.is_trusted() {
             return None;
         }
-        self.parts.load().as_ref().map(|parts| parts.router.clone())
+        self.components.load().as_ref().map(|components| components.router.clone())
     }
 
     fn not_serving(&self) -> Option<String> {
         if self.stopping.load(Ordering::Acquire) {
-            return Some("this node stops".to_owned());
+            return Some("node is shutting down".to_owned());
         }
         if self.identity.get().is_none() {
-            let how = "run 'flotilla init' on one node of a new cluster, once, or start this one with --join";
-            return Some(format!("this node belongs to no cluster yet: {how}"));
+            let advice = "run `flotilla init` once on one node of a new cluster, or start this node with --join";
+            return Some(format!("{NOT_INITIALIZED}: {advice}"));
         }
-        if self.parts.load().is_none() {
-            return Some("its store is being opened; ask again".to_owned());
+        if self.components.load().is_none() {
+            return Some("store is still opening; retry shortly".to_owned());
         }
         if !self.clock.is_trusted() {
-            return Some("its clock cannot be trusted until a majority of the nodes agrees with it".to_owned());
+            return Some("clock cannot be trusted until it agrees with a majority of the nodes".to_owned());
         }
-        self.clock.now().err().map(|error| format!("this node does not serve at this moment: {error}"))
+        self.clock.now().err().map(|error| format!("cannot read the clock: {error}"))
     }
 
     fn counts(&self) -> BoxFuture<'static, (u64, u64)> {
@@ -125,23 +126,23 @@ impl NodeContext for NodeSite {
     }
 
     fn init(&self) -> BoxFuture<'static, Result<ClusterId, InitError>> {
-        let desk = Arc::clone(&self.desk);
+        let init_handler = Arc::clone(&self.init_handler);
         Box::pin(async move {
-            desk.init().await.map_err(|refused| match refused {
-                InitRefused::Member(_) | InitRefused::Joining => InitError::Already(refused.to_string()),
-                InitRefused::Failed(_) => InitError::Failed(refused.to_string()),
+            init_handler.init().await.map_err(|error| match error {
+                InitRejected::Member(_) | InitRejected::Joining => InitError::Already(error.to_string()),
+                InitRejected::Failed(_) => InitError::Failed(error.to_string()),
             })
         })
     }
 
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>> {
-        let (timeout, parts) = (deadline.saturating_sub(self.clock.mono()), self.parts.load_full());
+        let (timeout, components) = (deadline.saturating_sub(self.clock.mono()), self.components.load_full());
         Box::pin(async move {
-            let parts = parts.ok_or_else(|| unavailable("this node belongs to no cluster yet".to_owned()))?;
-            let views = parts.cluster.nodes().into_iter().map(|(member, live)| {
-                let parts = Arc::clone(&parts);
+            let components = components.ok_or_else(|| unavailable(NOT_INITIALIZED.to_owned()))?;
+            let views = components.cluster.nodes().into_iter().map(|(member, live)| {
+                let components = Arc::clone(&components);
                 async move {
-                    let counts = if live { counts(&parts, member.store, timeout).await } else { None };
+                    let counts = if live { counts(&components, member.store, timeout).await } else { None };
                     NodeView {
                         node: member.store.into(),
                         address: member.contact.client_address,
@@ -157,20 +158,20 @@ impl NodeContext for NodeSite {
     }
 
     fn client_address(&self, node: NodeId) -> Option<String> {
-        self.parts.load().as_ref()?.cluster.client_address(node.into())
+        self.components.load().as_ref()?.cluster.client_address(node.into())
     }
 
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>> {
-        let parts = self.parts.load_full();
+        let components = self.components.load_full();
         Box::pin(async move {
-            let parts = parts.ok_or_else(|| unavailable("this node belongs to no cluster yet".to_owned()))?;
-            parts.cluster.next_range_id(deadline).await
+            let components = components.ok_or_else(|| unavailable(NOT_INITIALIZED.to_owned()))?;
+            components.cluster.next_range_id(deadline).await
         })
     }
 
     fn replicas(&self, node: NodeId, deadline: Duration) -> BoxFuture<'static, Result<Vec<ReplicaView>, String>> {
-        let Some(parts) = self.parts.load_full() else { return Self::no_cluster() };
-        Box::pin(async move { replicas(&parts, node.into(), deadline).await })
+        let Some(components) = self.components.load_full() else { return Self::not_initialized() };
+        Box::pin(async move { replicas(&components, node.into(), deadline).await })
     }
 
     fn hash(
@@ -180,23 +181,25 @@ impl NodeContext for NodeSite {
         check: CheckId,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<ReplicaHash, String>> {
-        let Some(parts) = self.parts.load_full() else { return Self::no_cluster() };
-        Box::pin(async move { parts.cluster.survey(store, range, check, deadline).await.map(|survey| survey.hash) })
+        let Some(components) = self.components.load_full() else { return Self::not_initialized() };
+        Box::pin(async move {
+            components.cluster.replica_hash(store, range, check, deadline).await.map(|chunked| chunked.hash)
+        })
     }
 }
 
 /// Returns the number of replicas and of leaders on `store`, or `None` if it does not respond within `timeout`.
-async fn counts(parts: &Parts, store: StoreId, timeout: Duration) -> Option<(u64, u64)> {
-    if parts.store.store() == store {
-        return tokio::time::timeout(timeout, parts.store.counts()).await.ok();
+async fn counts(components: &Components, store: StoreId, timeout: Duration) -> Option<(u64, u64)> {
+    if components.store.store() == store {
+        return tokio::time::timeout(timeout, components.store.counts()).await.ok();
     }
-    parts.cluster.counts(store, timeout).await.ok()
+    components.cluster.counts(store, timeout).await.ok()
 }
 
-async fn replicas(parts: &Parts, store: StoreId, deadline: Duration) -> Result<Vec<ReplicaView>, String> {
-    if parts.store.store() == store {
-        let own = parts.store.inspect_sizes().await.into_iter();
-        return Ok(own
+async fn replicas(components: &Components, store: StoreId, deadline: Duration) -> Result<Vec<ReplicaView>, String> {
+    if components.store.store() == store {
+        let local = components.store.inspect_sizes().await.into_iter();
+        return Ok(local
             .map(|(status, bytes)| ReplicaView {
                 range: status.descriptor.range,
                 leads: status.leads,
@@ -206,8 +209,8 @@ async fn replicas(parts: &Parts, store: StoreId, deadline: Duration) -> Result<V
             })
             .collect());
     }
-    let theirs = parts.cluster.replicas(store, deadline).await?.into_iter();
-    Ok(theirs
+    let remote = components.cluster.replicas(store, deadline).await?.into_iter();
+    Ok(remote
         .map(|replica| ReplicaView {
             range: RangeId(replica.range_id),
             leads: replica.leads,
@@ -219,18 +222,18 @@ async fn replicas(parts: &Parts, store: StoreId, deadline: Duration) -> Result<V
 }
 
 /// Keeps the gRPC health service up to date until `stop` is cancelled.
-pub(super) async fn report_health(site: Arc<NodeSite>, health: Health, stop: CancellationToken) {
-    let mut said = None;
-    let mut every = ticks(REPORT_EVERY);
+pub(super) async fn report_health(context: Arc<NodeState>, health: Health, stop: CancellationToken) {
+    let mut reported = None;
+    let mut interval = ticks(REPORT_INTERVAL);
     loop {
         tokio::select! {
-            _ = every.tick() => {}
-            () = stop.cancelled() => return rpc::report_end(health).await,
+            _ = interval.tick() => {}
+            () = stop.cancelled() => return rpc::report_shutdown(health).await,
         }
-        let serving = site.not_serving().is_none();
-        if said != Some(serving) {
-            rpc::report(&health, serving).await;
-            said = Some(serving);
+        let serving = context.not_serving().is_none();
+        if reported != Some(serving) {
+            rpc::report_serving(&health, serving).await;
+            reported = Some(serving);
         }
     }
 }

@@ -26,10 +26,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::context::NodeSite;
+use self::context::{NodeState, report_health};
 use self::member::Member;
 use crate::clock::NodeClock;
-use crate::cluster::{InitHandler, InitRefused, become_member};
+use crate::cluster::{InitHandler, InitRejected, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::observability::http;
 use crate::peer::directory::{Directory, DirectoryError};
@@ -39,11 +39,11 @@ use crate::rpc::{self, ServeError};
 use crate::store::{DirError, Opened, StartError, StoreDir};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
-const DRAIN_TIME: Duration = Duration::from_secs(10);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
-const CLOSE_TIME: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes allowed for framing on top of the largest Raft message.
-const FRAME_EXTRA: usize = 1 << 20;
+const FRAME_OVERHEAD: usize = 1 << 20;
 
 /// The reason why a node could not start or had to stop.
 #[derive(Debug, Error)]
@@ -52,10 +52,10 @@ pub enum NodeError {
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// A listen address could not be bound. Exit code 1.
-    #[error("listen on {address} for {what}: {source}")]
+    #[error("cannot listen on {address} for {purpose}: {source}")]
     Listen {
         /// The kind of traffic that the listener is for.
-        what: &'static str,
+        purpose: &'static str,
         /// The address that could not be bound.
         address: String,
         /// The underlying I/O error.
@@ -77,7 +77,7 @@ pub enum NodeError {
     #[error(transparent)]
     Serve(#[from] ServeError),
     /// A thread could not be spawned, or panicked. Exit code 1.
-    #[error("start a thread: {0}")]
+    #[error("thread failed: {0}")]
     Thread(String),
 }
 
@@ -109,11 +109,11 @@ pub enum Progress {
 pub struct Node {
     addresses: [SocketAddr; 2],
     http: Option<SocketAddr>,
-    site: Arc<NodeSite>,
+    context: Arc<NodeState>,
     progress: watch::Receiver<Progress>,
     /// The task that makes the node a member and then owns the store until shutdown.
-    life: JoinHandle<Result<(), NodeError>>,
-    stop_life: CancellationToken,
+    lifecycle: JoinHandle<Result<(), NodeError>>,
+    stop_lifecycle: CancellationToken,
     services: Vec<JoinHandle<()>>,
     stop_services: CancellationToken,
     peers: Arc<Peers>,
@@ -127,72 +127,83 @@ impl Node {
     /// Fails if the configuration is invalid, an address cannot be bound, or the data directory cannot be used.
     pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let clients = listen("clients", &config.listen).await?;
-        let nodes = listen("nodes", &config.peer_listen).await?;
-        let pages = match &config.http {
-            Some(address) => Some(listen("pages", address).await?),
+        let client_listener = listen("clients", &config.listen).await?;
+        let peer_listener = listen("peers", &config.peer_listen).await?;
+        let http_listener = match &config.http {
+            Some(address) => Some(listen("HTTP", address).await?),
             None => None,
         };
         let store_path = config.store.clone();
-        let (opened, directory) = off_runtime("open-store", move || -> Result<_, NodeError> {
+        let (opened, directory) = run_blocking("open-store", move || -> Result<_, NodeError> {
             let opened = StoreDir::open(&store_path)?;
             Ok((opened, Directory::open(&store_path)?))
         })
         .await??;
 
-        let addresses = [address_of(&clients)?, address_of(&nodes)?];
-        let http_address = pages.as_ref().map(address_of).transpose()?;
+        let addresses = [address_of(&client_listener)?, address_of(&peer_listener)?];
+        let http_address = http_listener.as_ref().map(address_of).transpose()?;
         let contact = contact(&config, addresses, http_address);
         let clock = Arc::new(NodeClock::new(config.max_offset));
         clock.set_wrong_by_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
-        let stop_life = CancellationToken::new();
+        let stop_lifecycle = CancellationToken::new();
         let (fenced_tx, fenced) = watch::channel(None);
-        let message_bytes_max = GroupConfig::default().message_bytes_max + FRAME_EXTRA;
-        let on_fenced = move |why: &str| {
-            fenced_tx.send_replace(Some(why.to_owned()));
+        let message_bytes_max = GroupConfig::default().message_bytes_max + FRAME_OVERHEAD;
+        let on_fenced = move |reason: &str| {
+            fenced_tx.send_replace(Some(reason.to_owned()));
         };
         let peers = Peers::new(Arc::clone(&directory), Arc::clone(&clock), message_bytes_max, on_fenced);
-        let (desk, asked) = InitHandler::new();
-        let site = NodeSite::new(Arc::clone(&clock), desk);
+        let (init_handler, init_requests) = InitHandler::new();
+        let context = NodeState::new(Arc::clone(&clock), init_handler);
         if let Opened::Store(dir) = &opened {
             // Set the identity before the servers start, so that a member never reports that it has no cluster.
-            site.belongs(dir.identity());
+            context.set_identity(dir.identity());
             peers.name_cluster(Some(dir.identity().cluster));
         }
 
         let stop_services = CancellationToken::new();
-        let as_site = Arc::clone(&site) as Arc<dyn rpc::NodeContext>;
-        let (routes, health) = rpc::services(as_site, config.door, stop_services.clone()).await?;
+        let rpc_context = Arc::clone(&context) as Arc<dyn rpc::NodeContext>;
+        let (routes, health) = rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
         let mut services = vec![
             tokio::spawn(rpc::serve(
-                move |request| routes.answer(request),
-                clients,
+                move |request| routes.dispatch(request),
+                client_listener,
                 stop_services.clone().cancelled_owned(),
             )),
-            spawn_serving("nodes", serve_nodes(Arc::clone(&peers), nodes, stop_services.clone())),
-            tokio::spawn(context::report_health(Arc::clone(&site), health, stop_services.clone())),
+            spawn_server("peers", serve_peers(Arc::clone(&peers), peer_listener, stop_services.clone())),
+            tokio::spawn(report_health(Arc::clone(&context), health, stop_services.clone())),
         ];
-        if let Some(pages) = pages {
-            let ailing: http::Ailing = {
-                let site = Arc::clone(&site);
-                Arc::new(move || rpc::NodeContext::not_serving(site.as_ref()))
+        if let Some(http_listener) = http_listener {
+            let health_check: http::HealthCheck = {
+                let context = Arc::clone(&context);
+                Arc::new(move || rpc::NodeContext::not_serving(context.as_ref()))
             };
-            let measure: http::Measure = {
-                let site = Arc::clone(&site);
+            let update_gauges: http::UpdateGauges = {
+                let context = Arc::clone(&context);
                 Arc::new(move || {
-                    if let Some(router) = rpc::NodeContext::router(site.as_ref()) {
+                    if let Some(router) = rpc::NodeContext::router(context.as_ref()) {
                         router.update_gauges();
                     }
                 })
             };
-            let shown = http::Pages { metrics, ailing, measure, profiling: config.profiling };
-            let served = http::serve(pages, shown, stop_services.clone().cancelled_owned());
-            services.push(spawn_serving("pages", served));
+            let endpoints = http::Endpoints { metrics, health_check, update_gauges, profiling: config.profiling };
+            let served = http::serve(http_listener, endpoints, stop_services.clone().cancelled_owned());
+            services.push(spawn_server("HTTP", served));
         }
-        let life = Life { config, contact, clock, directory, site: Arc::clone(&site), peers: Arc::clone(&peers) };
-        let life = tokio::spawn(life.run(opened, asked, progress_tx, fenced, stop_life.clone()));
-        Ok(Self { addresses, http: http_address, site, progress, life, stop_life, services, stop_services, peers })
+        let lifecycle =
+            Lifecycle { config, contact, clock, directory, context: Arc::clone(&context), peers: Arc::clone(&peers) };
+        let lifecycle = tokio::spawn(lifecycle.run(opened, init_requests, progress_tx, fenced, stop_lifecycle.clone()));
+        Ok(Self {
+            addresses,
+            http: http_address,
+            context,
+            progress,
+            lifecycle,
+            stop_lifecycle,
+            services,
+            stop_services,
+            peers,
+        })
     }
 
     /// Returns the bound address for clients.
@@ -213,6 +224,12 @@ impl Node {
         self.http
     }
 
+    /// Returns whether the node belongs to a cluster. Its store may still be opening.
+    #[must_use]
+    pub fn is_initialized(&self) -> bool {
+        rpc::NodeContext::identity(self.context.as_ref()).is_some()
+    }
+
     /// Returns a receiver that tracks the node's lifecycle stage.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
@@ -223,15 +240,15 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if the store cannot be created.
-    pub async fn init(&self) -> Result<ClusterId, InitRefused> {
-        self.site.init_desk().init().await
+    pub async fn init(&self) -> Result<ClusterId, InitRejected> {
+        self.context.init_handler().init().await
     }
 
     /// Waits until the node stops on its own, which happens only on an error. [`Node::stop`] then returns that error.
     pub async fn ended(&mut self) {
-        let over = |progress: &Progress| matches!(progress, Progress::Ended(_));
+        let has_ended = |progress: &Progress| matches!(progress, Progress::Ended(_));
         // An error means that the sender was dropped, so the lifecycle task has ended too.
-        let _ = self.progress.wait_for(over).await;
+        let _ = self.progress.wait_for(has_ended).await;
     }
 
     /// Shuts down gracefully: transfers leaderships, finishes the requests in flight, then flushes and closes the
@@ -240,102 +257,105 @@ impl Node {
     /// # Errors
     /// Returns the error that stopped the node, if it had already failed.
     pub async fn stop(self) -> Result<(), NodeError> {
-        self.site.stopping();
-        if let Some(store) = self.site.store() {
-            let deadline = store.clock().mono() + DRAIN_TIME;
+        self.context.set_stopping();
+        if let Some(store) = self.context.store() {
+            let deadline = store.clock().mono() + DRAIN_TIMEOUT;
             if !store.drain(deadline).await {
-                tracing::warn!("not all leaderships were handed over in time; others will find them");
+                tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
             }
         }
         self.stop_services.cancel();
         for service in self.services {
-            if tokio::time::timeout(CLOSE_TIME, service).await.is_err() {
-                tracing::warn!("a service did not end in time");
+            if tokio::time::timeout(CLOSE_TIMEOUT, service).await.is_err() {
+                tracing::warn!("timed out waiting for a server to shut down");
             }
         }
-        self.stop_life.cancel();
-        let ended = self.life.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
+        self.stop_lifecycle.cancel();
+        let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
         self.peers.close().await;
-        ended
+        result
     }
 }
 
 /// The task that takes a node from an opened directory to a running member, and keeps it running until shutdown.
-struct Life {
+struct Lifecycle {
     config: NodeConfig,
     contact: Contact,
     clock: Arc<NodeClock>,
     directory: Arc<Directory>,
-    site: Arc<NodeSite>,
+    context: Arc<NodeState>,
     peers: Arc<Peers>,
 }
 
-type InitAsked = tokio::sync::mpsc::Receiver<oneshot::Sender<Result<ClusterId, InitRefused>>>;
+type InitRequests = tokio::sync::mpsc::Receiver<oneshot::Sender<Result<ClusterId, InitRejected>>>;
 
-impl Life {
+impl Lifecycle {
     async fn run(
         self,
         opened: Opened,
-        asked: InitAsked,
+        init_requests: InitRequests,
         progress: watch::Sender<Progress>,
         fenced: watch::Receiver<Option<String>>,
         stop: CancellationToken,
     ) -> Result<(), NodeError> {
-        let ended = self.live(opened, asked, &progress, fenced, stop).await;
-        if let Err(error) = &ended {
-            tracing::error!(%error, "the node ends");
+        let result = self.run_member(opened, init_requests, &progress, fenced, stop).await;
+        if let Err(error) = &result {
+            tracing::error!(%error, "node is stopping because of an error");
             progress.send_replace(Progress::Ended(error.to_string()));
         }
-        ended
+        result
     }
 
-    async fn live(
+    async fn run_member(
         &self,
         opened: Opened,
-        asked: InitAsked,
+        init_requests: InitRequests,
         progress: &watch::Sender<Progress>,
         mut fenced: watch::Receiver<Option<String>>,
         stop: CancellationToken,
     ) -> Result<(), NodeError> {
-        let (dir, asker) = match opened {
+        let (dir, init_reply) = match opened {
             Opened::Store(dir) => (dir, None),
             Opened::Fresh(fresh) => {
-                let Life { config, contact, directory, site, peers, .. } = self;
-                let desk = site.init_desk();
-                let member = become_member(&fresh, contact, &config.join, peers, desk, asked);
-                let (membership, asker) = tokio::select! {
+                let Lifecycle { config, contact, directory, context, peers, .. } = self;
+                let init_handler = context.init_handler();
+                let member = become_member(&fresh, contact, &config.join, peers, init_handler, init_requests);
+                let (membership, init_reply) = tokio::select! {
                     member = member => member,
                     () = stop.cancelled() => return Ok(()),
                 };
                 let directory = Arc::clone(directory);
-                let make = move || member::make_store(fresh, membership, &directory);
-                (off_runtime("make-store", make).await??, asker)
+                let make = move || member::create_store(fresh, membership, &directory);
+                (run_blocking("make-store", make).await??, init_reply)
             }
         };
         let cluster = dir.identity().cluster;
-        self.site.belongs(dir.identity());
+        self.context.set_identity(dir.identity());
         let member = Member::start(dir, &self.config, &self.contact, &self.clock, &self.directory, &self.peers).await;
-        if let Some(asker) = asker {
-            let answer = member.as_ref().map(|_| cluster).map_err(|error| InitRefused::Failed(error.to_string()));
+        if let Some(init_reply) = init_reply {
+            let result = member.as_ref().map(|_| cluster).map_err(|error| InitRejected::Failed(error.to_string()));
             // The caller of `init` may have disconnected.
-            let _ = asker.send(answer);
+            let _ = init_reply.send(result);
         }
         let member = member?;
-        self.site.is_member(&member);
+        self.context.set_member(&member);
         progress.send_replace(Progress::Member(cluster));
-        let ended = tokio::select! {
+        let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
-            why = fenced.wait_for(Option::is_some) => {
-                Err(NodeError::Fenced(why.ok().and_then(|why| why.clone()).unwrap_or_default()))
+            reason = fenced.wait_for(Option::is_some) => {
+                Err(NodeError::Fenced(reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()))
             }
         };
         member.stop().await?;
-        ended
+        result
     }
 }
 
 /// Runs blocking disk I/O on a new thread and waits for the result.
-async fn off_runtime<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<T, NodeError> {
+async fn run_blocking<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, NodeError> {
     let (done, outcome) = oneshot::channel();
     let run = move || {
         // The receiver is gone if the waiting task was cancelled.
@@ -348,41 +368,47 @@ async fn off_runtime<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + S
     outcome.await.map_err(|_| NodeError::Thread(format!("'{name}' panicked")))
 }
 
-async fn listen(what: &'static str, address: &str) -> Result<TcpListener, NodeError> {
-    TcpListener::bind(address).await.map_err(|source| NodeError::Listen { what, address: address.to_owned(), source })
+async fn listen(purpose: &'static str, address: &str) -> Result<TcpListener, NodeError> {
+    TcpListener::bind(address).await.map_err(|source| NodeError::Listen {
+        purpose,
+        address: address.to_owned(),
+        source,
+    })
 }
 
 fn address_of(listener: &TcpListener) -> Result<SocketAddr, NodeError> {
-    let failed = |source| NodeError::Listen { what: "an address", address: "?".to_owned(), source };
+    let failed =
+        |source| NodeError::Listen { purpose: "connections", address: "an unknown address".to_owned(), source };
     listener.local_addr().map_err(failed)
 }
 
-fn contact(config: &NodeConfig, [clients, nodes]: [SocketAddr; 2], http: Option<SocketAddr>) -> Contact {
-    let said = |advertised: &Option<String>, bound: SocketAddr| advertised.clone().unwrap_or_else(|| bound.to_string());
+fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<SocketAddr>) -> Contact {
+    let advertise =
+        |advertised: &Option<String>, bound: SocketAddr| advertised.clone().unwrap_or_else(|| bound.to_string());
     Contact {
-        client_address: said(&config.advertise, clients),
-        peer_address: said(&config.peer_advertise, nodes),
+        client_address: advertise(&config.advertise, client),
+        peer_address: advertise(&config.peer_advertise, peer),
         // The field is mandatory, so a node without an HTTP server advertises its client port instead.
-        http_address: http.unwrap_or(clients).to_string(),
+        http_address: http.unwrap_or(client).to_string(),
         locality: config.locality.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }
 }
 
-fn spawn_serving<E: std::fmt::Display + Send>(
-    what: &'static str,
+fn spawn_server<E: std::fmt::Display + Send>(
+    purpose: &'static str,
     serve: impl Future<Output = Result<(), E>> + Send + 'static,
 ) -> JoinHandle<()> {
     tokio::spawn(async move {
         if let Err(error) = serve.await {
-            tracing::error!(what, %error, "a service ended");
+            tracing::error!(purpose, %error, "server failed");
         }
     })
 }
 
 /// Serves the peer port until `stop` is cancelled. The shutdown is not graceful, because peer streams never end on
 /// their own and peers handle a closed connection.
-async fn serve_nodes(
+async fn serve_peers(
     peers: Arc<Peers>,
     listener: TcpListener,
     stop: CancellationToken,

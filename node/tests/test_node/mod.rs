@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 use tonic_types::StatusExt;
 
-pub struct Served {
+pub struct TestNode {
     pub node: Node,
     pub kv: KvClient<Channel>,
     pub admin: AdminClient<Channel>,
@@ -26,43 +26,43 @@ pub struct Served {
 
 /// Returns a configuration with a long support duration, so that the node's clock stays readable even if its Raft log
 /// stalls for several seconds. For tests that do not retry requests.
-pub fn patient(store: PathBuf) -> NodeConfig {
+pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
     config.liveness.support = Duration::from_secs(10);
     config
 }
 
-pub async fn served(change: impl FnOnce(&mut NodeConfig)) -> Served {
+pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = patient(dir.path().join("store"));
+    let mut config = stall_tolerant_config(dir.path().join("store"));
     change(&mut config);
     let node = Node::start(config, None).await.unwrap();
     let channel = Channel::from_shared(format!("http://{}", node.client_address())).unwrap().connect_lazy();
     let kv = KvClient::new(channel.clone()).max_decoding_message_size(20 << 20);
-    Served { node, kv, admin: AdminClient::new(channel), _dir: dir }
+    TestNode { node, kv, admin: AdminClient::new(channel), _dir: dir }
 }
 
 /// Starts a single-node cluster and waits until it serves requests.
-pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> Served {
-    let mut served = served(change).await;
-    served.admin.init(v1::InitRequest {}).await.unwrap();
-    let began = Instant::now();
-    while served.kv.get(get("is it there?")).await.is_err() {
-        assert!(began.elapsed() < Duration::from_secs(60), "it does not serve");
+pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
+    let mut server = start(change).await;
+    server.admin.init(v1::InitRequest {}).await.unwrap();
+    let started = Instant::now();
+    while server.kv.get(get("is it there?")).await.is_err() {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the node to serve");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    served
+    server
 }
 
 /// Waits until a node belongs to a cluster.
-pub async fn is_member(node: &Node) {
+pub async fn wait_for_membership(node: &Node) {
     let mut progress = node.progress();
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
     tokio::time::timeout(Duration::from_secs(120), member).await.unwrap().unwrap();
 }
 
 /// Returns an SDK client that talks only to `node`.
-pub async fn only(node: &Node) -> Client {
+pub async fn single_node_client(node: &Node) -> Client {
     let mut options = Options::default();
     options.learn_nodes = false;
     Client::connect_with([node.client_address().to_string()], options).await.unwrap()

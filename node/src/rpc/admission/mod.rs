@@ -25,25 +25,25 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-use self::limiter::Room;
+use self::limiter::ConcurrencyLimiter;
 use super::context::NodeContext;
-use super::status::{overloaded, refusal};
+use super::status::{error_status, kv_status, overloaded};
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
-const WAY_BACK: Duration = Duration::from_millis(250);
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
 /// Retry delay suggested to clients when the node is overloaded.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 /// Maximum time that a transactional write waits for memory. The waiter at the head of the queue polls at
 /// `MEMORY_POLL_INTERVAL`.
-const ROOM_WAIT: Duration = Duration::from_secs(1);
-const ROOM_LOOK: Duration = Duration::from_millis(10);
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(1);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Granularity, in bytes, of the accounting of write memory.
-const UNIT: usize = 1 << 10;
+const MEMORY_UNIT: usize = 1 << 10;
 
 /// Limits that admission control enforces.
 #[derive(Debug, Clone, Copy)]
-pub struct DoorConfig {
+pub struct AdmissionConfig {
     /// Maximum sizes of keys, values and requests.
     pub limits: Limits,
     /// Maximum number of requests in flight.
@@ -55,7 +55,7 @@ pub struct DoorConfig {
     pub timeout: Duration,
 }
 
-impl Default for DoorConfig {
+impl Default for AdmissionConfig {
     fn default() -> Self {
         Self {
             limits: Limits::default(),
@@ -69,129 +69,131 @@ impl Default for DoorConfig {
 /// Validates and admits requests. Clones share the same limits.
 #[derive(Clone)]
 pub(crate) struct Admission {
-    pub(crate) site: Arc<dyn NodeContext>,
-    pub(crate) config: DoorConfig,
-    room: Arc<Room>,
+    pub(crate) context: Arc<dyn NodeContext>,
+    pub(crate) config: AdmissionConfig,
+    limiter: Arc<ConcurrencyLimiter>,
     /// Memory available to writes. One permit stands for `MEMORY_UNIT` bytes.
-    bytes: Arc<Semaphore>,
+    memory: Arc<Semaphore>,
     /// FIFO queue of the transactional writes that wait for memory. The waiter at the head holds the lock.
-    line: Arc<Mutex<()>>,
-    meters: Arc<Meters>,
+    memory_queue: Arc<Mutex<()>>,
+    metrics: Arc<Metrics>,
     /// Cancelled when the node shuts down, which ends operation streams and transaction streams.
     pub(crate) stop: CancellationToken,
 }
 
 /// An admitted request. Dropping it releases its slot.
-pub(crate) struct Entered {
+pub(crate) struct Admitted {
     /// The KV router that executes the request.
     pub(crate) router: Router,
     /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
     /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
-    _place: Option<Place>,
+    _slot: Option<RequestSlot>,
 }
 
 impl Admission {
-    pub(crate) fn new(site: Arc<dyn NodeContext>, config: DoorConfig, stop: CancellationToken) -> Self {
-        let units = config.in_flight_bytes_max.max(config.limits.request_bytes).div_ceil(UNIT);
+    pub(crate) fn new(context: Arc<dyn NodeContext>, config: AdmissionConfig, stop: CancellationToken) -> Self {
+        let units = config.in_flight_bytes_max.max(config.limits.request_bytes).div_ceil(MEMORY_UNIT);
         Self {
-            site,
+            context,
             config,
-            room: Room::watch(config.in_flight_max),
-            bytes: Arc::new(Semaphore::new(units)),
-            line: Arc::default(),
-            meters: Arc::new(Meters::new()),
+            limiter: ConcurrencyLimiter::start(config.in_flight_max),
+            memory: Arc::new(Semaphore::new(units)),
+            memory_queue: Arc::default(),
+            metrics: Arc::new(Metrics::new()),
             stop,
         }
     }
 
     /// Admits a request. Fails if the node is not serving or has no free slot.
-    pub(crate) fn enter(&self, method: Method, metadata: &MetadataMap) -> Result<Entered, Status> {
+    pub(crate) fn admit(&self, method: Method, metadata: &MetadataMap) -> Result<Admitted, Status> {
         let router = self.router()?;
-        let entered = match method {
-            Method::Admin => self.room.take_for_operator(),
+        let acquired = match method {
+            Method::Admin => self.limiter.acquire_admin(),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
-            Method::Txn => self.room.take(1, Priority::High) == 1,
-            _ => self.room.take(1, Priority::Normal) == 1,
+            Method::Txn => self.limiter.acquire(1, Priority::High) == 1,
+            _ => self.limiter.acquire(1, Priority::Normal) == 1,
         };
-        if !entered {
-            return Err(full());
+        if !acquired {
+            return Err(too_many_requests());
         }
-        let place = Place::new(self, method);
+        let slot = RequestSlot::new(self, method);
         let deadline = router.clock().mono() + self.timeout(metadata);
-        Ok(Entered { router, deadline, _place: Some(place) })
+        Ok(Admitted { router, deadline, _slot: Some(slot) })
     }
 
     /// Checks that the current load allows an already admitted transaction to begin at `priority`.
-    pub(crate) fn begins(&self, priority: Priority) -> Result<(), Status> {
-        if self.room.has_place_for(priority) { Ok(()) } else { Err(full()) }
+    pub(crate) fn check_txn_priority(&self, priority: Priority) -> Result<(), Status> {
+        if self.limiter.would_admit(priority) { Ok(()) } else { Err(too_many_requests()) }
     }
 
     /// Returns the KV router, or an error that explains why the node is not serving.
     pub(crate) fn router(&self) -> Result<Router, Status> {
-        self.site.router().ok_or_else(|| match self.site.identity() {
-            None => refusal(
+        self.context.router().ok_or_else(|| match self.context.identity() {
+            None => error_status(
                 Reason::NotInitialized,
-                "this node belongs to no cluster yet: run `flotilla init` once, on one node of a new cluster",
+                "node is not initialized: run `flotilla init` once on one node of a new cluster",
             ),
-            Some(_) => not_serving(&self.site.not_serving().unwrap_or_else(|| "it is starting".to_owned())),
+            Some(_) => not_serving(&self.context.not_serving().unwrap_or_else(|| "node is starting".to_owned())),
         })
     }
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node.
-    pub(crate) fn other_leader(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
+    pub(crate) fn leader_hint(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
         let (range, leader) = router.cached_leader(&keys::user(key?))?;
-        let ((_, me), leader) = (self.site.identity()?, NodeId::from(leader));
-        if leader == me {
+        let ((_, local), leader) = (self.context.identity()?, NodeId::from(leader));
+        if leader == local {
             return None;
         }
         let all = keys::user_span();
         let span = range.span.intersection(&all)?;
         let end = if span.end < all.end { keys::user_body(&span.end) } else { None };
-        Some(RangeLeader { start: keys::user_body(&span.start)?, end, address: self.site.client_address(leader)? })
+        Some(RangeLeader { start: keys::user_body(&span.start)?, end, address: self.context.client_address(leader)? })
     }
 
     /// Returns the timeout of an RPC, derived from its `grpc-timeout` header or the node's default.
     pub(crate) fn timeout(&self, metadata: &MetadataMap) -> Duration {
-        self.within(metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout))
+        self.effective_timeout(
+            metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout),
+        )
     }
 
     /// Returns the time available for executing a request: the client's timeout less a margin, or the node's default.
     /// The margin lets a specific error reach the client before it fails with a generic timeout.
-    pub(crate) fn within(&self, given: Option<Duration>) -> Duration {
-        given.map_or(self.config.timeout, |given| given - (given / 10).min(WAY_BACK))
+    pub(crate) fn effective_timeout(&self, given: Option<Duration>) -> Duration {
+        given.map_or(self.config.timeout, |given| given - (given / 10).min(RESPONSE_MARGIN_MAX))
     }
 
     /// Records the latency of an operation on `Kv.Stream`.
-    pub(crate) fn answered(&self, method: Method, took: Duration) {
-        self.meters.seconds[method as usize].record(took.as_secs_f64());
+    pub(crate) fn record_latency(&self, method: Method, latency: Duration) {
+        self.metrics.seconds[method as usize].record(latency.as_secs_f64());
     }
 
     /// Checks the size of a client's key and maps it into the user keyspace.
-    pub(crate) fn key(&self, body: &Bytes) -> Result<Key, Status> {
+    pub(crate) fn user_key(&self, body: &Bytes) -> Result<Key, Status> {
         let max = self.config.limits.key_bytes;
         if body.len() > max {
-            let what = format!("the key has {} bytes and at most {max} are allowed", body.len());
-            return Err(refusal(Reason::TooLarge, &what));
+            let text = format!("key is too large: {} bytes, the limit is {max}", body.len());
+            return Err(error_status(Reason::TooLarge, &text));
         }
         Ok(keys::user(body))
     }
 
     /// Checks the size of a client's value.
-    pub(crate) fn value(&self, value: &Bytes) -> Result<(), Status> {
+    pub(crate) fn check_value(&self, value: &Bytes) -> Result<(), Status> {
         let max = self.config.limits.value_bytes;
         if value.len() > max {
-            let what = format!("the value has {} bytes and at most {max} are allowed", value.len());
-            return Err(refusal(Reason::TooLarge, &what));
+            let text = format!("value is too large: {} bytes, the limit is {max}", value.len());
+            return Err(error_status(Reason::TooLarge, &text));
         }
         Ok(())
     }
 
     /// Reserves memory for the keys and values of a write until the permit is dropped. Fails if the request is too
     /// large or the memory is exhausted.
-    pub(crate) fn request(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
-        let room = Arc::clone(&self.bytes).try_acquire_many_owned(self.units(bytes)?);
-        room.map_err(|_| overloaded("the node's memory for writes", RETRY_AFTER))
+    pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
+        let permit = Arc::clone(&self.memory).try_acquire_many_owned(self.units(bytes)?);
+        permit.map_err(|_| overloaded("write memory is exhausted (--request-memory)", RETRY_AFTER))
     }
 
     /// Reserves memory for a write of an interactive transaction, waiting up to `time` or `MEMORY_WAIT_MAX`.
@@ -199,45 +201,49 @@ impl Admission {
     /// Other requests may be waiting for the transaction's locks, so the write is not rejected. After the wait it
     /// proceeds without a reservation (`None`), because the requests that hold the memory may be the ones waiting for
     /// those locks.
-    pub(crate) async fn step(&self, bytes: usize, time: Duration) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    pub(crate) async fn reserve_txn_memory(
+        &self,
+        bytes: usize,
+        time: Duration,
+    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
         let units = self.units(bytes)?;
-        let take = || Arc::clone(&self.bytes).try_acquire_many_owned(units).ok();
-        if let Some(room) = take() {
-            return Ok(Some(room));
+        let try_reserve = || Arc::clone(&self.memory).try_acquire_many_owned(units).ok();
+        if let Some(permit) = try_reserve() {
+            return Ok(Some(permit));
         }
         // Do not wait on the semaphore: it would assign all released permits to its waiters and starve
         // `reserve_memory`. Only the head of the queue polls, because an overloaded node may have thousands of waiters.
         // A waiter that finds too little memory moves to the back, so that a large write does not block small ones.
-        let room = async {
+        let wait = async {
             loop {
-                let _first = self.line.lock().await;
-                if let Some(room) = take() {
-                    return room;
+                let _head = self.memory_queue.lock().await;
+                if let Some(permit) = try_reserve() {
+                    return permit;
                 }
-                tokio::time::sleep(ROOM_LOOK).await;
+                tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
             }
         };
-        Ok(timeout(time.min(ROOM_WAIT), room).await.ok())
+        Ok(timeout(time.min(MEMORY_WAIT_MAX), wait).await.ok())
     }
 
     /// Checks the total size of a request and converts it to memory permits.
     fn units(&self, bytes: usize) -> Result<u32, Status> {
         let max = self.config.limits.request_bytes;
         if bytes > max {
-            let what = format!("the request has {bytes} bytes of keys and values and at most {max} are allowed");
-            return Err(refusal(Reason::TooLarge, &what));
+            let text = format!("request is too large: {bytes} bytes of keys and values, the limit is {max}");
+            return Err(error_status(Reason::TooLarge, &text));
         }
-        Ok(u32::try_from(bytes.div_ceil(UNIT)).unwrap_or(u32::MAX))
+        Ok(u32::try_from(bytes.div_ceil(MEMORY_UNIT)).unwrap_or(u32::MAX))
     }
 
     /// Checks the number of keys in a batch or conditional transaction.
-    pub(crate) fn keys(&self, count: usize) -> Result<(), Status> {
+    pub(crate) fn check_key_count(&self, count: usize) -> Result<(), Status> {
         let max = self.config.limits.request_keys;
         if count <= max {
             return Ok(());
         }
-        let what = format!("the request names {count} keys and at most {max} are allowed: several requests, or Kv.Txn");
-        Err(refusal(Reason::TooLarge, &what))
+        let text = format!("request has too many keys: {count}, the limit is {max}; split it or use Kv.Txn");
+        Err(error_status(Reason::TooLarge, &text))
     }
 
     /// Returns the size limit of a scan chunk, in bytes: `wanted` capped at the node's maximum. Zero selects the
@@ -248,81 +254,82 @@ impl Admission {
     }
 
     /// Validates a client's span and maps it into the user keyspace. Without `end`, it extends to the last user key.
-    pub(crate) fn span(&self, start: &Bytes, end: Option<&Bytes>) -> Result<KeySpan, Status> {
-        let start = self.key(start)?;
+    pub(crate) fn user_span(&self, start: &Bytes, end: Option<&Bytes>) -> Result<KeySpan, Status> {
+        let start = self.user_key(start)?;
         let end = match end {
             None => keys::user_span().end,
             // Allow the immediate successor of a maximum-length key, which is where a reverse scan resumes.
             Some(end) if end.len() == self.config.limits.key_bytes + 1 && end.ends_with(&[0]) => keys::user(end),
-            Some(end) => self.key(end)?,
+            Some(end) => self.user_key(end)?,
         };
         KeySpan::new(start, end).map_err(|_| {
-            refusal(
+            error_status(
                 Reason::Invalid,
-                "the span is empty: its end must lie above its start; leave the end out for no bound",
+                "span is empty: end must be greater than start; omit end for an unbounded span",
             )
         })
     }
 }
 
 /// The slots held by the operations of one `Kv.Stream`. Dropping it releases them all.
-pub(crate) struct Places {
-    door: Admission,
-    taken: usize,
+pub(crate) struct StreamSlots {
+    admission: Admission,
+    held: usize,
 }
 
-impl Places {
-    pub(crate) const fn new(door: Admission) -> Self {
-        Self { door, taken: 0 }
+impl StreamSlots {
+    pub(crate) const fn new(admission: Admission) -> Self {
+        Self { admission, held: 0 }
     }
 
     /// Acquires up to `wanted` slots and returns the number acquired.
-    pub(crate) fn take(&mut self, wanted: usize) -> usize {
-        let count = self.door.room.take(wanted, Priority::Normal);
-        self.taken += count;
-        self.door.meters.in_flight.increment(count as f64);
+    pub(crate) fn acquire(&mut self, wanted: usize) -> usize {
+        let count = self.admission.limiter.acquire(wanted, Priority::Normal);
+        self.held += count;
+        self.admission.metrics.in_flight.increment(count as f64);
         count
     }
 
     /// Returns how many more slots are available to a stream that has reached its own limit.
     pub(crate) fn spare(&self) -> usize {
-        self.door.room.spare()
+        self.admission.limiter.spare()
     }
 
     /// Releases the slots of `count` finished operations.
-    pub(crate) fn give_back(&mut self, count: usize) {
-        self.taken -= count;
-        self.door.room.give_back(count);
-        self.door.meters.in_flight.decrement(count as f64);
+    pub(crate) fn release(&mut self, count: usize) {
+        assert!(count <= self.held, "releasing {count} slots, but the stream holds only {}", self.held);
+        self.held -= count;
+        self.admission.limiter.release(count);
+        self.admission.metrics.in_flight.decrement(count as f64);
     }
 }
 
-impl Drop for Places {
+impl Drop for StreamSlots {
     fn drop(&mut self) {
-        self.give_back(self.taken);
+        self.release(self.held);
     }
 }
 
-impl Entered {
+impl Admitted {
     /// Admits an operation for which its stream has already acquired a slot.
-    pub(crate) const fn by_stream(router: Router, deadline: Duration) -> Self {
-        Self { router, deadline, _place: None }
+    pub(crate) const fn for_stream(router: Router, deadline: Duration) -> Self {
+        Self { router, deadline, _slot: None }
     }
 
     /// Waits until this node's clock has passed the causality token, which orders the request after the response that
     /// returned the token. The order holds on all nodes, because every message between nodes carries the sender's
     /// clock.
-    pub(crate) async fn after(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
+    pub(crate) async fn wait_for_token(&self, token: Option<flotilla_proto::v1::Timestamp>) -> Result<(), Status> {
         let Some(token) = token else { return Ok(()) };
-        self.router.wait_for_token(token.into(), self.deadline).await.map_err(|error| super::status::of_kv(&error))
+        self.router.wait_for_token(token.into(), self.deadline).await.map_err(|error| kv_status(&error))
     }
 
     /// Parses the client's request ID, or generates one if the client sent none.
     pub(crate) fn request_id(&self, given: Option<&Bytes>) -> Result<RequestId, Status> {
         match given {
             Some(bytes) => RequestId::try_from(&bytes[..])
-                .map_err(|error| refusal(Reason::Invalid, &format!("request_id: {error}"))),
-            None => self.router.request_id().map_err(|error| super::status::of_kv(&error)),
+                .map_err(|error| error_status(Reason::Invalid, &format!("request_id: {error}"))),
+            None => self.router.request_id().map_err(|error| kv_status(&error)),
         }
     }
 }
@@ -362,12 +369,12 @@ impl Method {
 }
 
 /// Metric handles, resolved once because every request updates them. `seconds` is indexed by [`Method`].
-struct Meters {
+struct Metrics {
     seconds: [Histogram; Method::ALL.len()],
     in_flight: Gauge,
 }
 
-impl Meters {
+impl Metrics {
     fn new() -> Self {
         let seconds = Method::ALL.map(|(_, name)| metrics::histogram!("flotilla_request_seconds", "method" => name));
         Self { seconds, in_flight: metrics::gauge!("flotilla_requests_in_flight") }
@@ -375,37 +382,42 @@ impl Meters {
 }
 
 /// The slot of one RPC. Dropping it releases the slot and records the RPC's latency.
-struct Place {
-    room: Arc<Room>,
-    meters: Arc<Meters>,
+struct RequestSlot {
+    limiter: Arc<ConcurrencyLimiter>,
+    metrics: Arc<Metrics>,
     method: Method,
-    since: Instant,
+    started: Instant,
 }
 
-impl Place {
+impl RequestSlot {
     /// Wraps a slot that the caller has already acquired from the limiter.
-    fn new(door: &Admission, method: Method) -> Self {
-        door.meters.in_flight.increment(1);
-        Self { room: Arc::clone(&door.room), meters: Arc::clone(&door.meters), method, since: Instant::now() }
+    fn new(admission: &Admission, method: Method) -> Self {
+        admission.metrics.in_flight.increment(1);
+        Self {
+            limiter: Arc::clone(&admission.limiter),
+            metrics: Arc::clone(&admission.metrics),
+            method,
+            started: Instant::now(),
+        }
     }
 }
 
-impl Drop for Place {
+impl Drop for RequestSlot {
     fn drop(&mut self) {
-        self.room.give_back(1);
-        self.meters.in_flight.decrement(1);
-        self.meters.seconds[self.method as usize].record(self.since.elapsed().as_secs_f64());
+        self.limiter.release(1);
+        self.metrics.in_flight.decrement(1);
+        self.metrics.seconds[self.method as usize].record(self.started.elapsed().as_secs_f64());
     }
 }
 
 /// Returns the error for a request that finds no free slot.
-pub(crate) fn full() -> Status {
-    overloaded("the node's requests", RETRY_AFTER)
+pub(crate) fn too_many_requests() -> Status {
+    overloaded("too many requests in flight", RETRY_AFTER)
 }
 
 /// Returns the error for a node that is running but cannot serve requests.
-pub(crate) fn not_serving(why: &str) -> Status {
-    refusal(Reason::NodeNotServing, &format!("this node does not serve at this moment: {why}"))
+pub(crate) fn not_serving(reason: &str) -> Status {
+    error_status(Reason::NodeNotServing, &format!("node is not serving requests: {reason}"))
 }
 
 /// Parses a `grpc-timeout` header: up to eight digits followed by a unit.
@@ -431,12 +443,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_are_read_as_grpc_writes_them() {
+    fn grpc_timeout_header_is_parsed() {
         assert_eq!(parse_timeout("250m"), Some(Duration::from_millis(250)));
         assert_eq!(parse_timeout("3S"), Some(Duration::from_secs(3)));
         assert_eq!(parse_timeout("99999999H"), Some(Duration::from_secs(99_999_999 * 3600)));
-        for wrong in ["", "S", "12", "123456789S", "-1S", "1x", "ß"] {
-            assert_eq!(parse_timeout(wrong), None, "{wrong}");
+        for invalid in ["", "S", "12", "123456789S", "-1S", "1x", "ß"] {
+            assert_eq!(parse_timeout(invalid), None, "{invalid}");
         }
     }
 }
