@@ -16,9 +16,9 @@ use crate::lock::lock;
 
 /// Returns an interval for periodic tasks. All intervals share one origin, so their ticks coincide and wake an idle CPU
 /// only once. The first tick is immediate, and missed ticks are skipped. Must be called within a tokio runtime.
-pub(crate) fn ticks(every: Duration) -> tokio::time::Interval {
+pub(crate) fn ticks(period: Duration) -> tokio::time::Interval {
     static ORIGIN: LazyLock<tokio::time::Instant> = LazyLock::new(tokio::time::Instant::now);
-    let mut ticks = tokio::time::interval_at(*ORIGIN, every);
+    let mut ticks = tokio::time::interval_at(*ORIGIN, period);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
     ticks
 }
@@ -40,10 +40,10 @@ pub struct NodeClock {
     state: Mutex<State>,
     origin: Instant,
     /// Notified when the upper bound rises.
-    risen: Notify,
+    bound_raised: Notify,
     distrusted: AtomicBool,
     /// Artificial offset added to the wall clock, in nanoseconds. Used by tests.
-    wrong_by: AtomicI64,
+    skew_ns: AtomicI64,
 }
 
 #[derive(Debug)]
@@ -54,7 +54,7 @@ struct State {
     /// speed.
     physical: Duration,
     /// Monotonic time at which `physical` was last updated.
-    at: Duration,
+    updated_at: Duration,
 }
 
 impl NodeClock {
@@ -63,9 +63,9 @@ impl NodeClock {
     #[must_use]
     pub fn new(max_offset: Duration) -> Self {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
-        let state = Mutex::new(State { hlc, physical: Duration::ZERO, at: Duration::ZERO });
-        let (distrusted, wrong_by) = (AtomicBool::new(false), AtomicI64::new(0));
-        Self { state, origin: Instant::now(), risen: Notify::new(), distrusted, wrong_by }
+        let state = Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO });
+        let (distrusted, skew_ns) = (AtomicBool::new(false), AtomicI64::new(0));
+        Self { state, origin: Instant::now(), bound_raised: Notify::new(), distrusted, skew_ns }
     }
 
     /// Restarts the HLC at `bound`, the upper bound persisted by the previous run, so that new timestamps exceed all
@@ -74,7 +74,7 @@ impl NodeClock {
         let mut state = self.state();
         state.hlc = Hlc::starting_at(bound, state.hlc.max_offset());
         drop(state);
-        self.risen.notify_waiters();
+        self.bound_raised.notify_waiters();
     }
 
     /// Returns a timestamp that may be sent to other nodes or written to disk.
@@ -91,10 +91,10 @@ impl NodeClock {
     /// Waits until the durable upper bound permits a timestamp, and returns [`NodeClock::now`].
     pub async fn reading(&self) -> Timestamp {
         loop {
-            let risen = self.risen.notified();
+            let bound_raised = self.bound_raised.notified();
             match self.now() {
                 Ok(now) => return now,
-                Err(_) => risen.await,
+                Err(_) => bound_raised.await,
             }
         }
     }
@@ -123,7 +123,7 @@ impl NodeClock {
     /// Raises the HLC upper bound. `bound` must already be durable.
     pub fn raise_bound(&self, bound: Timestamp) {
         self.state().hlc.raise_bound(bound);
-        self.risen.notify_waiters();
+        self.bound_raised.notify_waiters();
     }
 
     /// Returns the durable HLC upper bound.
@@ -156,9 +156,9 @@ impl NodeClock {
     #[must_use]
     pub fn readings(&self) -> Readings {
         let (wall, mono) = self.read_together();
-        let wrong_by = self.wrong_by.load(Ordering::Relaxed);
-        let by = Duration::from_nanos(wrong_by.unsigned_abs());
-        let wall = if wrong_by < 0 { wall.saturating_sub(by) } else { wall + by };
+        let skew_ns = self.skew_ns.load(Ordering::Relaxed);
+        let by = Duration::from_nanos(skew_ns.unsigned_abs());
+        let wall = if skew_ns < 0 { wall.saturating_sub(by) } else { wall + by };
         Readings { wall, mono }
     }
 
@@ -191,8 +191,8 @@ impl NodeClock {
     }
 
     /// Offsets the wall clock by `skew_ns` nanoseconds from now on. For tests.
-    pub fn set_wrong_by_ns(&self, wrong_by: i64) {
-        self.wrong_by.store(wrong_by, Ordering::Relaxed);
+    pub fn set_skew_ns(&self, skew_ns: i64) {
+        self.skew_ns.store(skew_ns, Ordering::Relaxed);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -226,9 +226,9 @@ impl flotilla_kv::Clock for NodeClock {
 impl State {
     fn physical(&mut self, Readings { wall, mono }: Readings) -> Duration {
         // `mono` may be stale if another thread read the clocks later but took the lock first.
-        let went = mono.saturating_sub(self.at);
-        self.physical = wall.max(self.physical + went / 4);
-        self.at += went;
+        let elapsed = mono.saturating_sub(self.updated_at);
+        self.physical = wall.max(self.physical + elapsed / 4);
+        self.updated_at += elapsed;
         self.physical
     }
 }
@@ -277,9 +277,9 @@ mod tests {
         let clock = NodeClock::new(Duration::from_millis(250));
         clock.raise_bound(Timestamp::MAX);
         let before = clock.now().unwrap();
-        clock.set_wrong_by_ns(-3_600_000_000_000);
+        clock.set_skew_ns(-3_600_000_000_000);
         assert!(clock.now().unwrap() > before);
-        let apart = clock.readings();
-        assert!(Timestamp::from_wall(nanoseconds(apart.wall)) < before);
+        let readings = clock.readings();
+        assert!(Timestamp::from_wall(nanoseconds(readings.wall)) < before);
     }
 }

@@ -21,28 +21,28 @@ use crate::clock::NodeClock;
 pub trait Network: Send + Sync + 'static {
     /// Sends the messages of one raftstore iteration or one log write, batched by peer and connection class. Messages
     /// that do not fit in the send queue are dropped and reported through `StoreHandle::unreachable`.
-    fn send(&self, turn: Vec<(StoreId, PeerMessage)>);
+    fn send(&self, batch: Vec<(StoreId, PeerMessage)>);
     /// Sends a store liveness message on the heartbeat connection, ahead of any queued Raft heartbeats.
     fn send_liveness(&self, to: StoreId, message: LivenessMessage);
     /// Returns the peers that have not acknowledged a frame on the Raft connection, each with the monotonic time since
     /// which the acknowledgement has been outstanding.
     fn unacknowledged(&self) -> BTreeMap<StoreId, Duration>;
     /// Returns the other stores that are currently reachable.
-    fn reached(&self) -> BTreeSet<StoreId>;
+    fn reachable(&self) -> BTreeSet<StoreId>;
     /// Reports that this store has withdrawn its support from `peer` after hearing nothing from it for too long. The
     /// peer's ranges may elect new leaders, so requests forwarded to it should stop waiting for a response.
-    fn given_up(&self, peer: StoreId);
+    fn support_withdrawn(&self, peer: StoreId);
     /// Opens a snapshot transfer on a dedicated connection. The calling thread may block.
-    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet>;
+    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink>;
 }
 
 /// The destination of an outgoing snapshot's frames.
-pub trait SnapshotOutlet: Send {
+pub trait SnapshotSink: Send {
     /// Sends one frame. Blocks, up to a deadline, while the receiver applies backpressure.
     ///
     /// # Errors
     /// The transfer has failed, and no more frames may be sent.
-    fn frame(&mut self, frame: Bytes) -> Result<(), Broken>;
+    fn frame(&mut self, frame: Bytes) -> Result<(), TransferError>;
     /// Ends the transfer and waits, up to a deadline, for the response. Returns true if the receiver verified all
     /// frames.
     fn finish(self: Box<Self>) -> bool;
@@ -51,21 +51,21 @@ pub trait SnapshotOutlet: Send {
 /// A snapshot transfer failed. Transfers are restarted and never resumed, because ranges are small.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("snapshot transfer failed: {0}")]
-pub struct Broken(pub String);
+pub struct TransferError(pub String);
 
 /// Asynchronous work that ranges need done outside their Raft logs. Implementations use bounded queues and keep only
 /// the latest request for each range.
 pub trait RangeTasks: Send + Sync + 'static {
     /// Updates the range's addressing records. Called when this store becomes the leader, and when the descriptor of a
     /// range that it leads changes.
-    fn lead(&self, descriptor: RangeDescriptor);
+    fn publish_descriptor(&self, descriptor: RangeDescriptor);
     /// Reads the addressing record of the range that owns `key`, and reports it through `StoreHandle::confirmed`.
-    fn confirm(&self, range: RangeId, key: Key);
+    fn lookup_descriptor(&self, range: RangeId, key: Key);
     /// Pushes a transaction that blocks a request on this store, and reports the result through `StoreHandle::pushed`.
     /// The push may be dropped, because the range retries it.
     fn push(&self, push: Push);
     /// Reports that this store's replica of `range` is quarantined and must be replaced.
-    fn lost(&self, range: RangeId, why: &str);
+    fn quarantined(&self, range: RangeId, reason: &str);
 }
 
 /// A request to push a conflicting transaction; the payload of `Effect::Push`.
@@ -87,7 +87,7 @@ pub struct Ports {
     /// Transport to other stores.
     pub network: Arc<dyn Network>,
     /// Runs the tasks that ranges request: addressing updates and transaction pushes.
-    pub keeper: Arc<dyn RangeTasks>,
+    pub range_tasks: Arc<dyn RangeTasks>,
     /// The node's clock. The store initialises it from the durable HLC upper bound; until then it issues no timestamps.
     pub clock: Arc<NodeClock>,
     /// The runtime on which the store's callers wait for responses.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::Clock as _;
 use flotilla_node::store::{
-    DirError, Failure, IntakeError, Opened, Space, SpaceProbe, StartError, StoreConfig, StoreDir,
+    DirError, Failure, IncomingSnapshotError, Opened, Space, SpaceProbe, StartError, StoreConfig, StoreDir,
 };
 use flotilla_range::gc::GcConfig;
 use flotilla_range::message::{Envelope, SnapshotHeader, SnapshotId};
@@ -58,29 +58,29 @@ async fn expired_versions_are_unreadable_and_garbage_collected() {
     let (store, handle) = world::start_with(dir.path(), config()).await;
     world::write(&handle, put("k", "old")).await;
     let handles = std::slice::from_ref(&handle);
-    let at = world::ask(handles, world::get_request("k")).await.timestamp;
+    let at = world::request_until_ok(handles, world::get_request("k")).await.timestamp;
     for n in 0..10 {
         world::write(&handle, put("k", &n.to_string())).await;
     }
-    let last = world::ask(handles, world::get_request("k")).await.timestamp;
+    let last = world::request_until_ok(handles, world::get_request("k")).await.timestamp;
     // Writes keep the range awake.
     let threshold = loop {
         world::write(&handle, put("busy", "x")).await;
         // The GC threshold only rises after the protected timestamps have been read. Report that there are none.
-        let as_of = world::ask(handles, world::get_request("busy")).await.timestamp;
+        let as_of = world::request_until_ok(handles, world::get_request("busy")).await.timestamp;
         handle.protections(Protections { as_of, list: Vec::new() });
         let threshold = handle.inspect_range(world::USER).await.unwrap().gc_threshold;
         if threshold >= last {
             break threshold;
         }
     };
-    assert!(world::is_gone(&handle, "k", at).await);
+    assert!(world::is_below_gc_threshold(&handle, "k", at).await);
     world::close(store).await;
     // The GC threshold and the latest version both survive a restart.
     let (store, handle) = world::start_with(dir.path(), config()).await;
     assert_eq!(world::get(&handle, "k").await, Some("9".to_owned()));
     assert!(handle.inspect_range(world::USER).await.unwrap().gc_threshold >= threshold);
-    assert!(world::is_gone(&handle, "k", at).await);
+    assert!(world::is_below_gc_threshold(&handle, "k", at).await);
     world::close(store).await;
     let engine = RocksEngine::open(&dir.path().join("kv"), config().engine).unwrap();
     let span = keys::version_span(&KeySpan::point(flotilla_types::keys::user(b"k")));
@@ -104,15 +104,15 @@ async fn restarted_store_is_unready_until_its_clock_passes_the_bound() {
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (store, handle) = start(dir.path()).await;
     world::write(&handle, put("k", "v")).await;
-    let promised = handle.clock().bound();
+    let bound = handle.clock().bound();
     world::close(store).await;
     let (store, handle) = start(dir.path()).await;
     let early = handle.request(world::get_request("k")).await;
     // On a loaded machine, the restart itself may take until after the bound.
-    let has_passed = handle.clock().physical() > promised;
+    let has_passed = handle.clock().physical() > bound;
     assert!(has_passed || matches!(early, Err(RangeError::StoreNotServing { .. })), "{early:?}");
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
-    assert!(handle.clock().reading().await > promised);
+    assert!(handle.clock().reading().await > bound);
     world::close(store).await;
 }
 
@@ -132,8 +132,11 @@ async fn three_stores_survive_the_crash_and_restart_of_one() {
     for n in 0..50 {
         assert_eq!(cluster.get(&format!("k{n:02}")).await, Some(format!("b{n}")));
     }
-    let sums = cluster.settle().await;
-    assert!(sums.len() == 3 && sums.iter().all(|sum| *sum == sums[0]), "replicas differ: {sums:?}");
+    let checksums = cluster.settle().await;
+    assert!(
+        checksums.len() == 3 && checksums.iter().all(|checksum| *checksum == checksums[0]),
+        "replicas differ: {checksums:?}"
+    );
     cluster.close().await;
 }
 
@@ -200,21 +203,21 @@ async fn clock_jump_suspends_only_its_own_store() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "before")).await;
     let leader = cluster.leader().await;
-    let wrong = cluster.handle(leader);
-    wrong.clock().set_wrong_by_ns(3_600_000_000_000);
-    let refuses = async {
-        while !matches!(wrong.request(world::get_request("k")).await, Err(RangeError::StoreNotServing { .. })) {
+    let skewed = cluster.handle(leader);
+    skewed.clock().set_skew_ns(3_600_000_000_000);
+    let rejects = async {
+        while !matches!(skewed.request(world::get_request("k")).await, Err(RangeError::StoreNotServing { .. })) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), refuses).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), rejects).await.unwrap();
     // The other stores reject its timestamps and continue without it.
     cluster.write(put("k", "after")).await;
     assert_eq!(cluster.get("k").await, Some("after".to_owned()));
     for other in cluster.handles().iter().filter(|other| other.store() != leader) {
-        assert!(other.clock().peek() < wrong.clock().peek().minus(Duration::from_secs(3000)));
+        assert!(other.clock().peek() < skewed.clock().peek().minus(Duration::from_secs(3000)));
     }
-    let still = wrong.request(world::get_request("k")).await;
+    let still = skewed.request(world::get_request("k")).await;
     assert!(matches!(still, Err(RangeError::StoreNotServing { .. })), "{still:?}");
     cluster.close().await;
 }
@@ -224,14 +227,14 @@ async fn corrected_clock_is_trusted_again() {
     let mut cluster = Cluster::start(3).await;
     cluster.write(put("k", "before")).await;
     let leader = cluster.leader().await;
-    let wrong = cluster.handle(leader);
-    wrong.clock().set_wrong_by_ns(-240_000_000);
+    let skewed = cluster.handle(leader);
+    skewed.clock().set_skew_ns(-240_000_000);
     let serves = |wanted: bool| {
-        let wrong = wrong.clone();
+        let skewed = skewed.clone();
         async move {
             loop {
-                let answer = wrong.request(world::get_request("k")).await;
-                if matches!(answer, Err(RangeError::StoreNotServing { .. })) != wanted {
+                let result = skewed.request(world::get_request("k")).await;
+                if matches!(result, Err(RangeError::StoreNotServing { .. })) != wanted {
                     return;
                 }
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -239,21 +242,21 @@ async fn corrected_clock_is_trusted_again() {
         }
     };
     tokio::time::timeout(Duration::from_secs(60), serves(false)).await.unwrap();
-    wrong.clock().set_wrong_by_ns(0);
+    skewed.clock().set_skew_ns(0);
     tokio::time::timeout(Duration::from_secs(60), serves(true)).await.unwrap();
     cluster.write(put("k", "after")).await;
     assert_eq!(cluster.get("k").await, Some("after".to_owned()));
     cluster.close().await;
 }
 
-fn refused(dir: &Path) -> DirError {
+fn open_error(dir: &Path) -> DirError {
     match StoreDir::open(dir) {
         Err(error) => error,
         Ok(opened) => panic!("opened: {opened:?}"),
     }
 }
 
-async fn not_started(dir: &Path) -> StartError {
+async fn start_error(dir: &Path) -> StartError {
     let Ok(Opened::Store(opened)) = StoreDir::open(dir) else { panic!("the directory layout should be valid") };
     match world::try_start(opened, config()).await {
         Err(error) => error,
@@ -265,7 +268,7 @@ async fn not_started(dir: &Path) -> StartError {
 fn foreign_directory_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("thesis.tex"), "years of work").unwrap();
-    let error = refused(dir.path());
+    let error = open_error(dir.path());
     assert!(matches!(&error, DirError::Foreign { found, .. } if found == "thesis.tex"), "{error}");
     assert!(error.to_string().contains("use an empty directory"));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "no file was created");
@@ -275,7 +278,7 @@ fn foreign_directory_is_rejected_and_not_modified() {
 fn locked_directory_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let held = store_dir(dir.path(), CLUSTER, &[1], 1);
-    assert!(matches!(refused(dir.path()), DirError::Locked { .. }));
+    assert!(matches!(open_error(dir.path()), DirError::Locked { .. }));
     drop(held);
     assert!(StoreDir::open(dir.path()).is_ok());
 }
@@ -286,7 +289,7 @@ fn missing_part_is_reported_by_name() {
         let dir = tempfile::tempdir().unwrap();
         drop(store_dir(dir.path(), CLUSTER, &[1], 1));
         fs::rename(dir.path().join(part), dir.path().join("elsewhere")).unwrap();
-        let error = refused(dir.path());
+        let error = open_error(dir.path());
         assert!(matches!(error, DirError::Missing { part: missing, .. } if missing == part), "{part}: {error}");
     }
 }
@@ -296,7 +299,7 @@ fn unknown_format_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 9\n").unwrap();
-    assert!(matches!(refused(dir.path()), DirError::Format { .. }));
+    assert!(matches!(open_error(dir.path()), DirError::Format { .. }));
     fs::write(dir.path().join("FORMAT"), "flotilla store, format 1\n").unwrap();
     assert!(StoreDir::open(dir.path()).is_ok(), "the previous format is readable");
 }
@@ -324,7 +327,7 @@ async fn directory_mixing_two_stores_is_rejected() {
     drop(store_dir(one.path(), CLUSTER, &[1], 1));
     drop(store_dir(other.path(), CLUSTER, &[2], 2));
     fs::copy(other.path().join("IDENT"), one.path().join("IDENT")).unwrap();
-    let error = not_started(one.path()).await;
+    let error = start_error(one.path()).await;
     assert!(matches!(error, StartError::Dir(DirError::Identity { .. })), "{error}");
     assert_eq!(error.exit_code(), 3);
 
@@ -332,7 +335,7 @@ async fn directory_mixing_two_stores_is_rejected() {
     drop(store_dir(third.path(), CLUSTER, &[3], 3));
     fs::remove_dir_all(third.path().join("kv")).unwrap();
     fs::rename(other.path().join("kv"), third.path().join("kv")).unwrap();
-    let error = not_started(third.path()).await;
+    let error = start_error(third.path()).await;
     assert!(matches!(error, StartError::Dir(DirError::Identity { part: "kv", .. })), "{error}");
 }
 
@@ -343,7 +346,7 @@ fn corrupt_identity_is_rejected() {
     let mut bytes = fs::read(dir.path().join("IDENT")).unwrap();
     bytes[5] ^= 1;
     fs::write(dir.path().join("IDENT"), bytes).unwrap();
-    assert!(matches!(refused(dir.path()), DirError::Identity { part: "IDENT", .. }));
+    assert!(matches!(open_error(dir.path()), DirError::Identity { part: "IDENT", .. }));
 }
 
 #[tokio::test]
@@ -366,16 +369,16 @@ async fn losing_synced_log_batches_fences_the_store() {
     file.seek(SeekFrom::Start((end - 1000) as u64)).unwrap();
     file.write_all(&vec![0; 1000]).unwrap();
     drop(file);
-    let error = not_started(dir.path()).await;
+    let error = start_error(dir.path()).await;
     assert!(matches!(error, StartError::Fenced { store: StoreId(1), .. }), "{error}");
     assert!(error.to_string().contains("join again"));
     assert_eq!(error.exit_code(), 3);
 }
 
 /// A disk whose free space is set by the test.
-struct Told(std::sync::atomic::AtomicU64);
+struct FakeDisk(std::sync::atomic::AtomicU64);
 
-impl SpaceProbe for Told {
+impl SpaceProbe for FakeDisk {
     fn space(&self, _: &Path) -> std::io::Result<Space> {
         Ok(Space { free: self.0.load(std::sync::atomic::Ordering::Relaxed), total: 1 << 40 })
     }
@@ -385,22 +388,22 @@ impl SpaceProbe for Told {
 async fn full_disk_is_fatal_and_prevents_the_next_start() {
     let dir = tempfile::tempdir().unwrap();
     let opened = store_dir(dir.path(), CLUSTER, &[1], 1);
-    let told = Arc::new(Told((1 << 30).into()));
+    let disk = Arc::new(FakeDisk((1 << 30).into()));
     let (failure, mut failures) = tokio::sync::mpsc::channel(4);
-    let on_failure = flotilla_node::store::OnFailure::new(move |met| drop(failure.try_send(met)));
-    let space: Arc<dyn SpaceProbe> = Arc::clone(&told) as _;
+    let on_failure = flotilla_node::store::OnFailure::new(move |reported| drop(failure.try_send(reported)));
+    let space: Arc<dyn SpaceProbe> = Arc::clone(&disk) as _;
     let config = StoreConfig { space, on_failure, reserve_bytes: Some(4 << 20), ..config() };
     let (store, handle) = world::try_start(opened, config.clone()).await.unwrap();
     world::write(&handle, put("k", "v")).await;
-    told.0.store(1000, std::sync::atomic::Ordering::Relaxed);
-    let met = tokio::time::timeout(Duration::from_secs(60), failures.recv()).await.unwrap().unwrap();
-    assert_eq!((&met, met.exit_code()), (&Failure::DiskFull, 5));
+    disk.0.store(1000, std::sync::atomic::Ordering::Relaxed);
+    let reported = tokio::time::timeout(Duration::from_secs(60), failures.recv()).await.unwrap().unwrap();
+    assert_eq!((&reported, reported.exit_code()), (&Failure::DiskFull, 5));
     assert!(!dir.path().join("reserve").exists(), "the reserve was released first");
     world::close(store).await;
     let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
     let Err(error) = world::try_start(opened, config.clone()).await else { panic!("the store should not start") };
     assert_eq!(error.exit_code(), 5, "{error}");
-    told.0.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
+    disk.0.store(1 << 30, std::sync::atomic::Ordering::Relaxed);
     let Ok(Opened::Store(opened)) = StoreDir::open(dir.path()) else { panic!("the directory should hold a store") };
     let (store, handle) = world::try_start(opened, config).await.unwrap();
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
@@ -411,27 +414,27 @@ async fn full_disk_is_fatal_and_prevents_the_next_start() {
 async fn snapshot_is_aborted_when_disk_space_is_low() {
     let dir = tempfile::tempdir().unwrap();
     let opened = store_dir(dir.path(), CLUSTER, &[1], 1);
-    let told = Arc::new(Told((1 << 30).into()));
-    let space: Arc<dyn SpaceProbe> = Arc::clone(&told) as _;
+    let disk = Arc::new(FakeDisk((1 << 30).into()));
+    let space: Arc<dyn SpaceProbe> = Arc::clone(&disk) as _;
     let (store, handle) = world::try_start(opened, StoreConfig { space, ..config() }).await.unwrap();
     let descriptor = handle.inspect_range(world::USER).await.unwrap().descriptor;
     let (range, spans) = (descriptor.range, keys::spans(descriptor.range, &descriptor.span));
     let envelope = Envelope { range, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message: Bytes::new() };
     let id = SnapshotId { from: StoreId(2), number: 1 };
-    let mut intake = handle.intake(SnapshotHeader { id, descriptor, envelope }).unwrap();
-    told.0.store(4 << 20, std::sync::atomic::Ordering::Relaxed);
-    let tight = async {
-        while !handle.is_full() {
+    let mut snapshot = handle.receive_snapshot(SnapshotHeader { id, descriptor, envelope }).unwrap();
+    disk.0.store(4 << 20, std::sync::atomic::Ordering::Relaxed);
+    let low_space = async {
+        while !handle.is_disk_full() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(60), tight).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(60), low_space).await.unwrap();
     let (sender, mut batch) = (MemoryEngine::new(), WriteBatch::default());
     batch.put(spans[3].0.clone(), Bytes::from_static(b"v"));
     sender.write(&batch).unwrap();
     let frame = FrameWriter::new(&sender, id, spans).next_frame().unwrap().unwrap();
-    assert_eq!(intake.frame(frame).await, Err(IntakeError::Full));
-    drop(intake);
+    assert_eq!(snapshot.frame(frame).await, Err(IncomingSnapshotError::Full));
+    drop(snapshot);
     world::close(store).await;
 }
 
@@ -440,7 +443,7 @@ async fn store_closes_cleanly_after_its_directory_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let (failure, mut failures) = tokio::sync::mpsc::channel(4);
-    let on_failure = flotilla_node::store::OnFailure::new(move |met| drop(failure.try_send(met)));
+    let on_failure = flotilla_node::store::OnFailure::new(move |reported| drop(failure.try_send(reported)));
     let (store, handle) = world::start_with(dir.path(), StoreConfig { on_failure, ..config() }).await;
     world::write(&handle, put("k", "v")).await;
     dir.close().unwrap();

@@ -233,11 +233,11 @@ impl Driver {
         &self,
         state: &mut DriverState,
     ) -> (BTreeMap<RangeId, BTreeSet<ReplicaId>>, BTreeMap<StoreId, StoreReport>) {
-        let mut reached = self.peers.reached();
+        let mut reached = self.peers.reachable();
         state.unresponsive = reached.clone();
         reached.insert(self.store.store());
         let polls = state.unresponsive.iter().copied().map(|store| {
-            self.peers.ask(store, POLL_TIMEOUT, move |mut client: wire::peer_client::PeerClient<_>| async move {
+            self.peers.call(store, POLL_TIMEOUT, move |mut client: wire::peer_client::PeerClient<_>| async move {
                 client
                     .unhealthy_replicas(wire::UnhealthyReplicasRequest {})
                     .await
@@ -245,9 +245,9 @@ impl Driver {
             })
         });
         let responses: Vec<_> = join_all(polls).await.into_iter().filter_map(Result::ok).collect();
-        let (mut found, changes) = self.store.out_of_order().await;
+        let (mut found, changes) = self.store.unhealthy_replicas().await;
         let mut reports = state.reports.clone();
-        reports.insert(self.store.store(), StoreReport { changes, full: self.store.is_full() });
+        reports.insert(self.store.store(), StoreReport { changes, full: self.store.is_disk_full() });
         let mut others = Vec::new();
         for (store, response) in responses {
             if reaches_majority(&response.reached, &reached) {

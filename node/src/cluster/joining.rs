@@ -168,12 +168,12 @@ async fn await_init(
         let cluster = ClusterId(rand::random());
         // Announce the ID before querying the other nodes. Of two nodes that receive `init` concurrently, at least one
         // then sees the other.
-        peers.name_cluster(Some(cluster));
+        peers.set_cluster(Some(cluster));
         let others = join.iter().filter(|address| **address != local.peer_address);
         match try_join_all(others.map(|address| confirm_no_cluster(address, cluster))).await {
             Ok(_) => return (cluster, reply),
             Err(error) => {
-                peers.name_cluster(None);
+                peers.set_cluster(None);
                 // The caller of `init` may have disconnected.
                 let _ = reply.send(Err(error));
             }
@@ -212,7 +212,7 @@ async fn confirm_no_cluster(address: &str, proposed: ClusterId) -> Result<(), In
 /// cannot help, because reading it requires reaching those peers.
 pub(super) async fn rediscover_peers(cluster: Arc<Cluster>, join: Vec<String>) {
     let (local, directory) = (&cluster.local, &cluster.peers.directory);
-    let is_alone = || directory.members().len() > 1 && cluster.peers.reached().is_empty();
+    let is_alone = || directory.members().len() > 1 && cluster.peers.reachable().is_empty();
     let mut backoff = BACKOFF_MIN;
     while !join.is_empty() && (!cluster.registered.load(Ordering::Relaxed) || is_alone()) {
         for address in join.iter().filter(|address| **address != local.contact.peer_address) {
@@ -272,7 +272,7 @@ fn accept_join_response(response: wire::JoinResponse, peers: &Peers) -> Result<M
     if response.store_id == 0 {
         return Err(Status::data_loss("join response has no store ID"));
     }
-    peers.name_cluster(Some(cluster));
+    peers.set_cluster(Some(cluster));
     Ok(Membership::Join(cluster, StoreId(response.store_id)))
 }
 

@@ -38,7 +38,7 @@ use self::joining::rediscover_peers;
 pub use self::joining::{InitHandler, InitRejected, Membership, become_member};
 pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
-use crate::peer::convert::survey_in;
+use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
 use crate::peer::{JoinHandler, Peers, check_offset, malformed};
 use crate::store::StoreHandle;
@@ -100,7 +100,7 @@ impl Cluster {
             ids: RangeIds::default(),
             registered: AtomicBool::new(false),
         });
-        peers.set_desk(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
+        peers.set_join_handler(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
@@ -178,8 +178,8 @@ impl Cluster {
                 client.hash(request).await.map(Response::into_inner)
             };
             let response =
-                self.peers.ask(store, remaining, call).await.map_err(|status| status.message().to_owned())?;
-            if let Some(chunked) = survey_in(response) {
+                self.peers.call(store, remaining, call).await.map_err(|status| status.message().to_owned())?;
+            if let Some(chunked) = hash_from_wire(response) {
                 return Ok(chunked);
             }
         }
@@ -200,7 +200,7 @@ impl Cluster {
     ) -> Result<(), String> {
         if store == self.local.store {
             match inconsistent {
-                Some((replica, message)) => self.store.give_up(range, replica, message),
+                Some((replica, message)) => self.store.quarantine(range, replica, message),
                 None => self.store.diverged(range, diverged),
             }
             return Ok(());
@@ -209,7 +209,7 @@ impl Cluster {
         let request = wire::ReportCheckRequest { range_id: range.0, replica_id: replica.0, message, diverged };
         let call =
             |mut client: wire::peer_client::PeerClient<_>| async move { client.report_check(request).await.map(drop) };
-        self.peers.ask(store, REQUEST_TIMEOUT, call).await.map_err(|status| status.message().to_owned())
+        self.peers.call(store, REQUEST_TIMEOUT, call).await.map_err(|status| status.message().to_owned())
     }
 
     /// Fetches the number of replicas and of leaders on another node.
@@ -220,7 +220,7 @@ impl Cluster {
         let call =
             |mut client: wire::peer_client::PeerClient<_>| async move { client.counts(wire::CountsRequest {}).await };
         let counts =
-            self.peers.ask(store, timeout, call).await.map_err(|status| status.message().to_owned())?.into_inner();
+            self.peers.call(store, timeout, call).await.map_err(|status| status.message().to_owned())?.into_inner();
         Ok((counts.replicas, counts.leaders))
     }
 
@@ -238,7 +238,7 @@ impl Cluster {
             }
             Ok(replicas)
         };
-        self.peers.ask(store, remaining, call).await.map_err(|status| status.message().to_owned())
+        self.peers.call(store, remaining, call).await.map_err(|status| status.message().to_owned())
     }
 
     /// Registers this node's addresses, then keeps the peer directory in sync with the registry.
@@ -257,7 +257,7 @@ impl Cluster {
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
                 Ok(()) = unknown.changed() => {
                     let (caller, address) = unknown.borrow_and_update().clone();
-                    self.peers.present_to(caller, &address).await;
+                    self.peers.handshake_with(caller, &address).await;
                 }
             }
             tokio::time::sleep(REFRESH_PAUSE_MIN).await;

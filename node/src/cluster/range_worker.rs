@@ -127,7 +127,7 @@ impl RangeWorker {
             let deadline = router.clock().mono() + REQUEST_TIMEOUT;
             // If the lookup fails, the replica requests it again.
             if let Ok(current) = router.owner(&key, deadline).await {
-                store.confirmed(range, current);
+                store.descriptor_found(range, current);
             }
         });
         requests.buffer_unordered(CONCURRENCY).collect::<Vec<()>>().await;
@@ -139,7 +139,7 @@ impl RangeWorker {
 }
 
 impl RangeTasks for RangeWorker {
-    fn lead(&self, descriptor: RangeDescriptor) {
+    fn publish_descriptor(&self, descriptor: RangeDescriptor) {
         if descriptor.range == RangeId::META1 {
             self.directory.learn_root(descriptor);
             return self.placement_changed.notify_one();
@@ -148,7 +148,7 @@ impl RangeTasks for RangeWorker {
         self.work_added.notify_one();
     }
 
-    fn confirm(&self, range: RangeId, key: Key) {
+    fn lookup_descriptor(&self, range: RangeId, key: Key) {
         self.pending().lookups.insert(range, key);
         self.work_added.notify_one();
     }
@@ -159,7 +159,7 @@ impl RangeTasks for RangeWorker {
         }
     }
 
-    fn lost(&self, range: RangeId, reason: &str) {
+    fn quarantined(&self, range: RangeId, reason: &str) {
         tracing::error!(%range, reason, "replica is quarantined until it is replaced");
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
         self.placement_changed.notify_one();

@@ -21,7 +21,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
 
 use super::link::{HeartbeatItem, Link};
-use super::metrics::Lane;
+use super::metrics::ConnectionClass;
 use super::{Peers, convert, handshake};
 
 /// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
@@ -32,10 +32,10 @@ const BACKOFF_MAX: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// TCP keepalive time and `TCP_USER_TIMEOUT`. The kernel closes a connection that makes no progress for this long, even
 /// an idle one, without waking the process. By default TCP would retransmit for about 15 minutes.
-const LOST_AFTER: Duration = Duration::from_secs(3);
+const TCP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between application-level pings. They detect a middlebox that acknowledges data and discards it, which the
 /// kernel cannot see. Failed peers are detected sooner, by store liveness.
-pub(super) const PING_EVERY: Duration = Duration::from_secs(5);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// HTTP/2 flow-control window of a stream, in bytes.
@@ -47,7 +47,7 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
-        .http2_keep_alive_interval(PING_EVERY)
+        .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
@@ -71,9 +71,9 @@ fn tcp() -> HttpConnector {
     let mut tcp = HttpConnector::new();
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    tcp.set_keepalive(Some(LOST_AFTER));
+    tcp.set_keepalive(Some(TCP_TIMEOUT));
     tcp.set_keepalive_interval(Some(Duration::from_secs(1)));
-    tcp.set_tcp_user_timeout(Some(LOST_AFTER));
+    tcp.set_tcp_user_timeout(Some(TCP_TIMEOUT));
     tcp
 }
 
@@ -104,33 +104,37 @@ pub(super) async fn client(peers: &Peers, peer: StoreId) -> Result<PeerClient<Ch
 }
 
 /// Runs a connection until the node stops, and reconnects with exponential backoff whenever it fails.
-pub(super) async fn keep<F>(peers: Arc<Peers>, link: Arc<Link>, lane: Lane, run: impl Fn(Arc<Peers>, Arc<Link>) -> F)
-where
+pub(super) async fn maintain<F>(
+    peers: Arc<Peers>,
+    link: Arc<Link>,
+    class: ConnectionClass,
+    run: impl Fn(Arc<Peers>, Arc<Link>) -> F,
+) where
     F: Future<Output = Status>,
 {
     let mut pause = BACKOFF_MIN;
-    let mut told: Option<String> = None;
+    let mut logged: Option<String> = None;
     let mut called = link.called.subscribe();
     loop {
         called.mark_unchanged();
         let begun = peers.clock.mono();
-        let broke = run(Arc::clone(&peers), Arc::clone(&link)).await;
+        let cause = run(Arc::clone(&peers), Arc::clone(&link)).await;
         if peers.stopping() {
             return;
         }
-        if handshake::fences(&broke) {
-            peers.fenced(broke.message());
+        if handshake::fences(&cause) {
+            peers.fenced(cause.message());
         }
         // Log only when the reason changes, and not on every attempt.
-        if told.as_deref() != Some(broke.message()) {
-            tracing::info!(peer = %link.peer, lane = lane.name(), why = broke.message(), "peer connection is down");
-            told = Some(broke.message().to_owned());
+        if logged.as_deref() != Some(cause.message()) {
+            tracing::info!(peer = %link.peer, class = class.name(), reason = cause.message(), "not connected to peer");
+            logged = Some(cause.message().to_owned());
         }
         let lasted = peers.clock.mono().saturating_sub(begun);
         pause = if lasted > BACKOFF_MAX { BACKOFF_MIN } else { (pause * 2).min(BACKOFF_MAX) };
         let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
-            () = rest(jittered, &mut called) => {}
+            () = back_off(jittered, &mut called) => {}
             () = peers.stop.cancelled() => return,
         }
     }
@@ -138,48 +142,48 @@ where
 
 /// Waits before reconnecting. An incoming connection from the peer cuts the wait short, because the peer is back and
 /// its replicas need this node's messages.
-async fn rest(pause: Duration, called: &mut watch::Receiver<()>) {
+async fn back_off(pause: Duration, called: &mut watch::Receiver<()>) {
     tokio::time::sleep(BACKOFF_MIN.min(pause)).await;
     let _ = timeout(pause.saturating_sub(BACKOFF_MIN), called.changed()).await;
 }
 
 /// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
 pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
-    let broke = heartbeats_until_broken(&peers, &link).await;
+    let cause = heartbeats_until_failure(&peers, &link).await;
     link.up.store(false, Ordering::Release);
     link.heartbeats.shut();
     link.liveness.shut();
-    broke
+    cause
 }
 
-async fn heartbeats_until_broken(peers: &Arc<Peers>, link: &Arc<Link>) -> Status {
+async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Status {
     let mut client = match client(peers, link.peer).await {
         Ok(client) => client,
         Err(status) => return status,
     };
-    let lives = (link.liveness.open(), link.heartbeats.open());
-    let sender = HeartbeatSender { peers: Arc::clone(peers), link: Arc::clone(link), lives, first: true };
+    let incarnations = (link.liveness.open(), link.heartbeats.open());
+    let sender = HeartbeatSender { peers: Arc::clone(peers), link: Arc::clone(link), incarnations, first: true };
     let frames = stream::unfold(sender, HeartbeatSender::next);
     let call = tokio::select! {
         call = client.heartbeats(frames) => call,
         () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
     };
-    let mut answers = match call {
-        Ok(answers) => answers.into_inner(),
+    let mut responses = match call {
+        Ok(responses) => responses.into_inner(),
         Err(status) => return status,
     };
     loop {
-        let answer = tokio::select! {
-            answer = answers.message() => answer,
+        let response = tokio::select! {
+            response = responses.message() => response,
             () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
         };
-        match answer {
-            Ok(Some(answer)) => {
+        match response {
+            Ok(Some(response)) => {
                 link.up.store(true, Ordering::Release);
-                peers.take_clock(link.peer, answer.now);
-                if answer.clock_ahead {
-                    peers.meters(link.peer).clock_ahead.increment(1);
-                    peers.store().into_iter().for_each(|store| store.refused_by(link.peer));
+                peers.forward_clock(link.peer, response.now);
+                if response.clock_ahead {
+                    peers.metrics(link.peer).clock_ahead.increment(1);
+                    peers.store().into_iter().for_each(|store| store.clock_rejected_by(link.peer));
                 }
             }
             Ok(None) => return Status::unavailable("the peer closed the stream"),
@@ -193,7 +197,7 @@ struct HeartbeatSender {
     peers: Arc<Peers>,
     link: Arc<Link>,
     /// The incarnations of the liveness outbox and the Raft heartbeat outbox.
-    lives: (u64, u64),
+    incarnations: (u64, u64),
     first: bool,
 }
 
@@ -201,12 +205,12 @@ impl HeartbeatSender {
     async fn next(mut self) -> Option<(wire::HeartbeatFrame, Self)> {
         let mut frame = wire::HeartbeatFrame::default();
         if std::mem::take(&mut self.first) {
-            frame.handshake = Some(self.peers.me()?.hello(self.link.peer));
+            frame.handshake = Some(self.peers.me()?.handshake(self.link.peer));
         } else {
             let items = tokio::select! {
                 biased;
-                items = self.link.liveness.take(self.lives.0, FRAME_BYTES) => items,
-                items = self.link.heartbeats.take(self.lives.1, FRAME_BYTES) => items,
+                items = self.link.liveness.take(self.incarnations.0, FRAME_BYTES) => items,
+                items = self.link.heartbeats.take(self.incarnations.1, FRAME_BYTES) => items,
             };
             for item in items? {
                 put_heartbeat(&mut frame, item);
@@ -214,7 +218,7 @@ impl HeartbeatSender {
         }
         frame.synced = self.peers.store().map_or(0, |store| store.synced().0);
         frame.now = Some(self.peers.clock.now().ok()?.into());
-        self.peers.meters(self.link.peer).lane(Lane::Heartbeats).sent(&frame);
+        self.peers.metrics(self.link.peer).class(ConnectionClass::Heartbeats).sent(&frame);
         Some((frame, self))
     }
 }
@@ -222,12 +226,16 @@ impl HeartbeatSender {
 fn put_heartbeat(frame: &mut wire::HeartbeatFrame, item: HeartbeatItem) {
     match item {
         HeartbeatItem::Liveness(LivenessMessage::Heartbeat(heartbeat)) => {
-            frame.heartbeats.push(convert::heartbeat_out(&heartbeat));
+            frame.heartbeats.push(convert::liveness_heartbeat_to_wire(&heartbeat));
         }
-        HeartbeatItem::Liveness(LivenessMessage::Response(reply)) => frame.replies.push(convert::reply_out(reply)),
-        HeartbeatItem::Beats(beats) => frame.raft_heartbeats.extend(beats.into_iter().map(convert::beat_out)),
-        HeartbeatItem::BeatReplies(replies) => {
-            frame.raft_heartbeat_responses.extend(replies.into_iter().map(convert::beat_reply_out));
+        HeartbeatItem::Liveness(LivenessMessage::Response(reply)) => {
+            frame.replies.push(convert::liveness_response_to_wire(reply))
+        }
+        HeartbeatItem::RaftHeartbeats(heartbeats) => {
+            frame.raft_heartbeats.extend(heartbeats.into_iter().map(convert::raft_heartbeat_to_wire))
+        }
+        HeartbeatItem::RaftHeartbeatResponses(replies) => {
+            frame.raft_heartbeat_responses.extend(replies.into_iter().map(convert::raft_heartbeat_response_to_wire));
         }
     }
 }
@@ -241,7 +249,7 @@ mod tests {
         let caller = watch::Sender::default();
         let mut called = caller.subscribe();
         caller.send_replace(());
-        let rested = timeout(Duration::from_secs(60), rest(Duration::from_secs(3600), &mut called));
-        assert!(rested.await.is_ok());
+        let waited = timeout(Duration::from_secs(60), back_off(Duration::from_secs(3600), &mut called));
+        assert!(waited.await.is_ok());
     }
 }

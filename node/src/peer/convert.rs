@@ -9,7 +9,7 @@ use flotilla_range::liveness::{Heartbeat, HeartbeatResponse, SupportHint};
 use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{LogIndex, RangeId, ReplicaHash, ReplicaId, StoreId, Term, Timestamp, nanoseconds};
 
-pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
+pub(super) fn envelope_to_wire(envelope: Envelope) -> wire::Envelope {
     wire::Envelope {
         range_id: envelope.range.0,
         from: envelope.from.0,
@@ -20,7 +20,7 @@ pub(super) fn envelope_out(envelope: Envelope) -> wire::Envelope {
 }
 
 /// The raft-rs payload is not decoded here. The receiving range validates it.
-pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
+pub(super) fn envelope_from_wire(envelope: wire::Envelope) -> Envelope {
     Envelope {
         range: RangeId(envelope.range_id),
         from: ReplicaId(envelope.from),
@@ -30,31 +30,31 @@ pub(super) fn envelope_in(envelope: wire::Envelope) -> Envelope {
     }
 }
 
-pub(super) fn beat_out(beat: RaftHeartbeat) -> wire::RaftHeartbeat {
+pub(super) fn raft_heartbeat_to_wire(heartbeat: RaftHeartbeat) -> wire::RaftHeartbeat {
     wire::RaftHeartbeat {
-        range_id: beat.range.0,
-        from: beat.from.0,
-        to: beat.to.0,
-        term: beat.term.0,
-        commit: beat.commit.0,
-        sleep_at: beat.sleep_at.0,
-        keep_from: beat.keep_from.0,
+        range_id: heartbeat.range.0,
+        from: heartbeat.from.0,
+        to: heartbeat.to.0,
+        term: heartbeat.term.0,
+        commit: heartbeat.commit.0,
+        sleep_at: heartbeat.sleep_at.0,
+        keep_from: heartbeat.keep_from.0,
     }
 }
 
-pub(super) fn beat_in(beat: wire::RaftHeartbeat) -> RaftHeartbeat {
+pub(super) fn raft_heartbeat_from_wire(heartbeat: wire::RaftHeartbeat) -> RaftHeartbeat {
     RaftHeartbeat {
-        range: RangeId(beat.range_id),
-        from: ReplicaId(beat.from),
-        to: ReplicaId(beat.to),
-        term: Term(beat.term),
-        commit: LogIndex(beat.commit),
-        sleep_at: LogIndex(beat.sleep_at),
-        keep_from: LogIndex(beat.keep_from),
+        range: RangeId(heartbeat.range_id),
+        from: ReplicaId(heartbeat.from),
+        to: ReplicaId(heartbeat.to),
+        term: Term(heartbeat.term),
+        commit: LogIndex(heartbeat.commit),
+        sleep_at: LogIndex(heartbeat.sleep_at),
+        keep_from: LogIndex(heartbeat.keep_from),
     }
 }
 
-pub(super) fn beat_reply_out(reply: RaftHeartbeatResponse) -> wire::RaftHeartbeatResponse {
+pub(super) fn raft_heartbeat_response_to_wire(reply: RaftHeartbeatResponse) -> wire::RaftHeartbeatResponse {
     wire::RaftHeartbeatResponse {
         range_id: reply.range.0,
         from: reply.from.0,
@@ -68,7 +68,7 @@ pub(super) fn beat_reply_out(reply: RaftHeartbeatResponse) -> wire::RaftHeartbea
     }
 }
 
-pub(super) fn beat_reply_in(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeatResponse {
+pub(super) fn raft_heartbeat_response_from_wire(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeatResponse {
     RaftHeartbeatResponse {
         range: RangeId(reply.range_id),
         from: ReplicaId(reply.from),
@@ -82,7 +82,7 @@ pub(super) fn beat_reply_in(reply: wire::RaftHeartbeatResponse) -> RaftHeartbeat
     }
 }
 
-pub(super) fn heartbeat_out(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
+pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
     let given = heartbeat.given.iter();
     wire::LivenessHeartbeat {
         epoch: heartbeat.epoch,
@@ -97,7 +97,7 @@ pub(super) fn heartbeat_out(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
     }
 }
 
-pub(super) fn heartbeat_in(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbeat, WireError> {
+pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbeat, WireError> {
     let given = heartbeat.support_hints.into_iter();
     Ok(Heartbeat {
         epoch: heartbeat.epoch,
@@ -110,12 +110,12 @@ pub(super) fn heartbeat_in(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbe
     })
 }
 
-pub(super) fn reply_out(reply: HeartbeatResponse) -> wire::LivenessReply {
+pub(super) fn liveness_response_to_wire(reply: HeartbeatResponse) -> wire::LivenessReply {
     let (wall_ns, request_sent_ns) = (nanoseconds(reply.wall), nanoseconds(reply.asked));
     wire::LivenessReply { epoch: reply.epoch, until: Some(reply.until.into()), wall_ns, request_sent_ns }
 }
 
-pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatResponse {
+pub(super) fn liveness_response_from_wire(reply: wire::LivenessReply) -> HeartbeatResponse {
     HeartbeatResponse {
         epoch: reply.epoch,
         until: reply.until.map_or(Timestamp::ZERO, Into::into),
@@ -124,8 +124,8 @@ pub(super) fn reply_in(reply: wire::LivenessReply) -> HeartbeatResponse {
     }
 }
 
-pub(super) fn survey_out(survey: &ChunkedHash) -> wire::HashResponse {
-    let ChunkedHash { hash, chunks } = survey;
+pub(super) fn hash_to_wire(chunked: &ChunkedHash) -> wire::HashResponse {
+    let ChunkedHash { hash, chunks } = chunked;
     let chunk =
         |chunk: &Chunk| wire::HashChunk { first: chunk.first.clone().into(), hash: chunk.hash, pairs: chunk.pairs };
     wire::HashResponse {
@@ -140,8 +140,8 @@ pub(super) fn survey_out(survey: &ChunkedHash) -> wire::HashResponse {
 }
 
 /// Returns `None` if the peer has no hash for the range.
-pub(crate) fn survey_in(answer: wire::HashResponse) -> Option<ChunkedHash> {
-    let hash = answer.hash?;
+pub(crate) fn hash_from_wire(response: wire::HashResponse) -> Option<ChunkedHash> {
+    let hash = response.hash?;
     Some(ChunkedHash {
         hash: ReplicaHash {
             replica: ReplicaId(hash.replica_id),
@@ -149,7 +149,7 @@ pub(crate) fn survey_in(answer: wire::HashResponse) -> Option<ChunkedHash> {
             hash: hash.hash,
             pairs: hash.pairs,
         },
-        chunks: answer
+        chunks: response
             .chunks
             .into_iter()
             .map(|chunk| Chunk { first: chunk.first.to_vec(), hash: chunk.hash, pairs: chunk.pairs })

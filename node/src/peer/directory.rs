@@ -24,15 +24,15 @@ const VERSION: u32 = 1;
 
 /// The directory file cannot be read or parsed.
 #[derive(Debug, Error)]
-#[error("cannot read {path}: {why}. Restore the file, or remove it and pass other nodes' peer addresses to --join")]
+#[error("cannot read {path}: {reason}. Restore the file, or remove it and pass other nodes' peer addresses to --join")]
 pub struct DirectoryError {
     path: PathBuf,
-    why: String,
+    reason: String,
 }
 
 /// The directory's record of one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Known {
+struct MemberRecord {
     member: Member,
     /// The highest boot count seen in the node's handshakes.
     boot: u32,
@@ -42,7 +42,7 @@ struct Known {
     synced: LogSeq,
     /// Whether the node has sent a valid handshake to this process. If so, its addresses are first-hand and take
     /// precedence over other sources.
-    presented: bool,
+    verified: bool,
 }
 
 /// The reason why a node's handshake is rejected.
@@ -81,8 +81,8 @@ pub enum HandshakeError {
     /// Another process has run on a copy of the store directory.
     #[error(
         "{store} has boot count {presented}, but another process already connected with boot count {known}: the store \
-         directory was copied, or restored from a backup. Never start two copies of a store directory; wipe this one and \
-         let the node join as a new one"
+         directory was copied, or restored from a backup. Never start two copies of a store directory; wipe this \
+         one and let the node join as a new one"
     )]
     Copy {
         /// The store id.
@@ -104,7 +104,7 @@ pub struct Directory {
 
 #[derive(Default)]
 struct State {
-    members: BTreeMap<StoreId, Known>,
+    members: BTreeMap<StoreId, MemberRecord>,
     root: Option<RangeDescriptor>,
 }
 
@@ -138,7 +138,7 @@ impl Directory {
     /// The file exists but cannot be read or parsed.
     pub fn open(dir: &Path) -> Result<Arc<Self>, DirectoryError> {
         let file = dir.join(FILE);
-        let failed = |why: String| DirectoryError { path: file.clone(), why };
+        let failed = |reason: String| DirectoryError { path: file.clone(), reason };
         let state = match fs::read(&file) {
             Ok(bytes) => parse(&bytes).map_err(failed)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => State::default(),
@@ -157,14 +157,14 @@ impl Directory {
         for member in members {
             new |= match state.members.get_mut(&member.store) {
                 Some(known) if known.member.uuid == member.uuid => {
-                    let changed = !known.presented && known.member != member;
+                    let changed = !known.verified && known.member != member;
                     if changed {
                         known.member = member;
                     }
                     changed
                 }
                 _ => {
-                    let known = Known { member, boot: 0, nonce: 0, synced: LogSeq(0), presented: false };
+                    let known = MemberRecord { member, boot: 0, nonce: 0, synced: LogSeq(0), verified: false };
                     state.members.insert(known.member.store, known);
                     true
                 }
@@ -172,7 +172,7 @@ impl Directory {
         }
         drop(state);
         if new {
-            self.tell();
+            self.notify();
         }
     }
 
@@ -180,7 +180,13 @@ impl Directory {
     ///
     /// # Errors
     /// The node is unknown, or its store directory is a different one, a copy, or rolled back.
-    pub fn present(&self, member: Member, boot: u32, nonce: u64, recovered: LogSeq) -> Result<(), HandshakeError> {
+    pub fn record_handshake(
+        &self,
+        member: Member,
+        boot: u32,
+        nonce: u64,
+        recovered: LogSeq,
+    ) -> Result<(), HandshakeError> {
         let (store, presented) = (member.store, member.uuid);
         let mut state = self.state();
         let known = state.members.get_mut(&store).ok_or(HandshakeError::Unknown(store))?;
@@ -195,19 +201,19 @@ impl Directory {
         if boot > known.boot && recovered < known.synced {
             return Err(HandshakeError::Rewound { store, synced: known.synced.0, recovered: recovered.0 });
         }
-        let new = Known { member, boot, nonce, synced: known.synced.max(recovered), presented: true };
+        let new = MemberRecord { member, boot, nonce, synced: known.synced.max(recovered), verified: true };
         let changed = *known != new;
         *known = new;
         drop(state);
         if changed {
-            self.tell();
+            self.notify();
         }
         Ok(())
     }
 
     /// Records the log position that a node reported as synced. This does not trigger a save; the value is written with
     /// the next one.
-    pub fn heard_synced(&self, store: StoreId, boot: u32, synced: LogSeq) {
+    pub fn record_synced(&self, store: StoreId, boot: u32, synced: LogSeq) {
         if let Some(known) = self.state().members.get_mut(&store).filter(|known| known.boot == boot) {
             known.synced = known.synced.max(synced);
         }
@@ -233,8 +239,8 @@ impl Directory {
 
     /// Returns the stores that have sent a valid handshake to this process.
     #[must_use]
-    pub fn presented(&self) -> Vec<StoreId> {
-        self.state().members.values().filter(|known| known.presented).map(|known| known.member.store).collect()
+    pub fn verified(&self) -> Vec<StoreId> {
+        self.state().members.values().filter(|known| known.verified).map(|known| known.member.store).collect()
     }
 
     /// Returns the addresses and locality of `store`, if it is known.
@@ -265,7 +271,7 @@ impl Directory {
         }
         state.root = Some(descriptor);
         drop(state);
-        self.tell();
+        self.notify();
     }
 
     /// Subscribes to changes of the directory.
@@ -290,7 +296,7 @@ impl Directory {
 
     fn to_file(&self) -> File {
         let state = self.state();
-        let row = |known: &Known| {
+        let row = |known: &MemberRecord| {
             let Member { store, uuid, contact } = &known.member;
             Row {
                 store: store.0,
@@ -309,7 +315,7 @@ impl Directory {
         File { version: VERSION, root: state.root.as_ref().map(hex), nodes: state.members.values().map(row).collect() }
     }
 
-    fn tell(&self) {
+    fn notify(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 
@@ -337,12 +343,12 @@ fn parse(bytes: &[u8]) -> Result<State, String> {
         let store = StoreId(row.store);
         state.members.insert(
             store,
-            Known {
+            MemberRecord {
                 member: Member { store, uuid, contact },
                 boot: row.boot,
                 nonce: row.nonce,
                 synced: LogSeq(row.synced),
-                presented: false,
+                verified: false,
             },
         );
     }
@@ -376,7 +382,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![member(1, 1), member(2, 2)]);
-        directory.present(member(2, 2), 7, 70, LogSeq(10)).unwrap();
+        directory.record_handshake(member(2, 2), 7, 70, LogSeq(10)).unwrap();
         directory.learn_root(root(3));
         directory.learn_root(root(2));
         directory.save().unwrap();
@@ -390,17 +396,20 @@ mod tests {
     fn store_id_is_bound_to_one_uuid_and_its_latest_boot() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
-        assert!(matches!(directory.present(member(2, 2), 1, 10, LogSeq(10)), Err(HandshakeError::Unknown(_))));
+        assert!(matches!(directory.record_handshake(member(2, 2), 1, 10, LogSeq(10)), Err(HandshakeError::Unknown(_))));
         directory.learn(vec![member(2, 2)]);
-        directory.present(member(2, 2), 5, 50, LogSeq(10)).unwrap();
-        directory.present(member(2, 2), 5, 50, LogSeq(10)).unwrap();
+        directory.record_handshake(member(2, 2), 5, 50, LogSeq(10)).unwrap();
+        directory.record_handshake(member(2, 2), 5, 50, LogSeq(10)).unwrap();
         assert!(matches!(
-            directory.present(member(2, 9), 6, 60, LogSeq(10)),
+            directory.record_handshake(member(2, 9), 6, 60, LogSeq(10)),
             Err(HandshakeError::OtherDirectory { .. })
         ));
-        assert!(matches!(directory.present(member(2, 2), 4, 40, LogSeq(10)), Err(HandshakeError::Copy { .. })));
+        assert!(matches!(
+            directory.record_handshake(member(2, 2), 4, 40, LogSeq(10)),
+            Err(HandshakeError::Copy { .. })
+        ));
         assert!(
-            matches!(directory.present(member(2, 2), 5, 51, LogSeq(10)), Err(HandshakeError::Copy { .. })),
+            matches!(directory.record_handshake(member(2, 2), 5, 51, LogSeq(10)), Err(HandshakeError::Copy { .. })),
             "two processes with the same boot count"
         );
         directory.learn(vec![member(2, 2)]);
@@ -417,7 +426,7 @@ mod tests {
             moved
         };
         directory.learn(vec![at(1)]);
-        directory.present(at(2), 1, 10, LogSeq(0)).unwrap();
+        directory.record_handshake(at(2), 1, 10, LogSeq(0)).unwrap();
         directory.learn(vec![at(1)]);
         assert_eq!(directory.members(), [at(2)], "the registry lags behind");
         directory.save().unwrap();
@@ -432,11 +441,11 @@ mod tests {
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![member(2, 2)]);
         let start = |directory: &Directory, boot, recovered| {
-            directory.present(member(2, 2), boot, 10 * u64::from(boot), LogSeq(recovered))
+            directory.record_handshake(member(2, 2), boot, 10 * u64::from(boot), LogSeq(recovered))
         };
         start(&directory, 1, 5).unwrap();
-        directory.heard_synced(StoreId(2), 1, LogSeq(40));
-        directory.heard_synced(StoreId(2), 1, LogSeq(30));
+        directory.record_synced(StoreId(2), 1, LogSeq(40));
+        directory.record_synced(StoreId(2), 1, LogSeq(30));
         start(&directory, 1, 5).unwrap();
         directory.save().unwrap();
         for directory in [directory, Directory::open(dir.path()).unwrap()] {
@@ -445,7 +454,7 @@ mod tests {
                 Err(HandshakeError::Rewound { store: StoreId(2), synced: 40, recovered: 39 })
             );
             start(&directory, 2, 41).unwrap();
-            directory.heard_synced(StoreId(2), 1, LogSeq(1000));
+            directory.record_synced(StoreId(2), 1, LogSeq(1000));
             start(&directory, 3, 41).unwrap();
         }
     }

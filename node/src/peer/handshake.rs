@@ -42,7 +42,7 @@ pub(super) struct Caller {
 
 impl LocalNode {
     /// Builds the handshake for a connection to store `called`.
-    pub(super) fn hello(&self, called: StoreId) -> wire::Handshake {
+    pub(super) fn handshake(&self, called: StoreId) -> wire::Handshake {
         wire::Handshake {
             cluster_id: self.identity.cluster.0.to_vec().into(),
             store_uuid: self.identity.uuid.0.to_vec().into(),
@@ -61,11 +61,11 @@ impl LocalNode {
     }
 
     /// Validates a caller's handshake, and records it in `directory`.
-    pub(super) fn admit(&self, hello: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
-        let hello = hello.ok_or_else(|| malformed(&WireError::new("the first frame has no handshake")))?;
-        let cluster = ClusterId::try_from(&hello.cluster_id[..]).map_err(|error| malformed(&error))?;
-        let uuid = StoreUuid::try_from(&hello.store_uuid[..]).map_err(|error| malformed(&error))?;
-        let contact = hello.contact.ok_or_else(|| malformed(&WireError::new("the caller's contact is missing")))?;
+    pub(super) fn admit(&self, handshake: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
+        let handshake = handshake.ok_or_else(|| malformed(&WireError::new("the first frame has no handshake")))?;
+        let cluster = ClusterId::try_from(&handshake.cluster_id[..]).map_err(|error| malformed(&error))?;
+        let uuid = StoreUuid::try_from(&handshake.store_uuid[..]).map_err(|error| malformed(&error))?;
+        let contact = handshake.contact.ok_or_else(|| malformed(&WireError::new("the caller's contact is missing")))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
         if cluster != self.identity.cluster {
             return Err(Status::failed_precondition(format!(
@@ -73,8 +73,8 @@ impl LocalNode {
                 self.identity.cluster
             )));
         }
-        check_offset(hello.max_offset_ns, self.max_offset)?;
-        let store = StoreId(hello.store_id);
+        check_offset(handshake.max_offset_ns, self.max_offset)?;
+        let store = StoreId(handshake.store_id);
         if store == self.identity.store && uuid == self.identity.uuid {
             return Err(Status::already_exists(format!(
                 "the caller claims to be {store}, which is this node: either it runs on a copy of this node's \
@@ -84,16 +84,21 @@ impl LocalNode {
         // Record the handshake even if it was meant for another node. If both nodes have changed addresses, this is how
         // they find each other.
         directory
-            .present(Member { store, uuid, contact }, hello.boot, hello.nonce, LogSeq(hello.recovered))
-            .map_err(|stranger| refusal(&stranger))?;
-        let called = StoreId(hello.called_store_id);
+            .record_handshake(
+                Member { store, uuid, contact },
+                handshake.boot,
+                handshake.nonce,
+                LogSeq(handshake.recovered),
+            )
+            .map_err(|error| rejection(&error))?;
+        let called = StoreId(handshake.called_store_id);
         if called != self.identity.store {
             return Err(Status::not_found(format!(
                 "{store} tried to reach {called}, but this address now belongs to {}",
                 self.identity.store
             )));
         }
-        Ok(Caller { store, boot: hello.boot })
+        Ok(Caller { store, boot: handshake.boot })
     }
 }
 
@@ -109,22 +114,22 @@ impl LocalNode {
 
 /// The rejections that have been logged. A rejected caller keeps retrying, and would otherwise flood the log.
 #[derive(Default)]
-pub(super) struct Refusals(Mutex<BTreeSet<(StoreId, String)>>);
+pub(super) struct RejectionLog(Mutex<BTreeSet<(StoreId, String)>>);
 
-impl Refusals {
+impl RejectionLog {
     /// Maximum number of entries. When it is reached the set is cleared, and rejections are logged again.
     const MAX: usize = 1024;
     /// Number of characters of a reason that are kept. The limit bounds memory, because a reason may quote the caller's
     /// input.
-    const WHY_MAX: usize = 256;
+    const REASON_CHARS_MAX: usize = 256;
 
     /// Records a rejection, and returns whether it has not been logged yet.
-    pub(super) fn is_new(&self, caller: StoreId, why: &str) -> bool {
+    pub(super) fn is_new(&self, caller: StoreId, reason: &str) -> bool {
         let mut logged = lock(&self.0);
         if logged.len() >= Self::MAX {
             logged.clear();
         }
-        logged.insert((caller, why.chars().take(Self::WHY_MAX).collect()))
+        logged.insert((caller, reason.chars().take(Self::REASON_CHARS_MAX).collect()))
     }
 }
 
@@ -141,14 +146,14 @@ pub(crate) fn check_offset(theirs_ns: u64, ours: Duration) -> Result<(), Status>
 }
 
 /// Converts a handshake error to a gRPC status. Every error except an unknown store fences the caller.
-pub(super) fn refusal(stranger: &HandshakeError) -> Status {
-    let code = match stranger {
+pub(super) fn rejection(error: &HandshakeError) -> Status {
+    let code = match error {
         HandshakeError::Unknown(_) => Code::Unavailable,
         HandshakeError::OtherDirectory { .. } | HandshakeError::Copy { .. } | HandshakeError::Rewound { .. } => {
             Code::FailedPrecondition
         }
     };
-    let mut status = Status::new(code, stranger.to_string());
+    let mut status = Status::new(code, error.to_string());
     if code == Code::FailedPrecondition {
         mark_fenced(&mut status);
     }
@@ -160,14 +165,14 @@ fn mark_fenced(status: &mut Status) {
 }
 
 /// Encodes a rejection for the Raft connection, which does not use gRPC.
-pub(super) fn told(status: &Status) -> wire::Rejection {
+pub(super) fn rejection_to_wire(status: &Status) -> wire::Rejection {
     wire::Rejection { code: status.code().into(), message: status.message().to_owned(), fenced: fences(status) }
 }
 
 /// Decodes a rejection that [`rejection_to_wire`] encoded.
-pub(super) fn refused(refusal: wire::Rejection) -> Status {
-    let mut status = Status::new(refusal.code.into(), refusal.message);
-    if refusal.fenced {
+pub(super) fn rejection_from_wire(rejection: wire::Rejection) -> Status {
+    let mut status = Status::new(rejection.code.into(), rejection.message);
+    if rejection.fenced {
         mark_fenced(&mut status);
     }
     status
@@ -188,14 +193,14 @@ mod tests {
 
     #[test]
     fn rejection_is_logged_once_per_caller_and_reason() {
-        let refusals = Refusals::default();
-        for (caller, why) in [(2, "unknown"), (3, "unknown"), (3, "wrong address")] {
-            assert!(refusals.is_new(StoreId(caller), why));
-            assert!(!refusals.is_new(StoreId(caller), why));
+        let rejections = RejectionLog::default();
+        for (caller, reason) in [(2, "unknown"), (3, "unknown"), (3, "wrong address")] {
+            assert!(rejections.is_new(StoreId(caller), reason));
+            assert!(!rejections.is_new(StoreId(caller), reason));
         }
         for caller in 0..5000 {
-            refusals.is_new(StoreId(caller), "many");
-            assert!(lock(&refusals.0).len() <= Refusals::MAX);
+            rejections.is_new(StoreId(caller), "many");
+            assert!(lock(&rejections.0).len() <= RejectionLog::MAX);
         }
     }
 }

@@ -14,7 +14,7 @@ use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, S
 use prost::Message;
 use tokio::sync::{oneshot, watch};
 
-use super::outbox::{Outbox, Weighed};
+use super::outbox::{ByteSize, Outbox};
 use crate::lock::lock;
 
 /// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
@@ -30,10 +30,10 @@ pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 const HEARTBEAT_ITEMS_MAX: usize = 64 << 10;
 const HEARTBEAT_BYTES_MAX: usize = 8 << 20;
 /// Minimum interval between reports that a peer is unreachable while its messages are being dropped.
-const REPORT_EVERY: Duration = Duration::from_millis(500);
+const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// A link stops counting as stuck after this long without a sent frame. A link that is really stuck reconnects and
 /// sends again within seconds.
-const STUCK_REST_MAX: Duration = Duration::from_secs(60);
+const STUCK_EXPIRY: Duration = Duration::from_secs(60);
 
 /// An item queued for the Raft connection.
 pub(super) enum RaftItem {
@@ -46,12 +46,12 @@ pub(super) enum RaftItem {
 /// An item queued for the heartbeat connection.
 pub(super) enum HeartbeatItem {
     Liveness(LivenessMessage),
-    Beats(Vec<RaftHeartbeat>),
-    BeatReplies(Vec<RaftHeartbeatResponse>),
+    RaftHeartbeats(Vec<RaftHeartbeat>),
+    RaftHeartbeatResponses(Vec<RaftHeartbeatResponse>),
 }
 
-impl Weighed for RaftItem {
-    fn weight(&self) -> usize {
+impl ByteSize for RaftItem {
+    fn byte_size(&self) -> usize {
         match self {
             Self::Envelope(envelope) => 48 + envelope.message.len(),
             Self::Release { .. } | Self::Removed { .. } => 48,
@@ -60,26 +60,26 @@ impl Weighed for RaftItem {
     }
 }
 
-impl Weighed for HeartbeatItem {
-    fn weight(&self) -> usize {
+impl ByteSize for HeartbeatItem {
+    fn byte_size(&self) -> usize {
         match self {
             Self::Liveness(_) => 256,
-            Self::Beats(beats) => 64 * beats.len(),
-            Self::BeatReplies(replies) => 64 * replies.len(),
+            Self::RaftHeartbeats(heartbeats) => 64 * heartbeats.len(),
+            Self::RaftHeartbeatResponses(replies) => 64 * replies.len(),
         }
     }
 }
 
-type Waiting = oneshot::Sender<Result<RangeReply, SendError>>;
+type ResponseSender = oneshot::Sender<Result<RangeReply, SendError>>;
 
 /// The numbers and send times of the frames that the peer has not acknowledged.
 #[derive(Default)]
 struct Unacknowledged {
     /// The incarnation of the Raft connection, or 0 while it is down. Each incarnation restarts frame numbering, and
     /// the sender of an earlier one may still be running.
-    life: u64,
+    incarnation: u64,
     /// Whether the peer has responded on the current connection.
-    stands: bool,
+    responded: bool,
     frames: VecDeque<(u64, Duration)>,
     /// Send times of the first and last frames that earlier connections left unacknowledged. On a path that drops large
     /// packets, each new connection completes its handshake and then gets stuck, so the wait must be measured across
@@ -90,12 +90,12 @@ struct Unacknowledged {
 impl Unacknowledged {
     fn since(&self) -> Option<Duration> {
         let stuck = self.stuck.map(|(first, _)| first);
-        if self.life == 0 {
+        if self.incarnation == 0 {
             return stuck;
         }
         let (_, oldest) = self.frames.front()?;
         // Until the peer responds on this connection it may simply have been down, so earlier connections do not count.
-        stuck.filter(|_| self.stands).or(Some(*oldest))
+        stuck.filter(|_| self.responded).or(Some(*oldest))
     }
 }
 
@@ -111,7 +111,7 @@ pub(super) struct Link {
     /// Notified when the peer connects to this node, which cuts the reconnect backoff short.
     pub(super) called: watch::Sender<()>,
     next_request: AtomicU64,
-    waiting: Mutex<HashMap<u64, Waiting>>,
+    waiting: Mutex<HashMap<u64, ResponseSender>>,
     unacknowledged: Mutex<Unacknowledged>,
     reported: Mutex<Option<Duration>>,
 }
@@ -140,7 +140,7 @@ impl Link {
     /// Returns whether the peer should be reported as unreachable now, and if so records the report.
     pub(super) fn report_due(&self, mono: Duration) -> bool {
         let mut reported = lock(&self.reported);
-        let due = reported.is_none_or(|at| mono.saturating_sub(at) >= REPORT_EVERY);
+        let due = reported.is_none_or(|at| mono.saturating_sub(at) >= REPORT_INTERVAL);
         if due {
             *reported = Some(mono);
         }
@@ -154,22 +154,22 @@ impl Link {
         request: RangeRequest,
     ) -> (Pending<'_>, oneshot::Receiver<Result<RangeReply, SendError>>) {
         let id = self.next_request.fetch_add(1, Ordering::Relaxed);
-        let (answer, outcome) = oneshot::channel();
-        lock(&self.waiting).insert(id, answer);
+        let (response, outcome) = oneshot::channel();
+        lock(&self.waiting).insert(id, response);
         let request = ForwardedRequest { id, request: Some((&request).into()) };
-        if self.raft.waiting().1 > REQUESTS_BYTES_MAX {
+        if self.raft.queued().1 > REQUESTS_BYTES_MAX {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
-            self.answer(id, Err(SendError::Range(error)));
+            self.complete(id, Err(SendError::Range(error)));
         } else if !self.raft.push([RaftItem::Request(Box::new(request))]).is_empty() {
-            let why = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
-            self.answer(id, Err(SendError::NotSent(format!("{}: {why}", self.peer))));
+            let reason = if self.raft.is_open() { "the send queue is full" } else { "not connected" };
+            self.complete(id, Err(SendError::NotSent(format!("{}: {reason}", self.peer))));
         }
         (Pending { link: self, id }, outcome)
     }
 
     /// Completes the pending request `id`. Does nothing if the request is no longer pending.
-    pub(super) fn answer(&self, id: u64, result: Result<RangeReply, SendError>) {
+    pub(super) fn complete(&self, id: u64, result: Result<RangeReply, SendError>) {
         let waiting = lock(&self.waiting).remove(&id);
         if let Some(waiting) = waiting {
             // The send fails if the caller has stopped waiting.
@@ -178,40 +178,40 @@ impl Link {
     }
 
     /// Handles a failure of the Raft connection. Queued requests fail as not sent, and sent requests fail as ambiguous.
-    pub(super) fn raft_broke(&self, why: &str) {
+    pub(super) fn on_raft_failure(&self, reason: &str) {
         for item in self.raft.shut() {
             if let RaftItem::Request(request) = item {
-                self.answer(request.id, Err(SendError::NotSent(format!("{}: {why}", self.peer))));
+                self.complete(request.id, Err(SendError::NotSent(format!("{}: {reason}", self.peer))));
             }
         }
-        self.stop_waiting(why);
+        self.fail_pending(reason);
         let mut unacknowledged = lock(&self.unacknowledged);
-        let last = unacknowledged.frames.back().map(|(_, left)| *left);
+        let last = unacknowledged.frames.back().map(|(_, sent_at)| *sent_at);
         // A peer that never responded on this connection is down and not stuck, so it starts afresh when it returns.
-        let stuck = unacknowledged.since().zip(last).filter(|_| unacknowledged.stands);
+        let stuck = unacknowledged.since().zip(last).filter(|_| unacknowledged.responded);
         *unacknowledged = Unacknowledged { stuck, ..Unacknowledged::default() };
     }
 
     /// Fails all pending requests as ambiguous: the peer may or may not execute them.
-    pub(super) fn stop_waiting(&self, why: &str) {
+    pub(super) fn fail_pending(&self, reason: &str) {
         let lost: Vec<_> = std::mem::take(&mut *lock(&self.waiting)).into_values().collect();
         for waiting in lost {
-            let _ = waiting.send(Err(SendError::Lost(format!("{}: {why}", self.peer))));
+            let _ = waiting.send(Err(SendError::Lost(format!("{}: {reason}", self.peer))));
         }
     }
 
     /// Opens the Raft queue for a new connection, and returns the incarnation that its sender must use.
     pub(super) fn open_raft(&self) -> u64 {
-        let life = self.raft.open();
-        lock(&self.unacknowledged).life = life;
-        life
+        let incarnation = self.raft.open();
+        lock(&self.unacknowledged).incarnation = incarnation;
+        incarnation
     }
 
     /// Records that frame `number` was sent. Frames of earlier incarnations are ignored.
-    pub(super) fn sent(&self, life: u64, number: u64, mono: Duration) {
+    pub(super) fn sent(&self, incarnation: u64, number: u64, mono: Duration) {
         let mut unacknowledged = lock(&self.unacknowledged);
-        if unacknowledged.life == life {
-            let stuck = unacknowledged.stuck.filter(|(_, last)| mono.saturating_sub(*last) < STUCK_REST_MAX);
+        if unacknowledged.incarnation == incarnation {
+            let stuck = unacknowledged.stuck.filter(|(_, last)| mono.saturating_sub(*last) < STUCK_EXPIRY);
             unacknowledged.stuck = stuck;
             unacknowledged.frames.push_back((number, mono));
         }
@@ -220,7 +220,7 @@ impl Link {
     /// Records the peer's acknowledgement of all frames up to and including `number`.
     pub(super) fn acknowledged(&self, number: u64) {
         let mut unacknowledged = lock(&self.unacknowledged);
-        unacknowledged.stands = true;
+        unacknowledged.responded = true;
         while unacknowledged.frames.front().is_some_and(|(sent, _)| *sent <= number) {
             unacknowledged.frames.pop_front();
             unacknowledged.stuck = None;
@@ -239,7 +239,7 @@ impl Link {
 
     /// Fails all pending requests and closes the queues permanently.
     pub(super) fn close(&self) {
-        self.raft_broke("this node is stopping");
+        self.on_raft_failure("this node is stopping");
         self.raft.close();
         self.heartbeats.close();
         self.liveness.close();
@@ -278,12 +278,12 @@ mod tests {
         let link = Link::new(StoreId(2));
         let (_pending, outcome) = link.forward(request());
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
-        let life = link.open_raft();
+        let incarnation = link.open_raft();
         let (_first, sent) = link.forward(request());
-        let taken = link.raft.take(life, 1).await.unwrap();
+        let taken = link.raft.take(incarnation, 1).await.unwrap();
         assert_eq!(taken.len(), 1);
         let (_second, queued) = link.forward(request());
-        link.raft_broke("reset");
+        link.on_raft_failure("reset");
         assert!(matches!(sent.await.unwrap(), Err(SendError::Lost(_))));
         assert!(matches!(queued.await.unwrap(), Err(SendError::NotSent(_))));
     }
@@ -294,13 +294,13 @@ mod tests {
         link.open_raft();
         let (pending, outcome) = link.forward(request());
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
-        link.answer(1, Err(error.clone().into()));
+        link.complete(1, Err(error.clone().into()));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Range(error)));
         drop(pending);
         let (pending, _outcome) = link.forward(request());
         drop(pending);
         assert!(lock(&link.waiting).is_empty());
-        link.answer(2, Err(SendError::Lost(String::new())));
+        link.complete(2, Err(SendError::Lost(String::new())));
     }
 
     #[tokio::test]
@@ -308,10 +308,10 @@ mod tests {
         let link = Link::new(StoreId(2));
         link.open_raft();
         let (_first, outcome) = link.forward(request());
-        link.stop_waiting("silent");
+        link.fail_pending("silent");
         assert!(matches!(outcome.await.unwrap(), Err(SendError::Lost(_))));
         let (_second, outcome) = link.forward(request());
-        link.answer(2, Err(SendError::Lost("response".to_owned())));
+        link.complete(2, Err(SendError::Lost("response".to_owned())));
         assert_eq!(outcome.await.unwrap(), Err(SendError::Lost("response".to_owned())));
     }
 
@@ -319,8 +319,8 @@ mod tests {
     fn wait_is_measured_from_the_oldest_unacknowledged_frame() {
         let link = Link::new(StoreId(2));
         let at = Duration::from_millis;
-        let life = link.open_raft();
-        (1..=3).for_each(|n| link.sent(life, n, at(n * 10)));
+        let incarnation = link.open_raft();
+        (1..=3).for_each(|n| link.sent(incarnation, n, at(n * 10)));
         link.acknowledged(1);
         assert_eq!(link.unacknowledged_since(), Some(at(20)));
         link.acknowledged(3);
@@ -331,27 +331,27 @@ mod tests {
     fn wait_carries_over_connections_that_get_stuck() {
         let (link, at) = (Link::new(StoreId(2)), Duration::from_secs);
         let send_at = |seconds| {
-            let life = link.open_raft();
+            let incarnation = link.open_raft();
             link.acknowledged(0);
-            link.sent(life, 1, at(seconds));
+            link.sent(incarnation, 1, at(seconds));
         };
         for seconds in [10, 14, 18] {
             send_at(seconds);
             assert_eq!(link.unacknowledged_since(), Some(at(10)));
-            link.raft_broke("timed out");
+            link.on_raft_failure("timed out");
             assert_eq!(link.unacknowledged_since(), Some(at(10)), "while reconnecting");
         }
         send_at(22);
         link.acknowledged(1);
         assert_eq!(link.unacknowledged_since(), None, "the network has recovered");
-        link.raft_broke("reset");
+        link.on_raft_failure("reset");
         send_at(30);
-        link.raft_broke("reset");
-        link.raft_broke("connection refused");
+        link.on_raft_failure("reset");
+        link.on_raft_failure("connection refused");
         assert_eq!(link.unacknowledged_since(), None, "the peer is down");
         send_at(60);
         assert_eq!(link.unacknowledged_since(), Some(at(60)));
-        link.raft_broke("reset");
+        link.on_raft_failure("reset");
         send_at(3600);
         assert_eq!(link.unacknowledged_since(), Some(at(3600)), "nothing was sent for an hour");
     }
@@ -359,13 +359,13 @@ mod tests {
     #[test]
     fn frames_of_an_earlier_connection_are_ignored() {
         let link = Link::new(StoreId(2));
-        let former = link.open_raft();
-        link.raft_broke("reset");
-        link.sent(former, 5_000_000, Duration::ZERO);
+        let previous = link.open_raft();
+        link.on_raft_failure("reset");
+        link.sent(previous, 5_000_000, Duration::ZERO);
         assert_eq!(link.unacknowledged_since(), None);
-        let life = link.open_raft();
-        link.sent(former, 5_000_001, Duration::ZERO);
-        link.sent(life, 1, Duration::ZERO);
+        let incarnation = link.open_raft();
+        link.sent(previous, 5_000_001, Duration::ZERO);
+        link.sent(incarnation, 1, Duration::ZERO);
         link.acknowledged(1);
         assert_eq!(link.unacknowledged_since(), None);
     }
@@ -373,14 +373,14 @@ mod tests {
     #[tokio::test]
     async fn frame_takes_requests_up_to_its_size_limit() {
         let link = Link::new(StoreId(2));
-        let life = link.open_raft();
+        let incarnation = link.open_raft();
         let put = |value: usize| {
             let write = Write::Put { key: Key::new(&b"\x10k"[..]), value: vec![0; value].into() };
             let command = Command::Write { id: RequestId::new(1, 1, 1), write };
             RangeRequest { range: RangeId(1), timeout: Duration::from_secs(1), command }
         };
         let _waiting: Vec<_> = (0..3).map(|_| link.forward(put(1 << 20))).collect();
-        assert_eq!(link.raft.take(life, 1 << 20).await.unwrap().len(), 1, "one item always fits");
-        assert_eq!(link.raft.take(life, 3 << 20).await.unwrap().len(), 2);
+        assert_eq!(link.raft.take(incarnation, 1 << 20).await.unwrap().len(), 1, "one item always fits");
+        assert_eq!(link.raft.take(incarnation, 3 << 20).await.unwrap().len(), 2);
     }
 }

@@ -15,11 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Error, Server};
 
 use super::raft::server;
-use super::service::{HELLO_TIMEOUT, PeerService};
+use super::service::{HANDSHAKE_TIMEOUT, PeerService};
 use super::{Peers, connection};
 
 /// Maximum number of accepted connections queued for the gRPC server, which normally takes them immediately.
-const WAITING_MAX: usize = 16;
+const GRPC_QUEUE_MAX: usize = 16;
 
 /// Serves other nodes until the future is dropped. Established Raft connections stay open until [`Peers::close`].
 ///
@@ -36,12 +36,12 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
         .initial_stream_window_size(connection::STREAM_WINDOW)
         .initial_connection_window_size(32 << 20)
         .add_service(service);
-    let (grpc, incoming) = mpsc::channel(WAITING_MAX);
+    let (grpc, incoming) = mpsc::channel(GRPC_QUEUE_MAX);
     let accept = async {
         loop {
             // axum's `accept` sleeps and retries if the process runs out of file descriptors.
             let (connection, _) = Listener::accept(&mut listener).await;
-            peers.spawn(welcome(Arc::clone(&peers), connection, grpc.clone()));
+            peers.spawn(dispatch(Arc::clone(&peers), connection, grpc.clone()));
         }
     };
     tokio::select! {
@@ -50,16 +50,16 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
     }
 }
 
-async fn welcome(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<TcpStream>) {
+async fn dispatch(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<TcpStream>) {
     // Fails only if the caller has already disconnected.
     let _ = connection.set_nodelay(true);
     let mut first = [0];
-    match timeout(HELLO_TIMEOUT, connection.peek(&mut first)).await {
+    match timeout(HANDSHAKE_TIMEOUT, connection.peek(&mut first)).await {
         Ok(Ok(1..)) if first == *b"P" => {
             // The send fails if the node is stopping.
             let _ = grpc.send(connection).await;
         }
-        Ok(Ok(1..)) => server::raft(peers, connection).await,
+        Ok(Ok(1..)) => server::serve(peers, connection).await,
         _ => {}
     }
 }

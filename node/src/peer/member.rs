@@ -70,9 +70,9 @@ impl TryFrom<wire::Contact> for Contact {
     type Error = WireError;
 
     fn try_from(contact: wire::Contact) -> Result<Self, WireError> {
-        let address = |text: String, what: &str| match port(&text) {
+        let address = |text: String, field_name: &str| match port(&text) {
             Some(1..) => Ok(text),
-            _ => Err(WireError::new(format!("{what} '{}' is not host:port", text.escape_debug()))),
+            _ => Err(WireError::new(format!("{field_name} '{}' is not host:port", text.escape_debug()))),
         };
         let locality =
             if contact.locality.is_empty() { Ok(Locality::default()) } else { contact.locality.parse::<Locality>() };

@@ -7,12 +7,12 @@ use prost::Message;
 
 /// The kinds of long-lived connection between two nodes. Each snapshot uses an additional connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Lane {
+pub(super) enum ConnectionClass {
     Raft,
     Heartbeats,
 }
 
-impl Lane {
+impl ConnectionClass {
     /// Returns the name used in metric labels and logs.
     pub(super) const fn name(self) -> &'static str {
         match self {
@@ -23,9 +23,9 @@ impl Lane {
 }
 
 /// The metrics of one peer.
-pub(super) struct PeerMeters {
-    raft: LaneMeters,
-    heartbeats: LaneMeters,
+pub(super) struct PeerMetrics {
+    raft: ClassMetrics,
+    heartbeats: ClassMetrics,
     /// Bytes of snapshot data sent.
     pub(super) snapshot_bytes: Counter,
     /// Frames dropped, by either node, because the sender's clock was too far ahead.
@@ -36,7 +36,7 @@ pub(super) struct PeerMeters {
 }
 
 /// The metrics of one connection class to and from one peer.
-pub(super) struct LaneMeters {
+pub(super) struct ClassMetrics {
     sent: Counter,
     bytes_sent: Counter,
     pub(super) received: Counter,
@@ -44,34 +44,34 @@ pub(super) struct LaneMeters {
     pub(super) dropped: Counter,
 }
 
-impl PeerMeters {
+impl PeerMetrics {
     pub(super) fn new(peer: StoreId) -> Self {
         let peer = peer.0.to_string();
-        let bytes_sent = |lane| counter!("flotilla_peer_bytes_sent_total", "class" => lane, "peer" => peer.clone());
-        let lane = |lane: Lane| LaneMeters {
-            sent: counter!("flotilla_peer_frames_sent_total", "class" => lane.name(), "peer" => peer.clone()),
-            bytes_sent: bytes_sent(lane.name()),
-            received: counter!("flotilla_peer_frames_received_total", "class" => lane.name(), "peer" => peer.clone()),
-            dropped: counter!("flotilla_peer_messages_dropped_total", "class" => lane.name(), "peer" => peer.clone()),
+        let bytes_sent = |class| counter!("flotilla_peer_bytes_sent_total", "class" => class, "peer" => peer.clone());
+        let class = |class: ConnectionClass| ClassMetrics {
+            sent: counter!("flotilla_peer_frames_sent_total", "class" => class.name(), "peer" => peer.clone()),
+            bytes_sent: bytes_sent(class.name()),
+            received: counter!("flotilla_peer_frames_received_total", "class" => class.name(), "peer" => peer.clone()),
+            dropped: counter!("flotilla_peer_messages_dropped_total", "class" => class.name(), "peer" => peer.clone()),
         };
         Self {
-            raft: lane(Lane::Raft),
-            heartbeats: lane(Lane::Heartbeats),
+            raft: class(ConnectionClass::Raft),
+            heartbeats: class(ConnectionClass::Heartbeats),
             snapshot_bytes: bytes_sent("snapshot"),
             clock_ahead: counter!("flotilla_peer_clock_ahead_total", "peer" => peer.clone()),
             clock_offset: gauge!("flotilla_peer_clock_offset_seconds", "peer" => peer.clone()),
         }
     }
 
-    pub(super) const fn lane(&self, lane: Lane) -> &LaneMeters {
-        match lane {
-            Lane::Raft => &self.raft,
-            Lane::Heartbeats => &self.heartbeats,
+    pub(super) const fn class(&self, class: ConnectionClass) -> &ClassMetrics {
+        match class {
+            ConnectionClass::Raft => &self.raft,
+            ConnectionClass::Heartbeats => &self.heartbeats,
         }
     }
 }
 
-impl LaneMeters {
+impl ClassMetrics {
     /// Counts a sent frame and its size.
     pub(super) fn sent(&self, frame: &impl Message) {
         self.sent.increment(1);

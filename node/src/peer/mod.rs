@@ -52,24 +52,24 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use self::directory::Directory;
-use self::handshake::{LocalNode, Refusals};
+use self::handshake::{LocalNode, RejectionLog};
 use self::link::{HeartbeatItem, Link, RaftItem};
 pub use self::listener::serve;
 use self::member::Contact;
-use self::metrics::{Lane, PeerMeters};
+use self::metrics::{ConnectionClass, PeerMetrics};
 use crate::clock::NodeClock;
 use crate::lock::lock;
-use crate::ports::{Network, SnapshotOutlet};
+use crate::ports::{Network, SnapshotSink};
 use crate::store::StoreHandle;
 
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{check_offset, malformed};
 
 /// Timeout for a unary RPC to a peer.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for finding a newer meta1 descriptor when one is already known. It is short, because a peer or the local
 /// store may hang.
-const NEWER_TIMEOUT: Duration = Duration::from_millis(500);
+const ROOT_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Handles requests from nodes that want to join the cluster.
 #[tonic::async_trait]
@@ -87,16 +87,16 @@ pub struct Peers {
     cluster: Mutex<Option<ClusterId>>,
     clock: Arc<NodeClock>,
     links: DashMap<StoreId, Arc<Link>>,
-    meters: DashMap<StoreId, Arc<PeerMeters>>,
+    metrics: DashMap<StoreId, Arc<PeerMetrics>>,
     me: OnceLock<LocalNode>,
     store: OnceLock<StoreHandle>,
-    desk: OnceLock<Arc<dyn JoinHandler>>,
+    join_handler: OnceLock<Arc<dyn JoinHandler>>,
     on_fenced: Box<dyn Fn(&str) + Send + Sync>,
     /// Store id and advertised address of the latest caller that was not in the directory.
     unknown_caller: watch::Sender<(StoreId, String)>,
-    refusals: Refusals,
+    rejections: RejectionLog,
     /// The latest lookup of the meta1 descriptor. The token is cancelled when all of its RPCs have finished.
-    asked_for_root: Mutex<Option<CancellationToken>>,
+    root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -120,14 +120,14 @@ impl Peers {
             cluster: Mutex::default(),
             clock,
             links: DashMap::new(),
-            meters: DashMap::new(),
+            metrics: DashMap::new(),
             me: OnceLock::new(),
             store: OnceLock::new(),
-            desk: OnceLock::new(),
+            join_handler: OnceLock::new(),
             on_fenced: Box::new(on_fenced),
             unknown_caller: watch::Sender::default(),
-            refusals: Refusals::default(),
-            asked_for_root: Mutex::default(),
+            rejections: RejectionLog::default(),
+            root_lookup: Mutex::default(),
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -136,7 +136,7 @@ impl Peers {
     }
 
     /// Sets the cluster id that this node reports to others: the cluster that it belongs to or is about to initialise.
-    pub fn name_cluster(&self, cluster: Option<ClusterId>) {
+    pub fn set_cluster(&self, cluster: Option<ClusterId>) {
         *lock(&self.cluster) = cluster;
     }
 
@@ -162,8 +162,8 @@ impl Peers {
     }
 
     /// Installs the handler for join requests.
-    pub fn set_desk(&self, desk: Arc<dyn JoinHandler>) {
-        let _ = self.desk.set(desk);
+    pub fn set_join_handler(&self, join_handler: Arc<dyn JoinHandler>) {
+        let _ = self.join_handler.set(join_handler);
     }
 
     /// Closes all connections and waits for their tasks to exit.
@@ -182,7 +182,7 @@ impl Peers {
 
     /// Returns the other stores to which a heartbeat connection is established.
     #[must_use]
-    pub fn reached(&self) -> BTreeSet<StoreId> {
+    pub fn reachable(&self) -> BTreeSet<StoreId> {
         self.links.iter().filter(|link| link.is_up()).map(|link| link.peer).collect()
     }
 
@@ -197,17 +197,17 @@ impl Peers {
     /// A node restored from an image taken before it had peers connects to no other node, so this is its only way to
     /// learn that its directory has since been started again. A node that reaches any peer would learn that from the
     /// peer, so it skips the handshake and does not trust the unknown caller.
-    pub async fn present_to(&self, caller: StoreId, address: &str) {
-        let Some(me) = self.me().filter(|_| self.reached().is_empty()) else { return };
-        let frame = wire::HeartbeatFrame { handshake: Some(me.hello(caller)), ..wire::HeartbeatFrame::default() };
-        let presented = async {
+    pub async fn handshake_with(&self, caller: StoreId, address: &str) {
+        let Some(me) = self.me().filter(|_| self.reachable().is_empty()) else { return };
+        let frame = wire::HeartbeatFrame { handshake: Some(me.handshake(caller)), ..wire::HeartbeatFrame::default() };
+        let handshake = async {
             let mut client = wire::peer_client::PeerClient::new(connect(address).await?);
             client.heartbeats(stream::iter([frame])).await
         };
-        if let Ok(Err(refused)) = tokio::time::timeout(ASK_TIMEOUT, presented).await
-            && handshake::fences(&refused)
+        if let Ok(Err(status)) = tokio::time::timeout(RPC_TIMEOUT, handshake).await
+            && handshake::fences(&status)
         {
-            self.fenced(refused.message());
+            self.fenced(status.message());
         }
     }
 
@@ -215,17 +215,17 @@ impl Peers {
     ///
     /// # Errors
     /// The peer is unreachable, returns an error, or does not respond within `timeout`.
-    pub async fn ask<T, F>(
+    pub async fn call<T, F>(
         &self,
         peer: StoreId,
         timeout: Duration,
-        question: impl FnOnce(wire::peer_client::PeerClient<tonic::transport::Channel>) -> F,
+        rpc: impl FnOnce(wire::peer_client::PeerClient<tonic::transport::Channel>) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let asked = async { question(connection::client(self, peer).await?).await };
-        tokio::time::timeout(timeout, asked)
+        let response = async { rpc(connection::client(self, peer).await?).await };
+        tokio::time::timeout(timeout, response)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not respond within {timeout:?}"))))
     }
@@ -244,17 +244,17 @@ impl Peers {
         self.store.get().cloned()
     }
 
-    fn desk(&self) -> Result<Arc<dyn JoinHandler>, Status> {
-        let why = "this node belongs to no cluster yet; to create one, run 'flotilla init' once on one node";
-        self.desk.get().cloned().ok_or_else(|| Status::failed_precondition(why))
+    fn join_handler(&self) -> Result<Arc<dyn JoinHandler>, Status> {
+        let reason = "this node belongs to no cluster yet; to create one, run 'flotilla init' once on one node";
+        self.join_handler.get().cloned().ok_or_else(|| Status::failed_precondition(reason))
     }
 
     fn stopping(&self) -> bool {
         self.stop.is_cancelled()
     }
 
-    fn fenced(&self, why: &str) {
-        (self.on_fenced)(why);
+    fn fenced(&self, reason: &str) {
+        (self.on_fenced)(reason);
     }
 
     /// Spawns a task that is cancelled when the peer layer closes.
@@ -278,17 +278,17 @@ impl Peers {
 
     /// Forwards the clock to a frame's timestamp (docs/design/leases.md, 1.2). Returns false if the frame must be
     /// dropped.
-    fn take_clock(&self, peer: StoreId, now: Option<v1::Timestamp>) -> bool {
+    fn forward_clock(&self, peer: StoreId, now: Option<v1::Timestamp>) -> bool {
         let Some(now) = now else { return false };
         let now = Timestamp::from(now);
         let wall = self.clock.readings().wall;
-        let meters = self.meters(peer);
-        meters.clock_offset.set(Duration::from_nanos(now.wall).as_secs_f64() - wall.as_secs_f64());
+        let metrics = self.metrics(peer);
+        metrics.clock_offset.set(Duration::from_nanos(now.wall).as_secs_f64() - wall.as_secs_f64());
         match self.clock.forward(now) {
             Ok(()) => true,
             Err(error) => {
                 tracing::debug!(%peer, %error, "dropped a frame because of its timestamp");
-                meters.clock_ahead.increment(1);
+                metrics.clock_ahead.increment(1);
                 false
             }
         }
@@ -320,15 +320,15 @@ impl Peers {
         }
         let link = Arc::new(Link::new(peer));
         self.links.insert(peer, Arc::clone(&link));
-        self.spawn(connection::keep(Arc::clone(self), Arc::clone(&link), Lane::Raft, raft::client::raft));
-        self.spawn(connection::keep(Arc::clone(self), link, Lane::Heartbeats, connection::heartbeats));
+        self.spawn(connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run));
+        self.spawn(connection::maintain(Arc::clone(self), link, ConnectionClass::Heartbeats, connection::heartbeats));
     }
 
-    fn meters(&self, peer: StoreId) -> Arc<PeerMeters> {
-        if let Some(known) = self.meters.get(&peer) {
+    fn metrics(&self, peer: StoreId) -> Arc<PeerMetrics> {
+        if let Some(known) = self.metrics.get(&peer) {
             return Arc::clone(&known);
         }
-        Arc::clone(&self.meters.entry(peer).or_insert_with(|| Arc::new(PeerMeters::new(peer))))
+        Arc::clone(&self.metrics.entry(peer).or_insert_with(|| Arc::new(PeerMetrics::new(peer))))
     }
 
     fn link(&self, peer: StoreId) -> Option<Arc<Link>> {
@@ -337,9 +337,9 @@ impl Peers {
 
     /// Counts dropped messages. For the Raft connection, also reports the peer as unreachable, so that leaders probe it
     /// instead of streaming entries to it.
-    fn dropped(&self, lane: Lane, peer: StoreId, count: usize) {
-        self.meters(peer).lane(lane).dropped.increment(count as u64);
-        if lane == Lane::Raft
+    fn dropped(&self, class: ConnectionClass, peer: StoreId, count: usize) {
+        self.metrics(peer).class(class).dropped.increment(count as u64);
+        if class == ConnectionClass::Raft
             && self.link(peer).is_none_or(|link| link.report_due(self.clock.mono()))
             && let Some(store) = self.store()
         {
@@ -348,11 +348,11 @@ impl Peers {
     }
 
     /// Returns the newest meta1 descriptor that this node knows, from its own replica or from the directory.
-    pub async fn own_root(&self) -> Option<RangeDescriptor> {
+    pub async fn local_root(&self) -> Option<RangeDescriptor> {
         let replica = match self.store() {
             // A store with a stalled disk does not respond, hence the timeout.
             Some(store) => {
-                tokio::time::timeout(NEWER_TIMEOUT, store.inspect_range(RangeId::META1)).await.ok().flatten()
+                tokio::time::timeout(ROOT_REFRESH_TIMEOUT, store.inspect_range(RangeId::META1)).await.ok().flatten()
             }
             None => None,
         };
@@ -365,72 +365,72 @@ impl Peers {
 
     async fn find_root(self: Arc<Self>, stale: Option<Generation>) -> Result<RangeDescriptor, String> {
         let newer = |root: &RangeDescriptor| stale.is_none_or(|stale| root.generation > stale);
-        if let Some(root) = self.own_root().await.filter(newer) {
+        if let Some(root) = self.local_root().await.filter(newer) {
             return Ok(root);
         }
-        let mut learnt = self.directory.watch();
-        let asked = Arc::clone(&self).ask_for_root();
-        let patience = if self.directory.root().is_some() { NEWER_TIMEOUT } else { ASK_TIMEOUT };
+        let mut changes = self.directory.watch();
+        let lookup = Arc::clone(&self).look_up_root();
+        let timeout = if self.directory.root().is_some() { ROOT_REFRESH_TIMEOUT } else { RPC_TIMEOUT };
         let found = async {
-            while !self.directory.root().is_some_and(|root| newer(&root)) && learnt.changed().await.is_ok() {}
+            while !self.directory.root().is_some_and(|root| newer(&root)) && changes.changed().await.is_ok() {}
         };
-        let _ = tokio::time::timeout(patience, select(pin!(found), pin!(asked.cancelled()))).await;
+        let _ = tokio::time::timeout(timeout, select(pin!(found), pin!(lookup.cancelled()))).await;
         self.directory.root().ok_or_else(|| "no reachable node knows the meta1 descriptor".to_owned())
     }
 
     /// Requests the meta1 descriptor from all other members, and returns a token that is cancelled when all RPCs have
     /// finished. The lookup continues if its caller stops waiting, so a slow response still updates the directory.
     /// Concurrent callers share one lookup, because it opens a connection to every member.
-    fn ask_for_root(self: Arc<Self>) -> CancellationToken {
-        let all = {
-            let mut asked = lock(&self.asked_for_root);
-            if let Some(under_way) = asked.as_ref().filter(|all| !all.is_cancelled()) {
-                return under_way.clone();
+    fn look_up_root(self: Arc<Self>) -> CancellationToken {
+        let done = {
+            let mut current = lock(&self.root_lookup);
+            if let Some(in_flight) = current.as_ref().filter(|done| !done.is_cancelled()) {
+                return in_flight.clone();
             }
-            asked.insert(CancellationToken::new()).clone()
+            current.insert(CancellationToken::new()).clone()
         };
-        let answered = all.clone().drop_guard();
+        let done_guard = done.clone().drop_guard();
         let peers = Arc::clone(&self);
         self.spawn(async move {
             let peers = &peers;
             let me = peers.me().map(|me| me.identity.store);
             let others = peers.directory.members().into_iter().map(|member| member.store);
-            let asked = others.filter(|store| Some(*store) != me).map(|peer| async move {
-                let ask = |mut client: wire::peer_client::PeerClient<_>| async move {
+            let rpcs = others.filter(|store| Some(*store) != me).map(|peer| async move {
+                let rpc = |mut client: wire::peer_client::PeerClient<_>| async move {
                     client.root(wire::RootRequest {}).await
                 };
-                let answer = peers.ask(peer, ASK_TIMEOUT, ask).await.ok()?.into_inner();
+                let response = peers.call(peer, RPC_TIMEOUT, rpc).await.ok()?.into_inner();
                 // A node of another cluster may have taken over a member's address.
-                peers.cluster().filter(|mine| answer.cluster_id == mine.0[..])?;
-                peers.directory.learn_root(RangeDescriptor::try_from(answer.descriptor?).ok()?);
+                peers.cluster().filter(|mine| response.cluster_id == mine.0[..])?;
+                peers.directory.learn_root(RangeDescriptor::try_from(response.descriptor?).ok()?);
                 Some(())
             });
-            join_all(asked.collect::<Vec<_>>()).await;
-            drop(answered);
+            join_all(rpcs.collect::<Vec<_>>()).await;
+            drop(done_guard);
         });
-        all
+        done
     }
 }
 
 /// Returns the error for a forwarded request when the offset between the two nodes' clocks exceeds the maximum.
-fn clocks_apart(store: StoreId) -> RangeError {
+fn clock_offset_error(store: StoreId) -> RangeError {
     RangeError::StoreNotServing { store, reason: "the clock offset between the nodes exceeds --max-offset".to_owned() }
 }
 
 impl Network for PeerNetwork {
-    fn send(&self, turn: Vec<(StoreId, PeerMessage)>) {
+    fn send(&self, batch: Vec<(StoreId, PeerMessage)>) {
         let mut raft: BTreeMap<StoreId, Vec<RaftItem>> = BTreeMap::new();
-        for (to, message) in turn {
+        for (to, message) in batch {
             let item = match message {
                 PeerMessage::Raft(envelope) => RaftItem::Envelope(envelope),
                 PeerMessage::Release { range, replica, term } => RaftItem::Release { range, replica, term },
                 PeerMessage::Removed { range, next } => RaftItem::Removed { range, next },
-                PeerMessage::RaftHeartbeats(beats) => {
-                    self.heartbeat(to, HeartbeatItem::Beats(beats));
+                PeerMessage::RaftHeartbeats(heartbeats) => {
+                    self.heartbeat(to, HeartbeatItem::RaftHeartbeats(heartbeats));
                     continue;
                 }
                 PeerMessage::RaftHeartbeatResponses(replies) => {
-                    self.heartbeat(to, HeartbeatItem::BeatReplies(replies));
+                    self.heartbeat(to, HeartbeatItem::RaftHeartbeatResponses(replies));
                     continue;
                 }
             };
@@ -438,18 +438,18 @@ impl Network for PeerNetwork {
         }
         for (to, items) in raft {
             let count = items.len();
-            let refused = self.0.link(to).map_or(count, |link| link.raft.push(items).len());
-            if refused > 0 {
-                self.0.dropped(Lane::Raft, to, refused);
+            let dropped = self.0.link(to).map_or(count, |link| link.raft.push(items).len());
+            if dropped > 0 {
+                self.0.dropped(ConnectionClass::Raft, to, dropped);
             }
         }
     }
 
     fn send_liveness(&self, to: StoreId, message: LivenessMessage) {
-        let Some(link) = self.0.link(to) else { return self.0.dropped(Lane::Heartbeats, to, 1) };
-        let refused = link.liveness.push([HeartbeatItem::Liveness(message)]).len();
-        if refused > 0 {
-            self.0.dropped(Lane::Heartbeats, to, refused);
+        let Some(link) = self.0.link(to) else { return self.0.dropped(ConnectionClass::Heartbeats, to, 1) };
+        let dropped = link.liveness.push([HeartbeatItem::Liveness(message)]).len();
+        if dropped > 0 {
+            self.0.dropped(ConnectionClass::Heartbeats, to, dropped);
         }
     }
 
@@ -457,17 +457,17 @@ impl Network for PeerNetwork {
         self.0.links.iter().filter_map(|link| Some((link.peer, link.unacknowledged_since()?))).collect()
     }
 
-    fn reached(&self) -> BTreeSet<StoreId> {
-        self.0.reached()
+    fn reachable(&self) -> BTreeSet<StoreId> {
+        self.0.reachable()
     }
 
-    fn given_up(&self, peer: StoreId) {
+    fn support_withdrawn(&self, peer: StoreId) {
         if let Some(link) = self.0.link(peer) {
-            link.stop_waiting("store liveness support expired");
+            link.fail_pending("store liveness support expired");
         }
     }
 
-    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet> {
+    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink> {
         Box::new(snapshot::SnapshotSender::open(&self.0, to, header))
     }
 }
@@ -478,9 +478,9 @@ pub struct PeerNetwork(pub Arc<Peers>);
 
 impl PeerNetwork {
     fn heartbeat(&self, to: StoreId, item: HeartbeatItem) {
-        let refused = self.0.link(to).map_or(1, |link| link.heartbeats.push([item]).len());
-        if refused > 0 {
-            self.0.dropped(Lane::Heartbeats, to, refused);
+        let dropped = self.0.link(to).map_or(1, |link| link.heartbeats.push([item]).len());
+        if dropped > 0 {
+            self.0.dropped(ConnectionClass::Heartbeats, to, dropped);
         }
     }
 }
@@ -525,9 +525,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(NodeClock::new(Duration::ZERO));
         let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 0, |_| {});
-        let asked: Vec<_> = (0..3).map(|_| Arc::clone(&peers).ask_for_root()).collect();
+        let lookup: Vec<_> = (0..3).map(|_| Arc::clone(&peers).look_up_root()).collect();
         assert_eq!(peers.tasks.len(), 1);
-        join_all(asked.iter().map(CancellationToken::cancelled)).await;
-        assert!(!Arc::clone(&peers).ask_for_root().is_cancelled(), "a later caller starts a new lookup");
+        join_all(lookup.iter().map(CancellationToken::cancelled)).await;
+        assert!(!Arc::clone(&peers).look_up_root().is_cancelled(), "a later caller starts a new lookup");
     }
 }

@@ -8,9 +8,9 @@ use tokio::sync::Notify;
 use crate::lock::lock;
 
 /// An item whose size counts towards a queue's byte limit.
-pub(super) trait Weighed {
+pub(super) trait ByteSize {
     /// Returns the approximate size in bytes.
-    fn weight(&self) -> usize;
+    fn byte_size(&self) -> usize;
 }
 
 /// A queue bounded by item count and total size. It rejects items instead of blocking.
@@ -31,19 +31,19 @@ struct State<T> {
     bytes: usize,
     open: bool,
     /// Number of times that the queue has been opened.
-    life: u64,
-    closed_for_good: bool,
+    incarnation: u64,
+    closed: bool,
 }
 
-impl<T: Weighed> Outbox<T> {
+impl<T: ByteSize> Outbox<T> {
     /// Creates a queue that rejects all items until it is opened.
     pub(super) fn new(items_max: usize, bytes_max: usize) -> Self {
-        let state = State { items: VecDeque::new(), bytes: 0, open: false, life: 0, closed_for_good: false };
+        let state = State { items: VecDeque::new(), bytes: 0, open: false, incarnation: 0, closed: false };
         Self { state: Mutex::new(state), filled: Notify::new(), items_max, bytes_max }
     }
 
     /// Returns the number of queued items and their total size in bytes.
-    pub(super) fn waiting(&self) -> (usize, usize) {
+    pub(super) fn queued(&self) -> (usize, usize) {
         let state = self.state();
         (state.items.len(), state.bytes)
     }
@@ -57,9 +57,9 @@ impl<T: Weighed> Outbox<T> {
     /// [`Outbox::take`].
     pub(super) fn open(&self) -> u64 {
         let mut state = self.state();
-        state.open = !state.closed_for_good;
-        state.life += 1;
-        state.life
+        state.open = !state.closed;
+        state.incarnation += 1;
+        state.incarnation
     }
 
     /// Stops accepting items until the next [`Outbox::open`], and returns the items that were still queued.
@@ -75,24 +75,24 @@ impl<T: Weighed> Outbox<T> {
 
     /// Shuts the queue permanently.
     pub(super) fn close(&self) {
-        self.state().closed_for_good = true;
+        self.state().closed = true;
         self.shut();
     }
 
     /// Queues items, and returns those that were rejected, in order.
     pub(super) fn push(&self, items: impl IntoIterator<Item = T>) -> Vec<T> {
-        let (mut refused, mut state) = (Vec::new(), self.state());
+        let (mut rejected, mut state) = (Vec::new(), self.state());
         let was_empty = state.items.is_empty();
         for item in items {
-            let weight = item.weight();
+            let byte_size = item.byte_size();
             // An empty queue accepts an item of any size. Otherwise an oversized item could never be sent.
-            let room = state.items.is_empty()
-                || (state.items.len() < self.items_max && state.bytes + weight <= self.bytes_max);
-            if state.open && room {
-                state.bytes += weight;
-                state.items.push_back((weight, item));
+            let fits = state.items.is_empty()
+                || (state.items.len() < self.items_max && state.bytes + byte_size <= self.bytes_max);
+            if state.open && fits {
+                state.bytes += byte_size;
+                state.items.push_back((byte_size, item));
             } else {
-                refused.push(item);
+                rejected.push(item);
             }
         }
         let filled = was_empty && !state.items.is_empty();
@@ -100,16 +100,16 @@ impl<T: Weighed> Outbox<T> {
         if filled {
             self.filled.notify_one();
         }
-        refused
+        rejected
     }
 
     /// Waits for items, and takes up to `bytes_max` bytes of them, but at least one. Returns `None` once the queue is
     /// shut or has been reopened with a newer incarnation.
-    pub(super) async fn take(&self, life: u64, bytes_max: usize) -> Option<Vec<T>> {
+    pub(super) async fn take(&self, incarnation: u64, bytes_max: usize) -> Option<Vec<T>> {
         loop {
             {
                 let mut state = self.state();
-                if !state.open || state.life != life {
+                if !state.open || state.incarnation != incarnation {
                     return None;
                 }
                 if !state.items.is_empty() {
@@ -125,14 +125,14 @@ impl<T: Weighed> Outbox<T> {
     }
 }
 
-impl<T: Weighed> State<T> {
+impl<T: ByteSize> State<T> {
     fn take(&mut self, bytes_max: usize) -> Vec<T> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
-        while let Some(&(weight, _)) = self.items.front() {
-            if !taken.is_empty() && bytes + weight > bytes_max {
+        while let Some(&(byte_size, _)) = self.items.front() {
+            if !taken.is_empty() && bytes + byte_size > bytes_max {
                 break;
             }
-            bytes += weight;
+            bytes += byte_size;
             taken.extend(self.items.pop_front().map(|(_, item)| item));
         }
         self.bytes -= bytes;
@@ -144,8 +144,8 @@ impl<T: Weighed> State<T> {
 mod tests {
     use super::*;
 
-    impl Weighed for usize {
-        fn weight(&self) -> usize {
+    impl ByteSize for usize {
+        fn byte_size(&self) -> usize {
             *self
         }
     }
@@ -154,13 +154,13 @@ mod tests {
     async fn queue_is_bounded_and_returns_unsent_items() {
         let queue = Outbox::new(3, 10);
         assert_eq!(queue.push([1]), [1], "the queue is not open yet");
-        let life = queue.open();
+        let incarnation = queue.open();
         assert_eq!(queue.push([20, 1]), [1], "one item always fits");
-        assert_eq!(queue.take(life, 5).await, Some(vec![20]));
+        assert_eq!(queue.take(incarnation, 5).await, Some(vec![20]));
         assert_eq!(queue.push([1, 2, 3, 4]), [4], "at most three items");
-        assert_eq!(queue.take(life, 3).await, Some(vec![1, 2]));
+        assert_eq!(queue.take(incarnation, 3).await, Some(vec![1, 2]));
         assert_eq!(queue.shut(), [3]);
-        assert_eq!(queue.take(life, 3).await, None);
+        assert_eq!(queue.take(incarnation, 3).await, None);
         queue.close();
         queue.open();
         assert_eq!(queue.push([1]), [1]);
@@ -169,10 +169,10 @@ mod tests {
     #[tokio::test]
     async fn sender_is_woken_by_first_item_and_by_shut() {
         let queue = std::sync::Arc::new(Outbox::new(3, 10));
-        let life = queue.open();
+        let incarnation = queue.open();
         let waiting = tokio::spawn({
             let queue = std::sync::Arc::clone(&queue);
-            async move { (queue.take(life, 9).await, queue.take(life, 9).await) }
+            async move { (queue.take(incarnation, 9).await, queue.take(incarnation, 9).await) }
         });
         tokio::task::yield_now().await;
         queue.push([7usize]);

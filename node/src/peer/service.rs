@@ -13,16 +13,16 @@ use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, StoreId, Time
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handshake::{Caller, malformed, refusal};
-use super::metrics::Lane;
+use super::handshake::{Caller, malformed, rejection};
+use super::metrics::ConnectionClass;
 use super::{Peers, convert};
 use crate::store::StoreHandle;
 
 /// Time within which a caller must send its handshake.
-pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-const SNAPSHOT_IDLE: Duration = Duration::from_secs(60);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of replicas in one response message.
-const PAGE: usize = 1000;
+const PAGE_SIZE: usize = 1000;
 /// How long one RPC waits for a replica hash. The caller retries if the hash is not ready.
 const HASH_WAIT: Duration = Duration::from_secs(10);
 
@@ -32,7 +32,7 @@ pub(super) struct PeerService {
     peers: Arc<Peers>,
 }
 
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl PeerService {
     #[must_use]
@@ -43,30 +43,30 @@ impl PeerService {
 
 /// Waits for the first message of a stream, which carries the handshake.
 async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
-    let first = tokio::time::timeout(HELLO_TIMEOUT, stream.message()).await;
+    let first = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the caller's handshake"))??;
     first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))
 }
 
 #[tonic::async_trait]
 impl Peer for PeerService {
-    type HeartbeatsStream = Answers<wire::HeartbeatFrameResponse>;
-    type ReplicasStream = Answers<wire::ReplicasResponse>;
+    type HeartbeatsStream = ResponseStream<wire::HeartbeatFrameResponse>;
+    type ReplicasStream = ResponseStream<wire::ReplicasResponse>;
 
     async fn heartbeats(
         &self,
         request: Request<Streaming<wire::HeartbeatFrame>>,
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
         let mut frames = request.into_inner();
-        let hello = first(&mut frames).await?;
-        let caller = self.peers.admit(hello.handshake)?;
+        let opening = first(&mut frames).await?;
+        let caller = self.peers.admit(opening.handshake)?;
         let store = self.peers.serving_store()?;
         let peers = Arc::clone(&self.peers);
         let stalled = || Status::unavailable("this node is starting, or its log disk is stalled");
         peers.now().ok_or_else(stalled)?;
         // Respond once immediately to confirm the stream, and afterwards only when a frame is dropped.
         let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false })]);
-        let listened = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
+        let rest = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
             loop {
                 // End the stream when the node stops. If the process lives on, as in tests, the stream would otherwise
                 // stay open and keep the peer from connecting to the restarted node.
@@ -79,29 +79,32 @@ impl Peer for PeerService {
                     Ok(None) => return None,
                     Err(status) => return Some((Err(status), (peers, store, frames))),
                 };
-                if let Err(fenced) = peers.still_newest(caller) {
+                if let Err(fenced) = peers.check_not_superseded(caller) {
                     return Some((Err(fenced), (peers, store, frames)));
                 }
                 // An unready store cannot support its peers, so it must not appear to be up.
                 if peers.now().is_none() {
                     return Some((Err(stalled()), (peers, store, frames)));
                 }
-                peers.meters(caller.store).lane(Lane::Heartbeats).received.increment(1);
-                if !peers.take_clock(caller.store, frame.now) {
+                peers.metrics(caller.store).class(ConnectionClass::Heartbeats).received.increment(1);
+                if !peers.forward_clock(caller.store, frame.now) {
                     // This node's clock may be the wrong one, and the replies' clock measurements are its only way to
                     // find out.
-                    let replies =
-                        frame.replies.into_iter().map(convert::reply_in).filter(HeartbeatResponse::has_clock_sample);
+                    let replies = frame
+                        .replies
+                        .into_iter()
+                        .map(convert::liveness_response_from_wire)
+                        .filter(HeartbeatResponse::has_clock_sample);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
                     let clock_ahead = frame.now.is_some_and(|now| peers.is_ahead(now.into()));
-                    let answer = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead };
-                    return Some((Ok(answer), (peers, store, frames)));
+                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead };
+                    return Some((Ok(response), (peers, store, frames)));
                 }
-                peers.directory.heard_synced(caller.store, caller.boot, LogSeq(frame.synced));
-                take_heartbeats(&store, caller, frame);
+                peers.directory.record_synced(caller.store, caller.boot, LogSeq(frame.synced));
+                deliver_heartbeats(&store, caller, frame);
             }
         });
-        Ok(Response::new(Box::pin(begin.chain(listened))))
+        Ok(Response::new(Box::pin(begin.chain(rest))))
     }
 
     async fn snapshot(
@@ -113,36 +116,37 @@ impl Peer for PeerService {
             return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
         let caller = self.peers.admit(header.handshake.clone())?;
-        if !self.peers.take_clock(caller.store, header.now) {
+        if !self.peers.forward_clock(caller.store, header.now) {
             return Err(Status::failed_precondition("the clock offset between the nodes exceeds --max-offset"));
         }
         let store = self.peers.serving_store()?;
         let header = snapshot_header(caller, header)?;
-        let mut intake = store.intake(header).map_err(|error| Status::resource_exhausted(error.to_string()))?;
+        let mut snapshot =
+            store.receive_snapshot(header).map_err(|error| Status::resource_exhausted(error.to_string()))?;
         loop {
-            let part = tokio::time::timeout(SNAPSHOT_IDLE, parts.message()).await;
+            let part = tokio::time::timeout(SNAPSHOT_IDLE_TIMEOUT, parts.message()).await;
             match part.map_err(|_| Status::deadline_exceeded("no snapshot frame arrived for a minute"))?? {
                 Some(wire::SnapshotPart { part: Some(Part::Frame(frame)) }) => {
-                    intake.frame(frame).await.map_err(|error| Status::data_loss(error.to_string()))?;
+                    snapshot.frame(frame).await.map_err(|error| Status::data_loss(error.to_string()))?;
                 }
                 Some(_) => return Err(Status::invalid_argument("only frames may follow a snapshot's header")),
                 None => break,
             }
         }
-        intake.finish().map_err(|error| Status::data_loss(error.to_string()))?;
+        snapshot.finish().map_err(|error| Status::data_loss(error.to_string()))?;
         Ok(Response::new(wire::SnapshotResponse {}))
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
-        self.peers.desk()?.join(request.into_inner()).await.map(Response::new)
+        self.peers.join_handler()?.join(request.into_inner()).await.map(Response::new)
     }
 
     async fn root(&self, _: Request<wire::RootRequest>) -> Result<Response<wire::RootResponse>, Status> {
         let me = self.peers.me().map(|me| me.identity);
-        let presented = self.peers.directory.presented().into_iter().chain(me.map(|me| me.store));
+        let presented = self.peers.directory.verified().into_iter().chain(me.map(|me| me.store));
         Ok(Response::new(wire::RootResponse {
             cluster_id: self.peers.cluster().map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
-            descriptor: self.peers.own_root().await.as_ref().map(Into::into),
+            descriptor: self.peers.local_root().await.as_ref().map(Into::into),
             members: self.peers.directory.members().iter().map(Into::into).collect(),
             presented: presented.map(|store| store.0).collect(),
         }))
@@ -152,25 +156,25 @@ impl Peer for PeerService {
         let wire::HashRequest { range_id, check_id } = request.into_inner();
         let deadline = self.peers.clock.mono() + HASH_WAIT;
         let hash = self.peers.serving_store()?.hash(RangeId(range_id), CheckId(check_id), deadline).await;
-        Ok(Response::new(hash.map(|survey| convert::survey_out(&survey)).unwrap_or_default()))
+        Ok(Response::new(hash.map(|chunked| convert::hash_to_wire(&chunked)).unwrap_or_default()))
     }
 
     async fn report_check(
         &self,
         request: Request<wire::ReportCheckRequest>,
     ) -> Result<Response<wire::ReportCheckResponse>, Status> {
-        let wire::ReportCheckRequest { range_id, replica_id, message: why, diverged } = request.into_inner();
+        let wire::ReportCheckRequest { range_id, replica_id, message: reason, diverged } = request.into_inner();
         match replica_id {
             0 => self.peers.serving_store()?.diverged(RangeId(range_id), diverged),
-            replica => self.peers.serving_store()?.give_up(RangeId(range_id), ReplicaId(replica), why),
+            replica => self.peers.serving_store()?.quarantine(RangeId(range_id), ReplicaId(replica), reason),
         }
         Ok(Response::new(wire::ReportCheckResponse {}))
     }
 
     async fn replicas(&self, _: Request<wire::ReplicasRequest>) -> Result<Response<Self::ReplicasStream>, Status> {
-        let replicas: Vec<_> = self.peers.serving_store()?.inspect_sizes().await.iter().map(replica_out).collect();
+        let replicas: Vec<_> = self.peers.serving_store()?.inspect_sizes().await.iter().map(replica_to_wire).collect();
         let pages: Vec<_> =
-            replicas.chunks(PAGE).map(|page| Ok(wire::ReplicasResponse { replicas: page.to_vec() })).collect();
+            replicas.chunks(PAGE_SIZE).map(|page| Ok(wire::ReplicasResponse { replicas: page.to_vec() })).collect();
         Ok(Response::new(Box::pin(stream::iter(pages))))
     }
 
@@ -184,24 +188,24 @@ impl Peer for PeerService {
         _: Request<wire::UnhealthyReplicasRequest>,
     ) -> Result<Response<wire::UnhealthyReplicasResponse>, Status> {
         let store = self.peers.serving_store()?;
-        let (mut found, changes) = store.out_of_order().await;
+        let (mut found, changes) = store.unhealthy_replicas().await;
         // The rest are reported once these have been replaced.
-        found.truncate(PAGE);
+        found.truncate(PAGE_SIZE);
         let replicas = found.into_iter();
         let replicas =
             replicas.map(|(range, replica)| wire::UnhealthyReplica { range_id: range.0, replica_id: replica.0 });
-        let root = self.peers.own_root().await.as_ref().map(Into::into);
+        let root = self.peers.local_root().await.as_ref().map(Into::into);
         Ok(Response::new(wire::UnhealthyReplicasResponse {
             replicas: replicas.collect(),
             changes,
-            disk_full: store.is_full(),
+            disk_full: store.is_disk_full(),
             root,
-            reached: self.peers.reached().into_iter().chain([store.store()]).map(|store| store.0).collect(),
+            reached: self.peers.reachable().into_iter().chain([store.store()]).map(|store| store.0).collect(),
         }))
     }
 }
 
-fn replica_out((status, bytes): &(flotilla_range::raftstore::RangeStatus, u64)) -> wire::Replica {
+fn replica_to_wire((status, bytes): &(flotilla_range::raftstore::RangeStatus, u64)) -> wire::Replica {
     wire::Replica {
         range_id: status.descriptor.range.0,
         leads: status.leads,
@@ -217,28 +221,34 @@ fn snapshot_header(caller: Caller, header: wire::SnapshotHeader) -> Result<Snaps
     Ok(SnapshotHeader {
         id: SnapshotId { from: caller.store, number: header.number },
         descriptor: RangeDescriptor::try_from(descriptor).map_err(|error| malformed(&error))?,
-        envelope: convert::envelope_in(envelope),
+        envelope: convert::envelope_from_wire(envelope),
     })
 }
 
-fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFrame) {
+fn deliver_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFrame) {
     let sent: Timestamp = frame.now.map_or(Timestamp::ZERO, Into::into);
     for heartbeat in frame.heartbeats {
-        match convert::heartbeat_in(heartbeat) {
+        match convert::liveness_heartbeat_from_wire(heartbeat) {
             Ok(heartbeat) => store.deliver_liveness(caller.store, sent, LivenessMessage::Heartbeat(heartbeat)),
             Err(error) => tracing::warn!(peer = %caller.store, %error, "dropped a malformed liveness heartbeat"),
         }
     }
     for reply in frame.replies {
-        store.deliver_liveness(caller.store, sent, LivenessMessage::Response(convert::reply_in(reply)));
+        store.deliver_liveness(
+            caller.store,
+            sent,
+            LivenessMessage::Response(convert::liveness_response_from_wire(reply)),
+        );
     }
     let mut messages = Vec::new();
     if !frame.raft_heartbeats.is_empty() {
-        messages.push(PeerMessage::RaftHeartbeats(frame.raft_heartbeats.into_iter().map(convert::beat_in).collect()));
+        messages.push(PeerMessage::RaftHeartbeats(
+            frame.raft_heartbeats.into_iter().map(convert::raft_heartbeat_from_wire).collect(),
+        ));
     }
     if !frame.raft_heartbeat_responses.is_empty() {
         messages.push(PeerMessage::RaftHeartbeatResponses(
-            frame.raft_heartbeat_responses.into_iter().map(convert::beat_reply_in).collect(),
+            frame.raft_heartbeat_responses.into_iter().map(convert::raft_heartbeat_response_from_wire).collect(),
         ));
     }
     if !messages.is_empty() {
@@ -248,24 +258,24 @@ fn take_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::HeartbeatFr
 
 impl Peers {
     /// Validates a caller's handshake. Success cuts this node's reconnect backoff to the caller short.
-    pub(super) fn admit(&self, hello: Option<wire::Handshake>) -> Result<Caller, Status> {
+    pub(super) fn admit(&self, handshake: Option<wire::Handshake>) -> Result<Caller, Status> {
         let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; retry later"))?;
-        let from = StoreId(hello.as_ref().map_or(0, |hello| hello.store_id));
-        let contact = hello.as_ref().and_then(|hello| hello.contact.clone()).unwrap_or_default();
-        let caller = me.admit(hello, &self.directory);
+        let from = StoreId(handshake.as_ref().map_or(0, |handshake| handshake.store_id));
+        let contact = handshake.as_ref().and_then(|handshake| handshake.contact.clone()).unwrap_or_default();
+        let caller = me.admit(handshake, &self.directory);
         match &caller {
             Ok(caller) => {
                 if let Some(link) = self.link(caller.store) {
                     link.called.send_replace(());
                 }
             }
-            Err(refused) => {
+            Err(status) => {
                 // `Unavailable` means that the caller is not in the directory. The node registry may already list it.
-                if refused.code() == tonic::Code::Unavailable {
+                if status.code() == tonic::Code::Unavailable {
                     self.unknown_caller.send_replace((from, contact.peer_address));
                 }
-                if self.refusals.is_new(from, refused.message()) {
-                    tracing::info!(caller = %from, why = refused.message(), "rejected a handshake");
+                if self.rejections.is_new(from, status.message()) {
+                    tracing::info!(caller = %from, reason = status.message(), "rejected a handshake");
                 }
             }
         }
@@ -278,13 +288,13 @@ impl Peers {
     }
 
     /// Fences `caller` if a process with a higher boot count for the same store has connected since its handshake.
-    pub(super) fn still_newest(&self, caller: Caller) -> Result<(), Status> {
+    pub(super) fn check_not_superseded(&self, caller: Caller) -> Result<(), Status> {
         let known = self.directory.boot(caller.store);
         if caller.boot >= known {
             return Ok(());
         }
-        let stranger = super::directory::HandshakeError::Copy { store: caller.store, known, presented: caller.boot };
-        Err(refusal(&stranger))
+        let error = super::directory::HandshakeError::Copy { store: caller.store, known, presented: caller.boot };
+        Err(rejection(&error))
     }
 }
 
@@ -309,10 +319,10 @@ mod tests {
         assert!(peers.me.set(LocalNode::local(1, 1)).is_ok());
         let unknown = peers.unknown_callers();
         let moved = LocalNode::local(2, 20);
-        peers.admit(Some(moved.hello(StoreId(3)))).unwrap_err();
+        peers.admit(Some(moved.handshake(StoreId(3)))).unwrap_err();
         assert_eq!(directory.contact(StoreId(2)), Some(moved.contact));
         assert!(!unknown.has_changed().unwrap());
-        peers.admit(Some(LocalNode::local(4, 4).hello(StoreId(1)))).unwrap_err();
+        peers.admit(Some(LocalNode::local(4, 4).handshake(StoreId(1)))).unwrap_err();
         assert!(unknown.has_changed().unwrap(), "an unknown caller may have just joined");
     }
 
@@ -329,14 +339,14 @@ mod tests {
         tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)));
         there.directory.learn_root(range_on(1));
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
-        here.name_cluster(Some(ClusterId([1; 16])));
-        there.name_cluster(Some(ClusterId([2; 16])));
-        Arc::clone(&here).ask_for_root().cancelled().await;
+        here.set_cluster(Some(ClusterId([1; 16])));
+        there.set_cluster(Some(ClusterId([2; 16])));
+        Arc::clone(&here).look_up_root().cancelled().await;
         assert_eq!(here.directory.root(), None, "the address belongs to a node of another cluster");
-        there.name_cluster(Some(ClusterId([1; 16])));
+        there.set_cluster(Some(ClusterId([1; 16])));
         let learnt = async {
             while here.directory.root().is_none() {
-                Arc::clone(&here).ask_for_root().cancelled().await;
+                Arc::clone(&here).look_up_root().cancelled().await;
             }
         };
         tokio::time::timeout(Duration::from_secs(60), learnt).await.unwrap();

@@ -12,9 +12,9 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::metrics::PeerMeters;
+use super::metrics::PeerMetrics;
 use super::{Peers, connection, convert};
-use crate::ports::{Broken, SnapshotOutlet};
+use crate::ports::{SnapshotSink, TransferError};
 
 /// Number of frames buffered between the reading thread and the socket, so that reading overlaps with sending.
 const FRAMES: usize = 2;
@@ -26,7 +26,7 @@ const RESULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Connects the blocking thread that reads a snapshot to the task that streams it over gRPC.
 pub(super) struct SnapshotSender {
     runtime: Handle,
-    meters: Arc<PeerMeters>,
+    metrics: Arc<PeerMetrics>,
     frames: mpsc::Sender<wire::SnapshotPart>,
     result: oneshot::Receiver<Result<(), Status>>,
 }
@@ -35,7 +35,7 @@ impl SnapshotSender {
     pub(super) fn open(peers: &Arc<Peers>, to: StoreId, header: SnapshotHeader) -> Self {
         let (frames, parts) = mpsc::channel(FRAMES);
         let (done, result) = oneshot::channel();
-        let (peers, runtime, meters) = (Arc::clone(peers), peers.runtime.clone(), peers.meters(to));
+        let (peers, runtime, metrics) = (Arc::clone(peers), peers.runtime.clone(), peers.metrics(to));
         peers.tasks.clone().spawn_on(
             async move {
                 let sent = tokio::select! {
@@ -47,7 +47,7 @@ impl SnapshotSender {
             },
             &runtime,
         );
-        Self { runtime, meters, frames, result }
+        Self { runtime, metrics, frames, result }
     }
 }
 
@@ -61,11 +61,11 @@ async fn send(
     let now = peers.clock.now().map_err(|error| Status::unavailable(error.to_string()))?;
     let first = wire::SnapshotPart {
         part: Some(Part::Header(wire::SnapshotHeader {
-            handshake: Some(me.hello(to)),
+            handshake: Some(me.handshake(to)),
             now: Some(now.into()),
             number: header.id.number,
             descriptor: Some((&header.descriptor).into()),
-            envelope: Some(convert::envelope_out(header.envelope)),
+            envelope: Some(convert::envelope_to_wire(header.envelope)),
         })),
     };
     let mut client = connection::client(peers, to).await?;
@@ -73,15 +73,15 @@ async fn send(
     client.snapshot(frames).await.map(|_| ())
 }
 
-impl SnapshotOutlet for SnapshotSender {
-    fn frame(&mut self, frame: Bytes) -> Result<(), Broken> {
-        self.meters.snapshot_bytes.increment(frame.len() as u64);
+impl SnapshotSink for SnapshotSender {
+    fn frame(&mut self, frame: Bytes) -> Result<(), TransferError> {
+        self.metrics.snapshot_bytes.increment(frame.len() as u64);
         let part = wire::SnapshotPart { part: Some(Part::Frame(frame)) };
         let sent = self.runtime.block_on(async { tokio::time::timeout(FRAME_TIMEOUT, self.frames.send(part)).await });
         match sent {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(Broken(self.why())),
-            Err(_) => Err(Broken(format!("the peer accepted no frame for {FRAME_TIMEOUT:?}"))),
+            Ok(Err(_)) => Err(TransferError(self.reason())),
+            Err(_) => Err(TransferError(format!("the peer accepted no frame for {FRAME_TIMEOUT:?}"))),
         }
     }
 
@@ -92,7 +92,7 @@ impl SnapshotOutlet for SnapshotSender {
         match result {
             Ok(Ok(Ok(()))) => true,
             Ok(Ok(Err(status))) => {
-                tracing::info!(why = status.message(), "snapshot transfer failed");
+                tracing::info!(reason = status.message(), "snapshot transfer failed");
                 false
             }
             Ok(Err(_)) | Err(_) => false,
@@ -102,7 +102,7 @@ impl SnapshotOutlet for SnapshotSender {
 
 impl SnapshotSender {
     /// Returns the reason why the stream ended, or a generic message if none is known.
-    fn why(&mut self) -> String {
+    fn reason(&mut self) -> String {
         match self.result.try_recv() {
             Ok(Err(status)) => status.message().to_owned(),
             _ => "the stream ended".to_owned(),

@@ -74,7 +74,7 @@ impl Member {
         let network = PeerNetwork(Arc::clone(peers));
         let ports = Ports {
             network: Arc::new(network.clone()),
-            keeper: Arc::clone(&range_worker) as _,
+            range_tasks: Arc::clone(&range_worker) as _,
             clock: Arc::clone(clock),
             runtime: Handle::current(),
         };

@@ -144,7 +144,7 @@ impl Node {
         let http_address = http_listener.as_ref().map(address_of).transpose()?;
         let contact = contact(&config, addresses, http_address);
         let clock = Arc::new(NodeClock::new(config.max_offset));
-        clock.set_wrong_by_ns(config.clock_skew_ms.saturating_mul(1_000_000));
+        clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
         let stop_lifecycle = CancellationToken::new();
         let (fenced_tx, fenced) = watch::channel(None);
@@ -158,7 +158,7 @@ impl Node {
         if let Opened::Store(dir) = &opened {
             // Set the identity before the servers start, so that a member never reports that it has no cluster.
             context.set_identity(dir.identity());
-            peers.name_cluster(Some(dir.identity().cluster));
+            peers.set_cluster(Some(dir.identity().cluster));
         }
 
         let stop_services = CancellationToken::new();

@@ -19,15 +19,15 @@ use metrics::gauge;
 use rustix::fs::statvfs;
 
 use super::fatal::{Failure, OnFailure};
-use super::raftstore::mailbox::Inbox;
+use super::raftstore::mailbox::Mailbox;
 
 const GIB: u64 = 1 << 30;
 /// Shortest polling interval, used near the watermark so that a fast disk cannot fill up between two checks.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Longest polling interval, used while plenty of space is free.
-const CALM: Duration = Duration::from_secs(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// An upper bound on the write rate of any disk, in bytes per second.
-const FASTEST: u64 = 16 * GIB;
+const WRITE_RATE_MAX: u64 = 16 * GIB;
 
 /// The free space and capacity of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,7 +73,7 @@ fn watermark(total: u64, reserve: u64) -> u64 {
 }
 
 /// Monitors the free space of the store's disk.
-pub(crate) struct DiskWatch {
+pub(crate) struct DiskMonitor {
     pub(crate) dir: PathBuf,
     pub(crate) reserve: Reserve,
     pub(crate) reserve_bytes: u64,
@@ -82,76 +82,76 @@ pub(crate) struct DiskWatch {
 
 /// The result of a disk space check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    Roomy,
-    Tight,
-    Out,
+pub(crate) enum DiskState {
+    Healthy,
+    Low,
+    Full,
 }
 
-impl DiskWatch {
+impl DiskMonitor {
     /// Checks the disk before the engines are opened. Releases the reserve if very little space is free, because the
     /// log cannot be opened on a full disk.
-    pub(crate) fn before_boot(&self) -> io::Result<Verdict> {
+    pub(crate) fn before_boot(&self) -> io::Result<DiskState> {
         let space = self.probe.space(&self.dir)?;
         if space.free >= self.reserve_bytes / 2 {
-            return Ok(Verdict::Roomy);
+            return Ok(DiskState::Healthy);
         }
         self.reserve.release()?;
         let free = self.probe.space(&self.dir)?.free;
-        Ok(if free < self.reserve_bytes / 4 { Verdict::Out } else { Verdict::Tight })
+        Ok(if free < self.reserve_bytes / 4 { DiskState::Full } else { DiskState::Low })
     }
 
     /// Checks the disk, and returns its state and the time until the next check. `low_space` is the previous result.
-    pub(crate) fn look(&self, tight: bool) -> io::Result<(Verdict, Duration)> {
+    pub(crate) fn poll(&self, low_space: bool) -> io::Result<(DiskState, Duration)> {
         let space = self.probe.space(&self.dir)?;
         let spare = space.free.saturating_sub(watermark(space.total, self.reserve_bytes));
-        let pause = Duration::from_secs(spare / FASTEST).clamp(LOOK_EVERY, CALM);
-        Ok((self.judge(space, tight)?, pause))
+        let pause = Duration::from_secs(spare / WRITE_RATE_MAX).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        Ok((self.classify(space, low_space)?, pause))
     }
 
-    fn judge(&self, space: Space, tight: bool) -> io::Result<Verdict> {
+    fn classify(&self, space: Space, low_space: bool) -> io::Result<DiskState> {
         gauge!("flotilla_disk_free_bytes").set(space.free as f64);
-        let line = watermark(space.total, self.reserve_bytes);
+        let threshold = watermark(space.total, self.reserve_bytes);
         if space.free < self.reserve_bytes / 4 {
             if !self.reserve.is_held() {
-                return Ok(Verdict::Out);
+                return Ok(DiskState::Full);
             }
             self.reserve.release()?;
             tracing::warn!(free = space.free, "the disk is nearly full and the reserve was released; free some space");
-            return Ok(Verdict::Tight);
+            return Ok(DiskState::Low);
         }
         // Hysteresis: without it, every file that is created or deleted near the watermark would flip the state.
-        let enough = if tight { line + line / 8 } else { line };
+        let enough = if low_space { threshold + threshold / 8 } else { threshold };
         if space.free < enough {
-            return Ok(Verdict::Tight);
+            return Ok(DiskState::Low);
         }
         if let Err(error) = self.reserve.hold() {
-            tracing::warn!(%error, "failed to create the disk reserve; the Raft log will not be writable if the disk fills up");
+            tracing::warn!(%error, "failed to create the reserve that keeps the Raft log writable on a full disk");
         }
-        Ok(Verdict::Roomy)
+        Ok(DiskState::Healthy)
     }
 
     /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `published`.
-    pub(crate) fn run(self, stop: &Receiver<()>, inbox: &Inbox, shown: &AtomicBool, on_failure: &OnFailure) {
-        let mut tight = false;
+    pub(crate) fn run(self, stop: &Receiver<()>, mailbox: &Mailbox, published: &AtomicBool, on_failure: &OnFailure) {
+        let mut low_space = false;
         loop {
-            let mut pause = LOOK_EVERY;
-            match self.look(tight) {
-                Ok((Verdict::Out, _)) => return on_failure.meet(Failure::DiskFull),
-                Ok((verdict, calm)) => {
-                    pause = calm;
-                    let now = verdict == Verdict::Tight;
-                    if now != tight {
-                        tight = now;
-                        if tight {
+            let mut pause = POLL_INTERVAL_MIN;
+            match self.poll(low_space) {
+                Ok((DiskState::Full, _)) => return on_failure.report(Failure::DiskFull),
+                Ok((state, interval)) => {
+                    pause = interval;
+                    let is_low = state == DiskState::Low;
+                    if is_low != low_space {
+                        low_space = is_low;
+                        if low_space {
                             tracing::error!(
                                 "the disk is nearly full; ranges that need it reject writes until space is freed"
                             );
                         } else {
                             tracing::info!("free disk space is above the watermark again");
                         }
-                        shown.store(tight, Ordering::Relaxed);
-                        inbox.disk_full(tight);
+                        published.store(low_space, Ordering::Relaxed);
+                        mailbox.disk_full(low_space);
                     }
                 }
                 Err(error) => tracing::warn!(%error, "failed to read the free disk space"),
@@ -171,9 +171,9 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    struct Told(AtomicU64);
+    struct FakeDisk(AtomicU64);
 
-    impl SpaceProbe for Told {
+    impl SpaceProbe for FakeDisk {
         fn space(&self, _: &Path) -> io::Result<Space> {
             Ok(Space { free: self.0.load(Ordering::Relaxed), total: 100 * GIB })
         }
@@ -182,26 +182,26 @@ mod tests {
     #[test]
     fn filling_disk_rejects_writes_then_releases_reserve_then_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let told = Arc::new(Told(AtomicU64::new(50 * GIB)));
+        let disk = Arc::new(FakeDisk(AtomicU64::new(50 * GIB)));
         let reserve_bytes = MIB;
         let reserve = Reserve::new(dir.path().join("reserve"), reserve_bytes);
-        let watch = DiskWatch { dir: dir.path().to_owned(), reserve, reserve_bytes, probe: Arc::clone(&told) as _ };
-        let look = |free: u64, tight: bool| {
-            told.0.store(free, Ordering::Relaxed);
-            let (verdict, pause) = watch.look(tight).unwrap();
-            assert_eq!(pause, if free == 50 * GIB { Duration::from_secs(3) } else { LOOK_EVERY });
-            verdict
+        let monitor = DiskMonitor { dir: dir.path().to_owned(), reserve, reserve_bytes, probe: Arc::clone(&disk) as _ };
+        let poll = |free: u64, low_space: bool| {
+            disk.0.store(free, Ordering::Relaxed);
+            let (state, pause) = monitor.poll(low_space).unwrap();
+            assert_eq!(pause, if free == 50 * GIB { Duration::from_secs(3) } else { POLL_INTERVAL_MIN });
+            state
         };
-        assert_eq!(look(50 * GIB, false), Verdict::Roomy);
-        assert!(watch.reserve.is_held());
-        assert_eq!(look(7 * MIB, false), Verdict::Tight);
-        assert_eq!(look(8 * MIB + MIB / 2, true), Verdict::Tight, "within the hysteresis margin");
-        assert_eq!(look(50 * GIB, true), Verdict::Roomy);
-        assert_eq!(look(100 << 10, true), Verdict::Tight);
-        assert!(!watch.reserve.is_held(), "the reserve was released");
-        assert_eq!(look(100 << 10, true), Verdict::Out);
-        assert_eq!(watch.before_boot().unwrap(), Verdict::Out);
-        assert_eq!(look(5 * GIB, true), Verdict::Roomy, "above the watermark");
-        assert!(watch.reserve.is_held(), "the reserve was recreated");
+        assert_eq!(poll(50 * GIB, false), DiskState::Healthy);
+        assert!(monitor.reserve.is_held());
+        assert_eq!(poll(7 * MIB, false), DiskState::Low);
+        assert_eq!(poll(8 * MIB + MIB / 2, true), DiskState::Low, "within the hysteresis margin");
+        assert_eq!(poll(50 * GIB, true), DiskState::Healthy);
+        assert_eq!(poll(100 << 10, true), DiskState::Low);
+        assert!(!monitor.reserve.is_held(), "the reserve was released");
+        assert_eq!(poll(100 << 10, true), DiskState::Full);
+        assert_eq!(monitor.before_boot().unwrap(), DiskState::Full);
+        assert_eq!(poll(5 * GIB, true), DiskState::Healthy, "above the watermark");
+        assert!(monitor.reserve.is_held(), "the reserve was recreated");
     }
 }

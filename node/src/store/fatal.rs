@@ -77,11 +77,11 @@ pub struct OnFailure(Arc<dyn Fn(Failure) + Send + Sync>);
 
 impl OnFailure {
     /// Wraps `handler`, which is called on the thread that encountered the failure.
-    pub fn new(hear: impl Fn(Failure) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(hear))
+    pub fn new(handler: impl Fn(Failure) + Send + Sync + 'static) -> Self {
+        Self(Arc::new(handler))
     }
 
-    pub(crate) fn meet(&self, failure: impl Into<Failure>) {
+    pub(crate) fn report(&self, failure: impl Into<Failure>) {
         (self.0)(failure.into());
     }
 }

@@ -18,11 +18,11 @@ use flotilla_types::{
 use metrics::Counter;
 use tokio::sync::oneshot;
 
-use super::liveness::LivenessInbox;
-use super::raftstore::mailbox::{Ask, Asked, Inbox};
-use super::snapshot::receive::{Incoming, SnapshotIntake};
+use super::liveness::LivenessMailbox;
+use super::raftstore::mailbox::{Mailbox, Query, QueuedRequest};
+use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
-use super::workers::hash_results::Hashes;
+use super::workers::hash_results::HashResults;
 use crate::clock::NodeClock;
 
 /// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
@@ -38,12 +38,12 @@ pub(crate) struct Shared {
     pub(crate) recovered: LogSeq,
     pub(crate) synced: Arc<AtomicU64>,
     pub(crate) clock: Arc<NodeClock>,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) liveness: Arc<LivenessInbox>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
-    pub(crate) hashes: Arc<Hashes>,
+    pub(crate) hashes: Arc<HashResults>,
     /// Cleared when the store closes, so that a handle does not keep the engine open.
-    pub(crate) incoming: arc_swap::ArcSwapOption<Incoming>,
+    pub(crate) incoming: arc_swap::ArcSwapOption<ReceiveManager>,
     pub(crate) dropped: Counter,
     pub(crate) dropped_liveness: Counter,
 }
@@ -88,7 +88,7 @@ impl StoreHandle {
     /// Queues messages from a peer without blocking, and drops those that do not fit in the mailbox. The caller must
     /// already have forwarded the clock to the messages' timestamp.
     pub fn deliver(&self, from: StoreId, messages: Vec<PeerMessage>) {
-        let dropped = self.shared.inbox.messages(from, messages);
+        let dropped = self.shared.mailbox.messages(from, messages);
         if dropped > 0 {
             self.shared.dropped.increment(dropped as u64);
         }
@@ -108,13 +108,13 @@ impl StoreHandle {
     }
 
     /// Reports that `peer` drops this store's messages because their timestamps are too far ahead of its clock.
-    pub fn refused_by(&self, peer: StoreId) {
-        self.shared.liveness.refused(peer);
+    pub fn clock_rejected_by(&self, peer: StoreId) {
+        self.shared.liveness.rejected(peer);
     }
 
     /// Reports that a connection to `peer` failed or that messages to it were dropped.
     pub fn unreachable(&self, peer: StoreId) {
-        self.shared.inbox.unreachable(peer);
+        self.shared.mailbox.unreachable(peer);
     }
 
     /// Executes a request on this store's replica of a range.
@@ -124,11 +124,11 @@ impl StoreHandle {
     /// unready or stopped, and `Ambiguous` if the store stopped while a request other than a read was in flight.
     pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
         let reads = matches!(request.command, Command::Read { .. });
-        let (answer, outcome) = oneshot::channel();
-        self.shared.inbox.request(Asked { request, answer, since: Instant::now() })?;
+        let (sender, outcome) = oneshot::channel();
+        self.shared.mailbox.request(QueuedRequest { request, sender, since: Instant::now() })?;
         outcome.await.unwrap_or_else(|_| {
             if reads {
-                return Err(self.shared.inbox.stopped());
+                return Err(self.shared.mailbox.stopped());
             }
             Err(RangeError::Ambiguous { reason: "the store stopped while the request was in flight".to_owned() })
         })
@@ -139,31 +139,31 @@ impl StoreHandle {
     /// # Errors
     /// Too many transfers are in flight, the engine is behind on compactions, the disk is nearly full, or the store is
     /// stopping.
-    pub fn intake(&self, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
-        let incoming = self.shared.incoming.load_full().ok_or_else(|| self.shared.inbox.stopped())?;
+    pub fn receive_snapshot(&self, header: SnapshotHeader) -> Result<IncomingSnapshot, RangeError> {
+        let incoming = self.shared.incoming.load_full().ok_or_else(|| self.shared.mailbox.stopped())?;
         incoming.admit(header)
     }
 
-    /// Reports the descriptor that was read for `RangeTasks::confirm`.
-    pub fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
-        self.shared.inbox.confirmed(range, current);
+    /// Reports the descriptor that was read for `RangeTasks::lookup_descriptor`.
+    pub fn descriptor_found(&self, range: RangeId, current: RangeDescriptor) {
+        self.shared.mailbox.descriptor_found(range, current);
     }
 
     /// Reports the result of `RangeTasks::push`. `None` means that no response arrived in time.
     pub fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
-        self.shared.inbox.pushed(range, number, result);
+        self.shared.mailbox.pushed(range, number, result);
     }
 
     /// Reports the latest read of the cluster's protected timestamps.
     pub fn protections(&self, protections: Protections) {
-        self.shared.inbox.protections(protections);
+        self.shared.mailbox.protections(protections);
     }
 
     /// Returns the status of every range on the store. The result is empty if the store has stopped or too many queries
     /// are queued.
     pub async fn inspect(&self) -> Vec<RangeStatus> {
-        let (answer, status) = oneshot::channel();
-        self.shared.inbox.ask(Ask::All(answer));
+        let (sender, status) = oneshot::channel();
+        self.shared.mailbox.query(Query::All(sender));
         status.await.unwrap_or_default()
     }
 
@@ -181,25 +181,25 @@ impl StoreHandle {
 
     /// Returns the status of one range, or `None` if the store has no replica of it or cannot run the query.
     pub async fn inspect_range(&self, range: RangeId) -> Option<RangeStatus> {
-        let (answer, status) = oneshot::channel();
-        self.shared.inbox.ask(Ask::One(range, answer));
+        let (sender, status) = oneshot::channel();
+        self.shared.mailbox.query(Query::One(range, sender));
         status.await.ok().flatten()
     }
 
     /// Returns the number of replicas and the number of leaders on the store. Both are 0 if the store has stopped or
     /// too many queries are queued.
     pub async fn counts(&self) -> (u64, u64) {
-        let (answer, counts) = oneshot::channel();
-        self.shared.inbox.ask(Ask::Counts(answer));
+        let (sender, counts) = oneshot::channel();
+        self.shared.mailbox.query(Query::Counts(sender));
         counts.await.unwrap_or_default()
     }
 
     /// Returns the replicas that this store knows to need replacement although their stores are live, and the number of
     /// descriptor changes on this store since it started.
-    pub async fn out_of_order(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
-        let (answer, found) = oneshot::channel();
-        self.shared.inbox.ask(Ask::OutOfOrder(answer));
-        found.await.unwrap_or_default()
+    pub async fn unhealthy_replicas(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
+        let (sender, result) = oneshot::channel();
+        self.shared.mailbox.query(Query::UnhealthyReplicas(sender));
+        result.await.unwrap_or_default()
     }
 
     /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by
@@ -210,23 +210,29 @@ impl StoreHandle {
     }
 
     /// Quarantines a replica that a consistency check found to be inconsistent. The replica then waits to be replaced.
-    pub fn give_up(&self, range: RangeId, replica: ReplicaId, why: String) {
-        self.shared.inbox.rare(Event::Inconsistent { range, replica, reason: why });
+    pub fn quarantine(&self, range: RangeId, replica: ReplicaId, reason: String) {
+        self.shared.mailbox.push_event(Event::Inconsistent { range, replica, reason: reason });
     }
 
     /// Reports whether a consistency check found the replicas of `range` to differ with no majority. The store does not
     /// serve the range while `diverged` is true.
     pub fn diverged(&self, range: RangeId, diverged: bool) {
-        self.shared.inbox.rare(Event::Diverged { range, diverged });
+        self.shared.mailbox.push_event(Event::Diverged { range, diverged });
     }
 
     /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if
     /// `deadline`, a monotonic time, passes first.
     pub async fn drain(&self, deadline: Duration) -> bool {
-        let (answer, drained) = oneshot::channel();
-        self.shared.inbox.ask(Ask::Drain(answer));
+        let (sender, drained) = oneshot::channel();
+        self.shared.mailbox.query(Query::Drain(sender));
         let left = deadline.saturating_sub(self.shared.clock.mono());
         tokio::time::timeout(left, drained).await.is_ok_and(|drained| drained.is_ok())
+    }
+
+    /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.low_space.load(Ordering::Relaxed))
     }
 
     /// Returns the current view of store liveness.

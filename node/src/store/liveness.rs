@@ -24,7 +24,7 @@ use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{StoreId, Timestamp, nanoseconds};
 
 use super::fatal::{Failure, OnFailure};
-use super::raftstore::mailbox::Inbox;
+use super::raftstore::mailbox::Mailbox;
 use crate::clock::{NodeClock, Readings};
 use crate::lock::lock;
 use crate::ports::Network;
@@ -33,41 +33,41 @@ use crate::ports::Network;
 /// hundreds of peers.
 const MESSAGES_MAX: usize = 1024;
 /// Number of peers with which a store that shares no range compares its clock. With three, one of them may be wrong.
-const WITNESSES: usize = 3;
+const CLOCK_PEERS: usize = 3;
 /// A startup wait longer than this is logged, because it means that the wall clock was set back.
-const BOOT_WAIT_TOLD: Duration = Duration::from_secs(10);
+const BOOT_WAIT_WARNING: Duration = Duration::from_secs(10);
 
 /// The liveness thread's mailbox. Messages are queued, and all other inputs are coalesced.
 #[derive(Default)]
-pub(crate) struct LivenessInbox {
+pub(crate) struct LivenessMailbox {
     state: Mutex<State>,
     filled: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: Waiting,
+    batch: Batch,
     closed: bool,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct Batch {
     durable: Option<LogWriteSeq>,
     peers: Option<BTreeSet<StoreId>>,
     messages: Vec<(StoreId, Timestamp, LivenessMessage)>,
     /// Replies from peers whose HLC is too far ahead. Only their clock measurements are used.
     ahead: BTreeMap<StoreId, HeartbeatResponse>,
     /// Peers that rejected this store's timestamps as too far ahead.
-    refused: BTreeSet<StoreId>,
+    rejected: BTreeSet<StoreId>,
 }
 
-impl Waiting {
+impl Batch {
     fn is_empty(&self) -> bool {
         self.durable.is_none()
             && self.peers.is_none()
             && self.messages.is_empty()
             && self.ahead.is_empty()
-            && self.refused.is_empty()
+            && self.rejected.is_empty()
     }
 
     fn into_events(self) -> Vec<LivenessEvent> {
@@ -79,47 +79,47 @@ impl Waiting {
     }
 }
 
-impl LivenessInbox {
+impl LivenessMailbox {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.state)
     }
 
-    fn put(&self, change: impl FnOnce(&mut Waiting)) {
-        change(&mut self.state().waiting);
+    fn put(&self, change: impl FnOnce(&mut Batch)) {
+        change(&mut self.state().batch);
         self.filled.notify_one();
     }
 
-    fn durable(&self, ticket: LogWriteSeq) {
-        self.put(|waiting| waiting.durable = waiting.durable.max(Some(ticket)));
+    fn durable(&self, seq: LogWriteSeq) {
+        self.put(|batch| batch.durable = batch.durable.max(Some(seq)));
     }
 
     pub(crate) fn peers(&self, peers: BTreeSet<StoreId>) {
-        self.put(|waiting| waiting.peers = Some(peers));
+        self.put(|batch| batch.peers = Some(peers));
     }
 
     /// Queues a message. Returns false if the queue is full and the message was dropped.
     pub(crate) fn message(&self, from: StoreId, sent: Timestamp, message: LivenessMessage) -> bool {
-        let mut room = false;
-        self.put(|waiting| {
-            room = waiting.messages.len() < MESSAGES_MAX;
-            if room {
-                waiting.messages.push((from, sent, message));
+        let mut queued = false;
+        self.put(|batch| {
+            queued = batch.messages.len() < MESSAGES_MAX;
+            if queued {
+                batch.messages.push((from, sent, message));
             }
         });
-        room
+        queued
     }
 
     /// Records a reply from a peer whose HLC is too far ahead. Only its wall clock reading is used.
     pub(crate) fn ahead(&self, from: StoreId, reply: HeartbeatResponse) {
-        self.put(|waiting| {
-            waiting.ahead.insert(from, reply);
+        self.put(|batch| {
+            batch.ahead.insert(from, reply);
         });
     }
 
     /// Records that a peer dropped a frame because this store's HLC is too far ahead.
-    pub(crate) fn refused(&self, by: StoreId) {
-        self.put(|waiting| {
-            waiting.refused.insert(by);
+    pub(crate) fn rejected(&self, by: StoreId) {
+        self.put(|batch| {
+            batch.rejected.insert(by);
         });
     }
 
@@ -130,29 +130,29 @@ impl LivenessInbox {
 
     /// Waits for input or until `until`, and takes everything that is queued. Returns `None` once the mailbox is
     /// closed.
-    fn take(&self, until: Instant) -> Option<Waiting> {
+    fn take(&self, until: Instant) -> Option<Batch> {
         let mut state = self.state();
         loop {
             if state.closed {
                 return None;
             }
-            let left = until.saturating_duration_since(Instant::now());
-            if !state.waiting.is_empty() || left.is_zero() {
-                return Some(std::mem::take(&mut state.waiting));
+            let remaining = until.saturating_duration_since(Instant::now());
+            if !state.batch.is_empty() || remaining.is_zero() {
+                return Some(std::mem::take(&mut state.batch));
             }
-            state = self.filled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.filled.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
     /// Sleeps until `until`. Returns false, possibly early, if the mailbox is closed.
-    fn rest(&self, until: Instant) -> bool {
+    fn sleep_until(&self, until: Instant) -> bool {
         let mut state = self.state();
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if state.closed || left.is_zero() {
+            let remaining = until.saturating_duration_since(Instant::now());
+            if state.closed || remaining.is_zero() {
                 return !state.closed;
             }
-            state = self.filled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.filled.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
@@ -160,8 +160,8 @@ impl LivenessInbox {
 /// A fatal failure has been reported, and the thread must exit.
 struct Stopped;
 
-fn words(why: SuspendReason) -> String {
-    match why {
+fn describe(reason: SuspendReason) -> String {
+    match reason {
         SuspendReason::Stepped(by) => format!("the wall clock stepped by {by:?} relative to the monotonic clock"),
         SuspendReason::Offset(by) => format!("the wall clock is offset by at least {by:?} from a majority of peers"),
     }
@@ -170,16 +170,16 @@ fn words(why: SuspendReason) -> String {
 /// The state and dependencies of the liveness thread.
 pub(crate) struct LivenessLoop {
     pub(crate) liveness: Liveness,
-    pub(crate) inbox: Arc<LivenessInbox>,
-    pub(crate) fleet: Arc<Inbox>,
+    pub(crate) mailbox: Arc<LivenessMailbox>,
+    pub(crate) raftstore: Arc<Mailbox>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) log: Arc<LogWriter>,
     pub(crate) network: Arc<dyn Network>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     /// Number of raftstore iterations so far.
-    pub(crate) turns: Arc<AtomicU64>,
+    pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
-    pub(crate) tight: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<AtomicBool>,
     pub(crate) watch: ClockWatch,
     pub(crate) suspended: bool,
     pub(crate) on_failure: OnFailure,
@@ -191,38 +191,38 @@ impl LivenessLoop {
         if !self.boot_wait() {
             return;
         }
-        let mut turns = 0;
+        let mut iterations = 0;
         loop {
             let wake = self.liveness.next_wake(self.now());
-            let Some(mut waiting) = self.inbox.take(self.clock.instant_of(wake)) else { return };
-            let ahead = std::mem::take(&mut waiting.ahead);
-            let refused = std::mem::take(&mut waiting.refused);
-            let mut events = waiting.into_events();
-            self.note_refusals(&refused);
+            let Some(mut batch) = self.mailbox.take(self.clock.instant_of(wake)) else { return };
+            let ahead = std::mem::take(&mut batch.ahead);
+            let rejected = std::mem::take(&mut batch.rejected);
+            let mut events = batch.into_events();
+            self.note_rejections(&rejected);
             if self.watch_clock(&ahead, &events).is_err() {
                 return;
             }
-            let turned = self.turns.load(Ordering::Relaxed);
-            if turned != turns {
-                turns = turned;
+            let current = self.iterations.load(Ordering::Relaxed);
+            if current != iterations {
+                iterations = current;
                 events.push(LivenessEvent::RaftStoreProgressed);
             }
             events.push(LivenessEvent::Tick);
             self.liveness.set_unacknowledged(self.network.unacknowledged());
-            self.liveness.set_disk_full(self.tight.load(Ordering::Relaxed));
+            self.liveness.set_disk_full(self.low_space.load(Ordering::Relaxed));
             let mut effects = Vec::new();
             for event in events {
                 let now = self.now();
                 effects.append(&mut self.liveness.step(event, now));
             }
-            self.carry_out(effects);
+            self.execute(effects);
         }
     }
 
     /// Counts peers' rejections as evidence against the wall clock, but only while the HLC tracks the wall clock. After
     /// the wall clock is set back the HLC stays ahead of it, and a rejected HLC timestamp then says nothing about the
     /// wall clock.
-    fn note_refusals(&mut self, by: &BTreeSet<StoreId>) {
+    fn note_rejections(&mut self, by: &BTreeSet<StoreId>) {
         let Readings { wall, mono } = self.clock.readings();
         let follows = self.clock.peek().since(Timestamp::from_wall(nanoseconds(wall))) <= self.clock.max_offset() / 10;
         by.iter().filter(|_| follows).for_each(|peer| self.watch.on_rejection(*peer, mono));
@@ -238,8 +238,8 @@ impl LivenessLoop {
         let Readings { wall, mono } = self.clock.readings();
         // Check for a clock step first, so that peers' readings are compared with the clock after the step.
         let mut verdict = self.watch.check(wall, mono);
-        for (peer, theirs) in ahead {
-            self.watch.on_response(*peer, theirs.asked, theirs.wall, (wall, mono));
+        for (peer, response) in ahead {
+            self.watch.on_response(*peer, response.asked, response.wall, (wall, mono));
             verdict = self.watch.check(wall, mono);
         }
         for event in events {
@@ -259,16 +259,16 @@ impl LivenessLoop {
                 tracing::warn!("the clock is trusted again; store resumed");
                 self.suspend(false);
             }
-            ClockVerdict::Suspended(why) if !self.suspended => {
-                let why = words(why);
+            ClockVerdict::Suspended(reason) if !self.suspended => {
+                let reason = describe(reason);
                 tracing::error!(
-                    why,
+                    reason,
                     "the clock is not trusted; store suspended until it agrees with a majority of peers"
                 );
                 self.suspend(true);
             }
-            ClockVerdict::Fatal(why) => {
-                self.on_failure.meet(Failure::Clock(words(why)));
+            ClockVerdict::Fatal(reason) => {
+                self.on_failure.report(Failure::Clock(describe(reason)));
                 return Err(Stopped);
             }
             ClockVerdict::Trusted | ClockVerdict::Suspended(_) => {}
@@ -280,7 +280,7 @@ impl LivenessLoop {
         self.suspended = suspended;
         self.clock.distrust(suspended);
         metrics::gauge!("flotilla_store_suspended").set(f64::from(u8::from(suspended)));
-        self.fleet.suspended(suspended);
+        self.raftstore.suspended(suspended);
     }
 
     /// Waits until the wall clock passes the durable HLC upper bound, which covers all support that this store gave or
@@ -288,22 +288,22 @@ impl LivenessLoop {
     fn boot_wait(&self) -> bool {
         let bound = self.liveness.bound();
         let started = Instant::now();
-        let mut told = false;
+        let mut warned = false;
         loop {
-            let left = bound.since(Timestamp::from_wall(nanoseconds(self.clock.readings().wall)));
-            if left.is_zero() {
+            let remaining = bound.since(Timestamp::from_wall(nanoseconds(self.clock.readings().wall)));
+            if remaining.is_zero() {
                 return true;
             }
-            if !told && started.elapsed() >= BOOT_WAIT_TOLD {
-                told = true;
+            if !warned && started.elapsed() >= BOOT_WAIT_WARNING {
+                warned = true;
                 tracing::warn!(
-                    ?left,
+                    ?remaining,
                     "the wall clock was set back; the store cannot serve until the clock passes the HLC upper bound \
                      of its previous run"
                 );
             }
             // Check again every second, in case the wall clock is corrected.
-            if !self.inbox.rest(Instant::now() + left.min(Duration::from_secs(1))) {
+            if !self.mailbox.sleep_until(Instant::now() + remaining.min(Duration::from_secs(1))) {
                 return false;
             }
         }
@@ -313,36 +313,36 @@ impl LivenessLoop {
         LivenessNow { hlc: self.clock.peek(), mono: self.clock.mono() }
     }
 
-    fn carry_out(&mut self, effects: Vec<LivenessEffect>) {
-        let (mut sends, mut left, mut changed, mut raised) = (Vec::new(), Vec::new(), false, false);
+    fn execute(&mut self, effects: Vec<LivenessEffect>) {
+        let (mut sends, mut withdrawn, mut changed, mut raised) = (Vec::new(), Vec::new(), false, false);
         for effect in effects {
             match effect {
-                LivenessEffect::WriteLog(ticket, ops) => self.write(ticket, ops),
+                LivenessEffect::WriteLog(seq, ops) => self.write(seq, ops),
                 LivenessEffect::RaiseBound(bound) => {
                     self.clock.raise_bound(bound);
                     raised = true;
                 }
                 LivenessEffect::Send(to, message) => sends.push((to, message)),
-                LivenessEffect::SupportWithdrawn(peer, epoch) => left.push((peer, epoch)),
+                LivenessEffect::SupportWithdrawn(peer, epoch) => withdrawn.push((peer, epoch)),
                 LivenessEffect::ViewChanged => changed = true,
             }
         }
         // Publish the view first, so that it already shows a withdrawal when the raftstore is notified of it.
-        let mut told = false;
-        if changed || !left.is_empty() {
+        let mut view_differs = false;
+        if changed || !withdrawn.is_empty() {
             let view = self.liveness.view(self.clock.peek());
-            told = !view.is_equivalent(&self.view.load());
+            view_differs = !view.is_equivalent(&self.view.load());
             self.view.store(view);
         }
-        left.iter().for_each(|(peer, _)| self.network.given_up(*peer));
-        if told || !left.is_empty() {
-            self.fleet.support(left, told);
+        withdrawn.iter().for_each(|(peer, _)| self.network.support_withdrawn(*peer));
+        if view_differs || !withdrawn.is_empty() {
+            self.raftstore.support(withdrawn, view_differs);
         } else if raised {
             // The raftstore may be unready and waiting for the bound to rise.
-            self.fleet.poke();
+            self.raftstore.notify();
         }
         if raised && self.liveness.is_alone() {
-            sends.extend(self.ask_the_time());
+            sends.extend(self.clock_probes());
         }
         for (to, mut message) in sends {
             let Readings { wall, mono } = self.clock.readings();
@@ -356,15 +356,15 @@ impl LivenessLoop {
 
     /// Returns heartbeats that only measure clock offsets. A store that shares no range requests no support, so it
     /// would otherwise never detect that its clock is wrong (docs/design/leases.md, 1.4).
-    fn ask_the_time(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
-        let witnesses: BTreeSet<_> = self.network.reached().into_iter().take(WITNESSES).collect();
-        self.watch.set_peers(&witnesses);
-        witnesses.into_iter().map(|store| (store, LivenessMessage::Heartbeat(Heartbeat::default())))
+    fn clock_probes(&mut self) -> impl Iterator<Item = (StoreId, LivenessMessage)> {
+        let peers: BTreeSet<_> = self.network.reachable().into_iter().take(CLOCK_PEERS).collect();
+        self.watch.set_peers(&peers);
+        peers.into_iter().map(|store| (store, LivenessMessage::Heartbeat(Heartbeat::default())))
     }
 
-    fn write(&self, ticket: LogWriteSeq, ops: Vec<LogOp>) {
-        let inbox = Arc::clone(&self.inbox);
-        let done = Box::new(move |_| inbox.durable(ticket));
+    fn write(&self, seq: LogWriteSeq, ops: Vec<LogOp>) {
+        let mailbox = Arc::clone(&self.mailbox);
+        let done = Box::new(move |_| mailbox.durable(seq));
         // Use the urgent queue: behind a burst of appends, a new bound could expire before it is durable. Only a few
         // records are in flight, so the queue cannot fill up. If the writer has stopped, the process is about to exit.
         if let Err(error) = self.log.submit_urgent(Submission { ops, done }) {

@@ -11,52 +11,52 @@ use flotilla_storage::writer::LogObserver;
 use flotilla_types::{LogIndex, RangeId};
 
 use super::fatal::OnFailure;
-use super::metrics::LogMeters;
+use super::metrics::LogMetrics;
 use crate::lock::lock;
 
 /// Start time of the log write in progress, if any.
 #[derive(Debug, Default)]
-pub(crate) struct Writing(Mutex<Option<Instant>>);
+pub(crate) struct WriteTimer(Mutex<Option<Instant>>);
 
-impl Writing {
+impl WriteTimer {
     /// Returns how long the current write has taken so far, or zero if the writer is idle.
-    pub(crate) fn lasts(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         lock(&self.0).map_or(Duration::ZERO, |since| since.elapsed())
     }
 }
 
 /// Publishes the log writer's progress, records its metrics, and treats its errors as fatal.
 pub(crate) struct Observer {
-    pub(crate) meters: LogMeters,
+    pub(crate) metrics: LogMetrics,
     pub(crate) on_failure: OnFailure,
     pub(crate) log: Arc<dyn LogStore>,
     /// Sequence number of the latest synced batch. Peers record it to detect a rolled-back disk (`peer::directory`).
     pub(crate) synced: Arc<AtomicU64>,
-    pub(crate) writing: Arc<Writing>,
+    pub(crate) write_timer: Arc<WriteTimer>,
 }
 
 impl LogObserver for Observer {
     fn write_started(&mut self, started: Instant) {
-        *lock(&self.writing.0) = Some(started);
+        *lock(&self.write_timer.0) = Some(started);
     }
 
     fn synced(&mut self, submissions: usize, started: Instant) {
-        *lock(&self.writing.0) = None;
+        *lock(&self.write_timer.0) = None;
         self.synced.store(self.log.seq().0, Ordering::Release);
-        self.meters.syncs.increment(1);
-        self.meters.sync.record(started.elapsed());
-        self.meters.submissions.record(submissions as f64);
+        self.metrics.syncs.increment(1);
+        self.metrics.sync.record(started.elapsed());
+        self.metrics.submissions.record(submissions as f64);
     }
 
     fn failed(&mut self, error: LogFatal) {
-        self.on_failure.meet(error);
+        self.on_failure.report(error);
     }
 }
 
 /// Gives Raft groups read access to the log, for example to send old entries to a lagging follower.
-pub(crate) struct LogReads(pub(crate) Arc<dyn LogStore>);
+pub(crate) struct LogReader(pub(crate) Arc<dyn LogStore>);
 
-impl LogRead for LogReads {
+impl LogRead for LogReader {
     fn entries(
         &self,
         range: RangeId,
@@ -77,9 +77,9 @@ mod tests {
     use crate::store::Failure;
 
     /// A log on which every write fails.
-    struct Broken(LogFatal);
+    struct FailingLog(LogFatal);
 
-    impl LogStore for Broken {
+    impl LogStore for FailingLog {
         fn write(&self, _: &LogBatch) -> Result<LogSeq, LogFatal> {
             Err(self.0.clone())
         }
@@ -109,18 +109,18 @@ mod tests {
     #[test]
     fn failed_sync_is_fatal_and_not_acknowledged() {
         for (error, code) in [(LogFatal::Io("fdatasync: EIO".to_owned()), 4), (LogFatal::DiskFull, 5)] {
-            let (met, meets) = crossbeam::channel::bounded(1);
-            let met = Mutex::new(met);
-            let on_failure = OnFailure::new(move |failure: Failure| drop(met.lock().unwrap().send(failure)));
-            let log: Arc<dyn LogStore> = Arc::new(Broken(error));
-            let (meters, synced) = (LogMeters::new(), Arc::default());
-            let observer = Observer { meters, on_failure, log: Arc::clone(&log), synced, writing: Arc::default() };
+            let (failure_tx, failures) = crossbeam::channel::bounded(1);
+            let failure_tx = Mutex::new(failure_tx);
+            let on_failure = OnFailure::new(move |failure: Failure| drop(failure_tx.lock().unwrap().send(failure)));
+            let log: Arc<dyn LogStore> = Arc::new(FailingLog(error));
+            let (metrics, synced) = (LogMetrics::new(), Arc::default());
+            let observer = Observer { metrics, on_failure, log: Arc::clone(&log), synced, write_timer: Arc::default() };
             let writer = LogWriter::spawn(log, LogPriority::Normal, observer).unwrap();
             let acknowledged = Arc::new(std::sync::atomic::AtomicBool::new(false));
-            let told = Arc::clone(&acknowledged);
-            let done = Box::new(move |_| told.store(true, Ordering::SeqCst));
+            let flag = Arc::clone(&acknowledged);
+            let done = Box::new(move |_| flag.store(true, Ordering::SeqCst));
             writer.submit(Submission { ops: Vec::new(), done }).unwrap();
-            let failure = meets.recv_timeout(Duration::from_secs(10)).unwrap();
+            let failure = failures.recv_timeout(Duration::from_secs(10)).unwrap();
             assert_eq!(failure.exit_code(), code, "{failure}");
             drop(writer);
             assert!(!acknowledged.load(Ordering::SeqCst));

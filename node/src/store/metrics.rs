@@ -6,8 +6,8 @@
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 /// Metrics of the raftstore thread.
-pub(crate) struct FleetMeters {
-    pub(crate) turn: Histogram,
+pub(crate) struct RaftStoreMetrics {
+    pub(crate) iteration: Histogram,
     pub(crate) events: Histogram,
     /// Time from entering the mailbox to the start of the iteration that proposes the write.
     pub(crate) queue: Histogram,
@@ -22,8 +22,8 @@ pub(crate) struct FleetMeters {
     /// Total time from entering the mailbox to the response.
     pub(crate) write: Histogram,
     pub(crate) applied_bytes: Counter,
-    pub(crate) mute_turns: Counter,
-    pub(crate) mute_dropped: Counter,
+    pub(crate) unready_iterations: Counter,
+    pub(crate) unready_dropped: Counter,
     pub(crate) replicas: Gauge,
     pub(crate) leaders: Gauge,
     pub(crate) asleep: Gauge,
@@ -43,11 +43,11 @@ pub(crate) struct FleetMeters {
     pub(crate) closed_age: Gauge,
 }
 
-impl FleetMeters {
+impl RaftStoreMetrics {
     pub(crate) fn new() -> Self {
         let step = |step| histogram!("flotilla_write_step_seconds", "step" => step);
         Self {
-            turn: histogram!("flotilla_raftstore_iteration_seconds"),
+            iteration: histogram!("flotilla_raftstore_iteration_seconds"),
             events: histogram!("flotilla_raftstore_iteration_events"),
             queue: step("queue"),
             evaluate: step("evaluate"),
@@ -56,8 +56,8 @@ impl FleetMeters {
             apply: step("apply"),
             write: step("total"),
             applied_bytes: counter!("flotilla_engine_written_bytes_total"),
-            mute_turns: counter!("flotilla_raftstore_unready_iterations_total"),
-            mute_dropped: dropped("unready"),
+            unready_iterations: counter!("flotilla_raftstore_unready_iterations_total"),
+            unready_dropped: dropped("unready"),
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
             asleep: gauge!("flotilla_replicas_asleep"),
@@ -74,13 +74,13 @@ impl FleetMeters {
 }
 
 /// Metrics of the log writer.
-pub(crate) struct LogMeters {
+pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
     pub(crate) submissions: Histogram,
     pub(crate) syncs: Counter,
 }
 
-impl LogMeters {
+impl LogMetrics {
     pub(crate) fn new() -> Self {
         Self {
             sync: histogram!("flotilla_log_sync_seconds"),
@@ -91,7 +91,7 @@ impl LogMeters {
 }
 
 /// Metrics of the flusher.
-pub(crate) struct FlushMeters {
+pub(crate) struct FlushMetrics {
     pub(crate) flush: Histogram,
     pub(crate) log_bytes: Gauge,
     pub(crate) engine_bytes: Gauge,
@@ -99,7 +99,7 @@ pub(crate) struct FlushMeters {
     pub(crate) memtable_bytes: Gauge,
 }
 
-impl FlushMeters {
+impl FlushMetrics {
     pub(crate) fn new() -> Self {
         Self {
             flush: histogram!("flotilla_flush_seconds"),

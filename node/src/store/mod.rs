@@ -37,7 +37,7 @@ pub use config::StoreConfig;
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
 pub use fatal::{Failure, OnFailure};
 pub use handle::StoreHandle;
-pub use snapshot::receive::{IntakeError, SnapshotIntake};
+pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
 pub use startup::boot::StartError;
 pub use startup::dir::{DirError, Opened, StoreDir};
 pub use startup::fresh::FreshDir;
@@ -45,12 +45,12 @@ pub use startup::identity::Identity;
 
 use crate::ports::Ports;
 use handle::Shared;
-use snapshot::send::Outgoing;
+use snapshot::send::SendManager;
 use startup::boot;
 use wiring::Wiring;
 use workers::background::Background;
 use workers::hasher::Hasher;
-use workers::rate_limiter::Bucket;
+use workers::rate_limiter::RateLimiter;
 use workers::reclaim::Reclaim;
 use workers::threads::{self, Workers};
 use workers::{flusher, io};
@@ -58,13 +58,13 @@ use workers::{flusher, io};
 /// A running store. It owns the store's threads and directory lock; dropping it shuts the store down.
 pub struct Store {
     shared: Arc<Shared>,
-    outgoing: Arc<Outgoing>,
+    outgoing: Arc<SendManager>,
     reclaim: Arc<Reclaim>,
     /// Stopped after the raftstore thread, which submits their jobs.
     workers: Workers,
     flush: Option<flusher::FlushRequests>,
     log: Option<Arc<LogWriter>>,
-    fleet: Option<JoinHandle<()>>,
+    raftstore: Option<JoinHandle<()>>,
     liveness: Option<JoinHandle<()>>,
     flusher: Option<JoinHandle<()>>,
     /// Keeps the directory locked until everything else is closed.
@@ -83,22 +83,22 @@ impl Store {
     pub fn start(dir: StoreDir, config: StoreConfig, ports: Ports) -> Result<(Self, StoreHandle), StartError> {
         let booted = boot::open(&dir, &config)?;
         let (wiring, liveness) = Wiring::new(dir.identity(), &booted, config, ports)?;
-        let (fleet, first) = wiring.fleet()?;
+        let (raftstore, first) = wiring.raftstore()?;
         let (config, on_failure) = (&wiring.config, wiring.config.on_failure.clone());
 
         let observer = log::Observer {
-            meters: metrics::LogMeters::new(),
+            metrics: metrics::LogMetrics::new(),
             on_failure: on_failure.clone(),
             log: Arc::clone(&wiring.log),
             synced: Arc::clone(&wiring.synced),
-            writing: Arc::clone(&wiring.writing),
+            write_timer: Arc::clone(&wiring.write_timer),
         };
         let writer = LogWriter::spawn(Arc::clone(&wiring.log), config.log_priority, observer);
         let writer = Arc::new(writer.map_err(|source| StartError::System { action: "cannot spawn a thread", source })?);
         let (flush, flush_requests) = flusher::requests();
         let (io, io_jobs) = io::queue();
         let snapshot_bytes = config.snapshot_bytes_per_second;
-        let outgoing = Outgoing::new(Arc::clone(&wiring.ports.network), Arc::clone(&wiring.inbox), snapshot_bytes);
+        let outgoing = SendManager::new(Arc::clone(&wiring.ports.network), Arc::clone(&wiring.mailbox), snapshot_bytes);
         let outgoing = Arc::new(outgoing);
         let shared = wiring.handle(io.clone());
         let mut store = Self {
@@ -108,7 +108,7 @@ impl Store {
             workers: Workers::new(on_failure.clone()),
             flush: Some(flush.clone()),
             log: Some(Arc::clone(&writer)),
-            fleet: None,
+            raftstore: None,
             liveness: None,
             flusher: None,
             _dir: dir,
@@ -117,22 +117,22 @@ impl Store {
         // From here on, an early return drops `store`, which stops the threads started so far.
         let workers = &mut store.workers;
         for name in io::THREADS {
-            let (jobs, stop) = (io_jobs.clone(), workers.stop());
-            workers.hire(name, move || io::run(&jobs, &stop))?;
+            let (jobs, stop) = (io_jobs.clone(), workers.stop_signal());
+            workers.spawn(name, move || io::run(&jobs, &stop))?;
         }
-        let bucket = Bucket::new(config.hash_bytes_per_second);
+        let limiter = RateLimiter::new(config.hash_bytes_per_second);
         let (hashes, hasher) =
-            Hasher::new(bucket, Arc::clone(&wiring.hashes), Arc::clone(&wiring.inbox), workers.stop());
-        workers.hire("hasher", move || hasher.run())?;
-        let (disk, stop, failure) = (booted.disk, workers.stop(), on_failure.clone());
-        let (inbox, tight) = (Arc::clone(&wiring.inbox), Arc::clone(&wiring.tight));
-        workers.hire("disk", move || disk.run(&stop, &inbox, &tight, &failure))?;
+            Hasher::new(limiter, Arc::clone(&wiring.hashes), Arc::clone(&wiring.mailbox), workers.stop_signal());
+        workers.spawn("hasher", move || hasher.run())?;
+        let (disk, stop, failure) = (booted.disk, workers.stop_signal(), on_failure.clone());
+        let (mailbox, low_space) = (Arc::clone(&wiring.mailbox), Arc::clone(&wiring.low_space));
+        workers.spawn("disk", move || disk.run(&stop, &mailbox, &low_space, &failure))?;
 
         let flusher = wiring.flusher(flush_requests);
         store.flusher = Some(threads::spawn("flusher", &on_failure, move || flusher.run())?);
         let background = Background {
             engine: Arc::clone(&wiring.engine),
-            inbox: Arc::clone(&wiring.inbox),
+            mailbox: Arc::clone(&wiring.mailbox),
             marks: Arc::clone(&wiring.marks),
             io,
             outgoing,
@@ -140,8 +140,8 @@ impl Store {
             hashes,
             on_failure: on_failure.clone(),
         };
-        let fleet = wiring.fleet_loop(fleet, booted.point_reader, Arc::clone(&writer), background, flush);
-        store.fleet = Some(threads::spawn("raftstore", &on_failure, move || fleet.run(first))?);
+        let raftstore = wiring.raftstore_loop(raftstore, booted.point_reader, Arc::clone(&writer), background, flush);
+        store.raftstore = Some(threads::spawn("raftstore", &on_failure, move || raftstore.run(first))?);
         let liveness = wiring.liveness_loop(liveness, writer);
         store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);
         let Identity { store: number, uuid, cluster } = wiring.identity;
@@ -157,16 +157,16 @@ impl Store {
 
     fn stop(&mut self) {
         // Stop accepting work, and abort snapshot transfers.
-        self.shared.inbox.close();
+        self.shared.mailbox.close();
         self.shared.incoming.store(None);
         self.outgoing.close();
         // Stop liveness before the raftstore, so that the store never requests support for replicas that have stopped.
         self.shared.liveness.close();
         threads::join("liveness", self.liveness.take());
-        threads::join("raftstore", self.fleet.take());
+        threads::join("raftstore", self.raftstore.take());
         // The raftstore thread has exited, so no more background jobs are submitted.
-        self.reclaim.end();
-        self.workers.dismiss();
+        self.reclaim.stop();
+        self.workers.shutdown();
         // Dropping the log writer waits until all submissions are synced.
         self.log = None;
         self.flush = None;

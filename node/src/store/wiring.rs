@@ -15,21 +15,21 @@ use flotilla_storage::writer::LogWriter;
 
 use super::config::StoreConfig;
 use super::handle::Shared;
-use super::liveness::{LivenessInbox, LivenessLoop};
-use super::log::{LogReads, Writing};
+use super::liveness::{LivenessLoop, LivenessMailbox};
+use super::log::{LogReader, WriteTimer};
 use super::metrics;
 use super::raftstore::event_loop::RaftStoreLoop;
-use super::raftstore::mailbox::Inbox;
-use super::raftstore::responses::Answers;
-use super::snapshot::receive::Incoming;
+use super::raftstore::mailbox::Mailbox;
+use super::raftstore::responses::ResponseDispatcher;
+use super::snapshot::receive::ReceiveManager;
 use super::startup::boot::{Booted, StartError};
 use super::startup::identity::Identity;
 use super::workers::background::Background;
-use super::workers::flush_marks::Marks;
+use super::workers::flush_marks::FlushMarks;
 use super::workers::flusher::{FlushRequests, Flusher};
-use super::workers::hash_results::Hashes;
+use super::workers::hash_results::HashResults;
 use super::workers::io::IoQueue;
-use super::workers::rate_limiter::Bucket;
+use super::workers::rate_limiter::RateLimiter;
 use crate::ports::Ports;
 
 /// The state shared between a store's threads.
@@ -39,20 +39,20 @@ pub(crate) struct Wiring {
     pub(crate) recovered: LogSeq,
     /// Sequence number of the latest synced log batch.
     pub(crate) synced: Arc<AtomicU64>,
-    pub(crate) writing: Arc<Writing>,
+    pub(crate) write_timer: Arc<WriteTimer>,
     pub(crate) config: StoreConfig,
     pub(crate) ports: Ports,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: Arc<dyn LogStore>,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) liveness: Arc<LivenessInbox>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
-    pub(crate) hashes: Arc<Hashes>,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) hashes: Arc<HashResults>,
+    pub(crate) marks: Arc<FlushMarks>,
     /// Number of raftstore iterations so far. The liveness thread uses it to detect a stuck raftstore.
-    pub(crate) turns: Arc<AtomicU64>,
+    pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
-    pub(crate) tight: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<AtomicBool>,
 }
 
 impl Wiring {
@@ -73,24 +73,24 @@ impl Wiring {
             boot: booted.boot,
             recovered: booted.recovered,
             synced: Arc::new(AtomicU64::new(booted.log.seq().0)),
-            writing: Arc::default(),
+            write_timer: Arc::default(),
             config,
             ports,
             engine: Arc::clone(&booted.engine),
             log: Arc::clone(&booted.log),
-            inbox: Arc::new(Inbox::new(identity.store)),
+            mailbox: Arc::new(Mailbox::new(identity.store)),
             liveness: Arc::default(),
             view: Arc::new(ArcSwap::new(liveness.view(now.hlc))),
             hashes: Arc::default(),
             marks: Arc::default(),
-            turns: Arc::default(),
-            tight: Arc::default(),
+            iterations: Arc::default(),
+            low_space: Arc::default(),
         };
         Ok((wiring, liveness))
     }
 
     /// Recovers the raftstore from the engine and the log. Returns it with its initial effects.
-    pub(crate) fn fleet(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
+    pub(crate) fn raftstore(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
         let group = Arc::new(GroupConfig {
             heartbeat_interval: self.config.liveness.interval,
             support_duration: self.config.liveness.support,
@@ -99,19 +99,19 @@ impl Wiring {
             ..self.config.group.clone()
         });
         let config = RaftStoreConfig { store: self.identity.store, boot: self.boot, group, gc: self.config.gc };
-        let reads = Arc::new(LogReads(Arc::clone(&self.log)));
+        let reads = Arc::new(LogReader(Arc::clone(&self.log)));
         Ok(RaftStore::boot(config, self.engine.as_ref(), reads, &self.log.heads(), self.ports.clock.mono())?)
     }
 
     pub(crate) fn handle(&self, io: IoQueue) -> Arc<Shared> {
-        let incoming = Arc::new(Incoming {
+        let incoming = Arc::new(ReceiveManager {
             store: self.identity.store,
             engine: Arc::clone(&self.engine),
-            inbox: Arc::clone(&self.inbox),
+            mailbox: Arc::clone(&self.mailbox),
             io,
-            bucket: Bucket::new(self.config.snapshot_bytes_per_second),
+            limiter: RateLimiter::new(self.config.snapshot_bytes_per_second),
             open: AtomicUsize::new(0),
-            tight: Arc::clone(&self.tight),
+            low_space: Arc::clone(&self.low_space),
         });
         Arc::new(Shared {
             identity: self.identity,
@@ -119,7 +119,7 @@ impl Wiring {
             recovered: self.recovered,
             synced: Arc::clone(&self.synced),
             clock: Arc::clone(&self.ports.clock),
-            inbox: Arc::clone(&self.inbox),
+            mailbox: Arc::clone(&self.mailbox),
             liveness: Arc::clone(&self.liveness),
             view: Arc::clone(&self.view),
             hashes: Arc::clone(&self.hashes),
@@ -133,19 +133,19 @@ impl Wiring {
         Flusher {
             engine: Arc::clone(&self.engine),
             log: Arc::clone(&self.log),
-            writing: Arc::clone(&self.writing),
-            inbox: Arc::clone(&self.inbox),
+            write_timer: Arc::clone(&self.write_timer),
+            mailbox: Arc::clone(&self.mailbox),
             marks: Arc::clone(&self.marks),
             boot: self.boot,
             on_failure: self.config.on_failure.clone(),
-            meters: metrics::FlushMeters::new(),
+            metrics: metrics::FlushMetrics::new(),
             requests,
         }
     }
 
-    pub(crate) fn fleet_loop(
+    pub(crate) fn raftstore_loop(
         &self,
-        fleet: RaftStore,
+        raftstore: RaftStore,
         point_reader: PointReader,
         log: Arc<LogWriter>,
         background: Background,
@@ -153,37 +153,37 @@ impl Wiring {
     ) -> RaftStoreLoop {
         RaftStoreLoop {
             store: self.identity.store,
-            fleet,
+            raftstore,
             engine: Arc::clone(&self.engine),
             point_reader,
-            inbox: Arc::clone(&self.inbox),
+            mailbox: Arc::clone(&self.mailbox),
             clock: Arc::clone(&self.ports.clock),
             view: Arc::clone(&self.view),
             log,
             network: Arc::clone(&self.ports.network),
-            keeper: Arc::clone(&self.ports.keeper),
+            range_tasks: Arc::clone(&self.ports.range_tasks),
             liveness: Arc::clone(&self.liveness),
             marks: Arc::clone(&self.marks),
             background,
             flush,
-            turns: Arc::clone(&self.turns),
+            iterations: Arc::clone(&self.iterations),
             on_failure: self.config.on_failure.clone(),
-            meters: metrics::FleetMeters::new(),
-            answers: Answers::start(&self.ports.runtime),
+            metrics: metrics::RaftStoreMetrics::new(),
+            responses: ResponseDispatcher::start(&self.ports.runtime),
         }
     }
 
     pub(crate) fn liveness_loop(&self, liveness: Liveness, log: Arc<LogWriter>) -> LivenessLoop {
         LivenessLoop {
             liveness,
-            inbox: Arc::clone(&self.liveness),
-            fleet: Arc::clone(&self.inbox),
+            mailbox: Arc::clone(&self.liveness),
+            raftstore: Arc::clone(&self.mailbox),
             clock: Arc::clone(&self.ports.clock),
             log,
             network: Arc::clone(&self.ports.network),
             view: Arc::clone(&self.view),
-            turns: Arc::clone(&self.turns),
-            tight: Arc::clone(&self.tight),
+            iterations: Arc::clone(&self.iterations),
+            low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),
             suspended: false,
             on_failure: self.config.on_failure.clone(),

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_node::clock::NodeClock;
-use flotilla_node::ports::{Broken, Network, Ports, Push, RangeTasks, SnapshotOutlet};
-use flotilla_node::store::{Opened, SnapshotIntake, StartError, Store, StoreConfig, StoreDir, StoreHandle};
+use flotilla_node::ports::{Network, Ports, Push, RangeTasks, SnapshotSink, TransferError};
+use flotilla_node::store::{IncomingSnapshot, Opened, StartError, Store, StoreConfig, StoreDir, StoreHandle};
 use flotilla_range::liveness::{LivenessConfig, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_storage::rocks::RocksOptions;
@@ -23,7 +23,7 @@ use flotilla_types::{
 
 /// The range that holds all user keys after bootstrap.
 pub const USER: RangeId = RangeId(5);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns a configuration with short liveness intervals, so that tests finish quickly.
 pub fn config() -> StoreConfig {
@@ -41,30 +41,30 @@ fn clock() -> Arc<NodeClock> {
 }
 
 /// A network without peers, and a `RangeTasks` implementation that ignores all tasks but panics on a quarantine.
-pub struct Silent;
+pub struct Isolated;
 
-impl Network for Silent {
+impl Network for Isolated {
     fn send(&self, _: Vec<(StoreId, PeerMessage)>) {}
     fn send_liveness(&self, _: StoreId, _: LivenessMessage) {}
     fn unacknowledged(&self) -> BTreeMap<StoreId, Duration> {
         BTreeMap::new()
     }
-    fn reached(&self) -> BTreeSet<StoreId> {
+    fn reachable(&self) -> BTreeSet<StoreId> {
         BTreeSet::new()
     }
-    fn given_up(&self, _: StoreId) {}
-    fn open_snapshot(&self, _: StoreId, _: SnapshotHeader) -> Box<dyn SnapshotOutlet> {
-        Box::new(Direct { intake: None, runtime: tokio::runtime::Handle::current() })
+    fn support_withdrawn(&self, _: StoreId) {}
+    fn open_snapshot(&self, _: StoreId, _: SnapshotHeader) -> Box<dyn SnapshotSink> {
+        Box::new(DirectSink { snapshot: None, runtime: tokio::runtime::Handle::current() })
     }
 }
 
-impl RangeTasks for Silent {
-    fn lead(&self, _: RangeDescriptor) {}
-    fn confirm(&self, _: RangeId, _: Key) {}
+impl RangeTasks for Isolated {
+    fn publish_descriptor(&self, _: RangeDescriptor) {}
+    fn lookup_descriptor(&self, _: RangeId, _: Key) {}
     fn push(&self, _: Push) {}
 
-    fn lost(&self, range: RangeId, why: &str) {
-        panic!("{range} was quarantined: {why}");
+    fn quarantined(&self, range: RangeId, reason: &str) {
+        panic!("{range} was quarantined: {reason}");
     }
 }
 
@@ -77,7 +77,7 @@ pub fn store_dir(dir: &Path, cluster: ClusterId, stores: &[u64], here: u64) -> S
 
 pub async fn try_start(dir: StoreDir, config: StoreConfig) -> Result<(Store, StoreHandle), StartError> {
     let runtime = tokio::runtime::Handle::current();
-    let ports = Ports { network: Arc::new(Silent), keeper: Arc::new(Silent), clock: clock(), runtime };
+    let ports = Ports { network: Arc::new(Isolated), range_tasks: Arc::new(Isolated), clock: clock(), runtime };
     tokio::task::spawn_blocking(move || Store::start(dir, config, ports)).await.unwrap()
 }
 
@@ -101,8 +101,8 @@ fn request(command: Command) -> RangeRequest {
 }
 
 fn new_id() -> RequestId {
-    let born = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
-    RequestId::new(born, 7, NEXT.fetch_add(1, Ordering::Relaxed))
+    let issued_ms = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    RequestId::new(issued_ms, 7, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
 pub fn put(key: &str, value: &str) -> Write {
@@ -123,9 +123,9 @@ pub fn get_request(key: &str) -> RangeRequest {
 }
 
 /// Sends the same request to each store in turn until one succeeds.
-pub async fn ask(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
+pub async fn request_until_ok(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
     let mut last = None;
-    let asked = async {
+    let attempts = async {
         loop {
             for handle in handles {
                 match handle.request(request.clone()).await {
@@ -137,13 +137,13 @@ pub async fn ask(handles: &[StoreHandle], request: RangeRequest) -> RangeReply {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let answer = tokio::time::timeout(PATIENCE, asked).await;
-    answer.unwrap_or_else(|_| panic!("the request never succeeded: {last:?}"))
+    let result = tokio::time::timeout(TIMEOUT, attempts).await;
+    result.unwrap_or_else(|_| panic!("the request never succeeded: {last:?}"))
 }
 
 /// Returns whether a read of `key` at `then` is rejected as below the GC threshold. Retries on other errors.
-pub async fn is_gone(handle: &StoreHandle, key: &str, then: Timestamp) -> bool {
-    let told = async {
+pub async fn is_below_gc_threshold(handle: &StoreHandle, key: &str, then: Timestamp) -> bool {
+    let attempts = async {
         loop {
             match handle.request(get_request_at(key, then)).await {
                 Err(RangeError::BelowGcThreshold { timestamp, .. }) => return timestamp == then,
@@ -152,16 +152,16 @@ pub async fn is_gone(handle: &StoreHandle, key: &str, then: Timestamp) -> bool {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, told).await.unwrap()
+    tokio::time::timeout(TIMEOUT, attempts).await.unwrap()
 }
 
 async fn write_to(handles: &[StoreHandle], range: RangeId, write: Write) {
     let request = RangeRequest { range, ..request(Command::Write { id: new_id(), write }) };
-    assert_eq!(ask(handles, request).await.reply, Reply::Write(WriteResult::Done));
+    assert_eq!(request_until_ok(handles, request).await.reply, Reply::Write(WriteResult::Done));
 }
 
 async fn get_from(handles: &[StoreHandle], range: RangeId, key: &str) -> Option<String> {
-    match ask(handles, RangeRequest { range, ..get_request(key) }).await.reply {
+    match request_until_ok(handles, RangeRequest { range, ..get_request(key) }).await.reply {
         Reply::Get(row) => row.map(|row| String::from_utf8(row.value.to_vec()).unwrap()),
         other => panic!("unexpected reply to a get: {other:?}"),
     }
@@ -177,22 +177,22 @@ pub async fn get(handle: &StoreHandle, key: &str) -> Option<String> {
 
 /// The running stores, shared by all endpoints of the in-memory network.
 #[derive(Default)]
-struct Wires {
+struct Switch {
     up: Mutex<BTreeMap<StoreId, StoreHandle>>,
 }
 
 /// One store's endpoint of the in-memory network. It delivers messages synchronously.
-struct Wire {
+struct Endpoint {
     me: StoreId,
-    wires: Arc<Wires>,
+    switch: Arc<Switch>,
     runtime: tokio::runtime::Handle,
 }
 
-impl Wire {
+impl Endpoint {
     /// Forwards the receiver's clock (docs/design/leases.md, 1.2), and returns the receiver and the message's
     /// timestamp. Returns `None` if either store is down or unready, or the receiver rejects the timestamp.
     fn to(&self, to: StoreId) -> Option<(StoreHandle, Timestamp)> {
-        let up = self.wires.up.lock().unwrap();
+        let up = self.switch.up.lock().unwrap();
         let sent = up.get(&self.me)?.clock().now().ok()?;
         let receiver = up.get(&to)?.clone();
         drop(up);
@@ -201,17 +201,17 @@ impl Wire {
     }
 }
 
-impl Network for Wire {
-    fn send(&self, turn: Vec<(StoreId, PeerMessage)>) {
-        let mut of: BTreeMap<StoreId, Vec<PeerMessage>> = BTreeMap::new();
-        for (to, message) in turn {
-            of.entry(to).or_default().push(message);
+impl Network for Endpoint {
+    fn send(&self, batch: Vec<(StoreId, PeerMessage)>) {
+        let mut by_store: BTreeMap<StoreId, Vec<PeerMessage>> = BTreeMap::new();
+        for (to, message) in batch {
+            by_store.entry(to).or_default().push(message);
         }
-        for (to, messages) in of {
+        for (to, messages) in by_store {
             match self.to(to) {
                 Some((receiver, _)) => receiver.deliver(self.me, messages),
                 None => {
-                    if let Some(me) = self.wires.up.lock().unwrap().get(&self.me) {
+                    if let Some(me) = self.switch.up.lock().unwrap().get(&self.me) {
                         me.unreachable(to);
                     }
                 }
@@ -229,37 +229,38 @@ impl Network for Wire {
         BTreeMap::new()
     }
 
-    fn reached(&self) -> BTreeSet<StoreId> {
+    fn reachable(&self) -> BTreeSet<StoreId> {
         BTreeSet::new()
     }
 
-    fn given_up(&self, _: StoreId) {}
+    fn support_withdrawn(&self, _: StoreId) {}
 
-    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotOutlet> {
-        let intake = self.to(to).and_then(|(receiver, _)| receiver.intake(header).ok());
-        Box::new(Direct { intake, runtime: self.runtime.clone() })
+    fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink> {
+        let snapshot = self.to(to).and_then(|(receiver, _)| receiver.receive_snapshot(header).ok());
+        Box::new(DirectSink { snapshot, runtime: self.runtime.clone() })
     }
 }
 
-struct Direct {
-    intake: Option<SnapshotIntake>,
+struct DirectSink {
+    snapshot: Option<IncomingSnapshot>,
     runtime: tokio::runtime::Handle,
 }
 
-impl SnapshotOutlet for Direct {
-    fn frame(&mut self, frame: Bytes) -> Result<(), Broken> {
-        let intake = self.intake.as_mut().ok_or_else(|| Broken("the snapshot was not admitted".to_owned()))?;
-        self.runtime.block_on(intake.frame(frame)).map_err(|error| Broken(error.to_string()))
+impl SnapshotSink for DirectSink {
+    fn frame(&mut self, frame: Bytes) -> Result<(), TransferError> {
+        let snapshot =
+            self.snapshot.as_mut().ok_or_else(|| TransferError("the snapshot was not admitted".to_owned()))?;
+        self.runtime.block_on(snapshot.frame(frame)).map_err(|error| TransferError(error.to_string()))
     }
 
     fn finish(mut self: Box<Self>) -> bool {
-        self.intake.take().is_some_and(|intake| intake.finish().is_ok())
+        self.snapshot.take().is_some_and(|snapshot| snapshot.finish().is_ok())
     }
 }
 
 /// A cluster of stores in one process.
 pub struct Cluster {
-    wires: Arc<Wires>,
+    switch: Arc<Switch>,
     dirs: BTreeMap<StoreId, (tempfile::TempDir, PathBuf)>,
     stores: BTreeMap<StoreId, Store>,
 }
@@ -268,7 +269,7 @@ const CLUSTER: ClusterId = ClusterId([3; 16]);
 
 impl Cluster {
     pub async fn start(count: u64) -> Self {
-        let mut cluster = Self { wires: Arc::default(), dirs: BTreeMap::new(), stores: BTreeMap::new() };
+        let mut cluster = Self { switch: Arc::default(), dirs: BTreeMap::new(), stores: BTreeMap::new() };
         let ids: Vec<_> = (1..=count).collect();
         for id in &ids {
             let dir = tempfile::tempdir().unwrap();
@@ -297,17 +298,17 @@ impl Cluster {
             panic!("the directory should hold a store")
         };
         let runtime = tokio::runtime::Handle::current();
-        let network = Arc::new(Wire { me: id, wires: Arc::clone(&self.wires), runtime: runtime.clone() });
-        let ports = Ports { network, keeper: Arc::new(Silent), clock: clock(), runtime };
+        let network = Arc::new(Endpoint { me: id, switch: Arc::clone(&self.switch), runtime: runtime.clone() });
+        let ports = Ports { network, range_tasks: Arc::new(Isolated), clock: clock(), runtime };
         let started = tokio::task::spawn_blocking(move || Store::start(dir, config(), ports)).await.unwrap();
         let (store, handle) = started.unwrap();
         self.stores.insert(id, store);
-        self.wires.up.lock().unwrap().insert(id, handle);
+        self.switch.up.lock().unwrap().insert(id, handle);
     }
 
     /// Simulates a crash: copies the files of the running store, closes the store, and keeps the copy for the restart.
     pub async fn kill(&mut self, id: StoreId) {
-        self.wires.up.lock().unwrap().remove(&id);
+        self.switch.up.lock().unwrap().remove(&id);
         let copy = tempfile::tempdir().unwrap();
         let (from, to) = (self.dirs[&id].1.clone(), copy.path().join("store"));
         copy_dir(&from, &to);
@@ -317,11 +318,11 @@ impl Cluster {
     }
 
     pub fn handle(&self, id: StoreId) -> StoreHandle {
-        self.wires.up.lock().unwrap()[&id].clone()
+        self.switch.up.lock().unwrap()[&id].clone()
     }
 
     pub fn handles(&self) -> Vec<StoreHandle> {
-        self.wires.up.lock().unwrap().values().cloned().collect()
+        self.switch.up.lock().unwrap().values().cloned().collect()
     }
 
     pub async fn write(&self, write: Write) {
@@ -363,13 +364,13 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, moved).await.unwrap();
+        tokio::time::timeout(TIMEOUT, moved).await.unwrap();
     }
 
     /// Splits `range` at the user key `key`, and returns the descriptor of the right-hand range.
     pub async fn split(&self, range: RangeId, key: &str, right: u64) -> RangeDescriptor {
         let (key, right) = (keys::user(key.as_bytes()), RangeId(right));
-        let cut = async {
+        let attempts = async {
             loop {
                 let leader = self.leader_of(range).await;
                 // An attempt that returned an error may still have taken effect.
@@ -382,7 +383,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, cut).await.unwrap()
+        tokio::time::timeout(TIMEOUT, attempts).await.unwrap()
     }
 
     /// Runs a consistency check, and asserts that all replicas of the range have the same hash.
@@ -395,12 +396,12 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, checked).await.unwrap();
+        tokio::time::timeout(TIMEOUT, checked).await.unwrap();
         let descriptor = self.leader_of(range).await.inspect_range(range).await.unwrap().descriptor;
         let mut hashes = Vec::new();
         for handle in self.handles() {
             if descriptor.on_store(handle.store()).is_some() {
-                let deadline = handle.clock().mono() + PATIENCE;
+                let deadline = handle.clock().mono() + TIMEOUT;
                 hashes.push(handle.hash(range, check, deadline).await.unwrap().hash);
             }
         }
@@ -425,7 +426,7 @@ impl Cluster {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, found).await.unwrap()
+        tokio::time::timeout(TIMEOUT, found).await.unwrap()
     }
 
     pub async fn drain(&self, id: StoreId, time: Duration) -> bool {
@@ -442,16 +443,16 @@ impl Cluster {
                     found.extend(handle.inspect_range(USER).await.map(|status| (status.applied, status.checksum)));
                 }
                 if found.len() == self.handles().len() && found.iter().all(|(applied, _)| *applied == found[0].0) {
-                    return found.into_iter().map(|(_, sum)| sum).collect();
+                    return found.into_iter().map(|(_, checksum)| checksum).collect();
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, settled).await.unwrap()
+        tokio::time::timeout(TIMEOUT, settled).await.unwrap()
     }
 
     pub async fn close(&mut self) {
-        self.wires.up.lock().unwrap().clear();
+        self.switch.up.lock().unwrap().clear();
         for (_, store) in std::mem::take(&mut self.stores) {
             close(store).await;
         }

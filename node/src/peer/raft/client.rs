@@ -12,59 +12,59 @@ use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
-use super::{Framing, PREFACE, only_reads};
-use crate::peer::connection::{FRAME_BYTES, PING_EVERY, PING_TIMEOUT, dial};
+use super::{PREFACE, ProtoCodec, is_read_only};
+use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
 use crate::peer::link::{Link, RaftItem};
-use crate::peer::metrics::Lane;
-use crate::peer::{Peers, clocks_apart, convert, handshake};
+use crate::peer::metrics::ConnectionClass;
+use crate::peer::{Peers, clock_offset_error, convert, handshake};
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
-pub(in crate::peer) async fn raft(peers: Arc<Peers>, link: Arc<Link>) -> Status {
-    let broke = until_broken(&peers, &link).await;
-    link.raft_broke(broke.message());
+pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<Link>) -> Status {
+    let cause = run_until_failure(&peers, &link).await;
+    link.on_raft_failure(cause.message());
     if let Some(store) = peers.store() {
         store.unreachable(link.peer);
     }
-    broke
+    cause
 }
 
-async fn until_broken(peers: &Peers, link: &Link) -> Status {
+async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
     let mut connection = match dial(peers, link.peer).await {
         Ok(connection) => connection,
         Err(status) => return status,
     };
-    let life = link.open_raft();
+    let incarnation = link.open_raft();
     let (from, to) = connection.split();
     tokio::select! {
         // Poll the reader first. When the peer rejects the connection both halves fail, but only the response has the
         // reason.
         biased;
-        broke = hear(peers, link, from) => broke,
-        broke = send(peers, link, life, to) => broke,
+        cause = receive(peers, link, from) => cause,
+        cause = send(peers, link, incarnation, to) => cause,
     }
 }
 
-async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Status {
-    let broke = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
+async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -> Status {
+    let failed = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
     let Some(me) = peers.me() else { return Status::unavailable("this node is not a member yet") };
-    let mut frames = FramedWrite::new(to, Framing::new(usize::MAX));
+    let mut frames = FramedWrite::new(to, ProtoCodec::new(usize::MAX));
     frames.write_buffer_mut().extend_from_slice(PREFACE);
     // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
-    let mut frame = wire::RaftFrame { handshake: Some(me.hello(link.peer)), ..wire::RaftFrame::default() };
+    let mut frame = wire::RaftFrame { handshake: Some(me.handshake(link.peer)), ..wire::RaftFrame::default() };
     loop {
         // Read the clock last, so that the timestamp is above everything in the frame (docs/design/leases.md, 1.2).
         // While the store is unready, wait for a timestamp: closing the connection would fail all requests in flight.
         frame.now = Some(peers.clock.reading().await.into());
         if frame.number > 0 {
-            link.sent(life, frame.number, peers.clock.mono());
+            link.sent(incarnation, frame.number, peers.clock.mono());
         }
-        peers.meters(link.peer).lane(Lane::Raft).sent(&frame);
+        peers.metrics(link.peer).class(ConnectionClass::Raft).sent(&frame);
         if let Err(error) = frames.send(&frame).await {
-            return broke(error);
+            return failed(error);
         }
         frame = wire::RaftFrame { number: frame.number + 1, ..wire::RaftFrame::default() };
-        match timeout(PING_EVERY, link.raft.take(life, FRAME_BYTES)).await {
-            Ok(Some(items)) => items.into_iter().for_each(|item| put(&mut frame, item)),
+        match timeout(PING_INTERVAL, link.raft.take(incarnation, FRAME_BYTES)).await {
+            Ok(Some(items)) => items.into_iter().for_each(|item| add_to_frame(&mut frame, item)),
             Ok(None) => return Status::cancelled("the send queue was closed"),
             // The queue is idle. Send an empty frame as a ping.
             Err(_) => {}
@@ -72,13 +72,13 @@ async fn send(peers: &Peers, link: &Link, life: u64, to: WriteHalf<'_>) -> Statu
     }
 }
 
-async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
-    let mut answers = FramedRead::new(from, Framing::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
+async fn receive(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
+    let mut responses = FramedRead::new(from, ProtoCodec::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
     loop {
-        match timeout(PING_EVERY + PING_TIMEOUT, answers.next()).await {
-            Ok(Some(Ok(answer))) => match answer.rejection {
-                Some(refusal) => return handshake::refused(refusal),
-                None => take_answer(peers, link, answer),
+        match timeout(PING_INTERVAL + PING_TIMEOUT, responses.next()).await {
+            Ok(Some(Ok(response))) => match response.rejection {
+                Some(rejection) => return handshake::rejection_from_wire(rejection),
+                None => handle_response(peers, link, response),
             },
             Ok(Some(Err(error))) => return Status::unavailable(format!("connection failed: {error}")),
             Ok(None) => return Status::unavailable("the peer closed the connection"),
@@ -92,9 +92,9 @@ async fn hear(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
     }
 }
 
-fn put(frame: &mut wire::RaftFrame, item: RaftItem) {
+fn add_to_frame(frame: &mut wire::RaftFrame, item: RaftItem) {
     match item {
-        RaftItem::Envelope(envelope) => frame.envelopes.push(convert::envelope_out(envelope)),
+        RaftItem::Envelope(envelope) => frame.envelopes.push(convert::envelope_to_wire(envelope)),
         RaftItem::Release { range, replica, term } => {
             frame.releases.push(wire::Release { range_id: range.0, replica_id: replica.0, term: term.0 });
         }
@@ -105,26 +105,26 @@ fn put(frame: &mut wire::RaftFrame, item: RaftItem) {
     }
 }
 
-fn take_answer(peers: &Peers, link: &Link, answer: wire::RaftFrameResponse) {
-    let mut in_step = true;
-    if !peers.take_clock(link.peer, answer.now) {
+fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse) {
+    let mut clock_ok = true;
+    if !peers.forward_clock(link.peer, response.now) {
         // If the peer's clock is too far ahead, its writes have still taken effect. Its read results are discarded,
         // because a read at a timestamp chosen by this node may miss writes that were acknowledged earlier.
-        in_step = answer.now.is_some_and(|now| !peers.is_ahead(now.into()));
+        clock_ok = response.now.is_some_and(|now| !peers.is_ahead(now.into()));
         tracing::debug!(peer = %link.peer, "could not forward the clock to a response's timestamp");
     }
-    if answer.clock_ahead {
-        peers.meters(link.peer).clock_ahead.increment(1);
+    if response.clock_ahead {
+        peers.metrics(link.peer).clock_ahead.increment(1);
     }
-    link.acknowledged(answer.acknowledged);
-    for reply in answer.replies {
-        let result = result_in(reply.result);
-        let refused = !in_step && result.as_ref().is_ok_and(only_reads);
-        link.answer(reply.id, if refused { Err(clocks_apart(link.peer).into()) } else { result });
+    link.acknowledged(response.acknowledged);
+    for reply in response.replies {
+        let result = result_from_wire(reply.result);
+        let discard = !clock_ok && result.as_ref().is_ok_and(is_read_only);
+        link.complete(reply.id, if discard { Err(clock_offset_error(link.peer).into()) } else { result });
     }
 }
 
-fn result_in(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {
+fn result_from_wire(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {
     use wire::forwarded_reply::Result as R;
     let malformed = |error: flotilla_proto::convert::WireError| SendError::Lost(error.to_string());
     match result {

@@ -15,66 +15,65 @@ pub(super) mod server;
 use std::io;
 use std::marker::PhantomData;
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{Bytes, BytesMut};
 use flotilla_types::{RangeReply, Reply, TxnOpResult};
 use prost::Message;
-use tokio_util::codec::{Decoder, Encoder};
+use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so one byte distinguishes the protocols.
 /// Increment the version when old and new nodes can no longer replicate with each other.
 const PREFACE: &[u8; 8] = b"\x00raft/3\n";
 
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
-struct Framing<M> {
-    bytes_max: usize,
+struct ProtoCodec<M> {
+    frames: LengthDelimitedCodec,
     message: PhantomData<fn() -> M>,
 }
 
-impl<M> Framing<M> {
-    const fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, message: PhantomData }
+impl<M> ProtoCodec<M> {
+    /// Creates a codec for messages of up to `bytes_max` bytes. A longer incoming message is rejected before memory is
+    /// allocated for it.
+    fn new(bytes_max: usize) -> Self {
+        let frames = LengthDelimitedCodec::builder().length_field_type::<u32>().max_frame_length(bytes_max).new_codec();
+        Self { frames, message: PhantomData }
+    }
+
+    fn set_bytes_max(&mut self, bytes_max: usize) {
+        self.frames.set_max_frame_length(bytes_max);
     }
 }
 
-impl<M: Message> Encoder<&M> for Framing<M> {
+impl<M: Message> Encoder<&M> for ProtoCodec<M> {
     type Error = io::Error;
 
     fn encode(&mut self, message: &M, to: &mut BytesMut) -> io::Result<()> {
-        let bytes = message.encoded_len();
-        to.reserve(size_of::<u32>() + bytes);
-        to.put_u32(u32::try_from(bytes).map_err(io::Error::other)?);
-        message.encode(to).map_err(io::Error::other)
+        self.frames.encode(Bytes::from(message.encode_to_vec()), to)
     }
 }
 
-impl<M: Message + Default> Decoder for Framing<M> {
+impl<M: Message + Default> Decoder for ProtoCodec<M> {
     type Item = M;
     type Error = io::Error;
 
     /// Decodes the next message. Its `bytes` fields share the read buffer, so payloads are not copied.
     fn decode(&mut self, from: &mut BytesMut) -> io::Result<Option<M>> {
-        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let Some(length) = from.first_chunk() else { return Ok(None) };
-        let bytes = u32::from_be_bytes(*length) as usize;
-        if bytes > self.bytes_max {
-            return Err(invalid(format!("a message of {bytes} bytes, where {} are the most", self.bytes_max)));
-        }
-        let all = size_of::<u32>() + bytes;
-        if from.len() < all {
-            from.reserve(all - from.len());
-            return Ok(None);
-        }
-        from.advance(size_of::<u32>());
-        M::decode(from.split_to(bytes).freeze()).map(Some).map_err(|error| invalid(error.to_string()))
+        let frame = self.frames.decode(from).map_err(|error| {
+            // The codec's error omits the sizes. It leaves the rejected length prefix in the buffer.
+            let length = from.first_chunk().copied().map_or(0, u32::from_be_bytes);
+            let limit = self.frames.max_frame_length();
+            io::Error::new(error.kind(), format!("{error}: {length} bytes, but the limit is {limit}"))
+        })?;
+        let message = frame.map(|frame| M::decode(frame.freeze())).transpose();
+        message.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 }
 
 /// Returns whether `reply` is the result of a request that had no side effects, and so can be discarded and retried.
-fn only_reads(answer: &RangeReply) -> bool {
+fn is_read_only(response: &RangeReply) -> bool {
     use TxnOpResult::{Deleted, Row, Rows};
     // A range deletion that took no lock found nothing to delete.
     matches!(
-        &answer.reply,
+        &response.reply,
         Reply::Get(_) | Reply::Scan(_) | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
     )
 }
@@ -101,19 +100,27 @@ mod tests {
     }
 
     #[test]
+    fn frame_is_a_big_endian_length_followed_by_the_message() {
+        let (mut sent, message) = (BytesMut::new(), frame(1).encode_to_vec());
+        ProtoCodec::new(usize::MAX).encode(&frame(1), &mut sent).unwrap();
+        assert_eq!(sent[..4], u32::try_from(message.len()).unwrap().to_be_bytes());
+        assert_eq!(sent[4..], message[..]);
+    }
+
+    #[test]
     fn frames_decode_from_input_split_at_any_byte() {
-        let mut framing = Framing::new(1 << 10);
+        let mut codec = ProtoCodec::new(1 << 10);
         let mut sent = BytesMut::new();
-        (0..3).for_each(|number| framing.encode(&frame(number), &mut sent).unwrap());
-        for cut in 0..=sent.len() {
-            let (mut came, mut found) = (BytesMut::new(), Vec::new());
-            for part in [&sent[..cut], &sent[cut..]] {
-                came.extend_from_slice(part);
-                while let Some(frame) = framing.decode(&mut came).unwrap() {
+        (0..3).for_each(|number| codec.encode(&frame(number), &mut sent).unwrap());
+        for split in 0..=sent.len() {
+            let (mut buffer, mut found) = (BytesMut::new(), Vec::new());
+            for part in [&sent[..split], &sent[split..]] {
+                buffer.extend_from_slice(part);
+                while let Some(frame) = codec.decode(&mut buffer).unwrap() {
                     found.push(frame);
                 }
             }
-            assert_eq!(found, [frame(0), frame(1), frame(2)], "split at {cut}");
+            assert_eq!(found, [frame(0), frame(1), frame(2)], "split at {split}");
         }
     }
 
@@ -132,21 +139,21 @@ mod tests {
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
         tokio::spawn(serve(Arc::clone(&there), listener));
-        let call = || client::raft(Arc::clone(&here), Arc::new(Link::new(StoreId(2))));
-        let refused = call().await;
-        assert!(refused.message().contains("not known") && !fences(&refused), "{refused}");
+        let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2))));
+        let status = call().await;
+        assert!(status.message().contains("not known") && !fences(&status), "{status}");
         let copy = LocalNode::local(1, 1).member();
         there.directory.learn(vec![copy.clone()]);
-        there.directory.present(copy, 2, 7, LogSeq(0)).unwrap();
-        let refused = call().await;
-        assert!(fences(&refused), "a higher boot count was seen for this store: {refused}");
+        there.directory.record_handshake(copy, 2, 7, LogSeq(0)).unwrap();
+        let status = call().await;
+        assert!(fences(&status), "a higher boot count was seen for this store: {status}");
     }
 
     #[test]
     fn oversized_and_malformed_frames_are_rejected() {
-        let mut framing = Framing::<RaftFrame>::new(1 << 10);
-        let too_long = framing.decode(&mut BytesMut::from(&[255; 4][..])).unwrap_err();
+        let mut codec = ProtoCodec::<RaftFrame>::new(1 << 10);
+        let too_long = codec.decode(&mut BytesMut::from(&[255; 4][..])).unwrap_err();
         assert!(too_long.to_string().contains("4294967295"), "{too_long}");
-        framing.decode(&mut BytesMut::from(&[0, 0, 0, 2, 255, 255][..])).unwrap_err();
+        codec.decode(&mut BytesMut::from(&[0, 0, 0, 2, 255, 255][..])).unwrap_err();
     }
 }

@@ -5,40 +5,31 @@ use std::time::Instant;
 
 use flotilla_range::event::CallerId;
 use flotilla_types::{RangeError, RangeId, RangeReply};
+use slab::Slab;
 use tokio::sync::oneshot;
 
-pub(crate) type Answer = Result<RangeReply, RangeError>;
+pub(crate) type RangeResult = Result<RangeReply, RangeError>;
 
 /// The response channels of in-flight requests, indexed by [`CallerId`].
 #[derive(Default)]
-pub(crate) struct Callers {
-    places: Vec<Option<oneshot::Sender<Answer>>>,
-    free: Vec<u64>,
-}
+pub(crate) struct Callers(Slab<oneshot::Sender<RangeResult>>);
 
 impl Callers {
     /// Registers a caller. The returned id is unique until it is removed.
-    pub(crate) fn open(&mut self, caller: oneshot::Sender<Answer>) -> CallerId {
-        let place = self.free.pop().unwrap_or(self.places.len() as u64);
-        match self.places.get_mut(place as usize) {
-            Some(free) => *free = Some(caller),
-            None => self.places.push(Some(caller)),
-        }
-        CallerId(place)
+    pub(crate) fn insert(&mut self, sender: oneshot::Sender<RangeResult>) -> CallerId {
+        CallerId(self.0.insert(sender) as u64)
     }
 
     /// Removes a caller and returns its response channel. The id may be reused afterwards.
-    pub(crate) fn close(&mut self, token: CallerId) -> Option<oneshot::Sender<Answer>> {
-        let caller = self.places.get_mut(token.0 as usize)?.take()?;
-        self.free.push(token.0);
-        Some(caller)
+    pub(crate) fn remove(&mut self, caller: CallerId) -> Option<oneshot::Sender<RangeResult>> {
+        self.0.try_remove(caller.0 as usize)
     }
 }
 
 /// Timings of one write, for the `flotilla_write_step_seconds` histograms. Only one write is sampled at a time.
 #[derive(Debug)]
-pub(crate) struct Sample {
-    pub(crate) token: CallerId,
+pub(crate) struct WriteSample {
+    pub(crate) caller: CallerId,
     pub(crate) range: RangeId,
     /// When the request entered the mailbox.
     pub(crate) since: Instant,
@@ -60,11 +51,11 @@ mod tests {
         let mut callers = Callers::default();
         let (sender, _first) = oneshot::channel();
         let (other, _second) = oneshot::channel();
-        let (a, b) = (callers.open(sender), callers.open(other));
+        let (a, b) = (callers.insert(sender), callers.insert(other));
         assert_ne!(a, b);
-        assert!(callers.close(a).is_some());
-        assert!(callers.close(a).is_none(), "the caller was already removed");
+        assert!(callers.remove(a).is_some());
+        assert!(callers.remove(a).is_none(), "the caller was already removed");
         let (again, _third) = oneshot::channel();
-        assert_eq!(callers.open(again), a, "ids are reused");
+        assert_eq!(callers.insert(again), a, "ids are reused");
     }
 }

@@ -31,91 +31,90 @@ use flotilla_types::{CLOSED_TIMESTAMP_LAG, Command, RangeError, StoreId};
 use metrics::Counter;
 use tokio::sync::oneshot;
 
-use super::callers::{Answer, Callers, Sample};
-use super::mailbox::{Ask, Asked, Batch, Inbox};
-use super::responses::Answers;
+use super::callers::{Callers, RangeResult, WriteSample};
+use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
+use super::responses::ResponseDispatcher;
 use crate::clock::NodeClock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
-use crate::store::liveness::LivenessInbox;
-use crate::store::metrics::FleetMeters;
+use crate::store::liveness::LivenessMailbox;
+use crate::store::metrics::RaftStoreMetrics;
 use crate::store::workers::background::Background;
-use crate::store::workers::flush_marks::Marks;
+use crate::store::workers::flush_marks::FlushMarks;
 use crate::store::workers::flusher::FlushRequests;
 
 /// Longest time between two iterations. Liveness stops requesting support for a raftstore that does not iterate. It
 /// also wakes the loop each time it raises the HLC upper bound.
-const TURN_EVERY: Duration = Duration::from_secs(1);
+const ITERATION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of appends in flight. An iteration submits one, so the limit is reached only if the disk stalls. The
 /// log writer's queue is larger than this.
 const APPENDS_MAX: u64 = 512;
 /// Interval between updates of the replica, GC and lock gauges.
-const COUNT_EVERY: Duration = Duration::from_secs(5);
+const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between reads of the engine's backlog. It is too short for several memtables to fill up unnoticed.
-const BACKLOG_EVERY: Duration = Duration::from_millis(50);
+const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
-const BUSY: Duration = Duration::from_micros(500);
-const DRAIN_LOOK_EVERY: Duration = Duration::from_millis(20);
+const BUSY_WAIT: Duration = Duration::from_micros(500);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The raftstore and the dependencies of its thread.
 pub(crate) struct RaftStoreLoop {
     pub(crate) store: StoreId,
-    pub(crate) fleet: RaftStore,
+    pub(crate) raftstore: RaftStore,
     pub(crate) engine: Arc<dyn Engine>,
     /// The engine reader that iterations use.
     pub(crate) point_reader: PointReader,
-    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) log: Arc<LogWriter>,
     pub(crate) network: Arc<dyn Network>,
-    pub(crate) keeper: Arc<dyn RangeTasks>,
-    pub(crate) liveness: Arc<LivenessInbox>,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) range_tasks: Arc<dyn RangeTasks>,
+    pub(crate) liveness: Arc<LivenessMailbox>,
+    pub(crate) marks: Arc<FlushMarks>,
     pub(crate) background: Background,
     pub(crate) flush: FlushRequests,
-    pub(crate) turns: Arc<AtomicU64>,
+    pub(crate) iterations: Arc<AtomicU64>,
     pub(crate) on_failure: OnFailure,
-    pub(crate) meters: FleetMeters,
-    pub(crate) answers: Answers,
+    pub(crate) metrics: RaftStoreMetrics,
+    pub(crate) responses: ResponseDispatcher,
 }
 
 /// State that the loop carries between iterations.
-struct Running {
+struct LoopState {
     callers: Callers,
     /// Whether the last iteration could not get a timestamp. No timer can fire until the HLC upper bound rises, which
     /// wakes the loop.
-    mute: bool,
-    sample: Option<Sample>,
+    unready: bool,
+    sample: Option<WriteSample>,
     submitted: AppendSeq,
     persisted: AppendSeq,
     /// `sends` and `replies` collect the output of one iteration, and are empty between iterations.
     sends: Vec<(StoreId, PeerMessage)>,
-    replies: Vec<(CallerId, Answer)>,
+    replies: Vec<(CallerId, RangeResult)>,
     /// Cached handles for `Effect::Count`, which is emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
     draining: Vec<oneshot::Sender<()>>,
-    counted_at: Instant,
+    gauges_at: Instant,
     backlog_at: Instant,
-    drain_looked_at: Instant,
+    drain_polled_at: Instant,
     /// Number of requests since the last backlog check. `waited` is their total time in the mailbox.
     requests: u32,
     waited: Duration,
     busy: bool,
 }
 
-impl Running {
+impl LoopState {
     /// Resets the wait statistics. Returns the new state if the store became CPU-bound or stopped being so.
     fn busy_changed(&mut self) -> Option<bool> {
         let (requests, waited) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.waited));
-        let busy = waited > BUSY * requests;
+        let busy = waited > BUSY_WAIT * requests;
         (std::mem::replace(&mut self.busy, busy) != busy).then_some(busy)
     }
 
     fn note_persisted(&mut self, events: &[Event]) {
-        let tickets =
-            events.iter().filter_map(|event| if let Event::Persisted(ticket) = event { Some(*ticket) } else { None });
-        self.persisted = tickets.fold(self.persisted, AppendSeq::max);
+        let seqs = events.iter().filter_map(|event| if let Event::Persisted(seq) = event { Some(*seq) } else { None });
+        self.persisted = seqs.fold(self.persisted, AppendSeq::max);
     }
 }
 
@@ -123,9 +122,9 @@ impl RaftStoreLoop {
     /// Runs until the mailbox is closed or a fatal failure occurs. `first` holds the effects of recovery.
     pub(crate) fn run(mut self, first: Vec<Effect>) {
         let now = Instant::now();
-        let mut running = Running {
+        let mut state = LoopState {
             callers: Callers::default(),
-            mute: false,
+            unready: false,
             sample: None,
             submitted: AppendSeq(0),
             persisted: AppendSeq(0),
@@ -133,152 +132,153 @@ impl RaftStoreLoop {
             replies: Vec::new(),
             counters: BTreeMap::new(),
             draining: Vec::new(),
-            counted_at: now,
+            gauges_at: now,
             backlog_at: now,
-            drain_looked_at: now,
+            drain_polled_at: now,
             requests: 0,
             waited: Duration::ZERO,
             busy: false,
         };
         let (mut batch, mut events) = (Batch::default(), Vec::new());
-        let mut ended = self.carry_out(first, &mut running);
-        while ended.is_ok() {
-            let until = self.wake_at(&running);
-            let awaits_log = self.fleet.awaits_log();
-            if self.inbox.take(until, awaits_log, &mut batch).is_err() {
+        let mut outcome = self.execute(first, &mut state);
+        while outcome.is_ok() {
+            let until = self.wake_at(&state);
+            let awaits_log = self.raftstore.awaits_log();
+            if self.mailbox.take(until, awaits_log, &mut batch).is_err() {
                 return;
             }
-            batch.take_own(&mut events);
-            self.turns.fetch_add(1, Ordering::Relaxed);
-            running.note_persisted(&events);
-            ended = self.turn(&mut batch, &mut events, &mut running);
+            batch.take_internal(&mut events);
+            self.iterations.fetch_add(1, Ordering::Relaxed);
+            state.note_persisted(&events);
+            outcome = self.iterate(&mut batch, &mut events, &mut state);
         }
-        if let Err(failure) = ended {
-            self.on_failure.meet(failure);
+        if let Err(failure) = outcome {
+            self.on_failure.report(failure);
         }
     }
 
-    fn wake_at(&self, running: &Running) -> Instant {
+    fn wake_at(&self, state: &LoopState) -> Instant {
         let now = Instant::now();
-        if running.mute {
-            return now + TURN_EVERY;
+        if state.unready {
+            return now + ITERATION_INTERVAL_MAX;
         }
-        if self.fleet.has_work() {
+        if self.raftstore.has_work() {
             return now;
         }
-        let soonest = now + if running.draining.is_empty() { TURN_EVERY } else { DRAIN_LOOK_EVERY };
-        self.fleet.next_wake().map_or(soonest, |mono| soonest.min(self.clock.instant_of(mono)))
+        let soonest = now + if state.draining.is_empty() { ITERATION_INTERVAL_MAX } else { DRAIN_POLL_INTERVAL };
+        self.raftstore.next_wake().map_or(soonest, |mono| soonest.min(self.clock.instant_of(mono)))
     }
 
     /// Runs one iteration: steps the raftstore with all queued input, and executes the resulting effects.
-    fn turn(&mut self, batch: &mut Batch, events: &mut Vec<Event>, running: &mut Running) -> Result<(), Failure> {
-        self.await_log(events, running);
+    fn iterate(&mut self, batch: &mut Batch, events: &mut Vec<Event>, state: &mut LoopState) -> Result<(), Failure> {
+        self.await_log(events, state);
         // Read the clock after draining the mailbox, so that the timestamp is above that of every message in the batch.
         let reading = self.clock.now();
-        running.mute = reading.is_err();
+        state.unready = reading.is_err();
         let Ok(hlc) = reading else {
-            self.meters.mute_turns.increment(1);
+            self.metrics.unready_iterations.increment(1);
             self.point_reader.release_if_idle();
-            self.mute(batch);
+            self.reject_unready(batch);
             return Ok(());
         };
         let started = Instant::now();
-        if running.backlog_at.elapsed() >= BACKLOG_EVERY {
-            running.backlog_at = started;
+        if state.backlog_at.elapsed() >= BACKLOG_INTERVAL {
+            state.backlog_at = started;
             self.point_reader.release_if_idle();
             let backlog = self.engine.backlog();
-            self.meters.backlog.set(f64::from(backlog));
+            self.metrics.backlog.set(f64::from(backlog));
             events.push(Event::Backlog(backlog));
-            events.extend(running.busy_changed().map(Event::Busy));
+            events.extend(state.busy_changed().map(Event::Busy));
         }
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
-        for asked in batch.requests.drain(..) {
-            events.push(self.admit(asked, started, running));
+        for queued in batch.requests.drain(..) {
+            events.push(self.admit(queued, started, state));
         }
-        for ask in batch.asks.drain(..) {
-            if let Some(drained) = self.tell(ask) {
+        for query in batch.queries.drain(..) {
+            if let Some(drained) = self.handle_query(query) {
                 events.push(Event::Drain);
-                running.draining.push(drained);
+                state.draining.push(drained);
             }
         }
-        self.meters.events.record(events.len() as f64);
+        self.metrics.events.record(events.len() as f64);
         let now = Now { hlc, mono: self.clock.mono() };
         let view = self.view.load_full();
-        let effects = self.fleet.step(std::mem::take(events), now, &self.point_reader, view.as_ref());
-        if let Some(sample) = running.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
+        let effects = self.raftstore.step(std::mem::take(events), now, &self.point_reader, view.as_ref());
+        if let Some(sample) = state.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
             sample.begun = started;
         }
-        self.carry_out(effects, running)?;
-        self.look_around(running);
-        self.meters.turn.record(started.elapsed());
+        self.execute(effects, state)?;
+        self.run_periodic(state);
+        self.metrics.iteration.record(started.elapsed());
         Ok(())
     }
 
     /// Blocks while too many appends are in flight, so that a stalled disk stalls the raftstore instead of overflowing
     /// the log writer's queue. The mailbox fills up in the meantime and rejects further requests.
-    fn await_log(&self, events: &mut Vec<Event>, running: &mut Running) {
-        while running.submitted.0 - running.persisted.0 >= APPENDS_MAX {
+    fn await_log(&self, events: &mut Vec<Event>, state: &mut LoopState) {
+        while state.submitted.0 - state.persisted.0 >= APPENDS_MAX {
             let from = events.len();
-            if self.inbox.take_own(Instant::now() + TURN_EVERY, events).is_err() {
+            if self.mailbox.take_internal(Instant::now() + ITERATION_INTERVAL_MAX, events).is_err() {
                 return;
             }
-            running.note_persisted(&events[from..]);
+            state.note_persisted(&events[from..]);
         }
     }
 
     /// Rejects the batch's requests and drops its messages, because a store may not act above its HLC upper bound
     /// (docs/design/leases.md, 1.3). Internal events stay queued for a later iteration.
-    fn mute(&self, batch: &mut Batch) {
-        self.meters.mute_dropped.increment(batch.messages.len() as u64);
+    fn reject_unready(&self, batch: &mut Batch) {
+        self.metrics.unready_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
-        for asked in batch.requests.drain(..) {
-            let why = "the store is starting, or its log disk is stalled".to_owned();
-            let _ = asked.answer.send(Err(RangeError::StoreNotServing { store: self.store, reason: why }));
+        for queued in batch.requests.drain(..) {
+            let reason = "the store is starting, or its log disk is stalled".to_owned();
+            let _ = queued.sender.send(Err(RangeError::StoreNotServing { store: self.store, reason: reason }));
         }
-        for ask in batch.asks.drain(..) {
+        for query in batch.queries.drain(..) {
             // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
-            let _ = self.tell(ask).map(|drained| drained.send(()));
+            let _ = self.handle_query(query).map(|drained| drained.send(()));
         }
     }
 
-    fn admit(&self, asked: Asked, now: Instant, running: &mut Running) -> Event {
-        let Asked { mut request, answer, since } = asked;
+    fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Event {
+        let QueuedRequest { mut request, sender, since } = queued;
         let waited = now.saturating_duration_since(since);
         request.timeout = request.timeout.saturating_sub(waited);
-        (running.requests, running.waited) = (running.requests + 1, running.waited + waited);
+        (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
         let writes = matches!(request.command, Command::Write { .. });
-        let token = running.callers.open(answer);
-        if writes && running.sample.is_none() {
+        let caller = state.callers.insert(sender);
+        if writes && state.sample.is_none() {
             let range = request.range;
-            running.sample = Some(Sample { token, range, since, begun: now, submitted: None, durable: Arc::default() });
+            state.sample =
+                Some(WriteSample { caller, range, since, begun: now, submitted: None, durable: Arc::default() });
         }
-        Event::Request { caller: token, request }
+        Event::Request { caller: caller, request }
     }
 
     /// Responds to a read-only query. For a drain, returns the response channel to the caller instead.
-    fn tell(&self, ask: Ask) -> Option<oneshot::Sender<()>> {
-        match ask {
-            Ask::All(answer) => drop(answer.send(self.fleet.status())),
-            Ask::One(range, answer) => drop(answer.send(self.fleet.status_of(range))),
-            Ask::Counts(answer) => {
-                drop(answer.send((self.fleet.replica_count() as u64, self.fleet.leader_count() as u64)))
+    fn handle_query(&self, query: Query) -> Option<oneshot::Sender<()>> {
+        match query {
+            Query::All(sender) => drop(sender.send(self.raftstore.status())),
+            Query::One(range, sender) => drop(sender.send(self.raftstore.status_of(range))),
+            Query::Counts(sender) => {
+                drop(sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64)))
             }
-            Ask::OutOfOrder(answer) => {
-                drop(answer.send((self.fleet.unhealthy_replicas(), self.fleet.descriptor_changes())))
+            Query::UnhealthyReplicas(sender) => {
+                drop(sender.send((self.raftstore.unhealthy_replicas(), self.raftstore.descriptor_changes())))
             }
-            Ask::Drain(answer) => return Some(answer),
+            Query::Drain(sender) => return Some(sender),
         }
         None
     }
 
-    fn carry_out(&mut self, effects: Vec<Effect>, running: &mut Running) -> Result<(), Failure> {
+    fn execute(&mut self, effects: Vec<Effect>, state: &mut LoopState) -> Result<(), Failure> {
         for effect in effects {
             match effect {
                 Effect::Write(batch) => self.write(&batch)?,
-                Effect::Append { seq: ticket, ops, acks } => self.append(ticket, ops, acks, running)?,
-                Effect::Send { to, message } => running.sends.push((to, message)),
-                Effect::Reply { caller: token, result } => running.replies.push((token, result)),
+                Effect::Append { seq: seq, ops, acks } => self.append(seq, ops, acks, state)?,
+                Effect::Send { to, message } => state.sends.push((to, message)),
+                Effect::Reply { caller: caller, result } => state.replies.push((caller, result)),
                 Effect::SendSnapshot { to, header } => {
                     self.background.send_snapshot(to, *header, self.engine.snapshot());
                 }
@@ -289,31 +289,31 @@ impl RaftStoreLoop {
                 Effect::Hash { descriptor, replica, check, applied } => {
                     self.background.hash(*descriptor, replica, check, applied, self.engine.snapshot());
                 }
-                Effect::Reclaim { span } => self.background.reclaim.destroyed(span),
+                Effect::Reclaim { span } => self.background.reclaim.add_destroyed(span),
                 Effect::PublishGc { span, threshold, garbage } => {
                     self.engine.gc().publish(&span, threshold);
-                    self.background.reclaim.old_versions(span, garbage);
+                    self.background.reclaim.add_garbage(span, garbage);
                 }
                 Effect::WithdrawGc { span } => self.engine.gc().withdraw(&span),
-                Effect::Flush => self.flush.soon(),
-                Effect::PublishDescriptor { descriptor } => self.keeper.lead(*descriptor),
-                Effect::LookupDescriptor { range, key } => self.keeper.confirm(range, key),
-                Effect::Push { range, number, keys, push } => self.keeper.push(Push { range, number, keys, push }),
+                Effect::Flush => self.flush.request(),
+                Effect::PublishDescriptor { descriptor } => self.range_tasks.publish_descriptor(*descriptor),
+                Effect::LookupDescriptor { range, key } => self.range_tasks.lookup_descriptor(range, key),
+                Effect::Push { range, number, keys, push } => self.range_tasks.push(Push { range, number, keys, push }),
                 Effect::Peers(peers) => self.liveness.peers(peers),
-                Effect::Quarantined { range, reason: why } => {
-                    tracing::error!(%range, why, "replica quarantined; it does not vote and must be replaced");
-                    self.keeper.lost(range, &why);
+                Effect::Quarantined { range, reason: reason } => {
+                    tracing::error!(%range, reason, "replica quarantined; it does not vote and must be replaced");
+                    self.range_tasks.quarantined(range, &reason);
                 }
                 Effect::Count(name, by) => {
-                    running.counters.entry(name).or_insert_with(|| metrics::counter!(name)).increment(by);
+                    state.counters.entry(name).or_insert_with(|| metrics::counter!(name)).increment(by);
                 }
                 Effect::Timing(name, time) => metrics::histogram!(name).record(time),
             }
         }
-        if !running.sends.is_empty() {
-            self.network.send(std::mem::take(&mut running.sends));
+        if !state.sends.is_empty() {
+            self.network.send(std::mem::take(&mut state.sends));
         }
-        self.reply(running);
+        self.reply(state);
         Ok(())
     }
 
@@ -321,28 +321,28 @@ impl RaftStoreLoop {
         let started = Instant::now();
         self.engine.write(batch)?;
         self.marks.written(batch.bytes);
-        self.meters.apply.record(started.elapsed());
-        self.meters.applied_bytes.increment(batch.bytes as u64);
+        self.metrics.apply.record(started.elapsed());
+        self.metrics.applied_bytes.increment(batch.bytes as u64);
         Ok(())
     }
 
     fn append(
         &self,
-        ticket: AppendSeq,
+        seq: AppendSeq,
         ops: Vec<LogOp>,
         acks: Vec<(StoreId, PeerMessage)>,
-        running: &mut Running,
+        state: &mut LoopState,
     ) -> Result<(), Failure> {
-        running.submitted = ticket;
-        let followed = running.sample.as_mut().filter(|sample| {
+        state.submitted = seq;
+        let sample = state.sample.as_mut().filter(|sample| {
             let in_range = |op: &LogOp| matches!(op, LogOp::Append { range, .. } if *range == sample.range);
             sample.submitted.is_none() && ops.iter().any(in_range)
         });
-        let sampled = followed.map(|sample| {
+        let sampled = sample.map(|sample| {
             sample.submitted = Some(Instant::now());
             Arc::clone(&sample.durable)
         });
-        let (inbox, network) = (Arc::clone(&self.inbox), Arc::clone(&self.network));
+        let (mailbox, network) = (Arc::clone(&self.mailbox), Arc::clone(&self.network));
         let done = Box::new(move |_| {
             if let Some(durable) = sampled {
                 let _ = durable.set(Instant::now());
@@ -350,7 +350,7 @@ impl RaftStoreLoop {
             if !acks.is_empty() {
                 network.send(acks);
             }
-            inbox.persisted(ticket);
+            mailbox.persisted(seq);
         });
         // `await_log` keeps the queue from filling up. The writer stops only after a failure, which ends the process.
         self.log.submit(Submission { ops, done }).map_err(|error| {
@@ -358,53 +358,53 @@ impl RaftStoreLoop {
         })
     }
 
-    fn reply(&self, running: &mut Running) {
-        if running.replies.is_empty() {
+    fn reply(&self, state: &mut LoopState) {
+        if state.replies.is_empty() {
             return;
         }
-        let mut answers = Vec::with_capacity(running.replies.len());
-        for (token, result) in running.replies.drain(..) {
-            if let Some(sample) = running.sample.take_if(|sample| sample.token == token)
+        let mut responses = Vec::with_capacity(state.replies.len());
+        for (caller, result) in state.replies.drain(..) {
+            if let Some(sample) = state.sample.take_if(|sample| sample.caller == caller)
                 && result.is_ok()
                 && let Some(submitted) = sample.submitted
                 && let Some(durable) = sample.durable.get()
             {
-                self.meters.queue.record(sample.begun.saturating_duration_since(sample.since));
-                self.meters.evaluate.record(submitted.saturating_duration_since(sample.begun));
-                self.meters.log_sync.record(durable.saturating_duration_since(submitted));
-                self.meters.quorum.record(durable.elapsed());
-                self.meters.write.record(sample.since.elapsed());
+                self.metrics.queue.record(sample.begun.saturating_duration_since(sample.since));
+                self.metrics.evaluate.record(submitted.saturating_duration_since(sample.begun));
+                self.metrics.log_sync.record(durable.saturating_duration_since(submitted));
+                self.metrics.quorum.record(durable.elapsed());
+                self.metrics.write.record(sample.since.elapsed());
             }
-            answers.extend(running.callers.close(token).map(|caller| (caller, result)));
+            responses.extend(state.callers.remove(caller).map(|sender| (sender, result)));
         }
-        self.answers.give(answers);
+        self.responses.dispatch(responses);
     }
 
     /// Runs periodic work: updates gauges, schedules space reclamation, and completes drains.
-    fn look_around(&self, running: &mut Running) {
-        if running.counted_at.elapsed() >= COUNT_EVERY {
-            running.counted_at = Instant::now();
-            self.background.look();
-            self.meters.replicas.set(self.fleet.replica_count() as f64);
-            self.meters.leaders.set(self.fleet.leader_count() as f64);
-            self.meters.asleep.set(self.fleet.asleep_count() as f64);
-            self.meters.behind.set(self.fleet.lagging_voters() as f64);
+    fn run_periodic(&self, state: &mut LoopState) {
+        if state.gauges_at.elapsed() >= GAUGE_INTERVAL {
+            state.gauges_at = Instant::now();
+            self.background.poll();
+            self.metrics.replicas.set(self.raftstore.replica_count() as f64);
+            self.metrics.leaders.set(self.raftstore.leader_count() as f64);
+            self.metrics.asleep.set(self.raftstore.asleep_count() as f64);
+            self.metrics.behind.set(self.raftstore.lagging_voters() as f64);
             let (versions, bytes) = self.engine.gc().collected();
-            self.meters.collected.absolute(versions);
-            self.meters.collected_bytes.absolute(bytes);
+            self.metrics.collected.absolute(versions);
+            self.metrics.collected_bytes.absolute(bytes);
             let age = self.engine.gc().oldest().map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
-            self.meters.gc_age.set(age.as_secs_f64());
-            let locks = self.fleet.locks_seen();
+            self.metrics.gc_age.set(age.as_secs_f64());
+            let locks = self.raftstore.locks_seen();
             let age = locks.oldest.map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
-            self.meters.locks.set(locks.count as f64);
-            self.meters.lock_age.set(age.as_secs_f64());
-            let age = CLOSED_TIMESTAMP_LAG + self.fleet.max_closed_timestamp_stall(self.clock.mono());
-            self.meters.closed_age.set(age.as_secs_f64());
+            self.metrics.locks.set(locks.count as f64);
+            self.metrics.lock_age.set(age.as_secs_f64());
+            let age = CLOSED_TIMESTAMP_LAG + self.raftstore.max_closed_timestamp_stall(self.clock.mono());
+            self.metrics.closed_age.set(age.as_secs_f64());
         }
-        if !running.draining.is_empty() && running.drain_looked_at.elapsed() >= DRAIN_LOOK_EVERY {
-            running.drain_looked_at = Instant::now();
-            if self.fleet.transferable_leaders() == 0 {
-                running.draining.drain(..).for_each(|drained| {
+        if !state.draining.is_empty() && state.drain_polled_at.elapsed() >= DRAIN_POLL_INTERVAL {
+            state.drain_polled_at = Instant::now();
+            if self.raftstore.transferable_leaders() == 0 {
+                state.draining.drain(..).for_each(|drained| {
                     let _ = drained.send(());
                 });
             }

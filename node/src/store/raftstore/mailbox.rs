@@ -33,25 +33,25 @@ const MESSAGES_MAX: usize = 64 << 10;
 /// Maximum total size of queued messages: enough for the largest append and one iteration's worth of other messages.
 const MESSAGE_BYTES_MAX: usize = 96 << 20;
 /// Maximum number of queued status queries.
-const ASKS_MAX: usize = 64;
+const QUERIES_MAX: usize = 64;
 /// Retry delay suggested to a rejected caller. It spans several iterations.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// A queued request, with its response channel and arrival time.
-pub(crate) struct Asked {
+pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
-    pub(crate) answer: oneshot::Sender<Result<RangeReply, RangeError>>,
+    pub(crate) sender: oneshot::Sender<Result<RangeReply, RangeError>>,
     pub(crate) since: Instant,
 }
 
 /// A status query or control request for the raftstore as a whole.
-pub(crate) enum Ask {
+pub(crate) enum Query {
     All(oneshot::Sender<Vec<RangeStatus>>),
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
     /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
     /// Returns the replicas that need replacement, and the number of range changes.
-    OutOfOrder(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
+    UnhealthyReplicas(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
 }
@@ -66,32 +66,32 @@ pub(crate) struct Batch {
     pub(crate) suspended: Option<bool>,
     pub(crate) disk_full: Option<bool>,
     pub(crate) unreachable: BTreeSet<StoreId>,
-    pub(crate) confirmed: BTreeMap<RangeId, RangeDescriptor>,
+    pub(crate) descriptor_found: BTreeMap<RangeId, RangeDescriptor>,
     pub(crate) protections: Option<Protections>,
     /// Internal events that do not coalesce. Their number is bounded by the background work in flight.
-    pub(crate) rare: Vec<Event>,
+    pub(crate) push_event: Vec<Event>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
-    pub(crate) requests: Vec<Asked>,
-    pub(crate) asks: Vec<Ask>,
+    pub(crate) requests: Vec<QueuedRequest>,
+    pub(crate) queries: Vec<Query>,
     message_bytes: usize,
     request_bytes: usize,
     /// Wakes the raftstore without an event, because the clock may be able to issue timestamps again.
-    poked: bool,
+    notified: bool,
 }
 
 impl Batch {
     fn is_empty(&self) -> bool {
-        self.persisted.is_none() && !self.is_pressing(false)
+        self.persisted.is_none() && !self.needs_wakeup(false)
     }
 
     /// Returns whether the batch holds anything that justifies waking the raftstore.
-    fn is_pressing(&self, awaits_log: bool) -> bool {
-        let quiet = self.messages.is_empty() && self.requests.is_empty() && self.asks.is_empty() && !self.poked;
-        !quiet || self.has_own(awaits_log)
+    fn needs_wakeup(&self, awaits_log: bool) -> bool {
+        let quiet = self.messages.is_empty() && self.requests.is_empty() && self.queries.is_empty() && !self.notified;
+        !quiet || self.has_internal(awaits_log)
     }
 
     /// Returns whether the batch holds internal events. A persisted append counts only if `awaits_log` is set.
-    fn has_own(&self, awaits_log: bool) -> bool {
+    fn has_internal(&self, awaits_log: bool) -> bool {
         (awaits_log && self.persisted.is_some())
             || self.flushed.is_some()
             || !self.support_withdrawn.is_empty()
@@ -99,20 +99,20 @@ impl Batch {
             || self.suspended.is_some()
             || self.disk_full.is_some()
             || !self.unreachable.is_empty()
-            || !self.confirmed.is_empty()
+            || !self.descriptor_found.is_empty()
             || self.protections.is_some()
-            || !self.rare.is_empty()
+            || !self.push_event.is_empty()
     }
 
     /// Resets the wake-up flag and the byte counts, so that the batch can be swapped back in once it is drained.
-    fn taken(&mut self) {
-        self.poked = false;
+    fn reset_counters(&mut self) {
+        self.notified = false;
         self.message_bytes = 0;
         self.request_bytes = 0;
     }
 
     /// Moves the internal events into `events`, and leaves requests, messages and queries in place.
-    pub(crate) fn take_own(&mut self, events: &mut Vec<Event>) {
+    pub(crate) fn take_internal(&mut self, events: &mut Vec<Event>) {
         events.extend(self.persisted.take().map(Event::Persisted));
         events.extend(self.flushed.take().map(Event::Flushed));
         events.extend(self.support_withdrawn.drain(..).map(|(peer, epoch)| Event::SupportWithdrawn { peer, epoch }));
@@ -122,15 +122,15 @@ impl Batch {
         events.extend(self.suspended.take().map(Event::Suspended));
         events.extend(self.disk_full.take().map(Event::DiskFull));
         events.extend(std::mem::take(&mut self.unreachable).into_iter().map(Event::Unreachable));
-        let confirmed = std::mem::take(&mut self.confirmed).into_iter();
-        events.extend(confirmed.map(|(range, current)| Event::DescriptorFound { range, current }));
+        let descriptor_found = std::mem::take(&mut self.descriptor_found).into_iter();
+        events.extend(descriptor_found.map(|(range, current)| Event::DescriptorFound { range, current }));
         events.extend(self.protections.take().map(Event::Protections));
-        events.append(&mut self.rare);
+        events.append(&mut self.push_event);
     }
 }
 
 /// The raftstore's input queue, with many producers and one consumer.
-pub(crate) struct Inbox {
+pub(crate) struct Mailbox {
     store: StoreId,
     state: Mutex<State>,
     filled: Condvar,
@@ -150,7 +150,7 @@ struct State {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
-impl Inbox {
+impl Mailbox {
     pub(crate) fn new(store: StoreId) -> Self {
         Self { store, state: Mutex::default(), filled: Condvar::new() }
     }
@@ -173,9 +173,9 @@ impl Inbox {
         }
     }
 
-    pub(crate) fn persisted(&self, ticket: AppendSeq) {
+    pub(crate) fn persisted(&self, seq: AppendSeq) {
         let mut state = self.state();
-        state.batch.persisted = state.batch.persisted.max(Some(ticket));
+        state.batch.persisted = state.batch.persisted.max(Some(seq));
         if state.awaits_log {
             self.wake(state);
         }
@@ -186,9 +186,9 @@ impl Inbox {
     }
 
     /// Reports the peers and epochs from which support was withdrawn, and whether the support view changed.
-    pub(crate) fn support(&self, left: Vec<(StoreId, u64)>, changed: bool) {
+    pub(crate) fn support(&self, withdrawn: Vec<(StoreId, u64)>, changed: bool) {
         self.put(|batch| {
-            batch.support_withdrawn.extend(left);
+            batch.support_withdrawn.extend(withdrawn);
             batch.support_changed |= changed;
         });
     }
@@ -208,14 +208,14 @@ impl Inbox {
     }
 
     /// Queues an internal event that does not coalesce, such as the result of background work or a received snapshot.
-    pub(crate) fn rare(&self, event: Event) {
-        self.put(|batch| batch.rare.push(event));
+    pub(crate) fn push_event(&self, event: Event) {
+        self.put(|batch| batch.push_event.push(event));
     }
 
     /// Reports the result of `Effect::LookupDescriptor`. Only the latest result for each range is kept.
-    pub(crate) fn confirmed(&self, range: RangeId, current: RangeDescriptor) {
+    pub(crate) fn descriptor_found(&self, range: RangeId, current: RangeDescriptor) {
         self.put(|batch| {
-            batch.confirmed.insert(range, current);
+            batch.descriptor_found.insert(range, current);
         });
     }
 
@@ -226,12 +226,12 @@ impl Inbox {
 
     /// Reports the result of a push. The range worker's concurrency limit bounds the number of these events.
     pub(crate) fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
-        self.put(|batch| batch.rare.push(Event::Pushed { range, number, result }));
+        self.put(|batch| batch.push_event.push(Event::Pushed { range, number, result }));
     }
 
     /// Wakes the raftstore without queuing an event.
-    pub(crate) fn poke(&self) {
-        self.put(|batch| batch.poked = true);
+    pub(crate) fn notify(&self) {
+        self.put(|batch| batch.notified = true);
     }
 
     /// Queues as many of a peer's messages as fit, and returns the number dropped.
@@ -242,7 +242,7 @@ impl Inbox {
             return messages.len();
         }
         for message in messages {
-            let (batch, bytes) = (&mut state.batch, weight_of_message(&message));
+            let (batch, bytes) = (&mut state.batch, message_size(&message));
             if batch.messages.len() >= MESSAGES_MAX || batch.message_bytes + bytes > MESSAGE_BYTES_MAX {
                 dropped += 1;
                 continue;
@@ -255,8 +255,8 @@ impl Inbox {
     }
 
     /// Queues a request. Fails if the queue is full or the mailbox is closed.
-    pub(crate) fn request(&self, asked: Asked) -> Result<(), RangeError> {
-        let bytes = weight(&asked.request);
+    pub(crate) fn request(&self, queued: QueuedRequest) -> Result<(), RangeError> {
+        let bytes = request_size(&queued.request);
         let mut state = self.state();
         if state.closed {
             return Err(self.stopped());
@@ -266,16 +266,16 @@ impl Inbox {
             return Err(RangeError::Overloaded { queue: "the store's request queue".into(), retry_after: RETRY_AFTER });
         }
         batch.request_bytes += bytes;
-        batch.requests.push(asked);
+        batch.requests.push(queued);
         self.wake(state);
         Ok(())
     }
 
     /// Queues a query. If the queue is full or closed, the query is dropped, which closes its response channel.
-    pub(crate) fn ask(&self, ask: Ask) {
+    pub(crate) fn query(&self, query: Query) {
         let mut state = self.state();
-        if !state.closed && state.batch.asks.len() < ASKS_MAX {
-            state.batch.asks.push(ask);
+        if !state.closed && state.batch.queries.len() < QUERIES_MAX {
+            state.batch.queries.push(query);
             self.wake(state);
         }
     }
@@ -298,12 +298,13 @@ impl Inbox {
     /// # Errors
     /// The mailbox is closed and empty.
     pub(crate) fn take(&self, until: Instant, awaits_log: bool, batch: &mut Batch) -> Result<(), Closed> {
+        assert!(batch.is_empty(), "the previous batch was not drained: its input would be queued again");
         self.wait_for(until, awaits_log, |waiting, last| {
-            if waiting.is_empty() || !(last || waiting.is_pressing(awaits_log)) {
+            if waiting.is_empty() || !(last || waiting.needs_wakeup(awaits_log)) {
                 return false;
             }
             std::mem::swap(waiting, batch);
-            batch.taken();
+            batch.reset_counters();
             true
         })
     }
@@ -312,11 +313,11 @@ impl Inbox {
     ///
     /// # Errors
     /// The mailbox is closed.
-    pub(crate) fn take_own(&self, until: Instant, events: &mut Vec<Event>) -> Result<(), Closed> {
+    pub(crate) fn take_internal(&self, until: Instant, events: &mut Vec<Event>) -> Result<(), Closed> {
         self.wait_for(until, true, |waiting, _| {
-            let any = waiting.has_own(true);
+            let any = waiting.has_internal(true);
             if any {
-                waiting.take_own(events);
+                waiting.take_internal(events);
             }
             any
         })
@@ -332,18 +333,18 @@ impl Inbox {
         let mut state = self.state();
         state.awaits_log = awaits_log;
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            let last = state.closed || left.is_zero();
+            let remaining = until.saturating_duration_since(Instant::now());
+            let last = state.closed || remaining.is_zero();
             if take(&mut state.batch, last) {
                 return Ok(());
             }
             if state.closed {
                 return Err(Closed);
             }
-            if left.is_zero() {
+            if remaining.is_zero() {
                 return Ok(());
             }
-            state = self.wait(state, left);
+            state = self.wait(state, remaining);
         }
     }
 
@@ -355,19 +356,19 @@ impl Inbox {
     }
 }
 
-fn weight_of_message(message: &PeerMessage) -> usize {
+fn message_size(message: &PeerMessage) -> usize {
     match message {
         PeerMessage::Raft(envelope) => 64 + envelope.message.len(),
-        PeerMessage::RaftHeartbeats(beats) => 64 * beats.len(),
+        PeerMessage::RaftHeartbeats(heartbeats) => 64 * heartbeats.len(),
         PeerMessage::RaftHeartbeatResponses(replies) => 72 * replies.len(),
         _ => 64,
     }
 }
 
 /// Estimates the memory that a request occupies. Keys are small and limited at admission, so only values are measured.
-fn weight(request: &RangeRequest) -> usize {
+fn request_size(request: &RangeRequest) -> usize {
     let values = match &request.command {
-        Command::Write { write, .. } => weight_of_write(write),
+        Command::Write { write, .. } => write_size(write),
         Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
         Command::Txn { op: TxnOp::Batch { writes }, .. } => writes.iter().map(|(_, value)| 64 + length(value)).sum(),
         Command::Txn { op: TxnOp::CompareAndSet { expected, new, .. }, .. } => length(expected) + length(new),
@@ -376,7 +377,7 @@ fn weight(request: &RangeRequest) -> usize {
     256 + values
 }
 
-fn weight_of_write(write: &Write) -> usize {
+fn write_size(write: &Write) -> usize {
     let of_op = |op: &BatchOp| match op {
         BatchOp::Put { value, .. } => 64 + value.len(),
         BatchOp::Delete { .. } => 64,
@@ -387,9 +388,9 @@ fn weight_of_write(write: &Write) -> usize {
         Write::Put { value, .. } => value.len(),
         Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
         Write::Batch { ops } => ops.iter().map(of_op).sum(),
-        Write::ConditionalTxn(whole) => {
-            let compares = whole.compares.iter().map(|compare| 64 + length(&compare.expected));
-            compares.chain(whole.success.iter().chain(&whole.failure).map(of_step)).sum()
+        Write::ConditionalTxn(txn) => {
+            let compares = txn.compares.iter().map(|compare| 64 + length(&compare.expected));
+            compares.chain(txn.success.iter().chain(&txn.failure).map(of_step)).sum()
         }
         _ => 0,
     }
@@ -409,33 +410,33 @@ mod tests {
 
     #[test]
     fn internal_events_coalesce() {
-        let inbox = Inbox::new(StoreId(1));
-        inbox.persisted(AppendSeq(4));
-        inbox.persisted(AppendSeq(3));
-        inbox.support(vec![(StoreId(2), 7)], true);
-        inbox.support(Vec::new(), true);
-        inbox.unreachable(StoreId(2));
-        inbox.unreachable(StoreId(2));
+        let mailbox = Mailbox::new(StoreId(1));
+        mailbox.persisted(AppendSeq(4));
+        mailbox.persisted(AppendSeq(3));
+        mailbox.support(vec![(StoreId(2), 7)], true);
+        mailbox.support(Vec::new(), true);
+        mailbox.unreachable(StoreId(2));
+        mailbox.unreachable(StoreId(2));
         let (mut batch, mut events) = (Batch::default(), Vec::new());
-        inbox.take(soon(), true, &mut batch).unwrap();
-        batch.take_own(&mut events);
-        let told: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
+        mailbox.take(soon(), true, &mut batch).unwrap();
+        batch.take_internal(&mut events);
+        let printed: Vec<_> = events.iter().map(|event| format!("{event:?}")).collect();
         let expected =
             ["Persisted(AppendSeq(4))", "SupportWithdrawn { peer: s2, epoch: 7 }", "SupportChanged", "Unreachable(s2)"];
-        assert_eq!(told, expected);
+        assert_eq!(printed, expected);
         assert!(batch.is_empty());
     }
 
     #[test]
     fn messages_over_the_limit_are_dropped_and_counted() {
-        let inbox = Inbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1));
         let many = vec![PeerMessage::RaftHeartbeats(Vec::new()); MESSAGES_MAX + 3];
-        assert_eq!(inbox.messages(StoreId(2), many), 3);
+        assert_eq!(mailbox.messages(StoreId(2), many), 3);
         let mut batch = Batch::default();
-        inbox.take(soon(), true, &mut batch).unwrap();
+        mailbox.take(soon(), true, &mut batch).unwrap();
         assert_eq!(batch.messages.len(), MESSAGES_MAX);
         assert_eq!(
-            inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]),
+            mailbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]),
             0,
             "taking empties the queue"
         );
@@ -443,24 +444,24 @@ mod tests {
 
     #[test]
     fn closed_mailbox_drains_before_reporting_closed() {
-        let inbox = Inbox::new(StoreId(1));
-        inbox.poke();
-        inbox.close();
+        let mailbox = Mailbox::new(StoreId(1));
+        mailbox.notify();
+        mailbox.close();
         let mut batch = Batch::default();
-        assert_eq!(inbox.take(soon(), true, &mut batch), Ok(()));
+        assert_eq!(mailbox.take(soon(), true, &mut batch), Ok(()));
         let mut batch = Batch::default();
-        assert_eq!(inbox.take(soon(), true, &mut batch), Err(Closed));
-        assert_eq!(inbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 1);
+        assert_eq!(mailbox.take(soon(), true, &mut batch), Err(Closed));
+        assert_eq!(mailbox.messages(StoreId(2), vec![PeerMessage::RaftHeartbeats(Vec::new())]), 1);
     }
 
     #[test]
     fn waiting_thread_is_woken() {
-        let inbox = Inbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1));
         std::thread::scope(|scope| {
-            scope.spawn(|| inbox.poke());
+            scope.spawn(|| mailbox.notify());
             let started = Instant::now();
             let mut batch = Batch::default();
-            inbox.take(started + Duration::from_secs(60), true, &mut batch).unwrap();
+            mailbox.take(started + Duration::from_secs(60), true, &mut batch).unwrap();
             assert!(started.elapsed() < Duration::from_secs(30));
         });
     }

@@ -7,38 +7,38 @@
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use super::callers::Answer;
+use super::callers::RangeResult;
 
 /// Maximum number of queued batches. If the runtime falls further behind, the raftstore thread wakes callers directly.
-const TURNS_MAX: usize = 64;
+const BATCHES_MAX: usize = 64;
 
 /// The responses of one iteration, each with its caller's channel.
-pub(crate) type Turn = Vec<(oneshot::Sender<Answer>, Answer)>;
+pub(crate) type ResponseBatch = Vec<(oneshot::Sender<RangeResult>, RangeResult)>;
 
 /// Hands batches of responses to a task on the runtime. The task exits when this value is dropped.
-pub(crate) struct Answers(mpsc::Sender<Turn>);
+pub(crate) struct ResponseDispatcher(mpsc::Sender<ResponseBatch>);
 
-impl Answers {
+impl ResponseDispatcher {
     pub(crate) fn start(runtime: &Handle) -> Self {
-        let (to, mut turns) = mpsc::channel(TURNS_MAX);
+        let (sender, mut batches) = mpsc::channel(BATCHES_MAX);
         runtime.spawn(async move {
-            while let Some(turn) = turns.recv().await {
-                tell(turn);
+            while let Some(batch) = batches.recv().await {
+                deliver(batch);
             }
         });
-        Self(to)
+        Self(sender)
     }
 
-    pub(crate) fn give(&self, turn: Turn) {
-        if let Err(refused) = self.0.try_send(turn) {
-            tell(refused.into_inner());
+    pub(crate) fn dispatch(&self, batch: ResponseBatch) {
+        if let Err(error) = self.0.try_send(batch) {
+            deliver(error.into_inner());
         }
     }
 }
 
-fn tell(turn: Turn) {
-    for (caller, answer) in turn {
+fn deliver(batch: ResponseBatch) {
+    for (caller, result) in batch {
         // The send fails if the caller has stopped waiting.
-        let _ = caller.send(answer);
+        let _ = caller.send(result);
     }
 }

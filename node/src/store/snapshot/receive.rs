@@ -15,12 +15,11 @@ use flotilla_types::{KeySpan, RangeError, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
-use crate::store::handle::StoreHandle;
 use crate::store::metrics;
-use crate::store::raftstore::mailbox::Inbox;
-use crate::store::workers::background::stands_back;
+use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::io::IoQueue;
-use crate::store::workers::rate_limiter::Bucket;
+use crate::store::workers::is_backlogged;
+use crate::store::workers::rate_limiter::RateLimiter;
 
 /// Maximum number of concurrent incoming transfers. Each buffers some key-value pairs and an SST index in memory.
 const INCOMING_MAX: usize = 2;
@@ -28,13 +27,13 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The reason why an incoming transfer failed. Its files are deleted, and the leader sends a new snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum IntakeError {
+pub enum IncomingSnapshotError {
     /// A frame was invalid, or an SST could not be written.
     #[error(transparent)]
-    Refused(#[from] receiver::ReceiveError),
+    Rejected(#[from] receiver::ReceiveError),
     /// The transfer ended before its trailer.
     #[error("the snapshot ended before its last frame")]
-    Short,
+    Truncated,
     /// Free disk space is below the watermark.
     #[error("the disk is too full for another replica")]
     Full,
@@ -44,25 +43,25 @@ pub enum IntakeError {
 }
 
 /// Admits incoming snapshots, and holds the state that all of them share.
-pub(crate) struct Incoming {
+pub(crate) struct ReceiveManager {
     pub(crate) store: StoreId,
     pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) inbox: Arc<Inbox>,
+    pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) io: IoQueue,
-    pub(crate) bucket: Bucket,
+    pub(crate) limiter: RateLimiter,
     pub(crate) open: AtomicUsize,
     /// Whether free disk space is below the watermark.
-    pub(crate) tight: Arc<AtomicBool>,
+    pub(crate) low_space: Arc<AtomicBool>,
 }
 
-impl Incoming {
+impl ReceiveManager {
     /// Admits a transfer. Fails with `DiskFull`, or with `Overloaded` if the engine is backlogged or too many transfers
     /// are in flight.
-    pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<SnapshotIntake, RangeError> {
-        if self.tight.load(Ordering::Relaxed) {
+    pub(crate) fn admit(self: Arc<Self>, header: SnapshotHeader) -> Result<IncomingSnapshot, RangeError> {
+        if self.low_space.load(Ordering::Relaxed) {
             return Err(RangeError::DiskFull { store: self.store });
         }
-        if stands_back(self.engine.as_ref()) {
+        if is_backlogged(self.engine.as_ref()) {
             let queue = "the engine's flush and compaction backlog".into();
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
         }
@@ -74,24 +73,22 @@ impl Incoming {
                 retry_after: RETRY_AFTER,
             });
         }
-        let work = Work {
-            intake: Some(SnapshotReceiver::new(&header)),
+        let staging = Staging {
+            receiver: Some(SnapshotReceiver::new(&header)),
             prefix: file_prefix(header.id),
             engine: Arc::clone(&self.engine),
         };
-        Ok(SnapshotIntake { incoming: self, header, work: Some(Box::new(work)), handed_over: false })
+        Ok(IncomingSnapshot { incoming: self, header, staging: Some(Box::new(staging)), handed_over: false })
     }
-}
 
-impl Incoming {
     /// Estimates the size in bytes of each span's MVCC data on an I/O thread. The channel closes without a result if
     /// the I/O queue is full.
     pub(crate) fn sizes(&self, spans: Vec<KeySpan>) -> oneshot::Receiver<Vec<u64>> {
-        let (answer, sizes) = oneshot::channel();
+        let (sender, sizes) = oneshot::channel();
         let engine = Arc::clone(&self.engine);
         let job = move || {
             let spans: Vec<_> = spans.iter().map(keys::version_span).collect();
-            let _ = answer.send(engine.approximate_bytes(&spans));
+            let _ = sender.send(engine.approximate_bytes(&spans));
         };
         if self.io.run(job).is_err() {
             tracing::debug!("skipped estimating range sizes: the I/O queue is full");
@@ -100,97 +97,89 @@ impl Incoming {
     }
 }
 
-impl StoreHandle {
-    /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.shared.incoming.load().as_ref().is_some_and(|incoming| incoming.tight.load(Ordering::Relaxed))
-    }
-}
-
 /// A snapshot that is being received. Dropping it before `finish` aborts the transfer and deletes its files.
-pub struct SnapshotIntake {
-    incoming: Arc<Incoming>,
+pub struct IncomingSnapshot {
+    incoming: Arc<ReceiveManager>,
     header: SnapshotHeader,
     /// `None` while an I/O thread is writing a frame.
-    work: Option<Box<Work>>,
+    staging: Option<Box<Staging>>,
     handed_over: bool,
 }
 
-struct Work {
+struct Staging {
     /// `None` once the files have been handed to the raftstore.
-    intake: Option<SnapshotReceiver>,
+    receiver: Option<SnapshotReceiver>,
     prefix: String,
     engine: Arc<dyn Engine>,
 }
 
-impl SnapshotIntake {
+impl IncomingSnapshot {
     /// Verifies and writes the next frame, after waiting for the snapshot rate limit.
     ///
     /// # Errors
     /// The transfer has failed. Report the error to the sender.
-    pub async fn frame(&mut self, frame: Bytes) -> Result<(), IntakeError> {
-        if self.incoming.tight.load(Ordering::Relaxed) {
-            return Err(IntakeError::Full);
+    pub async fn frame(&mut self, frame: Bytes) -> Result<(), IncomingSnapshotError> {
+        if self.incoming.low_space.load(Ordering::Relaxed) {
+            return Err(IncomingSnapshotError::Full);
         }
-        let pause = self.incoming.bucket.take(frame.len(), Instant::now());
+        let pause = self.incoming.limiter.reserve(frame.len(), Instant::now());
         if !pause.is_zero() {
             tokio::time::sleep(pause).await;
         }
         metrics::snapshot_bytes("in").increment(frame.len() as u64);
-        let mut work = self.work.take().ok_or(IntakeError::Busy)?;
-        let (back, done) = oneshot::channel();
+        let mut staging = self.staging.take().ok_or(IncomingSnapshotError::Busy)?;
+        let (sender, done) = oneshot::channel();
         let job = move || {
-            let taken = work.take(&frame);
+            let result = staging.write_frame(&frame);
             // If the transfer was cancelled, the send fails and drops `staging`, which deletes its files.
-            let _ = back.send((work, taken));
+            let _ = sender.send((staging, result));
         };
-        self.incoming.io.run(job).map_err(|_| IntakeError::Busy)?;
-        let (work, taken) = done.await.map_err(|_| IntakeError::Busy)?;
-        self.work = Some(work);
-        taken
+        self.incoming.io.run(job).map_err(|_| IncomingSnapshotError::Busy)?;
+        let (staging, result) = done.await.map_err(|_| IncomingSnapshotError::Busy)?;
+        self.staging = Some(staging);
+        result
     }
 
     /// Hands the complete snapshot to the raftstore.
     ///
     /// # Errors
     /// The last frame has not arrived.
-    pub fn finish(mut self) -> Result<(), IntakeError> {
-        let work = self.work.as_mut().ok_or(IntakeError::Busy)?;
-        let Some(files) = work.intake.take().and_then(SnapshotReceiver::finish) else {
+    pub fn finish(mut self) -> Result<(), IncomingSnapshotError> {
+        let staging = self.staging.as_mut().ok_or(IncomingSnapshotError::Busy)?;
+        let Some(files) = staging.receiver.take().and_then(SnapshotReceiver::finish) else {
             // Restore a receiver, so that dropping `staging` deletes the partial files.
-            work.intake = Some(SnapshotReceiver::new(&self.header));
-            return Err(IntakeError::Short);
+            staging.receiver = Some(SnapshotReceiver::new(&self.header));
+            return Err(IncomingSnapshotError::Truncated);
         };
         self.handed_over = true;
-        self.incoming.inbox.rare(Event::SnapshotReceived { header: self.header.clone(), files });
+        self.incoming.mailbox.push_event(Event::SnapshotReceived { header: self.header.clone(), files });
         Ok(())
     }
 }
 
-impl Drop for SnapshotIntake {
+impl Drop for IncomingSnapshot {
     fn drop(&mut self) {
         self.incoming.open.fetch_sub(1, Ordering::AcqRel);
         metrics::snapshots("in", if self.handed_over { "delivered" } else { "failed" }).increment(1);
         // Deleting files blocks on the disk, and this may be a tokio thread.
-        if let Some(work) = self.work.take() {
-            let _ = self.incoming.io.run(move || drop(work));
+        if let Some(staging) = self.staging.take() {
+            let _ = self.incoming.io.run(move || drop(staging));
         }
     }
 }
 
-impl Work {
-    fn take(&mut self, frame: &Bytes) -> Result<(), IntakeError> {
-        let intake = self.intake.as_mut().ok_or(IntakeError::Busy)?;
-        intake.accept(self.engine.as_ref(), frame)?;
+impl Staging {
+    fn write_frame(&mut self, frame: &Bytes) -> Result<(), IncomingSnapshotError> {
+        let receiver = self.receiver.as_mut().ok_or(IncomingSnapshotError::Busy)?;
+        receiver.accept(self.engine.as_ref(), frame)?;
         Ok(())
     }
 }
 
 /// Deletes the files unless they were handed to the raftstore. Files left by a crash are deleted at the next start.
-impl Drop for Work {
+impl Drop for Staging {
     fn drop(&mut self) {
-        if self.intake.is_some()
+        if self.receiver.is_some()
             && let Err(error) = self.engine.discard_ssts(&self.prefix)
         {
             tracing::warn!(%error, "failed to delete snapshot files; the next start will delete them");

@@ -15,21 +15,21 @@ use flotilla_types::StoreId;
 use crate::lock::lock;
 use crate::ports::Network;
 use crate::store::metrics;
-use crate::store::raftstore::mailbox::Inbox;
-use crate::store::workers::rate_limiter::Bucket;
+use crate::store::raftstore::mailbox::Mailbox;
+use crate::store::workers::rate_limiter::RateLimiter;
 
 /// Maximum number of concurrent outgoing transfers. More would share the same rate limit, and each pins an engine
 /// snapshot.
 const OUTGOING_MAX: usize = 4;
 /// A transfer may take this long, plus one second per MiB. A slower one is aborted, because its engine snapshot keeps
 /// obsolete data on disk.
-const TRANSFER_MIN: Duration = Duration::from_secs(600);
+const TIMEOUT_BASE: Duration = Duration::from_secs(600);
 
 /// Starts, rate-limits and stops outgoing snapshot transfers. Shared by the raftstore thread and the transfer threads.
-pub(crate) struct Outgoing {
+pub(crate) struct SendManager {
     network: Arc<dyn Network>,
-    inbox: Arc<Inbox>,
-    bucket: Bucket,
+    mailbox: Arc<Mailbox>,
+    limiter: RateLimiter,
     stopping: AtomicBool,
     state: Mutex<State>,
     stopped: Condvar,
@@ -41,12 +41,12 @@ struct State {
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Outgoing {
-    pub(crate) fn new(network: Arc<dyn Network>, inbox: Arc<Inbox>, bytes_per_second: u64) -> Self {
+impl SendManager {
+    pub(crate) fn new(network: Arc<dyn Network>, mailbox: Arc<Mailbox>, bytes_per_second: u64) -> Self {
         Self {
             network,
-            inbox,
-            bucket: Bucket::new(bytes_per_second),
+            mailbox,
+            limiter: RateLimiter::new(bytes_per_second),
             stopping: AtomicBool::new(false),
             state: Mutex::default(),
             stopped: Condvar::new(),
@@ -65,14 +65,14 @@ impl Outgoing {
         state.threads.retain(|thread| !thread.is_finished());
         if state.running >= OUTGOING_MAX || self.stopping.load(Ordering::Relaxed) {
             drop(state);
-            return self.ended(id, false);
+            return self.report_result(id, false);
         }
         let outgoing = Arc::clone(self);
         let run = move || {
             let delivered = outgoing.transfer(to, header, snapshot.as_ref());
             drop(snapshot);
             outgoing.state().running -= 1;
-            outgoing.ended(id, delivered);
+            outgoing.report_result(id, delivered);
         };
         match std::thread::Builder::new().name("snapshot-out".to_owned()).spawn(run) {
             Ok(thread) => {
@@ -82,14 +82,14 @@ impl Outgoing {
             Err(error) => {
                 drop(state);
                 tracing::warn!(%error, "failed to spawn a thread to send a snapshot");
-                self.ended(id, false);
+                self.report_result(id, false);
             }
         }
     }
 
-    fn ended(&self, id: SnapshotId, delivered: bool) {
+    fn report_result(&self, id: SnapshotId, delivered: bool) {
         metrics::snapshots("out", if delivered { "delivered" } else { "failed" }).increment(1);
-        self.inbox.rare(Event::SnapshotSent { id, delivered });
+        self.mailbox.push_event(Event::SnapshotSent { id, delivered });
     }
 
     fn transfer(&self, to: StoreId, header: SnapshotHeader, snapshot: &dyn Reader) -> bool {
@@ -98,35 +98,35 @@ impl Outgoing {
         let spans = keys::spans(range, &header.descriptor.span);
         let mut frames = FrameWriter::new(snapshot, header.id, spans);
         let (sent, mut mebibytes) = (metrics::snapshot_bytes("out"), 0.0);
-        let mut outlet = self.network.open_snapshot(to, header);
+        let mut sink = self.network.open_snapshot(to, header);
         loop {
             let frame = match frames.next_frame() {
                 Ok(Some(frame)) => frame,
-                Ok(None) => return outlet.finish(),
+                Ok(None) => return sink.finish(),
                 Err(error) => {
-                    let why = format!("cannot read the replica for a snapshot: {error}");
-                    self.inbox.rare(Event::Damaged { range, replica, reason: why });
+                    let reason = format!("cannot read the replica for a snapshot: {error}");
+                    self.mailbox.push_event(Event::Damaged { range, replica, reason: reason });
                     return false;
                 }
             };
             mebibytes += frame.len() as f64 / f64::from(1 << 20);
-            if started.elapsed() > TRANSFER_MIN + Duration::from_secs_f64(mebibytes) {
+            if started.elapsed() > TIMEOUT_BASE + Duration::from_secs_f64(mebibytes) {
                 tracing::warn!(%range, %to, mebibytes, "aborted a slow snapshot transfer; it will be retried");
                 return false;
             }
-            if !self.rest(self.bucket.take(frame.len(), Instant::now())) {
+            if !self.sleep(self.limiter.reserve(frame.len(), Instant::now())) {
                 return false;
             }
             sent.increment(frame.len() as u64);
-            if let Err(broken) = outlet.frame(frame) {
-                tracing::info!(%range, %to, %broken, "failed to send a snapshot");
+            if let Err(error) = sink.frame(frame) {
+                tracing::info!(%range, %to, %error, "failed to send a snapshot");
                 return false;
             }
         }
     }
 
     /// Sleeps for `time`. Returns false, possibly early, if the store is stopping.
-    fn rest(&self, time: Duration) -> bool {
+    fn sleep(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut state = self.state();
         loop {

@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use super::dir::{DirError, StoreDir};
 use crate::store::config::StoreConfig;
-use crate::store::disk::{DiskWatch, Verdict, default_reserve};
+use crate::store::disk::{DiskMonitor, DiskState, default_reserve};
 
 const VERSION: u8 = 1;
 
@@ -51,7 +51,7 @@ pub enum StartError {
     DiskFull(String),
     /// The Raft log and the KV engine are inconsistent with each other.
     #[error("the Raft log and the engine are inconsistent: {0}; start the node with an empty directory to join again")]
-    Contradiction(#[from] BootError),
+    Inconsistent(#[from] BootError),
     /// A store liveness record is corrupt.
     #[error("{0}; start the node with an empty directory to join again")]
     Liveness(#[from] RestoreError),
@@ -73,7 +73,7 @@ impl StartError {
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
-            Self::Dir(_) | Self::Fenced { .. } | Self::Contradiction(_) | Self::Liveness(_) | Self::Record(_) => 3,
+            Self::Dir(_) | Self::Fenced { .. } | Self::Inconsistent(_) | Self::Liveness(_) | Self::Record(_) => 3,
             Self::Log(LogFatal::Damaged(_)) | Self::Engine(EngineError::Corrupt { .. }) => 3,
             Self::Log(_) | Self::Engine(_) => 4,
             Self::DiskFull(_) => 5,
@@ -91,46 +91,46 @@ pub(crate) struct Booted {
     pub(crate) boot: u32,
     /// Sequence number of the last log batch that was recovered at startup.
     pub(crate) recovered: LogSeq,
-    pub(crate) disk: DiskWatch,
+    pub(crate) disk: DiskMonitor,
 }
 
 /// Opens the log and the engine, verifies that they belong to this store, and increments the boot count.
 pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, StartError> {
-    let disk = watch(dir, config)?;
+    let disk = disk_monitor(dir, config)?;
     let full = || StartError::DiskFull(dir.path().display().to_string());
     let system = |source| StartError::System { action: "cannot read the free disk space", source };
-    if disk.before_boot().map_err(system)? == Verdict::Out {
+    if disk.before_boot().map_err(system)? == DiskState::Full {
         return Err(full());
     }
-    let sort_log = |error| if error == LogFatal::DiskFull { full() } else { StartError::Log(error) };
-    let sort_engine = |error| if error == EngineError::DiskFull { full() } else { StartError::Engine(error) };
+    let log_error = |error| if error == LogFatal::DiskFull { full() } else { StartError::Log(error) };
+    let engine_error = |error| if error == EngineError::DiskFull { full() } else { StartError::Engine(error) };
     let identity = dir.identity();
-    let (log, tail) = EngineLog::open(&dir.path().join("log"), identity.uuid).map_err(sort_log)?;
+    let (log, tail) = EngineLog::open(&dir.path().join("log"), identity.uuid).map_err(log_error)?;
     if let Tail::Lost { found, synced } = tail {
         return Err(StartError::Fenced { store: identity.store, found, synced });
     }
-    let engine = RocksEngine::open(&dir.path().join("kv"), config.engine).map_err(sort_engine)?;
-    dir.check_copies(&engine, &log)?;
-    dir.note_format()?;
+    let engine = RocksEngine::open(&dir.path().join("kv"), config.engine).map_err(engine_error)?;
+    dir.verify_identity(&engine, &log)?;
+    dir.write_format()?;
     // Delete snapshot files left behind by a crash.
-    engine.discard_ssts("").map_err(sort_engine)?;
+    engine.discard_ssts("").map_err(engine_error)?;
     let recovered = log.seq();
     let boot = log.meta(MetaKey::Boot).map(|value| decode_boot(&value)).transpose()?.unwrap_or(0) + 1;
     // The boot count must be durable before the first message, because peers reject a count that is reused. This sync
     // also makes the recovered tail of the log durable.
     let op = LogOp::Meta { key: MetaKey::Boot, value: encode_boot(boot) };
-    log.write(&LogBatch { ops: vec![op] }).map_err(sort_log)?;
+    log.write(&LogBatch { ops: vec![op] }).map_err(log_error)?;
     let engine = Arc::new(engine);
     Ok(Booted { point_reader: engine.point_reader(), engine, log: Arc::new(log), boot, recovered, disk })
 }
 
-fn watch(dir: &StoreDir, config: &StoreConfig) -> Result<DiskWatch, StartError> {
+fn disk_monitor(dir: &StoreDir, config: &StoreConfig) -> Result<DiskMonitor, StartError> {
     let system = |source| StartError::System { action: "cannot read the free disk space", source };
     let reserve_bytes = match config.reserve_bytes {
         Some(bytes) => bytes,
         None => default_reserve(config.space.space(dir.path()).map_err(system)?.total),
     };
-    Ok(DiskWatch {
+    Ok(DiskMonitor {
         dir: dir.path().to_owned(),
         reserve: Reserve::new(dir.path().join("reserve"), reserve_bytes),
         reserve_bytes,

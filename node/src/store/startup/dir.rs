@@ -22,13 +22,13 @@ use flotilla_storage::keys;
 use flotilla_storage::log::{LogFatal, LogStore, MetaKey};
 use thiserror::Error;
 
-use super::files::{failed, lock, names, refuse_network, remove_file, write_synced};
+use super::files::{failed, lock, names, reject_network_fs, remove_file, write_synced};
 use super::fresh::FreshDir;
 use super::identity::Identity;
 
 pub(crate) const FORMAT: &str = "flotilla store, format 2\n";
 /// The previous format, which is still readable. It stored each log's head among its entries.
-const FORMER: &str = "flotilla store, format 1\n";
+const PREVIOUS_FORMAT: &str = "flotilla store, format 1\n";
 /// Name of the store-local key that holds the engine's copy of the identity.
 pub(crate) const IDENT_COPY: &str = "ident";
 
@@ -78,7 +78,7 @@ pub enum DirError {
     },
     /// A copy of the identity is corrupt, or belongs to another store.
     #[error(
-        "{dir}: the identity in '{part}' is invalid ({what}). The directory is corrupt or mixes files from several \
+        "{dir}: the identity in '{part}' is invalid ({reason}). The directory is corrupt or mixes files from several \
          stores; restore its original files, or start the node with an empty directory to join again"
     )]
     Identity {
@@ -87,7 +87,7 @@ pub enum DirError {
         /// The file or subdirectory that holds the bad copy.
         part: &'static str,
         /// A description of the problem.
-        what: String,
+        reason: String,
     },
     /// A file system operation failed.
     #[error("cannot {action} {path}: {source}")]
@@ -119,13 +119,13 @@ pub enum Opened {
 /// A locked store directory in which all required files are present.
 #[derive(Debug)]
 pub struct StoreDir {
-    pub(crate) place: Place,
+    pub(crate) locked: LockedDir,
     pub(crate) identity: Identity,
 }
 
 /// A directory path and the lock on it.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct LockedDir {
     pub(crate) path: PathBuf,
     _lock: File,
 }
@@ -137,11 +137,11 @@ impl StoreDir {
     /// See [`DirError`]. No existing data is modified.
     pub fn open(path: &Path) -> Result<Opened, DirError> {
         fs::create_dir_all(path).map_err(failed("create the directory", path))?;
-        refuse_network(path)?;
+        reject_network_fs(path)?;
         let found = names(path)?;
-        let held = |part: &str| found.iter().any(|name| name == part);
-        if !held("IDENT") && !held("NEW") {
-            if held("FORMAT") || held("kv") || held("log") {
+        let contains = |part: &str| found.iter().any(|name| name == part);
+        if !contains("IDENT") && !contains("NEW") {
+            if contains("FORMAT") || contains("kv") || contains("log") {
                 return Err(DirError::Missing { dir: path.to_owned(), part: "IDENT" });
             }
             // The root of a mounted file system contains `lost+found`.
@@ -151,16 +151,16 @@ impl StoreDir {
                 return Err(DirError::Foreign { dir: path.to_owned(), found: foreign.clone() });
             }
         }
-        let place = Place::new(path, lock(path)?);
-        if held("IDENT") {
-            return Self::of_store(place).map(Opened::Store);
+        let locked = LockedDir::new(path, lock(path)?);
+        if contains("IDENT") {
+            return Self::open_existing(locked).map(Opened::Store);
         }
-        let fresh = if held("NEW") { FreshDir::again(place) } else { FreshDir::new(place) };
+        let fresh = if contains("NEW") { FreshDir::resume(locked) } else { FreshDir::new(locked) };
         fresh.map(Opened::Fresh)
     }
 
-    fn of_store(place: Place) -> Result<Self, DirError> {
-        let dir = &place.path;
+    fn open_existing(locked: LockedDir) -> Result<Self, DirError> {
+        let dir = &locked.path;
         // RocksDB without `CURRENT`, or raft-engine without log files, would silently create an empty database.
         for part in ["FORMAT", "kv", "kv/CURRENT", "log", "log/sync.mark"] {
             if !dir.join(part).exists() {
@@ -171,22 +171,22 @@ impl StoreDir {
             return Err(DirError::Missing { dir: dir.clone(), part: "log/*.raftlog" });
         }
         let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
-        if ![FORMAT, FORMER].map(str::as_bytes).contains(&&format[..]) {
+        if ![FORMAT, PREVIOUS_FORMAT].map(str::as_bytes).contains(&&format[..]) {
             let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
             return Err(DirError::Format { dir: dir.clone(), found });
         }
         let ident = fs::read(dir.join("IDENT")).map_err(failed("read", &dir.join("IDENT")))?;
-        let refused = |what: String| DirError::Identity { dir: dir.clone(), part: "IDENT", what };
-        let identity = Identity::decode(&ident).map_err(|error| refused(error.to_string()))?;
+        let invalid = |reason: String| DirError::Identity { dir: dir.clone(), part: "IDENT", reason };
+        let identity = Identity::decode(&ident).map_err(|error| invalid(error.to_string()))?;
         // `NEW` remains if the process crashed right after writing `IDENT`.
         remove_file(&dir.join("NEW"))?;
-        Ok(Self { place, identity })
+        Ok(Self { locked, identity })
     }
 
     /// Returns the directory's path. Other modules may keep their own files in it.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.place.path
+        &self.locked.path
     }
 
     /// Returns the store's identity.
@@ -196,27 +196,27 @@ impl StoreDir {
     }
 
     /// Verifies that the copies of the identity in the engine and the log match `IDENT`.
-    pub(crate) fn check_copies(&self, engine: &dyn Engine, log: &dyn LogStore) -> Result<(), DirError> {
+    pub(crate) fn verify_identity(&self, engine: &dyn Engine, log: &dyn LogStore) -> Result<(), DirError> {
         let in_engine = engine.get(&keys::store_local(IDENT_COPY))?;
         for (part, copy) in [("kv", in_engine), ("log", log.meta(MetaKey::Identity))] {
-            let refused = |what: String| DirError::Identity { dir: self.path().to_owned(), part, what };
-            let copy = copy.ok_or_else(|| refused("the record is missing".to_owned()))?;
-            let found = Identity::decode(&copy).map_err(|error| refused(error.to_string()))?;
+            let invalid = |reason: String| DirError::Identity { dir: self.path().to_owned(), part, reason };
+            let copy = copy.ok_or_else(|| invalid("the record is missing".to_owned()))?;
+            let found = Identity::decode(&copy).map_err(|error| invalid(error.to_string()))?;
             if found != self.identity {
                 let Identity { cluster, uuid, store } = found;
-                return Err(refused(format!("it belongs to {store}, uuid {uuid}, in cluster {cluster}")));
+                return Err(invalid(format!("it belongs to {store}, uuid {uuid}, in cluster {cluster}")));
             }
         }
         Ok(())
     }
 
     /// Writes the current `FORMAT`. Must precede the first write, so that older binaries reject the store from then on.
-    pub(crate) fn note_format(&self) -> Result<(), DirError> {
+    pub(crate) fn write_format(&self) -> Result<(), DirError> {
         write_synced(self.path(), "FORMAT", FORMAT.as_bytes())
     }
 }
 
-impl Place {
+impl LockedDir {
     pub(crate) fn new(path: &Path, lock: File) -> Self {
         Self { path: path.to_owned(), _lock: lock }
     }

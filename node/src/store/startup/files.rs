@@ -10,7 +10,7 @@ use super::dir::DirError;
 
 /// Network file systems, by their statfs(2) magic numbers. Their locks, syncs and renames lack the guarantees that a
 /// store relies on.
-const NETWORKS: [(u64, &str); 7] = [
+const NETWORK_FILE_SYSTEMS: [(u64, &str); 7] = [
     (0x6969, "NFS"),
     (0x517b, "SMB"),
     (0xff53_4d42, "CIFS"),
@@ -38,11 +38,11 @@ pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
 }
 
 /// Fails if `dir` is on a known network file system.
-pub(crate) fn refuse_network(dir: &Path) -> Result<(), DirError> {
+pub(crate) fn reject_network_fs(dir: &Path) -> Result<(), DirError> {
     let found = statfs(dir).map_err(|error| failed("query the file system of", dir)(error.into()))?;
     // The magic number has 32 bits, but the field's width and signedness depend on the platform.
     let number = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
-    match NETWORKS.iter().find(|(known, _)| *known == number) {
+    match NETWORK_FILE_SYSTEMS.iter().find(|(known, _)| *known == number) {
         Some((_, kind)) => Err(DirError::Network { dir: dir.to_owned(), kind }),
         None => Ok(()),
     }
@@ -79,15 +79,15 @@ pub(crate) fn sync_dir(dir: &Path) -> Result<(), DirError> {
 
 /// Removes a file if it exists.
 pub(crate) fn remove_file(path: &Path) -> Result<(), DirError> {
-    there(fs::remove_file(path)).map_err(failed("remove", path))
+    ignore_not_found(fs::remove_file(path)).map_err(failed("remove", path))
 }
 
 /// Removes a directory recursively if it exists.
 pub(crate) fn remove_dir(path: &Path) -> Result<(), DirError> {
-    there(fs::remove_dir_all(path)).map_err(failed("remove", path))
+    ignore_not_found(fs::remove_dir_all(path)).map_err(failed("remove", path))
 }
 
-fn there(removed: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

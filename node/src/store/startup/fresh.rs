@@ -12,7 +12,7 @@ use flotilla_storage::raft_log::EngineLog;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_types::{ClusterId, IdError, StoreId, StoreUuid};
 
-use super::dir::{DirError, FORMAT, IDENT_COPY, Place, StoreDir};
+use super::dir::{DirError, FORMAT, IDENT_COPY, LockedDir, StoreDir};
 use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
@@ -22,31 +22,31 @@ const SMALL: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs
 /// A locked directory that holds no store yet. Its UUID survives restarts, which makes joining a cluster idempotent.
 #[derive(Debug)]
 pub struct FreshDir {
-    place: Place,
+    locked: LockedDir,
     uuid: StoreUuid,
 }
 
 impl FreshDir {
-    pub(crate) fn new(place: Place) -> Result<Self, DirError> {
+    pub(crate) fn new(locked: LockedDir) -> Result<Self, DirError> {
         let uuid = StoreUuid(rand::random());
-        write_synced(&place.path, "NEW", format!("{uuid}\n").as_bytes())?;
-        Ok(Self { place, uuid })
+        write_synced(&locked.path, "NEW", format!("{uuid}\n").as_bytes())?;
+        Ok(Self { locked, uuid })
     }
 
     /// Reopens a directory in which an earlier process wrote `NEW` but not `IDENT`.
-    pub(crate) fn again(place: Place) -> Result<Self, DirError> {
-        let path = place.path.join("NEW");
+    pub(crate) fn resume(locked: LockedDir) -> Result<Self, DirError> {
+        let path = locked.path.join("NEW");
         let text = fs::read_to_string(&path).map_err(failed("read", &path))?;
-        let refused =
-            |error: IdError| DirError::Identity { dir: place.path.clone(), part: "NEW", what: error.to_string() };
-        let uuid = text.trim().parse().map_err(refused)?;
-        Ok(Self { place, uuid })
+        let invalid =
+            |error: IdError| DirError::Identity { dir: locked.path.clone(), part: "NEW", reason: error.to_string() };
+        let uuid = text.trim().parse().map_err(invalid)?;
+        Ok(Self { locked, uuid })
     }
 
     /// Returns the directory's path. Other modules may keep their own files in it.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.place.path
+        &self.locked.path
     }
 
     /// Returns the UUID that the store will have.
@@ -76,7 +76,7 @@ impl FreshDir {
     }
 
     fn create(self, identity: Identity, mut batch: WriteBatch, mut ops: Vec<LogOp>) -> Result<StoreDir, DirError> {
-        let dir = self.place.path.clone();
+        let dir = self.locked.path.clone();
         let (kv, raft_log) = (dir.join("kv"), dir.join("log"));
         for part in [&kv, &raft_log] {
             // Remove the remains of an earlier attempt. This is safe, because a store acknowledges nothing before
@@ -99,6 +99,6 @@ impl FreshDir {
         write_synced(&dir, "IDENT", &identity.encode())?;
         remove_file(&dir.join("NEW"))?;
         sync_dir(&dir)?;
-        Ok(StoreDir { place: self.place, identity })
+        Ok(StoreDir { locked: self.locked, identity })
     }
 }

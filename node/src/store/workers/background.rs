@@ -11,30 +11,23 @@ use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
 
-use super::flush_marks::Marks;
+use super::flush_marks::FlushMarks;
 use super::hasher::{HashJob, HashQueue};
 use super::io::IoQueue;
+use super::is_backlogged;
 use super::reclaim::Reclaim;
 use crate::store::fatal::OnFailure;
-use crate::store::raftstore::mailbox::Inbox;
+use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::snapshot::receive::discard;
-use crate::store::snapshot::send::Outgoing;
-
-/// Engine backlog, in percent, at or above which optional background work is deferred.
-const STANDS_BACK_AT: u8 = 50;
-
-/// Returns whether the engine is too far behind on flushes and compactions to take optional work.
-pub(crate) fn stands_back(engine: &dyn Engine) -> bool {
-    engine.backlog() >= STANDS_BACK_AT
-}
+use crate::store::snapshot::send::SendManager;
 
 /// The raftstore thread's interface to the background workers. No method blocks.
 pub(crate) struct Background {
     pub(crate) engine: Arc<dyn Engine>,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) marks: Arc<FlushMarks>,
     pub(crate) io: IoQueue,
-    pub(crate) outgoing: Arc<Outgoing>,
+    pub(crate) outgoing: Arc<SendManager>,
     pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) hashes: HashQueue,
     pub(crate) on_failure: OnFailure,
@@ -48,26 +41,28 @@ impl Background {
     /// Flushes the engine and then ingests a snapshot's SSTs. The ingest is durable at once, so without the flush a
     /// crash could keep it and lose earlier writes (docs/design/durability.md, "Snapshots").
     pub(crate) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
-        let (engine, inbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.inbox), Arc::clone(&self.marks));
+        let (engine, mailbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.mailbox), Arc::clone(&self.marks));
         let on_failure = self.on_failure.clone();
         let job = move || match install(engine.as_ref(), id, &files, &cleared) {
             Ok(()) => {
                 marks.ingest_ended(mark);
-                inbox.rare(Event::Ingested(id));
+                mailbox.push_event(Event::Ingested(id));
             }
-            Err(error) => on_failure.meet(error),
+            Err(error) => on_failure.report(error),
         };
         if self.io.ingest(job).is_err() {
             // The I/O threads have exited. This is fatal, because the range's Raft group cannot proceed without the
             // ingest.
-            self.on_failure
-                .meet(EngineError::Io { action: "ingest a snapshot", cause: "the I/O threads have exited".to_owned() });
+            self.on_failure.report(EngineError::Io {
+                action: "ingest a snapshot",
+                cause: "the I/O threads have exited".to_owned(),
+            });
         }
     }
 
     /// Starts deferred work if the engine has capacity for it. Must be called periodically.
-    pub(crate) fn look(&self) {
-        self.reclaim.look(&self.io, &self.engine);
+    pub(crate) fn poll(&self) {
+        self.reclaim.poll(&self.io, &self.engine);
     }
 
     pub(crate) fn discard(&self, files: Vec<String>) {
@@ -85,7 +80,7 @@ impl Background {
         applied: LogIndex,
         snapshot: Box<dyn Reader + Send>,
     ) {
-        if stands_back(self.engine.as_ref()) {
+        if is_backlogged(self.engine.as_ref()) {
             tracing::info!(range = %descriptor.range, "skipped a consistency check: the engine is backlogged");
             return;
         }

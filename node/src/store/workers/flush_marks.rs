@@ -11,17 +11,17 @@ use crate::lock::lock;
 
 /// Thread-safe counters of started and completed engine changes.
 #[derive(Debug, Default)]
-pub(crate) struct Marks(Mutex<State>);
+pub(crate) struct FlushMarks(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    given: u64,
+    started: u64,
     running: BTreeSet<u64>,
     /// Total size of all writes.
     bytes: u64,
 }
 
-impl Marks {
+impl FlushMarks {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.0)
     }
@@ -29,7 +29,7 @@ impl Marks {
     /// Records a completed write of `bytes` bytes.
     pub(crate) fn written(&self, bytes: usize) {
         let mut state = self.state();
-        state.given += 1;
+        state.started += 1;
         state.bytes += bytes as u64;
     }
 
@@ -41,22 +41,23 @@ impl Marks {
     /// Records the start of an ingest. Returns the number to pass to [`FlushMarks::ingest_ended`].
     pub(crate) fn ingest_begins(&self) -> u64 {
         let mut state = self.state();
-        state.given += 1;
-        let number = state.given;
+        state.started += 1;
+        let number = state.started;
         state.running.insert(number);
         number
     }
 
     /// Records the end of an ingest.
     pub(crate) fn ingest_ended(&self, number: u64) {
-        self.state().running.remove(&number);
+        let was_running = self.state().running.remove(&number);
+        assert!(was_running, "ingest {number} ended but was not running");
     }
 
     /// Returns the length of the longest prefix of changes that are complete. A flush that starts now makes them
     /// durable.
     pub(crate) fn done(&self) -> u64 {
         let state = self.state();
-        state.running.first().map_or(state.given, |number| number - 1)
+        state.running.first().map_or(state.started, |number| number - 1)
     }
 }
 
@@ -66,7 +67,7 @@ mod tests {
 
     #[test]
     fn running_ingest_holds_back_the_completed_count() {
-        let marks = Marks::default();
+        let marks = FlushMarks::default();
         marks.written(1);
         let ingest = marks.ingest_begins();
         marks.written(1);

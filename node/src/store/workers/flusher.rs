@@ -17,32 +17,32 @@ use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::flush_mark;
 use flotilla_storage::log::LogStore;
 
-use super::flush_marks::Marks;
+use super::flush_marks::FlushMarks;
 use crate::store::fatal::{Failure, OnFailure};
-use crate::store::log::Writing;
-use crate::store::metrics::FlushMeters;
-use crate::store::raftstore::mailbox::Inbox;
+use crate::store::log::WriteTimer;
+use crate::store::metrics::FlushMetrics;
+use crate::store::raftstore::mailbox::Mailbox;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while all changes are durable.
-const CALM: Duration = Duration::from_secs(5);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Polling interval under high write load. It is short, so that compactions can use brief pauses in the writes.
-const BUSY: Duration = Duration::from_millis(150);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(150);
 /// How long the write load still counts as high after a stall, because the stalled writes are expected to return. A
 /// compaction would compete with them for a disk that is already behind, and with elections for the CPU.
-const RECOVERY: Duration = Duration::from_secs(10);
+const STALL_RECOVERY: Duration = Duration::from_secs(10);
 /// After this long without high write load, stalls no longer defer compactions.
 const STALL_MAX: Duration = Duration::from_secs(60);
 /// Write rate, in bytes per second per CPU, above which the load counts as high. At this rate, compactions would use a
 /// large share of the CPU.
-const MANY_BYTES: f64 = (512 << 10) as f64;
+const HIGH_RATE_PER_CPU: f64 = (512 << 10) as f64;
 /// Changes are flushed after this long without a new one. While writes continue, RocksDB flushes them in bulk. Each
 /// flush creates an L0 file, and a few L0 files, however small, trigger the rewrite of a whole level.
-const REST: Duration = Duration::from_secs(30);
+const IDLE_FLUSH_DELAY: Duration = Duration::from_secs(30);
 /// Longest time that a change stays unflushed under a steady trickle of writes. MVCC garbage collection and log
 /// truncation both wait for a flush.
 const DIRTY_MAX: Duration = Duration::from_secs(120);
-const PURGE_EVERY: Duration = Duration::from_secs(10);
+const PURGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum log growth between two flushes: a quarter of raft-engine's purge threshold. Entries cannot be truncated
 /// until the applied state is flushed.
 const LOG_GROWTH_MAX: u64 = 512 << 20;
@@ -54,7 +54,7 @@ const FLUSH_GAP: Duration = Duration::from_millis(50);
 pub(crate) struct FlushRequests(Sender<()>);
 
 impl FlushRequests {
-    pub(crate) fn soon(&self) {
+    pub(crate) fn request(&self) {
         // If the channel is full, a flush is already pending. If it is disconnected, the flusher has stopped.
         let _ = self.0.try_send(());
     }
@@ -71,12 +71,12 @@ pub(crate) struct Flusher {
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) log: Arc<dyn LogStore>,
     /// Used to detect a stalled log disk.
-    pub(crate) writing: Arc<Writing>,
-    pub(crate) inbox: Arc<Inbox>,
-    pub(crate) marks: Arc<Marks>,
+    pub(crate) write_timer: Arc<WriteTimer>,
+    pub(crate) mailbox: Arc<Mailbox>,
+    pub(crate) marks: Arc<FlushMarks>,
     pub(crate) boot: u32,
     pub(crate) on_failure: OnFailure,
-    pub(crate) meters: FlushMeters,
+    pub(crate) metrics: FlushMetrics,
     pub(crate) requests: Receiver<()>,
 }
 
@@ -94,7 +94,7 @@ struct Progress {
     /// The latest flush mark written into the engine.
     marked: u64,
     /// The latest flush mark reported to the raftstore as durable.
-    told: u64,
+    reported: u64,
     /// The number of the latest completed change, and when the flusher first saw it.
     newest: (u64, Instant),
     /// Since when there have been changes that are not known to be durable.
@@ -104,9 +104,9 @@ struct Progress {
     /// Total bytes written as of the last poll, and the time of that poll.
     written: (u64, Instant),
     /// The threshold for high write load on this machine, in bytes per second.
-    many_bytes: f64,
+    high_rate: f64,
     /// When high write load was last measured.
-    many_at: Option<Instant>,
+    high_at: Option<Instant>,
     /// The write load counts as high until this time, regardless of measurements. `None` under low write load.
     busy_until: Option<Instant>,
     /// Log size at the last flush, or the smallest size seen since then.
@@ -115,17 +115,17 @@ struct Progress {
 
 impl Progress {
     fn new(now: Instant) -> Self {
-        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             marked: 0,
-            told: 0,
+            reported: 0,
             newest: (0, now),
             dirty_since: None,
             purged_at: now,
             flushed_at: now.checked_sub(FLUSH_GAP).unwrap_or(now),
             written: (0, now),
-            many_bytes: MANY_BYTES * processors as f64,
-            many_at: None,
+            high_rate: HIGH_RATE_PER_CPU * cpus as f64,
+            high_at: None,
             busy_until: None,
             log_bytes: 0,
         }
@@ -137,27 +137,28 @@ impl Progress {
     fn is_due(&mut self, log_bytes: u64, now: Instant) -> bool {
         self.log_bytes = self.log_bytes.min(log_bytes);
         let grown = log_bytes - self.log_bytes;
-        let for_long = |since: Instant, most: Duration| now.saturating_duration_since(since) >= most;
-        self.dirty_since
-            .is_some_and(|since| grown >= LOG_GROWTH_MAX || for_long(self.newest.1, REST) || for_long(since, DIRTY_MAX))
+        let older_than = |since: Instant, limit: Duration| now.saturating_duration_since(since) >= limit;
+        self.dirty_since.is_some_and(|since| {
+            grown >= LOG_GROWTH_MAX || older_than(self.newest.1, IDLE_FLUSH_DELAY) || older_than(since, DIRTY_MAX)
+        })
     }
 
     /// Returns whether the write load is high, or is expected to be high again after a stall. `written` is the total
     /// number of bytes written so far. A single poll with few writes does not end a period of high load.
     fn is_busy(&mut self, written: u64, delays: Delays, now: Instant) -> bool {
         let (before, since) = std::mem::replace(&mut self.written, (written, now));
-        let many = (written - before) as f64 > self.many_bytes * now.saturating_duration_since(since).as_secs_f64();
+        let high = (written - before) as f64 > self.high_rate * now.saturating_duration_since(since).as_secs_f64();
         // A slow sync is not a stall while throughput stays high. A late wake-up always is, because the writes may have
         // happened just before the process stalled.
-        let stood_still = delays.wake >= LOOK_EVERY || (delays.log >= BUSY && !many);
+        let stalled = delays.wake >= POLL_INTERVAL || (delays.log >= BUSY_POLL_INTERVAL && !high);
         // A permanently slow disk must not defer compactions forever.
-        let expected = self.many_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
-        if stood_still && expected && self.busy_until.is_some() {
-            self.busy_until = Some(now + RECOVERY);
+        let expected = self.high_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
+        if stalled && expected && self.busy_until.is_some() {
+            self.busy_until = Some(now + STALL_RECOVERY);
         }
-        if many {
-            self.many_at = Some(now);
-            self.busy_until = self.busy_until.max(Some(now + 2 * BUSY));
+        if high {
+            self.high_at = Some(now);
+            self.busy_until = self.busy_until.max(Some(now + 2 * BUSY_POLL_INTERVAL));
         }
         self.busy_until = self.busy_until.filter(|until| now < *until);
         self.busy_until.is_some()
@@ -169,19 +170,19 @@ impl Flusher {
     pub(crate) fn run(self) {
         let mut progress = Progress::new(Instant::now());
         loop {
-            let pause = match self.marks.done() > progress.told {
-                _ if progress.busy_until.is_some() => BUSY,
-                true => LOOK_EVERY,
-                false => CALM,
+            let pause = match self.marks.done() > progress.reported {
+                _ if progress.busy_until.is_some() => BUSY_POLL_INTERVAL,
+                true => POLL_INTERVAL,
+                false => IDLE_POLL_INTERVAL,
             };
             let due = Instant::now() + pause;
-            let asked = match self.requests.recv_timeout(pause) {
+            let requested = match self.requests.recv_timeout(pause) {
                 Ok(()) => true,
                 Err(RecvTimeoutError::Timeout) => false,
                 Err(RecvTimeoutError::Disconnected) => break,
             };
-            if let Err(failure) = self.look(&mut progress, asked, due.elapsed()) {
-                return self.on_failure.meet(failure);
+            if let Err(failure) = self.poll(&mut progress, requested, due.elapsed()) {
+                return self.on_failure.report(failure);
             }
         }
         // The last flush only shortens log replay at the next start, so a failure is not fatal. It fails, for example,
@@ -191,36 +192,39 @@ impl Flusher {
         }
     }
 
-    fn look(&self, progress: &mut Progress, asked: bool, late: Duration) -> Result<(), Failure> {
+    fn poll(&self, progress: &mut Progress, requested: bool, late: Duration) -> Result<(), Failure> {
         let done = self.marks.done();
         if done != progress.newest.0 {
             progress.newest = (done, Instant::now());
         }
-        if done == progress.told {
+        if done == progress.reported {
             progress.dirty_since = None;
         } else {
             progress.dirty_since.get_or_insert_with(Instant::now);
         }
-        if progress.is_due(self.log.used_bytes(), Instant::now()) || asked {
+        if progress.is_due(self.log.used_bytes(), Instant::now()) || requested {
             self.flush(progress)?;
         } else if done > progress.marked {
             flush_mark::put(self.engine.as_ref(), self.boot, done)?;
             progress.marked = done;
         }
-        if progress.marked > progress.told {
-            self.tell(progress, flush_mark::flushed(self.engine.as_ref(), self.boot)?);
+        if progress.marked > progress.reported {
+            self.report_durable(progress, flush_mark::flushed(self.engine.as_ref(), self.boot)?);
         }
-        if progress.purged_at.elapsed() >= PURGE_EVERY {
+        if progress.purged_at.elapsed() >= PURGE_INTERVAL {
             self.purge(progress)?;
         }
-        let busy =
-            progress.is_busy(self.marks.bytes(), Delays { log: self.writing.lasts(), wake: late }, Instant::now());
+        let busy = progress.is_busy(
+            self.marks.bytes(),
+            Delays { log: self.write_timer.elapsed(), wake: late },
+            Instant::now(),
+        );
         if let Err(error) = self.engine.set_low_write_load(!busy) {
             tracing::warn!(%error, "failed to adjust the compaction trigger to the write load");
         }
         let memory = self.engine.memory();
-        self.meters.cache_bytes.set(memory.cache as f64);
-        self.meters.memtable_bytes.set(memory.memtables as f64);
+        self.metrics.cache_bytes.set(memory.cache as f64);
+        self.metrics.memtable_bytes.set(memory.memtables as f64);
         Ok(())
     }
 
@@ -230,29 +234,29 @@ impl Flusher {
         let done = self.marks.done();
         let started = Instant::now();
         self.engine.flush()?;
-        self.meters.flush.record(started.elapsed());
+        self.metrics.flush.record(started.elapsed());
         progress.flushed_at = Instant::now();
         progress.log_bytes = self.log.used_bytes();
-        self.tell(progress, done);
+        self.report_durable(progress, done);
         Ok(())
     }
 
-    fn tell(&self, progress: &mut Progress, durable: u64) {
-        if durable > progress.told {
-            progress.told = durable;
+    fn report_durable(&self, progress: &mut Progress, durable: u64) {
+        if durable > progress.reported {
+            progress.reported = durable;
             progress.dirty_since = None;
-            self.inbox.flushed(FlushMark(durable));
+            self.mailbox.flushed(FlushMark(durable));
         }
     }
 
     fn purge(&self, progress: &mut Progress) -> Result<(), Failure> {
         progress.purged_at = Instant::now();
         let pinned = self.log.purge()?;
-        self.meters.log_bytes.set(self.log.used_bytes() as f64);
-        self.meters.engine_bytes.set(self.engine.used_bytes() as f64);
+        self.metrics.log_bytes.set(self.log.used_bytes() as f64);
+        self.metrics.engine_bytes.set(self.engine.used_bytes() as f64);
         if !pinned.is_empty() {
             self.flush(progress)?;
-            self.inbox.rare(Event::Pinned(pinned));
+            self.mailbox.push_event(Event::Pinned(pinned));
         }
         Ok(())
     }
@@ -268,10 +272,10 @@ mod tests {
         let mut progress = Progress::new(began);
         assert!(!progress.is_due(0, began + DIRTY_MAX), "there are no changes");
         progress.dirty_since = Some(began);
-        assert!(!progress.is_due(0, began + REST / 2));
-        assert!(progress.is_due(0, began + REST), "writes have stopped");
-        progress.newest.1 = began + DIRTY_MAX - REST / 2;
-        assert!(!progress.is_due(0, began + DIRTY_MAX - REST / 4), "writes continue");
+        assert!(!progress.is_due(0, began + IDLE_FLUSH_DELAY / 2));
+        assert!(progress.is_due(0, began + IDLE_FLUSH_DELAY), "writes have stopped");
+        progress.newest.1 = began + DIRTY_MAX - IDLE_FLUSH_DELAY / 2;
+        assert!(!progress.is_due(0, began + DIRTY_MAX - IDLE_FLUSH_DELAY / 4), "writes continue");
         assert!(progress.is_due(0, began + DIRTY_MAX), "changes have been unflushed for too long");
     }
 
@@ -293,37 +297,47 @@ mod tests {
     fn write_load_is_measured_as_a_rate() {
         let began = Instant::now();
         let mut progress = Progress::new(began);
-        let many = 2 * progress.many_bytes as u64;
-        assert!(!progress.is_busy(many, Delays::default(), began + Duration::from_secs(5)));
-        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6)));
-        assert!(progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + BUSY), "one idle poll");
-        assert!(!progress.is_busy(2 * many, Delays::default(), began + Duration::from_secs(6) + 2 * BUSY));
+        let high = 2 * progress.high_rate as u64;
+        assert!(!progress.is_busy(high, Delays::default(), began + Duration::from_secs(5)));
+        assert!(progress.is_busy(2 * high, Delays::default(), began + Duration::from_secs(6)));
+        assert!(
+            progress.is_busy(2 * high, Delays::default(), began + Duration::from_secs(6) + BUSY_POLL_INTERVAL),
+            "one idle poll"
+        );
+        assert!(!progress.is_busy(
+            2 * high,
+            Delays::default(),
+            began + Duration::from_secs(6) + 2 * BUSY_POLL_INTERVAL
+        ));
     }
 
     /// Returns the time until the write load counts as low. The first poll sees high load, the second sees `more` times
     /// as many bytes with `delays`, and all following polls see the `later` delays.
-    fn leisure_after(more: u64, delays: Delays, later: Delays) -> Duration {
+    fn time_to_low_load(more: u64, delays: Delays, later: Delays) -> Duration {
         let began = Instant::now();
         let mut progress = Progress::new(began);
-        let many = progress.many_bytes as u64;
-        assert!(progress.is_busy(many, Delays::default(), began + BUSY));
-        let stood = began + 2 * BUSY + delays.wake;
-        assert!(progress.is_busy(many + more * many, delays, stood));
+        let high = progress.high_rate as u64;
+        assert!(progress.is_busy(high, Delays::default(), began + BUSY_POLL_INTERVAL));
+        let stalled_at = began + 2 * BUSY_POLL_INTERVAL + delays.wake;
+        assert!(progress.is_busy(high + more * high, delays, stalled_at));
         // The writes that were in flight complete in the first of these polls, and no more follow.
-        let is_leisure = |on: &Duration| !progress.is_busy(2 * many + more * many, later, stood + *on);
-        (1..1_000).map(|looks| BUSY * looks).find(is_leisure).unwrap()
+        let is_low_load = |on: &Duration| !progress.is_busy(2 * high + more * high, later, stalled_at + *on);
+        (1..1_000).map(|polls| BUSY_POLL_INTERVAL * polls).find(is_low_load).unwrap()
     }
 
     #[test]
     fn stall_does_not_count_as_low_write_load() {
         let none = Delays::default();
-        let (disk, process) = (Delays { log: BUSY, ..none }, Delays { wake: 4 * LOOK_EVERY, ..none });
-        let recovered = RECOVERY..RECOVERY + BUSY;
-        assert!(leisure_after(0, none, none) < LOOK_EVERY);
-        assert!(leisure_after(1, disk, none) < LOOK_EVERY, "one slow sync under high load");
-        assert!(recovered.contains(&leisure_after(0, disk, none)));
-        assert!(recovered.contains(&leisure_after(0, process, none)));
-        assert!(recovered.contains(&leisure_after(10, process, none)), "high load just before the stall");
-        assert!((STALL_MAX..STALL_MAX + 2 * RECOVERY).contains(&leisure_after(0, disk, disk)), "the disk stays slow");
+        let (disk, process) = (Delays { log: BUSY_POLL_INTERVAL, ..none }, Delays { wake: 4 * POLL_INTERVAL, ..none });
+        let recovered = STALL_RECOVERY..STALL_RECOVERY + BUSY_POLL_INTERVAL;
+        assert!(time_to_low_load(0, none, none) < POLL_INTERVAL);
+        assert!(time_to_low_load(1, disk, none) < POLL_INTERVAL, "one slow sync under high load");
+        assert!(recovered.contains(&time_to_low_load(0, disk, none)));
+        assert!(recovered.contains(&time_to_low_load(0, process, none)));
+        assert!(recovered.contains(&time_to_low_load(10, process, none)), "high load just before the stall");
+        assert!(
+            (STALL_MAX..STALL_MAX + 2 * STALL_RECOVERY).contains(&time_to_low_load(0, disk, disk)),
+            "the disk stays slow"
+        );
     }
 }

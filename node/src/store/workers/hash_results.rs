@@ -14,55 +14,55 @@ const RESULTS_MAX: usize = 1024;
 /// Maximum number of waiting callers.
 const WAITERS_MAX: usize = 256;
 
-type Which = (CheckId, RangeId);
+type ResultKey = (CheckId, RangeId);
 
 /// Recent replica hashes, and the callers waiting for hashes that are not ready yet.
 #[derive(Default)]
-pub(crate) struct Hashes(Mutex<State>);
+pub(crate) struct HashResults(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    results: BTreeMap<Which, Arc<ChunkedHash>>,
+    results: BTreeMap<ResultKey, Arc<ChunkedHash>>,
     /// Keys of `results` in insertion order, so that the oldest is evicted first.
-    order: VecDeque<Which>,
-    waiters: Vec<(Which, oneshot::Sender<Arc<ChunkedHash>>)>,
+    order: VecDeque<ResultKey>,
+    waiters: Vec<(ResultKey, oneshot::Sender<Arc<ChunkedHash>>)>,
 }
 
-impl Hashes {
+impl HashResults {
     fn state(&self) -> MutexGuard<'_, State> {
         lock(&self.0)
     }
 
-    pub(crate) fn put(&self, range: RangeId, check: CheckId, survey: ChunkedHash) {
-        let survey = Arc::new(survey);
-        let which = (check, range);
+    pub(crate) fn put(&self, range: RangeId, check: CheckId, chunked: ChunkedHash) {
+        let chunked = Arc::new(chunked);
+        let key = (check, range);
         let mut state = self.state();
-        state.results.insert(which, Arc::clone(&survey));
-        state.order.push_back(which);
+        state.results.insert(key, Arc::clone(&chunked));
+        state.order.push_back(key);
         if state.order.len() > RESULTS_MAX
             && let Some(oldest) = state.order.pop_front()
         {
             state.results.remove(&oldest);
         }
-        for (_, waiter) in state.waiters.extract_if(.., |(wanted, _)| *wanted == which) {
-            let _ = waiter.send(Arc::clone(&survey));
+        for (_, waiter) in state.waiters.extract_if(.., |(wanted, _)| *wanted == key) {
+            let _ = waiter.send(Arc::clone(&chunked));
         }
     }
 
     /// Returns a channel that yields the hash when it is ready. The channel closes without a result if too many callers
     /// are waiting.
     pub(crate) fn get(self: &Arc<Self>, range: RangeId, check: CheckId) -> oneshot::Receiver<Arc<ChunkedHash>> {
-        let which = (check, range);
+        let key = (check, range);
         let (waiter, result) = oneshot::channel();
         let mut state = self.state();
-        match state.results.get(&which) {
-            Some(survey) => {
-                let _ = waiter.send(Arc::clone(survey));
+        match state.results.get(&key) {
+            Some(chunked) => {
+                let _ = waiter.send(Arc::clone(chunked));
             }
             None => {
                 state.waiters.retain(|(_, waiter)| !waiter.is_closed());
                 if state.waiters.len() < WAITERS_MAX {
-                    state.waiters.push((which, waiter));
+                    state.waiters.push((key, waiter));
                 }
             }
         }
@@ -71,8 +71,8 @@ impl Hashes {
 
     /// Returns whether any caller is waiting for this hash.
     pub(crate) fn is_awaited(&self, range: RangeId, check: CheckId) -> bool {
-        let which = (check, range);
-        self.state().waiters.iter().any(|(wanted, waiter)| *wanted == which && !waiter.is_closed())
+        let key = (check, range);
+        self.state().waiters.iter().any(|(wanted, waiter)| *wanted == key && !waiter.is_closed())
     }
 }
 
@@ -84,19 +84,19 @@ mod tests {
 
     #[test]
     fn oldest_results_are_evicted_regardless_of_check_id() {
-        let hashes = Arc::new(Hashes::default());
-        let survey = |pairs| ChunkedHash {
+        let hashes = Arc::new(HashResults::default());
+        let chunked = |pairs| ChunkedHash {
             hash: ReplicaHash { replica: ReplicaId(1), applied: LogIndex(1), hash: 7, pairs },
             chunks: Vec::new(),
         };
         // Check ids are random, so eviction must not rely on their order. Here they decrease.
-        let named = |n: u64| CheckId(u64::MAX - n);
+        let check_id = |n: u64| CheckId(u64::MAX - n);
         for n in 0..5000 {
-            hashes.put(RangeId(1), named(n), survey(n));
-            let found = hashes.get(RangeId(1), named(n)).try_recv().unwrap();
+            hashes.put(RangeId(1), check_id(n), chunked(n));
+            let found = hashes.get(RangeId(1), check_id(n)).try_recv().unwrap();
             assert_eq!(found.hash.pairs, n);
         }
-        assert!(hashes.get(RangeId(1), named(0)).try_recv().is_err(), "the oldest result was evicted");
+        assert!(hashes.get(RangeId(1), check_id(0)).try_recv().is_err(), "the oldest result was evicted");
         assert_eq!(hashes.state().results.len(), RESULTS_MAX);
     }
 }

@@ -10,13 +10,13 @@ use flotilla_range::event::Event;
 use flotilla_storage::engine::Reader;
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId};
 
-use super::hash_results::Hashes;
-use super::rate_limiter::Bucket;
-use crate::store::raftstore::mailbox::Inbox;
+use super::hash_results::HashResults;
+use super::rate_limiter::RateLimiter;
+use crate::store::raftstore::mailbox::Mailbox;
 
 /// Maximum number of queued jobs, each of which pins an engine snapshot. Further checks are skipped, and their callers
 /// time out.
-const QUEUE: usize = 16;
+const QUEUE_MAX: usize = 16;
 /// A job is abandoned if no caller has waited for it for this long, because its engine snapshot keeps obsolete data of
 /// all ranges on disk. The consistency checker polls more often than this.
 const UNAWAITED_MAX: Duration = Duration::from_secs(30);
@@ -37,8 +37,8 @@ pub(crate) struct HashQueue(Sender<HashJob>);
 
 impl HashQueue {
     pub(crate) fn add(&self, job: HashJob) {
-        if let Err(refused) = self.0.try_send(job) {
-            let range = refused.into_inner().descriptor.range;
+        if let Err(error) = self.0.try_send(job) {
+            let range = error.into_inner().descriptor.range;
             tracing::warn!(%range, "skipped a consistency check: the hash queue is full");
         }
     }
@@ -47,17 +47,22 @@ impl HashQueue {
 /// The state and dependencies of the hasher thread.
 pub(crate) struct Hasher {
     jobs: Receiver<HashJob>,
-    bucket: Bucket,
-    hashes: Arc<Hashes>,
-    inbox: Arc<Inbox>,
+    limiter: RateLimiter,
+    hashes: Arc<HashResults>,
+    mailbox: Arc<Mailbox>,
     /// Disconnects when the store stops.
     stop: Receiver<()>,
 }
 
 impl Hasher {
-    pub(crate) fn new(bucket: Bucket, hashes: Arc<Hashes>, inbox: Arc<Inbox>, stop: Receiver<()>) -> (HashQueue, Self) {
-        let (queue, jobs) = bounded(QUEUE);
-        (HashQueue(queue), Self { jobs, bucket, hashes, inbox, stop })
+    pub(crate) fn new(
+        limiter: RateLimiter,
+        hashes: Arc<HashResults>,
+        mailbox: Arc<Mailbox>,
+        stop: Receiver<()>,
+    ) -> (HashQueue, Self) {
+        let (queue, jobs) = bounded(QUEUE_MAX);
+        (HashQueue(queue), Self { jobs, limiter, hashes, mailbox, stop })
     }
 
     pub(crate) fn run(self) {
@@ -69,27 +74,27 @@ impl Hasher {
     fn hash(&self, job: &HashJob) {
         let (range, check) = (job.descriptor.range, job.check);
         let mut awaited = job.since;
-        let mut goes_on = |bytes| {
+        let mut should_continue = |bytes| {
             let now = Instant::now();
             if self.hashes.is_awaited(range, check) {
                 awaited = now;
             }
             // The rate-limit sleep also aborts the job if the store is stopping.
             now.duration_since(awaited) < UNAWAITED_MAX
-                && self.stop.recv_timeout(self.bucket.take(bytes, now)) == Err(RecvTimeoutError::Timeout)
+                && self.stop.recv_timeout(self.limiter.reserve(bytes, now)) == Err(RecvTimeoutError::Timeout)
         };
         // The job may have expired in the queue.
-        if !goes_on(0) {
+        if !should_continue(0) {
             return;
         }
-        match hash_chunked(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut goes_on) {
+        match hash_chunked(job.snapshot.as_ref(), &job.descriptor, job.replica, job.applied, &mut should_continue) {
             Ok(None) => {
                 tracing::debug!(%range, "abandoned a replica hash: no caller is waiting, or the store is stopping")
             }
-            Ok(Some(survey)) => self.hashes.put(range, check, survey),
+            Ok(Some(hash)) => self.hashes.put(range, check, hash),
             Err(error) => {
-                let why = format!("cannot read the replica for a consistency check: {error}");
-                self.inbox.rare(Event::Damaged { range, replica: job.replica, reason: why });
+                let reason = format!("cannot read the replica for a consistency check: {error}");
+                self.mailbox.push_event(Event::Damaged { range, replica: job.replica, reason: reason });
             }
         }
     }
@@ -106,8 +111,8 @@ mod tests {
 
     #[test]
     fn hash_without_a_waiter_is_abandoned() {
-        let (hashes, inbox, (_stop, stopped)) = (Arc::default(), Arc::new(Inbox::new(StoreId(1))), bounded(0));
-        let (queue, hasher) = Hasher::new(Bucket::new(u64::MAX), Arc::clone(&hashes), inbox, stopped);
+        let (hashes, mailbox, (_stop, stopped)) = (Arc::default(), Arc::new(Mailbox::new(StoreId(1))), bounded(0));
+        let (queue, hasher) = Hasher::new(RateLimiter::new(u64::MAX), Arc::clone(&hashes), mailbox, stopped);
         let mut awaited = hashes.get(RangeId(7), CheckId(2));
         for check in [1, 2] {
             queue.add(HashJob {

@@ -10,3 +10,13 @@ pub(super) mod io;
 pub(super) mod rate_limiter;
 pub(super) mod reclaim;
 pub(super) mod threads;
+
+use flotilla_storage::engine::Engine;
+
+/// Engine backlog, in percent, at or above which optional background work is deferred.
+const BACKLOG_LIMIT: u8 = 50;
+
+/// Returns whether the engine is too far behind on flushes and compactions to take optional work.
+pub(crate) fn is_backlogged(engine: &dyn Engine) -> bool {
+    engine.backlog() >= BACKLOG_LIMIT
+}

@@ -22,20 +22,20 @@ impl Workers {
     }
 
     /// Returns a receiver that disconnects on shutdown.
-    pub(crate) fn stop(&mut self) -> Receiver<()> {
+    pub(crate) fn stop_signal(&mut self) -> Receiver<()> {
         let (stop, stopped) = bounded(0);
         self.stops.push(stop);
         stopped
     }
 
     /// Spawns a worker. `run` must return when a [`Workers::stop_signal`] fires or its job queue disconnects.
-    pub(crate) fn hire(&mut self, name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
+    pub(crate) fn spawn(&mut self, name: &'static str, run: impl FnOnce() + Send + 'static) -> Result<(), StartError> {
         self.threads.push(spawn(name, &self.on_failure, run)?);
         Ok(())
     }
 
     /// Signals all workers to stop, and joins them.
-    pub(crate) fn dismiss(&mut self) {
+    pub(crate) fn shutdown(&mut self) {
         self.stops.clear();
         for thread in self.threads.drain(..) {
             join("worker", Some(thread));
@@ -52,7 +52,7 @@ pub(crate) fn spawn(
     let on_failure = on_failure.clone();
     let guarded = move || {
         if let Err(panic) = std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)) {
-            on_failure.meet(Failure::Panic { thread: name, message: panic_message(&*panic).to_owned() });
+            on_failure.report(Failure::Panic { thread: name, message: panic_message(&*panic).to_owned() });
         }
     };
     let started = std::thread::Builder::new().name(name.to_owned()).spawn(guarded);
