@@ -14,6 +14,7 @@ use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
 use flotilla_types::{Limits, Locality};
+use humantime::parse_duration;
 use procfs::ProcessCGroup;
 use procfs::process::Process;
 use thiserror::Error;
@@ -42,23 +43,29 @@ pub struct StartArgs {
     /// Data directory. Must be empty, or the directory that this node used before.
     #[arg(long, env = "FLOTILLA_STORE", value_name = "DIR")]
     pub store: PathBuf,
+    /// Run without encryption or authentication. Required, because TLS is not implemented yet.
+    #[arg(long, env = "FLOTILLA_INSECURE")]
+    pub insecure: bool,
     /// Address to listen on for client connections (gRPC).
-    #[arg(long, env = "FLOTILLA_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:26257")]
+    #[arg(long, env = "FLOTILLA_LISTEN", value_name = "ADDR")]
+    #[arg(default_value = "127.0.0.1:26257", help_heading = "Network")]
     pub listen: String,
     /// Address that clients should use to reach this node. Default: the --listen address.
-    #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR")]
+    #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub advertise: Option<String>,
     /// Address to listen on for connections from other nodes. Peers are not authenticated, so use a private network.
-    #[arg(long, env = "FLOTILLA_PEER_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:26258")]
+    #[arg(long, env = "FLOTILLA_PEER_LISTEN", value_name = "ADDR")]
+    #[arg(default_value = "127.0.0.1:26258", help_heading = "Network")]
     pub peer_listen: String,
     /// Address that other nodes should use to reach this node. Default: the --peer-listen address.
-    #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "ADDR")]
+    #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub peer_advertise: Option<String>,
     /// Address of the HTTP server for /metrics and /healthz.
-    #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR", default_value = "127.0.0.1:26280")]
+    #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
+    #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
     pub http: String,
     /// Serve CPU profiles at /debug/pprof/profile on the --http address. The endpoint is not authenticated.
-    #[arg(long, env = "FLOTILLA_PROFILING")]
+    #[arg(long, env = "FLOTILLA_PROFILING", help_heading = "Process")]
     pub profiling: bool,
     /// Comma-separated peer addresses of one or more nodes of the cluster; may include this node. Needed to join a
     /// cluster, and to find it again if the addresses of all nodes have changed.
@@ -69,75 +76,91 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_LOCALITY", value_name = "TIERS", default_value = "")]
     pub locality: Locality,
     /// Size of the RocksDB block cache. Default: 1/8 of the machine's memory, or of the cgroup limit if that is lower.
-    #[arg(long, env = "FLOTILLA_CACHE", value_name = "SIZE")]
+    #[arg(long, env = "FLOTILLA_CACHE", value_name = "SIZE", help_heading = "Storage")]
     pub cache: Option<ByteSize>,
     /// Disk space reserved so that the Raft log stays writable when the disk fills up. Default: derived from the disk
     /// size.
-    #[arg(long, env = "FLOTILLA_DISK_RESERVE", value_name = "SIZE")]
+    #[arg(long, env = "FLOTILLA_DISK_RESERVE", value_name = "SIZE", help_heading = "Storage")]
     pub disk_reserve: Option<ByteSize>,
     /// How long a store's leases stay valid after its last acknowledged heartbeat (1s to 10s). Failover takes about
     /// this long.
-    #[arg(long, env = "FLOTILLA_SUPPORT_DURATION", value_name = "TIME", default_value = "3s", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_SUPPORT_DURATION", value_name = "TIME")]
+    #[arg(default_value = "3s", value_parser = parse_duration, help_heading = "Replication")]
     pub support_duration: Duration,
     /// Interval between liveness heartbeats from one store to another.
-    #[arg(long, env = "FLOTILLA_HEARTBEAT_INTERVAL", value_name = "TIME", default_value = "800ms", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_HEARTBEAT_INTERVAL", value_name = "TIME")]
+    #[arg(default_value = "800ms", value_parser = parse_duration, help_heading = "Replication")]
     pub heartbeat_interval: Duration,
     /// Maximum clock offset between any two nodes. Must be the same on all nodes.
-    #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME", default_value = "250ms", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME")]
+    #[arg(default_value = "250ms", value_parser = parse_duration, help_heading = "Replication")]
     pub max_offset: Duration,
     /// How long a node may be unreachable before its replicas are re-created on other nodes.
-    #[arg(long, env = "FLOTILLA_DEAD_AFTER", value_name = "TIME", default_value = "5m", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_DEAD_AFTER", value_name = "TIME")]
+    #[arg(default_value = "5m", value_parser = parse_duration, help_heading = "Replication")]
     pub dead_after: Duration,
     /// How often the replicas of each range are compared by checksum. 0s disables the checks.
-    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", value_name = "TIME", default_value = "24h", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", value_name = "TIME")]
+    #[arg(default_value = "24h", value_parser = parse_duration, help_heading = "Replication")]
     pub consistency_check_interval: Duration,
     /// How long an MVCC version stays readable after it is overwritten or deleted. Must be the same on all nodes.
-    #[arg(long, env = "FLOTILLA_GC_TTL", value_name = "TIME", default_value = "4h", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_GC_TTL", value_name = "TIME")]
+    #[arg(default_value = "4h", value_parser = parse_duration, help_heading = "Storage")]
     pub gc_ttl: Duration,
     /// How often the leader of a range checks whether it has enough old MVCC versions to garbage-collect them.
-    #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME", default_value = "10m", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME")]
+    #[arg(default_value = "10m", value_parser = parse_duration, help_heading = "Storage")]
     pub gc_interval: Duration,
     /// Maximum number of keys that one transaction may lock.
-    #[arg(long, env = "FLOTILLA_TXN_LOCKS_MAX", value_name = "COUNT", default_value_t = TxnConfig::default().locks_max)]
+    #[arg(long, env = "FLOTILLA_TXN_LOCKS_MAX", value_name = "COUNT")]
+    #[arg(default_value_t = TxnConfig::default().locks_max, help_heading = "Transactions")]
     pub txn_locks_max: usize,
     /// Maximum total size of the keys and values that one transaction may write.
-    #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE", default_value = "64MiB")]
+    #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE")]
+    #[arg(default_value = "64MiB", help_heading = "Transactions")]
     pub txn_bytes_max: ByteSize,
     /// Maximum time that a transaction may stay open. Capped at half of --gc-ttl.
-    #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME", default_value = "1h", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME")]
+    #[arg(default_value = "1h", value_parser = parse_duration, help_heading = "Transactions")]
     pub txn_age_max: Duration,
     /// Maximum number of locks per second that this node resolves for large transactions after they end.
-    #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT", default_value_t = TxnConfig::default().resolved_per_second)]
+    #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT")]
+    #[arg(default_value_t = TxnConfig::default().resolved_per_second, help_heading = "Transactions")]
     pub txn_resolve_rate: u32,
     /// Linux scheduling policy for the node's threads.
-    #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum, default_value_t = SchedPolicy::Normal)]
+    #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum)]
+    #[arg(default_value_t = SchedPolicy::Normal, help_heading = "Process")]
     pub sched_policy: SchedPolicy,
     /// CPU priority of the thread that writes the Raft log.
-    #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum, default_value_t = RaftLogPriority::Normal)]
+    #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum)]
+    #[arg(default_value_t = RaftLogPriority::Normal, help_heading = "Process")]
     pub raft_log_priority: RaftLogPriority,
     /// Maximum size of a key (at most 64KiB).
-    #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE", default_value = "16KiB")]
+    #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE")]
+    #[arg(default_value = "16KiB", help_heading = "Request limits")]
     pub key_max: ByteSize,
     /// Maximum size of a value (at most --request-max).
-    #[arg(long, env = "FLOTILLA_VALUE_MAX", value_name = "SIZE", default_value = "8MiB")]
+    #[arg(long, env = "FLOTILLA_VALUE_MAX", value_name = "SIZE")]
+    #[arg(default_value = "8MiB", help_heading = "Request limits")]
     pub value_max: ByteSize,
     /// Maximum total size of the keys and values in one request (at most 16MiB).
-    #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE", default_value = "16MiB")]
+    #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE")]
+    #[arg(default_value = "16MiB", help_heading = "Request limits")]
     pub request_max: ByteSize,
     /// Maximum number of requests in flight on this node. Further requests are rejected with a retryable error.
-    #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT", default_value_t = 4096)]
+    #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT")]
+    #[arg(default_value_t = 4096, help_heading = "Request limits")]
     pub requests_max: usize,
     /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error.
-    #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", default_value = "256MiB")]
+    #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE")]
+    #[arg(default_value = "256MiB", help_heading = "Request limits")]
     pub request_memory: ByteSize,
     /// Timeout for requests that do not set a deadline.
-    #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME", default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
+    #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
     pub request_timeout: Duration,
-    /// Run without encryption or authentication. Required, because TLS is not implemented yet.
-    #[arg(long, env = "FLOTILLA_INSECURE")]
-    pub insecure: bool,
     /// Format of the log messages on standard error.
-    #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
+    #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = "Process")]
     pub log_format: LogFormat,
     /// Exit when standard input closes, so that the node does not outlive the program that started it.
     #[arg(long, hide = true)]
@@ -229,7 +252,11 @@ pub enum ConfigError {
     )]
     Insecure,
     /// The support duration is outside the allowed range.
-    #[error("--support-duration {0:?} is out of range: it must be between {min:?} and {max:?}", min = SUPPORT_RANGE.0, max = SUPPORT_RANGE.1)]
+    #[error(
+        "--support-duration {0:?} is out of range: it must be between {min:?} and {max:?}",
+        min = SUPPORT_RANGE.0,
+        max = SUPPORT_RANGE.1
+    )]
     SupportDuration(Duration),
     /// The support duration is too short for the heartbeat interval and the maximum clock offset.
     #[error(

@@ -40,7 +40,7 @@ use tokio::signal::unix::{SignalKind, signal};
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// Makes jemalloc's thread caches four times as large as the default. A busy node has hundreds of requests in flight,
 /// and their memory is often freed by a thread other than the one that allocated it.
-#[expect(unsafe_code, reason = "the allocator looks for this name before anything runs")]
+#[expect(unsafe_code, reason = "jemalloc reads its options from this symbol at startup")]
 #[unsafe(export_name = "malloc_conf")]
 static ALLOCATOR_SETTINGS: &[u8; 52] = b"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000\0";
 

@@ -350,8 +350,8 @@ async fn increments_and_conditional_transactions_apply_once() {
     assert_eq!(txn.step(Step::DeleteRange(delete)).await, Reply::Deleted(5));
     assert!(matches!(txn.commit().await, Reply::Committed(_)));
     assert_eq!(server.value("g").await, None);
-    let wrong = server.kv.outcome(v1::OutcomeRequest { handle: text("nonsense") }).await.unwrap_err();
-    assert_eq!(wrong.code(), tonic::Code::InvalidArgument);
+    let error = server.kv.outcome(v1::OutcomeRequest { handle: text("nonsense") }).await.unwrap_err();
+    assert_eq!(error.code(), tonic::Code::InvalidArgument);
     server.node.stop().await.unwrap();
 }
 

@@ -110,8 +110,8 @@ impl Registry {
                 Err(error) => return Err(error.into()),
             }
             if router.clock().mono() >= deadline {
-                let why = "concurrent updates of the node registry kept conflicting".to_owned();
-                return Err(KvError::DeadlineExceeded { message: why }.into());
+                let message = "concurrent updates of the node registry kept conflicting".to_owned();
+                return Err(KvError::DeadlineExceeded { message }.into());
             }
         }
     }

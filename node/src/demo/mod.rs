@@ -2,7 +2,7 @@
 //! write survives.
 //!
 //! ```text
-//!  start N nodes ─► init ─► replicate ─► split ─► write ─► kill -9 one node ─► keep writing ─► restart it ─► verify
+//!  start nodes ─► init ─► replicate ─► split ─► write ─► kill -9 one node ─► restart it ─► verify
 //! ```
 //!
 //! Each node is a separate process, so the kill really discards everything that the node held in memory.

@@ -38,7 +38,8 @@ enum Part {
         #[arg(long, value_name = "DIR")]
         dir: PathBuf,
         /// Comma-separated numbers of writes per batch. Each is measured separately.
-        #[arg(long, value_delimiter = ',', default_value = "1,256", value_parser = clap::value_parser!(u16).range(1..=4096))]
+        #[arg(long, value_delimiter = ',', default_value = "1,256")]
+        #[arg(value_parser = clap::value_parser!(u16).range(1..=4096))]
         batch_sizes: Vec<u16>,
         /// Duration of each measurement.
         #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]

@@ -1,8 +1,8 @@
 //! CPU profiles for `/debug/pprof/profile`, in the protobuf format that `go tool pprof` reads.
 //!
 //! While a profile is collected, the pprof crate interrupts running threads with `SIGPROF` and records their stacks.
-//! The signal handler needs no lock or allocation that the interrupted thread could hold, provided that glibc is 2.35 or
-//! newer, which looks up unwind tables without a lock. At all other times, the timer is off and profiling costs nothing.
+//! The signal handler needs no lock or allocation that the interrupted thread could hold, provided that glibc is 2.35
+//! or newer, which finds unwind tables without a lock. Between profiles, the timer is off and profiling costs nothing.
 
 use std::time::Duration;
 

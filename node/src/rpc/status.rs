@@ -107,9 +107,11 @@ mod tests {
 
     #[test]
     fn long_message_keeps_its_start_and_end() {
-        let status = error_status(Reason::Invalid, &format!("{} is no counter: delete it first", "ä".repeat(9_000)));
+        let message = format!("{} is not a counter: delete it first", "ä".repeat(9_000));
+        let status = error_status(Reason::Invalid, &message);
         assert!(status.message().len() < MESSAGE_MAX + 10, "{}", status.message().len());
-        assert!(status.message().starts_with("ää") && status.message().ends_with("ä is no counter: delete it first"));
+        assert!(status.message().starts_with("ää"));
+        assert!(status.message().ends_with("ä is not a counter: delete it first"));
     }
 
     #[test]

@@ -75,8 +75,8 @@ impl NodeState {
     }
 }
 
-fn unavailable(why: String) -> KvError {
-    KvError::Unavailable { range: None, message: why }
+fn unavailable(message: String) -> KvError {
+    KvError::Unavailable { range: None, message }
 }
 
 impl NodeContext for NodeState {
