@@ -1,4 +1,4 @@
-//! Compiles the .proto files, and keeps the descriptors of the public API for gRPC reflection.
+//! Generates Rust code from the .proto files, and the public API's descriptor set for gRPC reflection.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
@@ -7,7 +7,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::SmallBuffers")
         .file_descriptor_set_path(out.join("flotilla_descriptor.bin"))
         .compile_protos(&["proto/flotilla/v1/kv.proto", "proto/flotilla/v1/admin.proto"], &["proto"])?;
-    // A folder of its own: what is imported is generated again, and would take the place of the public API's code.
+    // Use a separate directory: code for imported files is generated again and would overwrite the public API's.
     let internal = out.join("internal");
     std::fs::create_dir_all(&internal)?;
     tonic_prost_build::configure()

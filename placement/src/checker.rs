@@ -1,4 +1,8 @@
-//! The checker: looks at every range and says what it needs most.
+//! The replica checker, which finds the most urgent problem of each range and plans an operator for it.
+//!
+//! Ranges are handled in order of urgency. Each new replica needs a snapshot, so a store accepts only
+//! [`CheckerConfig::incoming_max`] of them at a time, and the remaining ranges wait for a later run. Candidate stores
+//! are ranked by locality diversity, then by replica count, then by a seeded hash.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,62 +12,65 @@ use flotilla_types::{
     ConfTarget, Generation, Locality, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaKind, StoreId,
 };
 
-/// How often a range's operator may be given up before its new replica is looked for elsewhere. An operator ends after a minute, and the
-/// snapshot of a large range may take ten and more.
-const LEARNER_TRIES: u32 = 10;
+/// Number of consecutive failed operators after which a learner is first replaced by one on another store. An operator
+/// times out after a minute, but the snapshot of a large range can take ten minutes or more.
+const LEARNER_ATTEMPTS: u32 = 10;
 
-/// What a store is good for.
+/// The health of a store, which determines whether it keeps and receives replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreState {
-    /// Takes replicas.
+    /// The store is healthy and can receive replicas.
     Up,
-    /// Not heard of for a moment: keeps its replicas, gets none.
+    /// The store has been unreachable for a short time. It keeps its replicas but receives no new ones.
     Suspect,
-    /// Its disk is nearly full: keeps its replicas, gets none. It refuses snapshots, so a learner there stays one.
+    /// The store's disk is nearly full. It keeps its replicas but receives no new ones. It also rejects snapshots, so a
+    /// learner on it cannot catch up.
     Full,
-    /// Not heard of for so long that its replicas are replaced.
+    /// The store has been unreachable for so long that its replicas are replaced.
     Dead,
 }
 
-/// A store.
+/// The checker's input for one store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreView {
-    /// Its id.
+    /// The store's id.
     pub store: StoreId,
-    /// Where it stands.
+    /// The locality of the store's node.
     pub locality: Locality,
-    /// What it is good for.
+    /// The store's health.
     pub state: StoreState,
 }
 
-/// A range, as its leader reported it.
+/// The checker's input for one range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeView {
-    /// Its descriptor.
+    /// The range's descriptor.
     pub descriptor: RangeDescriptor,
-    /// An operator for it is under way: nothing is decided until that is confirmed or has timed out.
+    /// The target of the range's in-flight operator, if any. The checker skips the range until that operator completes
+    /// or times out.
     pub pending: Option<ConfTarget>,
-    /// How often in a row its operators were given up.
+    /// The number of consecutive operators for this range that failed or timed out.
     pub failed_attempts: u32,
 }
 
-/// The cluster, at one time.
+/// The state of the cluster at one point in time.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ClusterView {
-    /// All stores that ever joined and have not left for good.
+    /// All stores that are members of the cluster, including dead ones.
     pub stores: Vec<StoreView>,
     /// All ranges.
     pub ranges: Vec<RangeView>,
 }
 
-/// What the checker aims at.
+/// The checker's goals and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckerConfig {
-    /// Voters per range. Odd: an even number tolerates no more failures than one less.
+    /// The desired number of voters per range. Should be odd: an even number tolerates no more failures than one voter
+    /// fewer.
     pub voters: usize,
-    /// Replicas that may be under way to one store at a time: each is a snapshot.
+    /// Maximum number of replicas being added to one store at a time. Each requires a snapshot.
     pub incoming_max: usize,
-    /// Breaks ties, so that not every range chooses the same store.
+    /// The seed for tie-breaking, which keeps ranges from all choosing the same store.
     pub seed: u64,
 }
 
@@ -73,118 +80,126 @@ impl Default for CheckerConfig {
     }
 }
 
-/// Why an operator is wanted; the most urgent first.
+/// The reason for an operator, most urgent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Urgency {
-    /// A membership change is half done.
+    /// The range is in a joint configuration.
     FinishJoint,
-    /// One more failure takes the range's quorum.
+    /// One more failure would cost the range its quorum.
     QuorumAtRisk,
-    /// A replica is on a dead store, or out of order.
+    /// A replica is on a dead store, or is unhealthy.
     Replace,
-    /// Voters are missing.
+    /// The range has too few voters.
     Add,
-    /// There are more voters than wanted.
+    /// The range has too many voters.
     Remove,
-    /// A learner is left on a dead store: whoever wanted it gone ended before that was done.
+    /// A learner remains on a dead store, because an earlier operator stopped before removing it.
     RemoveDeadLearner,
-    /// Its voters could stand further apart: where one was replaced while a whole domain was away, for example.
+    /// The voters could span more failure domains, for example after a datacenter has recovered from an outage.
     Diversify,
 }
 
-/// What should become of a range. The range itself goes there step by step, moving its leader off a replica before
-/// removing it.
+/// A desired change to the replica set of one range. The range reaches the target in several steps, and transfers
+/// leadership away from a replica before removing it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operator {
-    /// Which range.
+    /// The range to change.
     pub range: RangeId,
-    /// The generation that the decision rests on.
+    /// The descriptor generation on which the decision is based.
     pub generation: Generation,
-    /// Why.
+    /// The reason for the change.
     pub urgency: Urgency,
-    /// Where to go.
+    /// The desired replica set.
     pub target: ConfTarget,
 }
 
-/// What every range needs most, as far as the budgets allow; most urgent first. Ranges whose operators were given up leave the budgets to
-/// others that keep their replicas safe.
+/// Returns at most one operator per range, within each store's limit on incoming replicas.
+///
+/// Repairs come before removals and diversification. Within each of these two groups, ranges with fewer failed
+/// operators come first, so that stuck ranges do not use up the limits. Ties are ordered by urgency.
 #[must_use]
 pub fn check(view: &ClusterView, config: &CheckerConfig) -> Vec<Operator> {
-    let mut room = StoreCapacity::new(view, config);
+    let mut capacity = StoreCapacity::new(view, config);
     let wanted = view.ranges.iter().filter(|range| range.pending.is_none());
-    // Very many ranges lie on the same stores.
-    let mut crowded = BTreeMap::new();
+    // Many ranges share the same set of stores, so cache the result per set.
+    let mut diversifiable = BTreeMap::new();
     let wanted = wanted.filter_map(|range| {
         let descriptor = &range.descriptor;
-        let mut is_crowded = || {
+        let mut can_diversify = || {
             let voters: BTreeSet<_> = descriptor.voters_incoming().map(|replica| replica.store).collect();
-            *crowded.entry(voters).or_insert_with_key(|voters| room.is_crowded(voters))
+            *diversifiable.entry(voters).or_insert_with_key(|voters| capacity.can_diversify(voters))
         };
-        let need = need(descriptor, &room).or_else(|| is_crowded().then_some(Urgency::Diversify));
-        Some((need?, range))
+        let problem = find_problem(descriptor, &capacity).or_else(|| can_diversify().then_some(Urgency::Diversify));
+        Some((problem?, range))
     });
     let mut wanted: Vec<_> = wanted.collect();
     wanted.sort_by_key(|(urgency, range)| {
         (*urgency >= Urgency::Remove, range.failed_attempts, *urgency, range.descriptor.range)
     });
-    wanted.into_iter().filter_map(|(urgency, range)| operator(range, urgency, &mut room)).collect()
+    wanted.into_iter().filter_map(|(urgency, range)| operator(range, urgency, &mut capacity)).collect()
 }
 
-/// The stores, and how much they can still take.
+/// Tracks each store's replica count and incoming replicas while operators are being planned.
 struct StoreCapacity<'a> {
     stores: BTreeMap<StoreId, &'a StoreView>,
     replicas: BTreeMap<StoreId, usize>,
     incoming: BTreeMap<StoreId, usize>,
     config: &'a CheckerConfig,
-    nowhere: Locality,
+    empty_locality: Locality,
 }
 
 impl<'a> StoreCapacity<'a> {
     fn new(view: &'a ClusterView, config: &'a CheckerConfig) -> Self {
         let stores = view.stores.iter().map(|store| (store.store, store)).collect();
-        let mut room =
-            Self { stores, replicas: BTreeMap::new(), incoming: BTreeMap::new(), config, nowhere: Locality::default() };
+        let mut capacity = Self {
+            stores,
+            replicas: BTreeMap::new(),
+            incoming: BTreeMap::new(),
+            config,
+            empty_locality: Locality::default(),
+        };
         for range in &view.ranges {
             let held: BTreeSet<_> = range.descriptor.replicas.iter().map(|replica| replica.store).collect();
-            held.iter().for_each(|store| *room.replicas.entry(*store).or_default() += 1);
-            if range.pending.is_some() || need(&range.descriptor, &room).is_some() {
-                // A learner waits for its snapshot, or for what follows.
+            held.iter().for_each(|store| *capacity.replicas.entry(*store).or_default() += 1);
+            if range.pending.is_some() || find_problem(&range.descriptor, &capacity).is_some() {
+                // A learner that is receiving its snapshot or catching up counts as an incoming replica.
                 let learners = range.descriptor.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Learner);
-                learners.for_each(|learner| *room.incoming.entry(learner.store).or_default() += 1);
+                learners.for_each(|learner| *capacity.incoming.entry(learner.store).or_default() += 1);
             }
             let coming = range.pending.iter().flat_map(|target| &target.voters).filter(|store| !held.contains(store));
-            coming.for_each(|store| room.take(*store));
+            coming.for_each(|store| capacity.reserve(*store));
         }
-        room
+        capacity
     }
 
-    /// Counts a replica that is under way.
-    fn take(&mut self, store: StoreId) {
+    /// Accounts for a replica that is being added to `store`.
+    fn reserve(&mut self, store: StoreId) {
         *self.replicas.entry(store).or_default() += 1;
         *self.incoming.entry(store).or_default() += 1;
     }
 
-    /// A store that nobody knows is as good as dead.
+    /// Returns the store's state. An unknown store counts as dead.
     fn state(&self, store: StoreId) -> StoreState {
         self.stores.get(&store).map_or(StoreState::Dead, |store| store.state)
     }
 
-    fn lives(&self, store: StoreId) -> bool {
+    fn is_live(&self, store: StoreId) -> bool {
         self.state(store) != StoreState::Dead
     }
 
     fn locality(&self, store: StoreId) -> &Locality {
-        self.stores.get(&store).map_or(&self.nowhere, |store| &store.locality)
+        self.stores.get(&store).map_or(&self.empty_locality, |store| &store.locality)
     }
 
-    /// The domain in which a store differs from the others, summed: larger domains count more.
+    /// Returns the sum of the locality diversity between `store` and each of `others`.
     fn diversity(&self, store: StoreId, others: &[StoreId]) -> usize {
         let here = self.locality(store);
         others.iter().filter(|other| **other != store).map(|other| here.diversity(self.locality(*other))).sum()
     }
 
-    /// Whether some other store would be a better place for one of a range's voters, which all live and are heard of.
-    fn is_crowded(&self, voters: &BTreeSet<StoreId>) -> bool {
+    /// Returns whether moving one voter to another store would increase diversity. Returns false if any voter is
+    /// suspect or dead.
+    fn can_diversify(&self, voters: &BTreeSet<StoreId>) -> bool {
         let free =
             || self.stores.values().filter(|store| store.state == StoreState::Up && !voters.contains(&store.store));
         voters.iter().all(|store| matches!(self.state(*store), StoreState::Up | StoreState::Full))
@@ -194,143 +209,158 @@ impl<'a> StoreCapacity<'a> {
             })
     }
 
-    /// How much further a store stands from the others than the one in whose place it would come.
+    /// Returns the diversity gained by replacing `leaving` with `coming`, or `None` if there is no gain.
     fn gain(&self, others: &[StoreId], leaving: StoreId, coming: StoreId) -> Option<usize> {
         let gain = self.diversity(coming, others).checked_sub(self.diversity(leaving, others));
         gain.filter(|gain| *gain > 0)
     }
 
-    /// The best store that holds nothing of the range yet. One that stands far from the others is waited for, if there is time.
+    /// Returns the best store for a new replica that joins the voters on `peers`. Stores in `holders` already have a
+    /// replica of the range and are excluded.
+    ///
+    /// If the most diverse stores are at their incoming limit and `wait_for_best` is set, returns `None` instead of a
+    /// less diverse store.
     fn candidate(
         &self,
         range: RangeId,
-        beside: &[StoreId],
+        peers: &[StoreId],
         holders: &BTreeSet<StoreId>,
-        waits: bool,
+        wait_for_best: bool,
     ) -> Option<StoreId> {
-        let fresh = |store: StoreId| !holders.contains(&store) && !beside.contains(&store);
+        let fresh = |store: StoreId| !holders.contains(&store) && !peers.contains(&store);
         let up = || self.stores.values().filter(|store| store.state == StoreState::Up && fresh(store.store));
-        let best = up().map(|store| self.diversity(store.store, beside)).max()?;
+        let best = up().map(|store| self.diversity(store.store, peers)).max()?;
         let free = up().filter(|store| {
-            let has_room = self.incoming.get(&store.store).is_none_or(|incoming| *incoming < self.config.incoming_max);
-            has_room && (!waits || self.diversity(store.store, beside) == best)
+            let below_limit =
+                self.incoming.get(&store.store).is_none_or(|incoming| *incoming < self.config.incoming_max);
+            below_limit && (!wait_for_best || self.diversity(store.store, peers) == best)
         });
         let rank = |store: &&&StoreView| {
             let store = store.store;
             let held = self.replicas.get(&store).copied().unwrap_or(0);
-            (Reverse(self.diversity(store, beside)), held, self.luck(range, store), store)
+            (Reverse(self.diversity(store, peers)), held, self.tiebreak(range, store), store)
         };
         free.min_by_key(rank).map(|store| store.store)
     }
 
-    fn luck(&self, range: RangeId, store: StoreId) -> u64 {
-        // Fixed keys: the same on every node and in every run.
+    fn tiebreak(&self, range: RangeId, store: StoreId) -> u64 {
+        // `DefaultHasher::new` uses fixed keys, so the result is the same on every node and in every run.
         let mut hasher = DefaultHasher::new();
         (self.config.seed, range, store).hash(&mut hasher);
         hasher.finish()
     }
 }
 
-/// What a range needs most, if anything can be done for it.
-fn need(descriptor: &RangeDescriptor, room: &StoreCapacity<'_>) -> Option<Urgency> {
-    // Without a quorum no membership change commits: a person must decide, or the stores come back.
-    if !descriptor.is_quorum(|replica| room.lives(replica.store)) {
+/// Returns the range's most urgent problem, or `None` if it has none or cannot be repaired. Ignores diversity.
+fn find_problem(descriptor: &RangeDescriptor, capacity: &StoreCapacity<'_>) -> Option<Urgency> {
+    // No membership change can commit without a quorum. The stores must return, or an administrator must intervene.
+    if !descriptor.is_quorum(|replica| capacity.is_live(replica.store)) {
         return None;
     }
     if descriptor.is_joint() {
         return Some(Urgency::FinishJoint);
     }
     let voters: Vec<_> = descriptor.voters_incoming().collect();
-    let lost = voters.iter().filter(|replica| !room.lives(replica.store)).count();
-    if lost > 0 {
-        let survives = (voters.len() - lost - 1) * 2 > voters.len();
+    let dead = voters.iter().filter(|replica| !capacity.is_live(replica.store)).count();
+    if dead > 0 {
+        let survives = (voters.len() - dead - 1) * 2 > voters.len();
         return Some(if survives { Urgency::Replace } else { Urgency::QuorumAtRisk });
     }
-    if voters.len() == 2 && room.config.voters > 2 {
+    if voters.len() == 2 && capacity.config.voters > 2 {
         return Some(Urgency::QuorumAtRisk);
     }
     match voters.len() {
-        few if few < room.config.voters => Some(Urgency::Add),
-        many if many > room.config.voters => Some(Urgency::Remove),
-        _ => descriptor.replicas.iter().any(|replica| !room.lives(replica.store)).then_some(Urgency::RemoveDeadLearner),
+        few if few < capacity.config.voters => Some(Urgency::Add),
+        many if many > capacity.config.voters => Some(Urgency::Remove),
+        _ => descriptor
+            .replicas
+            .iter()
+            .any(|replica| !capacity.is_live(replica.store))
+            .then_some(Urgency::RemoveDeadLearner),
     }
 }
 
-/// The operator for a need, if there is a store for it.
-fn operator(range: &RangeView, urgency: Urgency, room: &mut StoreCapacity<'_>) -> Option<Operator> {
+/// Plans the operator for a problem and reserves capacity for its new replicas. Returns `None` if no suitable store is
+/// available.
+fn operator(range: &RangeView, urgency: Urgency, capacity: &mut StoreCapacity<'_>) -> Option<Operator> {
     let descriptor = &range.descriptor;
     let voters: Vec<StoreId> = descriptor.voters_incoming().map(|replica| replica.store).collect();
     let target = match urgency {
         Urgency::FinishJoint | Urgency::RemoveDeadLearner => voters.clone(),
-        Urgency::Remove => without_the_least_diverse(&voters, room),
-        Urgency::QuorumAtRisk | Urgency::Replace | Urgency::Add => filled_up(range, &voters, urgency, room)?,
-        Urgency::Diversify => spread(descriptor, &voters, room)?,
+        Urgency::Remove => without_least_diverse(&voters, capacity),
+        Urgency::QuorumAtRisk | Urgency::Replace | Urgency::Add => replenish_voters(range, &voters, urgency, capacity)?,
+        Urgency::Diversify => diversify(descriptor, &voters, capacity)?,
     };
     let held: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
-    target.iter().filter(|store| !held.contains(store)).for_each(|store| room.take(*store));
+    target.iter().filter(|store| !held.contains(store)).for_each(|store| capacity.reserve(*store));
     let target = ConfTarget { voters: target.into_iter().collect(), learners: Default::default() };
     Some(Operator { range: descriptor.range, generation: descriptor.generation, urgency, target })
 }
 
-/// The voters that stay, and new ones up to the number wanted. `None` if that would not be better than now: never fewer
-/// voters than before or than wanted, and never an even number of them.
-fn filled_up(
+/// Returns the live voters plus enough new ones to reach the replication factor.
+///
+/// Returns `None` if that is no improvement: if the set is unchanged, has an even size, or is smaller than both the
+/// current set and the replication factor.
+fn replenish_voters(
     range: &RangeView,
     voters: &[StoreId],
     urgency: Urgency,
-    room: &StoreCapacity<'_>,
+    capacity: &StoreCapacity<'_>,
 ) -> Option<Vec<StoreId>> {
     let descriptor = &range.descriptor;
-    let mut target: Vec<_> = voters.iter().copied().filter(|store| room.lives(*store)).collect();
+    let mut target: Vec<_> = voters.iter().copied().filter(|store| capacity.is_live(*store)).collect();
     let kept = target.len();
     let learners = descriptor.replicas.iter().filter(|replica| !replica.kind.votes_incoming());
-    let learners =
-        learners.map(|replica: &ReplicaDescriptor| replica.store).filter(|store| room.state(*store) == StoreState::Up);
+    let learners = learners
+        .map(|replica: &ReplicaDescriptor| replica.store)
+        .filter(|store| capacity.state(*store) == StoreState::Up);
     let add_learners = |target: &mut Vec<StoreId>| {
-        let missing = room.config.voters.saturating_sub(target.len());
+        let missing = capacity.config.voters.saturating_sub(target.len());
         target.extend(learners.clone().take(missing));
     };
-    // A learner that is there already is nearer to being a voter than a store that holds nothing. But if that comes to nothing, the others
-    // have their turn: for as long as all before them, so that any range's snapshot gets the time that it takes.
-    let is_others_turn = range.failed_attempts.is_multiple_of(LEARNER_TRIES)
-        && (range.failed_attempts / LEARNER_TRIES).is_power_of_two();
-    if !is_others_turn {
+    // Prefer existing learners, which are closer to becoming voters than a store without a replica. If a learner keeps
+    // failing, try another store after 10, 20, 40, ... failed operators. The doubling eventually allows enough time for
+    // a snapshot of any size.
+    let try_other_stores = range.failed_attempts.is_multiple_of(LEARNER_ATTEMPTS)
+        && (range.failed_attempts / LEARNER_ATTEMPTS).is_power_of_two();
+    if !try_other_stores {
         add_learners(&mut target);
     }
     let holders: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
-    let waits = urgency > Urgency::QuorumAtRisk && range.failed_attempts == 0;
-    while target.len() < room.config.voters {
-        let Some(best) = room.candidate(descriptor.range, &target, &holders, waits) else { break };
+    let wait_for_best = urgency > Urgency::QuorumAtRisk && range.failed_attempts == 0;
+    while target.len() < capacity.config.voters {
+        let Some(best) = capacity.candidate(descriptor.range, &target, &holders, wait_for_best) else { break };
         target.push(best);
     }
-    if is_others_turn {
+    if try_other_stores {
         add_learners(&mut target);
     }
-    while target.len() > room.config.voters {
-        target = without_the_least_diverse(&target, room);
+    while target.len() > capacity.config.voters {
+        target = without_least_diverse(&target, capacity);
     }
-    // Short of stores: replace one for one what must go, and add only in pairs.
+    // With too few stores, replace dead voters one for one, but add further voters only in pairs.
     if target.len().is_multiple_of(2) && target.len() > kept {
         target.pop();
     }
-    let enough = target.len() >= voters.len().min(room.config.voters);
+    let enough = target.len() >= voters.len().min(capacity.config.voters);
     let better = enough && target.len() % 2 == 1 && target != voters;
     better.then_some(target)
 }
 
-/// The voters with one of them exchanged for a store that stands further from the others.
-fn spread(descriptor: &RangeDescriptor, voters: &[StoreId], room: &StoreCapacity<'_>) -> Option<Vec<StoreId>> {
+/// Returns `voters` with one voter moved to the store that increases diversity the most, or `None` if no move helps.
+fn diversify(descriptor: &RangeDescriptor, voters: &[StoreId], capacity: &StoreCapacity<'_>) -> Option<Vec<StoreId>> {
     let holders: BTreeSet<_> = descriptor.replicas.iter().map(|replica| replica.store).collect();
-    // One that is on its way already comes first, or it would be begun again and again.
-    let learners = || holders.iter().filter(|store| !voters.contains(store) && room.state(**store) == StoreState::Up);
+    // Prefer an existing learner. Otherwise a slow move would restart on another store in every run.
+    let learners =
+        || holders.iter().filter(|store| !voters.contains(store) && capacity.state(**store) == StoreState::Up);
     let exchange = |by_learner: bool| {
         let exchanged = voters.iter().filter_map(|leaving| {
             let mut target: Vec<_> = voters.iter().copied().filter(|store| store != leaving).collect();
-            let gain = |store: StoreId| Some((room.gain(&target, *leaving, store)?, store));
+            let gain = |store: StoreId| Some((capacity.gain(&target, *leaving, store)?, store));
             let (gain, store) = if by_learner {
                 learners().filter_map(|store| gain(*store)).max()?
             } else {
-                gain(room.candidate(descriptor.range, &target, &holders, true)?)?
+                gain(capacity.candidate(descriptor.range, &target, &holders, true)?)?
             };
             target.push(store);
             Some((gain, target))
@@ -340,9 +370,10 @@ fn spread(descriptor: &RangeDescriptor, voters: &[StoreId], room: &StoreCapacity
     exchange(true).or_else(|| exchange(false))
 }
 
-fn without_the_least_diverse(voters: &[StoreId], room: &StoreCapacity<'_>) -> Vec<StoreId> {
-    let worth =
-        |store: &StoreId| (room.state(*store) == StoreState::Up, room.diversity(*store, voters), Reverse(*store));
-    let least = voters.iter().copied().min_by_key(|store| worth(store));
+fn without_least_diverse(voters: &[StoreId], capacity: &StoreCapacity<'_>) -> Vec<StoreId> {
+    let score = |store: &StoreId| {
+        (capacity.state(*store) == StoreState::Up, capacity.diversity(*store, voters), Reverse(*store))
+    };
+    let least = voters.iter().copied().min_by_key(|store| score(store));
     voters.iter().copied().filter(|store| Some(*store) != least).collect()
 }

@@ -1,7 +1,16 @@
-//! Where replicas should live. Pure: a view in, operators out; the same view and seed give the same operators.
+//! Replica placement decisions.
 //!
-//! This version holds the checker: it finishes joint configurations, replaces replicas on dead stores, and brings
-//! every range to its number of replicas, over as many failure domains as there are. Balancing comes later.
+//! The placement driver in the `node` crate builds a [`ClusterView`] of all stores and ranges and passes it to
+//! [`check`]. The result is a list of [`Operator`]s, each the desired replica set of one range, which the driver then
+//! executes. The checker finishes joint configurations, replaces replicas on dead stores, brings every range to its
+//! replication factor, and spreads voters over failure domains. It does not balance load or data size.
+//! [`without_unhealthy`] separately plans the removal of quarantined or inconsistent replicas on live stores.
+//!
+//! # Invariants
+//!
+//! - The crate is pure: it performs no I/O, and the same view and seed produce the same operators.
+//! - A range gets no operator while it has one in flight or has lost its quorum.
+//! - An operator that adds or replaces voters targets an odd number of voters.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,4 @@
-//! Scenarios, and random clusters that must come to rest with every range well placed.
+//! Placement scenarios, and a property test that random clusters converge to a well-replicated state.
 
 use flotilla_types::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
@@ -38,21 +38,22 @@ fn targets(view: &ClusterView) -> Vec<(u64, Urgency, Vec<u64>)> {
 use StoreState::{Dead, Full, Suspect, Up};
 
 #[test]
-fn a_replica_out_of_order_goes_while_the_others_are_a_quorum() {
+fn unhealthy_replica_is_removed_if_the_rest_are_a_quorum() {
     let RangeView { descriptor, .. } = range(7, &[1, 2, 3]);
-    let lost = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
-    let without = |ids: &[u64], dead: u64| without_unhealthy(&descriptor, &lost(ids), |store| store != StoreId(dead));
+    let unhealthy = |ids: &[u64]| ids.iter().copied().map(ReplicaId).collect();
+    let without =
+        |ids: &[u64], dead: u64| without_unhealthy(&descriptor, &unhealthy(ids), |store| store != StoreId(dead));
     let target = without(&[2], 0).unwrap();
     assert_eq!(target.voters, [StoreId(1), StoreId(3)].into());
     assert!(target.learners.is_empty());
-    assert_eq!(without(&[], 0), None, "nothing is wrong");
-    assert_eq!(without(&[9], 0), None, "a replica that is gone already");
-    assert_eq!(without(&[2, 3], 0), None, "no quorum is in order");
-    assert_eq!(without(&[2], 3), None, "no quorum is in order and alive");
+    assert_eq!(without(&[], 0), None, "all replicas are healthy");
+    assert_eq!(without(&[9], 0), None, "the replica was already removed");
+    assert_eq!(without(&[2, 3], 0), None, "the healthy replicas are not a quorum");
+    assert_eq!(without(&[2], 3), None, "the healthy, live replicas are not a quorum");
 }
 
 #[test]
-fn a_new_cluster_goes_from_one_replica_to_three_in_different_datacenters() {
+fn new_cluster_upreplicates_across_datacenters() {
     let stores = vec![store(1, "dc=a", Up), store(2, "dc=a", Up), store(3, "dc=b", Up), store(4, "dc=c", Up)];
     let view = ClusterView { stores, ranges: vec![range(1, &[1])] };
     let mut found = targets(&view);
@@ -61,25 +62,25 @@ fn a_new_cluster_goes_from_one_replica_to_three_in_different_datacenters() {
 }
 
 #[test]
-fn two_stores_hold_one_voter_because_two_tolerate_no_more() {
+fn two_stores_keep_a_single_voter() {
     let view = ClusterView { stores: vec![store(1, "", Up), store(2, "", Up)], ranges: vec![range(1, &[1])] };
     assert_eq!(targets(&view), []);
 }
 
 #[test]
-fn a_learner_left_on_a_dead_store_is_removed() {
+fn learner_on_dead_store_is_removed() {
     let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Up), store(3, "", Up), store(4, "", Up)],
         ranges: vec![range(1, &[1, 2, 3, 4])],
     };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
-    assert_eq!(targets(&view), [], "on a store that lives it may be on its way to become a voter");
+    assert_eq!(targets(&view), [], "a learner on a live store may be about to be promoted");
     view.stores[3].state = Dead;
     assert_eq!(targets(&view), [(1, Urgency::RemoveDeadLearner, vec![1, 2, 3])]);
 }
 
 #[test]
-fn a_dead_replica_is_replaced_when_there_is_a_spare_store_and_kept_when_there_is_none() {
+fn dead_replica_is_replaced_only_with_a_spare_store() {
     let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Dead), store(3, "", Up)],
         ranges: vec![range(1, &[1, 2, 3])],
@@ -90,36 +91,36 @@ fn a_dead_replica_is_replaced_when_there_is_a_spare_store_and_kept_when_there_is
 }
 
 #[test]
-fn a_suspect_store_keeps_what_it_has_and_gets_nothing() {
+fn suspect_store_keeps_replicas_and_receives_none() {
     let stores = vec![store(1, "", Up), store(2, "", Suspect), store(3, "", Up), store(4, "", Suspect)];
     let view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3]), range(2, &[1])] };
     assert_eq!(targets(&view), []);
 }
 
 #[test]
-fn a_learner_on_a_full_store_is_not_waited_for() {
+fn learner_on_full_store_is_passed_over() {
     let mut view = ClusterView {
         stores: vec![store(1, "", Up), store(2, "", Dead), store(3, "", Up), store(4, "", Full)],
         ranges: vec![range(1, &[1, 2, 3, 4])],
     };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
-    assert_eq!(targets(&view), [], "there is no other store, and room may be made");
+    assert_eq!(targets(&view), [], "no other store exists, and disk space may be freed");
     view.stores.push(store(5, "", Up));
     assert_eq!(targets(&view), [(1, Urgency::QuorumAtRisk, vec![1, 3, 5])]);
     view.stores[1].state = Up;
     view.ranges = vec![range(2, &[1, 3, 4])];
-    assert_eq!(targets(&view), [], "its voters stay");
+    assert_eq!(targets(&view), [], "a full store keeps its voters");
 }
 
 #[test]
-fn a_range_without_quorum_is_left_alone() {
+fn range_without_quorum_gets_no_operator() {
     let stores = vec![store(1, "", Up), store(2, "", Dead), store(3, "", Dead), store(4, "", Up), store(5, "", Up)];
     let view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3])] };
     assert_eq!(targets(&view), []);
 }
 
 #[test]
-fn a_joint_configuration_is_finished_first() {
+fn joint_configuration_is_finished_first() {
     let stores = (1..=4).map(|n| store(n, "", Up)).collect();
     let mut joint = range(2, &[1, 2, 3, 4]);
     joint.descriptor.replicas[2].kind = ReplicaKind::VoterOutgoing;
@@ -129,7 +130,7 @@ fn a_joint_configuration_is_finished_first() {
 }
 
 #[test]
-fn voters_that_a_lost_datacenter_left_together_move_apart_again() {
+fn voters_are_diversified_after_a_datacenter_recovers() {
     let stores = |dc: &[&str]| dc.iter().zip(1..).map(|(dc, n)| store(n, &format!("dc={dc}"), Up)).collect::<Vec<_>>();
     let view = ClusterView { stores: stores(&["a", "a", "b", "b", "c", "c"]), ranges: vec![range(1, &[1, 3, 2])] };
     let found = targets(&view);
@@ -139,11 +140,11 @@ fn voters_that_a_lost_datacenter_left_together_move_apart_again() {
     assert_eq!(targets(&apart), []);
     let mut away = view;
     away.stores[2].state = Suspect;
-    assert_eq!(targets(&away), [], "nothing moves for comfort while a voter is missed");
+    assert_eq!(targets(&away), [], "a range with a suspect voter is not diversified");
 }
 
 #[test]
-fn learners_that_wait_for_their_snapshots_take_up_their_stores_budget() {
+fn learners_count_towards_the_incoming_limit() {
     let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
     let mut view = ClusterView { stores, ranges: (1..=4).map(|n| range(n, &[1, 2, 3])).collect() };
     for waiting in &mut view.ranges[..2] {
@@ -156,7 +157,7 @@ fn learners_that_wait_for_their_snapshots_take_up_their_stores_budget() {
 }
 
 #[test]
-fn a_learner_that_does_not_catch_up_is_not_the_only_one_that_is_tried() {
+fn stuck_learner_is_retried_on_another_store() {
     let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
     let mut view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
     view.ranges[0].descriptor.replicas[3].kind = ReplicaKind::Learner;
@@ -168,7 +169,7 @@ fn a_learner_that_does_not_catch_up_is_not_the_only_one_that_is_tried() {
 }
 
 #[test]
-fn a_learner_becomes_a_voter_however_many_operators_its_snapshot_outlasts() {
+fn slow_snapshot_eventually_completes() {
     for needed in [3, 30, 300] {
         let stores = (1..=5).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
         let mut view = ClusterView { stores, ranges: vec![range(1, &[1, 2, 3, 4])] };
@@ -181,13 +182,13 @@ fn a_learner_becomes_a_voter_however_many_operators_its_snapshot_outlasts() {
             received = if learner.store == wanted { received + 1 } else { 1 };
             learner.store = wanted;
             range.failed_attempts += 1;
-            assert!(range.failed_attempts < 4 * needed, "its snapshot begins again and again");
+            assert!(range.failed_attempts < 4 * needed, "the snapshot keeps restarting");
         }
     }
 }
 
 #[test]
-fn ranges_that_nothing_helps_do_not_use_up_the_budgets() {
+fn stuck_ranges_do_not_starve_others() {
     let stores = (1..=4).map(|n| store(n, "", if n == 3 { Dead } else { Up })).collect();
     let mut view = ClusterView { stores, ranges: (1..=3).map(|n| range(n, &[1, 2, 3])).collect() };
     assert_eq!(targets(&view).iter().map(|(range, ..)| *range).collect::<Vec<_>>(), [1, 2]);
@@ -197,27 +198,27 @@ fn ranges_that_nothing_helps_do_not_use_up_the_budgets() {
 }
 
 #[test]
-fn a_place_in_another_datacenter_is_waited_for() {
+fn checker_waits_for_a_store_in_another_datacenter() {
     let dc = ["a", "a", "a", "b", "c"];
     let stores = dc.iter().zip(1..).map(|(dc, n)| store(n, &format!("dc={dc}"), Up)).collect();
     let mut view = ClusterView { stores, ranges: (1..=5).map(|n| range(n, &[1])).collect() };
     let found = targets(&view);
     assert!(found.len() == 2 && found.iter().all(|(_, _, on)| on.contains(&4) && on.contains(&5)), "{found:?}");
-    // A full store may stay as it is, and does not keep the others together.
+    // A voter on a full store does not prevent the range from being diversified.
     view.stores[1].state = Full;
     view.ranges = vec![range(1, &[1, 2, 3])];
     assert_eq!(targets(&view)[0].1, Urgency::Diversify);
 }
 
 #[test]
-fn no_store_gets_more_at_a_time_than_its_budget() {
+fn incoming_limit_is_respected() {
     let stores = vec![store(1, "", Up), store(2, "", Up), store(3, "", Up)];
     let view = ClusterView { stores, ranges: (1..=10).map(|n| range(n, &[1])).collect() };
     assert_eq!(targets(&view).len(), 2);
 }
 
-/// What a range does with an operator, all at once.
-fn carry_out(view: &mut ClusterView, operator: &Operator) {
+/// Applies an operator to the view in a single step.
+fn apply_operator(view: &mut ClusterView, operator: &Operator) {
     let range = view.ranges.iter_mut().find(|range| range.descriptor.range == operator.range).unwrap();
     let descriptor = &mut range.descriptor;
     descriptor.replicas.retain(|replica| operator.target.voters.contains(&replica.store));
@@ -248,31 +249,33 @@ fn any_view() -> impl Strategy<Value = ClusterView> {
 
 proptest! {
     #[test]
-    fn every_cluster_comes_to_rest_and_no_operator_lowers_what_a_range_tolerates(mut view in any_view()) {
+    fn random_clusters_converge_without_losing_fault_tolerance(mut view in any_view()) {
         let config = CheckerConfig::default();
-        let lives = |view: &ClusterView, store: StoreId| view.stores.iter().any(|s| s.store == store && s.state != Dead);
+        let is_live =
+            |view: &ClusterView, store: StoreId| view.stores.iter().any(|s| s.store == store && s.state != Dead);
         for _ in 0..200 {
             let operators = check(&view, &config);
-            prop_assert_eq!(&operators, &check(&view, &config), "the same view, the same operators");
+            prop_assert_eq!(&operators, &check(&view, &config), "the checker must be deterministic");
             for operator in &operators {
-                let before = view.ranges.iter().find(|r| r.descriptor.range == operator.range).unwrap().descriptor.clone();
-                let living = |stores: &[StoreId]| stores.iter().filter(|s| lives(&view, **s)).count();
+                let range = view.ranges.iter().find(|r| r.descriptor.range == operator.range).unwrap();
+                let before = range.descriptor.clone();
+                let living = |stores: &[StoreId]| stores.iter().filter(|s| is_live(&view, **s)).count();
                 let voters: Vec<_> = before.voters_incoming().map(|replica| replica.store).collect();
                 if operator.urgency != Urgency::Remove {
                     prop_assert!(living(&operator.target.voters) >= living(&voters).min(config.voters));
                     prop_assert_eq!(operator.target.voters.len() % 2, 1);
                 }
-                prop_assert!(before.is_quorum(|replica| lives(&view, replica.store)));
+                prop_assert!(before.is_quorum(|replica| is_live(&view, replica.store)));
             }
             if operators.is_empty() {
                 break;
             }
-            operators.iter().for_each(|operator| carry_out(&mut view, operator));
+            operators.iter().for_each(|operator| apply_operator(&mut view, operator));
         }
-        prop_assert!(check(&view, &config).is_empty(), "it never rests: {view:?}");
+        prop_assert!(check(&view, &config).is_empty(), "placement did not converge: {view:?}");
         let up = view.stores.iter().filter(|store| store.state == Up).count();
         for range in &view.ranges {
-            let quorum = range.descriptor.is_quorum(|replica| lives(&view, replica.store));
+            let quorum = range.descriptor.is_quorum(|replica| is_live(&view, replica.store));
             prop_assert!(!quorum || up < 3 || range.descriptor.replicas.len() == 3);
         }
     }

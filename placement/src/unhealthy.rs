@@ -1,28 +1,33 @@
-//! Replicas that are out of order on stores that live: they lost part of their log, or applied other commands than the
-//! rest. They go first; the checker then finds too few, and fills up under new replica ids.
+//! Removal of unhealthy replicas on live stores.
+//!
+//! A replica is unhealthy if it has lost part of its Raft log or has diverged from the other replicas. It is removed
+//! first. The checker then finds the range under-replicated and adds a replica with a new id.
 
 use std::collections::BTreeSet;
 
 use flotilla_types::{ConfTarget, RangeDescriptor, ReplicaDescriptor, ReplicaId, StoreId};
 
-/// The range without its replicas that are out of order. `None` if it has none, or if what remains on stores that live
-/// is no quorum: then no membership change commits, or the wrong half would decide, and a person must look.
+/// Returns the range's replica set without the `unhealthy` replicas.
+///
+/// Returns `None` if there is nothing to remove, if the range is in a joint configuration, or if the healthy replicas
+/// on live stores are not a quorum. In the last case the change would either not commit or be decided by unhealthy
+/// replicas, so an administrator must intervene.
 #[must_use]
 pub fn without_unhealthy(
     descriptor: &RangeDescriptor,
-    lost: &BTreeSet<ReplicaId>,
-    lives: impl Fn(StoreId) -> bool,
+    unhealthy: &BTreeSet<ReplicaId>,
+    is_live: impl Fn(StoreId) -> bool,
 ) -> Option<ConfTarget> {
-    let is_good = |replica: &&ReplicaDescriptor| !lost.contains(&replica.replica);
-    // A change that is half done is finished first.
-    if descriptor.is_joint() || descriptor.replicas.iter().all(|replica| is_good(&replica)) {
+    let is_healthy = |replica: &&ReplicaDescriptor| !unhealthy.contains(&replica.replica);
+    // A joint configuration must be finished first.
+    if descriptor.is_joint() || descriptor.replicas.iter().all(|replica| is_healthy(&replica)) {
         return None;
     }
-    if !descriptor.is_quorum(|replica| is_good(&replica) && lives(replica.store)) {
+    if !descriptor.is_quorum(|replica| is_healthy(&replica) && is_live(replica.store)) {
         return None;
     }
     let (voters, learners): (Vec<_>, Vec<_>) =
-        descriptor.replicas.iter().filter(is_good).partition(|replica| replica.kind.votes_incoming());
+        descriptor.replicas.iter().filter(is_healthy).partition(|replica| replica.kind.votes_incoming());
     let stores = |replicas: Vec<&ReplicaDescriptor>| replicas.into_iter().map(|replica| replica.store).collect();
     Some(ConfTarget { voters: stores(voters), learners: stores(learners) })
 }

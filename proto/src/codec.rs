@@ -1,4 +1,4 @@
-//! How messages of the public API are buffered.
+//! The tonic codec for the public API.
 
 use std::marker::PhantomData;
 
@@ -6,14 +6,17 @@ use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::ProstCodec;
 
-/// Most calls are about one key, and messages of up to half of this fit: tonic makes room for a message once more when it has it. Buffers
-/// grow for larger ones.
+/// Initial buffer size in bytes. Most RPCs carry a single key. Messages of up to half this size need no reallocation,
+/// because tonic reserves the message's length again after it has received the message. The buffer grows for larger
+/// messages.
 const BUFFER: usize = 4 << 10;
-/// How much of a stream is written at once, at least if there is more: tonic's own setting.
+/// Number of encoded bytes after which a stream yields its buffer to the transport. This is tonic's default.
 const YIELD_AFTER: usize = 32 << 10;
 
-/// Prost's codec with small buffers. Each call has two at both ends, tonic begins with 8 KiB, and what is decoded keeps the whole
-/// buffer in memory for as long as it keeps a value of a hundred bytes.
+/// The prost codec with smaller buffers than tonic's default of 8 KiB.
+///
+/// Each RPC allocates two buffers at each end. A decoded value is a slice of its buffer, so even a 100-byte value keeps
+/// the entire buffer in memory.
 #[derive(Debug)]
 pub struct SmallBuffers<T, U>(PhantomData<(T, U)>);
 

@@ -1,5 +1,5 @@
-//! What nodes say to each other, `flotilla.internal.v1`, generated from `proto/flotilla/internal/v1`. Whatever comes in
-//! these messages is checked by [`crate::convert`] before it becomes a noun of `types`.
+//! The node-to-node protocol, `flotilla.internal.v1`, generated from `proto/flotilla/internal/v1`. [`crate::convert`]
+//! validates range requests and responses when it converts them into domain types.
 
 #![allow(missing_docs, unused_qualifications, clippy::all, clippy::unwrap_used)]
 

@@ -1,30 +1,32 @@
-//! Who leads a range, told beside the answer to a single call: streams have a field for it.
+//! Leader hints in the response metadata of unary RPCs. Streams carry them in `StreamResponse.leaders` instead.
 
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::v1::RangeLeader;
 
-/// The name under which it travels.
-const NAME: &str = "flotilla-leader-bin";
-/// A longer one stays untold: clients bound the headers of an answer, and the range's two keys alone may be larger than that.
+/// The metadata key of the hint.
+const METADATA_KEY: &str = "flotilla-leader-bin";
+/// Maximum encoded size of a hint. Clients limit the size of response headers, and a range's two boundary keys alone
+/// can exceed that limit.
 const BYTES_MAX: usize = 1 << 10;
 
 impl RangeLeader {
-    /// Puts it into the metadata of an answer, if it is short.
+    /// Adds the hint to response metadata. Does nothing if the encoded hint exceeds 1 KiB.
     pub fn write_to(&self, metadata: &mut MetadataMap) {
         if self.encoded_len() <= BYTES_MAX {
             let mut value = MetadataValue::from_bytes(&self.encode_to_vec());
-            // Each range has its own: a connection would remember them all, and compare each answer's with them.
+            // Keep the value out of the HPACK dynamic table. It differs per range, so the connection would store many
+            // of them and search them for every response.
             value.set_sensitive(true);
-            metadata.insert_bin(NAME, value);
+            metadata.insert_bin(METADATA_KEY, value);
         }
     }
 
-    /// Takes it from there. It is a hint, so one that cannot be read is none.
+    /// Reads the hint from response metadata. Returns `None` if it is missing or malformed.
     #[must_use]
     pub fn from_metadata(metadata: &MetadataMap) -> Option<Self> {
-        Self::decode(metadata.get_bin(NAME)?.to_bytes().ok()?).ok()
+        Self::decode(metadata.get_bin(METADATA_KEY)?.to_bytes().ok()?).ok()
     }
 }
 
@@ -33,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_told_is_understood() {
+    fn hint_round_trips_through_metadata() {
         let leader = RangeLeader { start: "a".into(), end: Some("b".into()), address: "n2:26257".to_owned() };
         let mut metadata = MetadataMap::new();
         assert_eq!(RangeLeader::from_metadata(&metadata), None);
@@ -42,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn one_whose_keys_would_make_the_headers_too_large_stays_untold() {
+    fn oversized_hint_is_omitted() {
         let key = vec![b'k'; 16 << 10];
         let leader = RangeLeader { start: key.clone().into(), end: Some(key.into()), address: "n2:26257".to_owned() };
         let mut metadata = MetadataMap::new();

@@ -1,5 +1,15 @@
-//! The wire: what clients and nodes say to each other, and the gate between it and the nouns of `types`. The public API
-//! is generated from `proto/flotilla/v1`, what nodes say to each other from `proto/flotilla/internal/v1`.
+//! Flotilla's wire protocols.
+//!
+//! - [`v1`] is the public gRPC API, generated from `proto/flotilla/v1`.
+//! - [`internal`] is the node-to-node protocol, generated from `proto/flotilla/internal/v1`.
+//! - [`convert`] converts between wire messages and the domain types of `flotilla_types`.
+//! - [`reason`] defines the stable error reasons of the public API.
+//! - [`codec`] is the tonic codec for the public API.
+//!
+//! # Invariants
+//!
+//! Generated messages are unvalidated input. The conversions into domain types validate them, and return an error
+//! instead of panicking. Field numbers and error reasons never change their meaning.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,4 @@
-//! What the operations of `Kv.Stream` have in common: where they belong, and their ids.
+//! Accessors for the routing key and the request id of `Kv.Stream` operations.
 
 use bytes::Bytes;
 use flotilla_types::RequestId;
@@ -7,7 +7,8 @@ use crate::v1::stream_operation::Operation;
 use crate::v1::{BatchRequest, TransactRequest, batch_op, transact_op};
 
 impl Operation {
-    /// A key that it names: the node that leads its range does the operation with the fewest steps. `None` if it names none.
+    /// Returns the key by which to route the operation, or `None` if it has no keys. Sending the operation to the
+    /// leader of that key's range avoids a forwarding hop.
     #[must_use]
     pub fn key(&self) -> Option<&Bytes> {
         match self {
@@ -21,9 +22,9 @@ impl Operation {
         }
     }
 
-    /// Gives a write its id. A read has none.
+    /// Sets the request id of a write. Does nothing for a `Get`.
     pub fn set_request_id(&mut self, id: RequestId) {
-        let place = match self {
+        let field = match self {
             Self::Get(_) => return,
             Self::Put(put) => &mut put.request_id,
             Self::Delete(delete) => &mut delete.request_id,
@@ -32,12 +33,12 @@ impl Operation {
             Self::Batch(batch) => &mut batch.request_id,
             Self::Transact(transact) => &mut transact.request_id,
         };
-        *place = Some(Bytes::copy_from_slice(&id.0));
+        *field = Some(Bytes::copy_from_slice(&id.0));
     }
 }
 
 impl BatchRequest {
-    /// The key of the first write.
+    /// Returns the key of the first write, if any.
     #[must_use]
     pub fn first_key(&self) -> Option<&Bytes> {
         match self.ops.first()?.op.as_ref()? {
@@ -48,7 +49,7 @@ impl BatchRequest {
 }
 
 impl TransactRequest {
-    /// The key of the first condition, or else of the first operation.
+    /// Returns the key of the first comparison or, without comparisons, of the first `success` operation.
     #[must_use]
     pub fn first_key(&self) -> Option<&Bytes> {
         match self.compare.first() {

@@ -1,7 +1,7 @@
-//! The stable words that say what went wrong: `google.rpc.ErrorInfo.reason`, under the domain `flotilla`.
+//! Stable error reasons: the values of `google.rpc.ErrorInfo.reason` in the domain `flotilla`.
 //!
-//! Programs decide by these words, never by the text of a message. Each belongs to one status code. Words are added
-//! and never change their meaning; docs/reference/errors.md tells for each who acts.
+//! Clients should branch on the reason and never on the message text. Each reason has one gRPC status code. Reasons may
+//! be added, but never change their meaning. docs/reference/errors.md describes how to handle each one.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,35 +9,36 @@ use std::str::FromStr;
 use thiserror::Error;
 use tonic::Code;
 
-/// The domain of every `ErrorInfo` of ours.
+/// The `domain` of every `ErrorInfo` that Flotilla returns.
 pub const DOMAIN: &str = "flotilla";
-/// Metadata of the `ErrorInfo` of an `OVERLOADED` that a node says to whatever it is asked, and not to this request alone.
+/// The `ErrorInfo` metadata key that marks an `OVERLOADED` error as applying to the entire node, and not only to this
+/// request's range.
 pub const NODE_WIDE: &str = "node_wide";
 
-/// A word that this build does not know.
+/// A reason string that this version does not recognise.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("'{0}' is not a reason that this version knows")]
+#[error("'{0}' is not an error reason known to this version")]
 pub struct UnknownReason(String);
 
 macro_rules! reasons {
     ($($(#[$doc:meta])* $name:ident = $as_str:literal, $code:ident;)*) => {
-        /// Why a request was not done, or is not known to be.
+        /// The reason why a request failed or has an unknown outcome.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[$doc])* $name,)*
         }
 
         impl Reason {
-            /// All of them.
+            /// All reasons.
             pub const ALL: &'static [Self] = &[$(Self::$name),*];
 
-            /// The word on the wire.
+            /// Returns the reason as it appears on the wire, such as `RETRY_TXN`.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $(Self::$name => $as_str,)* }
             }
 
-            /// The status code that it comes with.
+            /// Returns the gRPC status code that accompanies the reason.
             #[must_use]
             pub const fn code(self) -> Code {
                 match self { $(Self::$name => Code::$code,)* }
@@ -55,55 +56,56 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// The outcome of a write is unknown. A retry with the same request id finds it out.
+    /// The write may or may not have been applied. Retry with the same request id to find out.
     Ambiguous = "AMBIGUOUS", Unknown;
-    /// The range has no quorum, or no leader was found before the deadline; nothing was done.
+    /// The range has no quorum, or no leader was found before the deadline. The request had no effect.
     RangeUnavailable = "RANGE_UNAVAILABLE", Unavailable;
-    /// The answering node does not serve for now: it starts, stops, or its clock or disk is off. Ask another one.
+    /// The node is starting or stopping, or has a clock or disk problem. Retry on another node.
     NodeNotServing = "NODE_NOT_SERVING", Unavailable;
-    /// Replicas of the range disagree and no majority says which is right; a person must decide.
+    /// The range's replicas differ and no majority of them agrees. An administrator must intervene.
     Diverged = "DIVERGED", Unavailable;
-    /// The deadline passed and nothing was done.
+    /// The deadline expired, and the request had no effect.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;
-    /// A queue is full; `RetryInfo` says when to come again.
+    /// A queue is full. Retry after the delay in `RetryInfo`.
     Overloaded = "OVERLOADED", ResourceExhausted;
-    /// The disk is nearly full: writes are refused, deletes and reads pass.
+    /// The disk is nearly full. Writes that add data are rejected; deletes and reads still succeed.
     DiskFull = "DISK_FULL", ResourceExhausted;
-    /// The request makes no sense, and never will.
+    /// The request is invalid. A retry will fail in the same way.
     Invalid = "INVALID", InvalidArgument;
-    /// A key, value or request is larger than the limits allow.
+    /// A key, value or request exceeds its size limit.
     TooLarge = "TOO_LARGE", InvalidArgument;
-    /// A timestamp or the birth of a request id lies further ahead than clocks may differ.
+    /// A timestamp, or the issue time of a request id, is ahead of the cluster's clocks by more than the maximum
+    /// offset.
     FutureTimestamp = "FUTURE_TIMESTAMP", InvalidArgument;
-    /// The transaction met others in a way that it cannot go on from; nothing of it remains. Begin it again.
+    /// The transaction conflicted with another one and was rolled back. Retry it from the beginning.
     RetryTxn = "RETRY_TXN", Aborted;
-    /// Others aborted the transaction, or its heartbeats did not arrive; nothing of it remains. Begin it again.
+    /// Another transaction aborted this one, or its heartbeat expired. Retry it from the beginning.
     TxnAborted = "TXN_ABORTED", Aborted;
-    /// Another transaction holds a lock, and the request did not want to wait, or not any longer.
+    /// Another transaction holds a conflicting lock, and the request timed out or its wait policy forbids waiting.
     Locked = "LOCKED", FailedPrecondition;
-    /// An earlier step of the transaction failed: roll back.
+    /// An earlier step of the transaction failed. Roll back, either entirely or to a savepoint.
     TxnFailed = "TXN_FAILED", FailedPrecondition;
-    /// The transaction has locked or written more than one may.
+    /// The transaction exceeded the limit on locked keys or written bytes.
     TxnTooLarge = "TXN_TOO_LARGE", ResourceExhausted;
-    /// The transaction was open for longer than one may be, and was rolled back.
+    /// The transaction exceeded the maximum age and was rolled back.
     TxnTooOld = "TXN_TOO_OLD", ResourceExhausted;
-    /// Versions at the timestamp were collected already.
+    /// The timestamp is too old: versions visible at it may have been garbage-collected.
     BelowGcThreshold = "BELOW_GC_THRESHOLD", OutOfRange;
-    /// The cluster has as many protected timestamps as it may have.
+    /// The cluster has reached its limit on protected timestamps.
     TooManyProtections = "TOO_MANY_PROTECTIONS", ResourceExhausted;
-    /// There is no such protection (any more).
+    /// The protection does not exist. It may have expired or been released.
     ProtectionNotFound = "PROTECTION_NOT_FOUND", NotFound;
-    /// The range changed meanwhile: look again and decide anew.
+    /// The range changed concurrently with an admin command. Check its current state before retrying.
     RangeChanged = "RANGE_CHANGED", Aborted;
-    /// No range has this id.
+    /// No range has the given id.
     RangeNotFound = "RANGE_NOT_FOUND", NotFound;
-    /// The cluster has no such node or store.
+    /// No node or store has the given id.
     NodeNotFound = "NODE_NOT_FOUND", NotFound;
-    /// The node belongs to no cluster yet: `flotilla init` makes one.
+    /// The node does not belong to a cluster yet. Run `flotilla init` to create one.
     NotInitialized = "NOT_INITIALIZED", FailedPrecondition;
-    /// The node belongs to a cluster already, or is joining one.
+    /// The node already belongs to a cluster, or is joining one.
     AlreadyInitialized = "ALREADY_INITIALIZED", AlreadyExists;
-    /// A bug, or a broken invariant: a person should look.
+    /// A bug or a violated invariant. An administrator should investigate.
     Internal = "INTERNAL", Internal;
 }
 
@@ -118,14 +120,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_word_is_read_back() {
+    fn every_reason_round_trips() {
         for reason in Reason::ALL {
             assert_eq!(reason.as_str().parse(), Ok(*reason));
         }
         assert!("HUNGRY".parse::<Reason>().is_err());
     }
     #[test]
-    fn the_table_names_every_word_with_its_code() {
+    fn error_reference_lists_every_reason_with_its_code() {
         let table = include_str!("../../docs/reference/errors.md");
         let rows: Vec<Vec<&str>> = table
             .lines()
@@ -137,7 +139,7 @@ mod tests {
             let code = format!("{:?}", reason.code()).to_uppercase();
             assert_eq!(row.map(|cells| cells[2].replace('_', "")), Some(code), "{reason}");
         }
-        // A head, a line, and one row for each.
+        // The table has a header row, a separator row and one row per reason.
         assert_eq!(rows.len(), Reason::ALL.len() + 2);
     }
 }

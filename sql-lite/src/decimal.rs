@@ -1,4 +1,4 @@
-//! Decimal numbers of any precision, as far as keys need them: read, written and ordered, not reckoned with.
+//! Arbitrary-precision decimals for use in keys. Supports parsing, formatting and ordering, but no arithmetic.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -6,37 +6,38 @@ use std::str::FromStr;
 
 use thiserror::Error;
 
-/// A `numeric`. Equal numbers have one form: 1.0 is 1.
+/// A SQL `numeric` value in canonical form, so that 1.0 and 1 have the same representation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Decimal {
-    /// Below all.
+    /// Sorts before all other values.
     NegativeInfinity,
-    /// ±0.d₁d₂…dₙ × 10^exponent.
+    /// The number ±0.d₁d₂…dₙ × 10^exponent.
     Finite {
-        /// Whether it is below zero.
+        /// Whether the number is less than zero.
         negative: bool,
-        /// d₁ to dₙ, each 0 to 9. Invariant: neither the first nor the last is 0; none at all for zero, which has
-        /// exponent 0 and is not negative.
+        /// The digits d₁ to dₙ, each from 0 to 9. Invariant: there are no leading or trailing zeros. Zero has no
+        /// digits, has exponent 0 and is not negative.
         digits: Vec<u8>,
-        /// Where the point is. Invariant: at most `EXPONENT_MAX` away from 0.
+        /// The decimal exponent. Invariant: its magnitude is at most `EXPONENT_MAX`.
         exponent: i32,
     },
-    /// Above all but NaN.
+    /// Sorts after all values except NaN.
     Infinity,
-    /// Above all, and equal to itself, as in PostgreSQL.
+    /// Sorts after all other values and equals itself, as in PostgreSQL.
     NaN,
 }
 
-/// A text that is no decimal number, or one out of bounds.
+/// A string is not a valid decimal number, or its exponent is out of range.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("'{0}' is not a decimal number within bounds")]
+#[error("'{0}' is not a valid decimal number, or is out of range")]
 pub struct DecimalError(String);
 
 impl Decimal {
-    /// The largest exponent, either way: far more than PostgreSQL's 131,072 digits.
+    /// Maximum magnitude of the exponent. Well above PostgreSQL's limit of 131,072 digits.
     pub const EXPONENT_MAX: i32 = 1 << 20;
 
-    /// The number in its one form; `None` if its exponent is out of bounds or a digit is none.
+    /// Returns ±0.`digits` × 10^`exponent` in canonical form. Returns `None` if a digit exceeds 9 or the exponent is
+    /// out of range.
     #[must_use]
     pub fn new(negative: bool, digits: &[u8], exponent: i64) -> Option<Self> {
         if digits.iter().any(|digit| *digit > 9) {
@@ -66,7 +67,7 @@ impl From<i64> for Decimal {
     fn from(number: i64) -> Self {
         let digits: Vec<u8> = number.unsigned_abs().to_string().bytes().map(|digit| digit - b'0').collect();
         let exponent = digits.len() as i64;
-        // At most 19 digits: always within bounds.
+        // An `i64` has at most 19 digits, so the exponent is always in range.
         Self::new(number < 0, &digits, exponent).unwrap_or(Self::NaN)
     }
 }
@@ -74,9 +75,9 @@ impl From<i64> for Decimal {
 impl FromStr for Decimal {
     type Err = DecimalError;
 
-    /// `-12.5`, `1e-7`, `NaN`, `Infinity`, `-Infinity`.
+    /// Parses forms such as `-12.5`, `1e-7`, `NaN`, `Infinity` and `-Infinity`.
     fn from_str(text: &str) -> Result<Self, DecimalError> {
-        let refused = || DecimalError(text.to_owned());
+        let invalid = || DecimalError(text.to_owned());
         match text {
             "NaN" => return Ok(Self::NaN),
             "Infinity" => return Ok(Self::Infinity),
@@ -85,19 +86,19 @@ impl FromStr for Decimal {
         }
         let (negative, rest) = text.strip_prefix('-').map_or((false, text), |rest| (true, rest));
         let (mantissa, exponent) = rest.split_once(['e', 'E']).unwrap_or((rest, "0"));
-        let exponent: i64 = exponent.parse().map_err(|_| refused())?;
+        let exponent: i64 = exponent.parse().map_err(|_| invalid())?;
         let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
         let digits: Vec<u8> = [whole, fraction].concat().bytes().map(|digit| digit.wrapping_sub(b'0')).collect();
         if digits.is_empty() {
-            return Err(refused());
+            return Err(invalid());
         }
-        let exponent = exponent.checked_add(whole.len() as i64).ok_or_else(refused)?;
-        Self::new(negative, &digits, exponent).ok_or_else(refused)
+        let exponent = exponent.checked_add(whole.len() as i64).ok_or_else(invalid)?;
+        Self::new(negative, &digits, exponent).ok_or_else(invalid)
     }
 }
 
 impl fmt::Display for Decimal {
-    /// Plain where that is short, else with an exponent.
+    /// Uses plain notation for moderate exponents, and scientific notation otherwise.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (negative, digits, exponent) = match self {
             Self::NegativeInfinity => return f.write_str("-Infinity"),
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn equal_numbers_have_one_form() {
+    fn equal_numbers_have_one_canonical_form() {
         for equal in ["12.5", "12.50", "0012.5", "1.25e1", "125E-1", "+12.5".trim_start_matches('+')] {
             assert_eq!(decimal(equal), decimal("12.5"), "{equal}");
             assert_eq!(decimal(equal).to_string(), "12.5");
@@ -170,14 +171,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_decimals_are_rejected() {
         for bad in ["", "-", ".", "1.2.3", "1e", "x", "--1", "1e99999999", "1e9223372036854775807", "infinity "] {
             assert!(bad.parse::<Decimal>().is_err(), "{bad}");
         }
     }
 
     #[test]
-    fn numbers_are_ordered_as_numbers() {
+    fn decimals_sort_numerically() {
         let sorted = [
             "-Infinity",
             "-1e100",

@@ -1,4 +1,6 @@
-//! Bytes back to values. Strict: bytes that `encode` would not have written are refused, so that one value has one key.
+//! Decoding of key bytes into values.
+//!
+//! Decoding is strict: it rejects any bytes that `encode` would not produce, so each value has exactly one encoding.
 
 use thiserror::Error;
 
@@ -8,48 +10,48 @@ use crate::encode::{
 };
 use crate::{Decimal, Direction, Value};
 
-/// Bytes that are no key of ours.
+/// The bytes are not a valid key encoding.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum KeyError {
-    /// It ends in the middle.
-    #[error("the key ends inside {0}")]
+    /// The key ends in the middle of the named element.
+    #[error("the key is truncated inside {0}")]
     Short(&'static str),
-    /// A tag that no value has.
-    #[error("{0:#04x} begins no value")]
+    /// A value starts with an unknown type tag.
+    #[error("unknown type tag {0:#04x} in key")]
     Tag(u8),
-    /// Something that is never written.
-    #[error("the key holds {0}")]
+    /// The key contains an invalid or non-canonical encoding.
+    #[error("malformed key: {0}")]
     Malformed(&'static str),
-    /// Bytes behind its end.
-    #[error("{0} bytes too many")]
+    /// This many bytes follow the expected end of the key.
+    #[error("the key has {0} trailing bytes")]
     Trailing(usize),
 }
 
-/// Reads values from the bytes of a key, one after the other.
+/// Decodes consecutive values from the bytes of a key.
 #[derive(Debug, Clone)]
 pub struct Decoder<'a> {
     rest: &'a [u8],
-    /// 0, or `ff` while the bytes are to be inverted.
+    /// XORed with each byte that is read: `0xff` inside an inverted encoding, and 0 otherwise.
     mask: u8,
 }
 
 impl<'a> Decoder<'a> {
-    /// Begins at the first of these bytes.
+    /// Creates a decoder positioned at the start of `bytes`.
     #[must_use]
     pub const fn new(bytes: &'a [u8]) -> Self {
         Self { rest: bytes, mask: 0 }
     }
 
-    /// What was not read yet.
+    /// Returns the bytes that have not been decoded yet.
     #[must_use]
     pub const fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The next value.
+    /// Decodes the next value, which must have been encoded with the same `direction`.
     ///
     /// # Errors
-    /// The bytes are none that `encode` writes.
+    /// Fails if the bytes are truncated or are not the canonical encoding of a value.
     pub fn value(&mut self, direction: Direction) -> Result<Value, KeyError> {
         self.mask = if direction == Direction::Desc { 0xff } else { 0 };
         let value = self.tagged();
@@ -57,15 +59,15 @@ impl<'a> Decoder<'a> {
         value
     }
 
-    /// Nothing may be left.
+    /// Checks that all bytes have been decoded.
     ///
     /// # Errors
-    /// `Trailing` if something is.
+    /// Returns [`KeyError::Trailing`] if any remain.
     pub const fn finish(self) -> Result<(), KeyError> {
         if self.rest.is_empty() { Ok(()) } else { Err(KeyError::Trailing(self.rest.len())) }
     }
 
-    /// An integer.
+    /// Decodes an integer, including its tag.
     pub(crate) fn int(&mut self) -> Result<i64, KeyError> {
         let tag = self.byte("an integer")?;
         if !(INT_ZERO - 8..=INT_ZERO + 8).contains(&tag) {
@@ -83,12 +85,12 @@ impl<'a> Decoder<'a> {
             FLOAT => self.float().map(Value::Float),
             tag @ DECIMAL_NEGATIVE_INFINITY..=DECIMAL_NAN => self.decimal(tag).map(Value::Decimal),
             TEXT => {
-                let text = String::from_utf8(self.escaped("a text")?);
-                text.map(Value::Text).map_err(|_| KeyError::Malformed("a text that is not UTF-8"))
+                let text = String::from_utf8(self.escaped("a text value")?);
+                text.map(Value::Text).map_err(|_| KeyError::Malformed("text is not valid UTF-8"))
             }
-            BYTES => self.escaped("bytes").map(Value::Bytes),
+            BYTES => self.escaped("a byte string").map(Value::Bytes),
             DATE => {
-                let days = i32::try_from(self.int()?).map_err(|_| KeyError::Malformed("a date out of bounds"))?;
+                let days = i32::try_from(self.int()?).map_err(|_| KeyError::Malformed("date out of range"))?;
                 Ok(Value::Date(days))
             }
             TIMESTAMP => self.int().map(Value::Timestamp),
@@ -106,7 +108,7 @@ impl<'a> Decoder<'a> {
         }
         let number = i64::from_be_bytes(wide);
         if (number < 0) != negative || int_bytes(number) != count {
-            return Err(KeyError::Malformed("an integer in a form that is never written"));
+            return Err(KeyError::Malformed("non-canonical integer"));
         }
         Ok(number)
     }
@@ -116,7 +118,7 @@ impl<'a> Decoder<'a> {
         let bits = if ordered >> 63 == 1 { ordered ^ (1 << 63) } else { !ordered };
         let number = f64::from_bits(bits);
         if bits == 1 << 63 || (number.is_nan() && bits != f64::NAN.abs().to_bits()) {
-            return Err(KeyError::Malformed("a float in a form that is never written"));
+            return Err(KeyError::Malformed("non-canonical float"));
         }
         Ok(number)
     }
@@ -138,7 +140,7 @@ impl<'a> Decoder<'a> {
     }
 
     fn finite(&mut self, negative: bool) -> Result<Decimal, KeyError> {
-        let malformed = KeyError::Malformed("a decimal in a form that is never written");
+        let malformed = KeyError::Malformed("non-canonical decimal");
         let exponent = self.int()?;
         let mut digits = Vec::new();
         loop {
@@ -157,25 +159,25 @@ impl<'a> Decoder<'a> {
         Decimal::new(negative, &digits, exponent).ok_or(malformed)
     }
 
-    /// Bytes up to their terminator.
-    fn escaped(&mut self, what: &'static str) -> Result<Vec<u8>, KeyError> {
+    /// Decodes an escaped byte string up to and including its terminator. `element` names the string in errors.
+    fn escaped(&mut self, element: &'static str) -> Result<Vec<u8>, KeyError> {
         let mut bytes = Vec::new();
         loop {
-            match self.byte(what)? {
-                0x00 => match self.byte(what)? {
+            match self.byte(element)? {
+                0x00 => match self.byte(element)? {
                     0x01 => return Ok(bytes),
                     0xff => bytes.push(0),
-                    _ => return Err(KeyError::Malformed("an escape that is none")),
+                    _ => return Err(KeyError::Malformed("invalid escape sequence")),
                 },
                 byte => bytes.push(byte),
             }
         }
     }
 
-    fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], KeyError> {
+    fn array<const N: usize>(&mut self, element: &'static str) -> Result<[u8; N], KeyError> {
         let mut array = [0; N];
         for byte in &mut array {
-            *byte = self.byte(what)?;
+            *byte = self.byte(element)?;
         }
         Ok(array)
     }

@@ -1,24 +1,24 @@
-//! Values to bytes that compare as the values do.
+//! Order-preserving encoding of values: the encoded bytes sort in the same order as the values.
 //!
-//! | tag | value | what follows |
+//! | tag | value | payload |
 //! |---|---|---|
 //! | `05` | NULL | |
 //! | `10` `11` | false, true | |
-//! | `20`…`27` | negative integer of 8…1 bytes | value + 256ⁿ, big-endian |
+//! | `20`…`27` | negative integer of 8…1 bytes | value + 256ⁿ for n bytes, big-endian |
 //! | `28` | 0 | |
-//! | `29`…`30` | positive integer of 1…8 bytes | big-endian |
-//! | `34` | float | 8 bytes; sign bit flipped, or all bits if negative |
+//! | `29`…`30` | positive integer of 1…8 bytes | value, big-endian |
+//! | `34` | float | 8 bytes with the sign bit flipped, or with all bits flipped if negative |
 //! | `38` `3c` `3d` | decimal −∞, ∞, NaN | |
 //! | `3a` | decimal 0 | |
-//! | `3b` | positive decimal | exponent as an integer, two digits a byte + 2, `01` |
-//! | `39` | negative decimal | the same of its magnitude, inverted |
-//! | `40` | text | `00` as `00 ff`, then `00 01` |
-//! | `44` | bytes | the same |
+//! | `3b` | positive decimal | exponent as an integer, one byte per digit pair (its value + 2), then `01` |
+//! | `39` | negative decimal | payload of the absolute value, inverted |
+//! | `40` | text | bytes with `00` escaped as `00 ff`, then `00 01` |
+//! | `44` | bytes | as for text |
 //! | `48` `4c` | date, timestamp | an integer |
 //! | `50` | uuid | 16 bytes |
 //!
-//! A descending column has all its bytes inverted. Integers take as few bytes as they need, and few of them are zero,
-//! because the physical key doubles every zero byte.
+//! All bytes of a descending column are inverted. Integers use the fewest bytes possible. This also avoids leading zero
+//! bytes, which the engine's key encoding escapes as two bytes each.
 
 use crate::{Decimal, Direction, Value};
 
@@ -39,12 +39,12 @@ pub(crate) const DATE: u8 = 0x48;
 pub(crate) const TIMESTAMP: u8 = 0x4c;
 pub(crate) const UUID: u8 = 0x50;
 
-/// Ends the digits of a decimal; below every pair of digits.
+/// Terminates the digits of a decimal. Sorts before every digit pair.
 pub(crate) const DIGITS_END: u8 = 0x01;
-/// Added to a pair of digits.
+/// The offset added to each digit pair, so that pairs sort after `DIGITS_END`.
 pub(crate) const PAIR_BASE: u8 = 0x02;
 
-/// Appends the bytes of a value.
+/// Appends the encoding of `value` to `out`.
 pub fn encode(value: &Value, direction: Direction, out: &mut Vec<u8>) {
     let start = out.len();
     match value {
@@ -74,8 +74,8 @@ pub fn encode(value: &Value, direction: Direction, out: &mut Vec<u8>) {
     }
 }
 
-/// How many bytes an integer needs: the fewest that hold it, or for a negative one its distance from the next power of
-/// 256.
+/// Returns the payload length of an integer: the smallest n for which -256ⁿ <= `number` < 256ⁿ, but at least 1 for a
+/// negative number.
 pub(crate) fn int_bytes(number: i64) -> usize {
     let magnitude = if number < 0 { !number.cast_unsigned() } else { number.cast_unsigned() };
     let bytes = (64 - magnitude.leading_zeros() as usize).div_ceil(8);
@@ -84,15 +84,15 @@ pub(crate) fn int_bytes(number: i64) -> usize {
 
 pub(crate) fn encode_int(number: i64, out: &mut Vec<u8>) {
     let bytes = int_bytes(number);
-    // At most 8.
+    // `bytes` is at most 8.
     let distance = u8::try_from(bytes).unwrap_or(8);
     out.push(if number < 0 { INT_ZERO - distance } else { INT_ZERO + distance });
-    // The low bytes of the two's complement are value + 256ⁿ.
+    // For a negative number, the low n bytes of the two's complement equal value + 256ⁿ.
     out.extend_from_slice(&number.to_be_bytes()[8 - bytes..]);
 }
 
 fn encode_float(number: f64, out: &mut Vec<u8>) {
-    // One NaN and one zero.
+    // Canonicalise NaN, and turn -0.0 into 0.0.
     let number = if number.is_nan() { f64::NAN.abs() } else { number + 0.0 };
     let bits = number.to_bits();
     let ordered = if bits >> 63 == 1 { !bits } else { bits ^ (1 << 63) };

@@ -1,10 +1,16 @@
-//! Tables over kv. So far the order-preserving encoding of keys.
+//! The foundation for SQL tables on the KV layer. Currently provides only the order-preserving key encoding.
 //!
-//! A row's key is `08`, table, index, columns, family (docs/design/durability.md, key map). The bytes of a key compare as the
-//! values in it do, column by column, so that a range of values is a span of keys. Every part is prefix-free: no value's
-//! bytes begin with another value's, so what follows a part never disturbs its order.
+//! [`encode()`] and [`Decoder`] convert between a [`Value`] and bytes. [`row_key`] and [`decode_row_key`] handle
+//! complete row keys, which consist of the SQL keyspace byte `08`, the table id, the index id, the column values and
+//! the column family id (docs/design/durability.md, "Key map").
 //!
-//! What is written stays readable: `golden/` holds keys of every version, and files are only added to it.
+//! # Invariants
+//!
+//! - Keys sort bytewise as their values do, column by column, so an interval of values maps to a span of keys.
+//! - The encoding is prefix-free: no value's encoding is a prefix of another's, so later columns never affect the order
+//!   of earlier ones.
+//! - The encoding is a stable on-disk format. `golden/` holds sample keys from every version. Files may be added to it,
+//!   but never changed.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,10 +1,10 @@
-//! Where the rows of tables and indexes lie in the keyspace.
+//! The key layout of table and index rows.
 //!
 //! ```text
 //!  08  table  index  column … column  family
 //! ```
 //!
-//! Table, index and family are integers as `encode` writes them. The primary index has number 1.
+//! The table, index and family ids use the integer encoding of `encode`. The primary index has id 1.
 
 use flotilla_types::{Key, KeySpan, keys};
 
@@ -20,51 +20,53 @@ macro_rules! number {
 }
 
 number! {
-    /// Names a table; never reused.
+    /// Identifies a table. Never reused.
     TableId
 }
 number! {
-    /// Names an index of a table; never reused within it.
+    /// Identifies an index within its table. Never reused within that table.
     IndexId
 }
 number! {
-    /// A family of columns that are stored together.
+    /// Identifies a column family: a group of columns that are stored in one value.
     FamilyId
 }
 
-/// What a row's key says.
+/// The decoded parts of a row key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowKey {
-    /// Whose row.
+    /// The table that the row belongs to.
     pub table: TableId,
-    /// In which index.
+    /// The index that the key belongs to.
     pub index: IndexId,
-    /// The values of the index's columns.
+    /// The values of the index columns.
     pub columns: Vec<Value>,
-    /// Which of the row's column families.
+    /// The column family stored under the key.
     pub family: FamilyId,
 }
 
-/// Where the keys of an index begin.
+/// Returns the prefix shared by all keys of an index.
 #[must_use]
 pub fn index_prefix(table: TableId, index: IndexId) -> Key {
     Key::new(prefix_bytes(table, Some(index)))
 }
 
-/// All keys of an index.
+/// Returns the span that contains all keys of an index.
 #[must_use]
 pub fn index_span(table: TableId, index: IndexId) -> KeySpan {
     span_of(index_prefix(table, index))
 }
 
-/// All keys of a table.
+/// Returns the span that contains all keys of a table.
 #[must_use]
 pub fn table_span(table: TableId) -> KeySpan {
     span_of(Key::new(prefix_bytes(table, None)))
 }
 
-/// The key of one family of a row. Columns that were left out at the end make the prefix of all rows that begin so, but
-/// for the family: use it with `Key::prefix_end` only on whole columns.
+/// Returns the key of one column family of a row.
+///
+/// The family id is always appended. The key for a subset of the index columns is therefore not a prefix of the keys of
+/// the matching rows.
 #[must_use]
 pub fn row_key(
     table: TableId,
@@ -80,13 +82,13 @@ pub fn row_key(
     Key::new(bytes)
 }
 
-/// Reads a row's key; `directions` has one for each column of the index.
+/// Decodes a row key. `directions` has one entry for each column of the index.
 ///
 /// # Errors
-/// The key is none of that index.
+/// Fails if the key is outside the SQL keyspace, is malformed, or does not match `directions`.
 pub fn decode_row_key(key: &Key, directions: &[Direction]) -> Result<RowKey, KeyError> {
     let body = key.as_bytes().strip_prefix(keys::SQL.as_bytes());
-    let mut decoder = Decoder::new(body.ok_or(KeyError::Malformed("no SQL table's row"))?);
+    let mut decoder = Decoder::new(body.ok_or(KeyError::Malformed("not in the SQL keyspace"))?);
     let table = TableId(number(&mut decoder)?);
     let index = IndexId(number(&mut decoder)?);
     let columns = directions.iter().map(|direction| decoder.value(*direction)).collect::<Result<_, _>>()?;
@@ -96,7 +98,7 @@ pub fn decode_row_key(key: &Key, directions: &[Direction]) -> Result<RowKey, Key
 }
 
 fn number(decoder: &mut Decoder<'_>) -> Result<u32, KeyError> {
-    u32::try_from(decoder.int()?).map_err(|_| KeyError::Malformed("an id out of bounds"))
+    u32::try_from(decoder.int()?).map_err(|_| KeyError::Malformed("id out of range"))
 }
 
 fn prefix_bytes(table: TableId, index: Option<IndexId>) -> Vec<u8> {

@@ -1,46 +1,49 @@
-//! The values that keys are made of, and their order.
+//! SQL values that can appear in keys, and their sort order.
 
 use std::cmp::Ordering;
 
 use crate::Decimal;
 
-/// Whether a column of an index ascends or descends.
+/// The sort direction of an index column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Direction {
-    /// Smallest first, NULL before all.
+    /// Ascending, with NULL first.
     #[default]
     Asc,
-    /// Largest first, NULL after all.
+    /// Descending, with NULL last.
     Desc,
 }
 
-/// A value of a column.
+/// The value of a column.
 #[derive(Debug, Clone)]
 pub enum Value {
-    /// No value. Sorts before all others, and equals itself: a key has to have one place.
+    /// SQL NULL. Sorts before all other values and equals itself, because keys need a total order.
     Null,
     /// `boolean`.
     Bool(bool),
     /// `smallint`, `integer`, `bigint`.
     Int(i64),
-    /// `real`, `double precision`. As in PostgreSQL NaN equals itself and is above all; −0 equals 0, and reads back as 0.
+    /// `real`, `double precision`. As in PostgreSQL, NaN equals itself and sorts after all numbers. −0 equals 0 and
+    /// decodes as 0.
     Float(f64),
-    /// `numeric`. 1.0 equals 1.00, and reads back without its trailing zeros.
+    /// `numeric`. 1.0 equals 1.00, and trailing zeros are not preserved.
     Decimal(Decimal),
-    /// `text`, `varchar`: ordered by bytes (collation "C").
+    /// `text`, `varchar`. Ordered bytewise (collation "C").
     Text(String),
     /// `bytea`.
     Bytes(Vec<u8>),
-    /// `date`: days since 1970-01-01. The ends of `i32` are −infinity and infinity.
+    /// `date`, in days since 1970-01-01. `i32::MIN` and `i32::MAX` represent −infinity and infinity.
     Date(i32),
-    /// `timestamp`, `timestamptz`: microseconds since 1970-01-01 UTC. The ends of `i64` are −infinity and infinity.
+    /// `timestamp`, `timestamptz`, in microseconds since 1970-01-01 UTC. `i64::MIN` and `i64::MAX` represent −infinity
+    /// and infinity.
     Timestamp(i64),
     /// `uuid`.
     Uuid([u8; 16]),
 }
 
 impl Value {
-    /// Orders types among themselves, so that all values have one order. An index column has one type and NULL.
+    /// Returns the sort position of the value's type, which makes the order total across types. In practice an index
+    /// column holds only one type and NULL.
     const fn rank(&self) -> u8 {
         match self {
             Self::Null => 0,

@@ -1,6 +1,7 @@
-//! Keys as former versions wrote them: they must be written and read the same for ever. Files are only added.
+//! Checks that the key encoding still matches the golden files, which must never change.
 //!
-//! A line is: ascending bytes, descending bytes, value. `GOLDEN=write` makes a file that is not there yet.
+//! Each line holds the ascending encoding, the descending encoding and the value. Run with `GOLDEN=write` to create a
+//! missing file.
 
 #![allow(clippy::unwrap_used)]
 
@@ -57,10 +58,10 @@ fn render() -> String {
 }
 
 #[test]
-fn keys_are_written_as_ever() {
-    // Tests run in the directory of their package, wherever it was when they were compiled.
+fn encoding_matches_golden_file() {
+    // Cargo runs tests in the package directory. A relative path stays valid if the checkout moves after compilation.
     let path = PathBuf::from("golden/keys-1.txt");
-    if !path.exists() && std::env::var("GOLDEN").is_ok_and(|wish| wish == "write") {
+    if !path.exists() && std::env::var("GOLDEN").is_ok_and(|mode| mode == "write") {
         std::fs::write(&path, render()).unwrap();
     }
     let golden = std::fs::read_to_string(&path).unwrap();
@@ -76,5 +77,5 @@ fn keys_are_written_as_ever() {
         }
     }
     let keys: Vec<_> = golden.lines().take(values().len()).map(|line| line.split(' ').next().unwrap()).collect();
-    assert!(keys.is_sorted(), "the values of the file ascend, so do its keys");
+    assert!(keys.is_sorted(), "the file lists values in ascending order, so its keys must be sorted");
 }

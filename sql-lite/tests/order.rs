@@ -1,4 +1,4 @@
-//! Random values: bytes compare as values do, are read back, and begin no other value's bytes.
+//! Property tests: the key encoding preserves order, round-trips and is prefix-free.
 
 #![allow(clippy::unwrap_used)]
 
@@ -11,7 +11,7 @@ use flotilla_sql_lite::{
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-/// Integers of every length, edges more often than chance would have it.
+/// Generates integers of every encoded length, biased towards powers of two and small values.
 fn integers() -> BoxedStrategy<i64> {
     let edges = (0_u32..64, -2_i64..=2).prop_map(|(shift, near)| (1_i64 << shift).wrapping_add(near));
     prop_oneof![edges, any::<i64>(), -300_i64..300].boxed()
@@ -64,35 +64,35 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     #[test]
-    fn bytes_compare_as_values_do(a in values(), b in values(), direction in directions()) {
+    fn encoding_preserves_order(a in values(), b in values(), direction in directions()) {
         let wanted = ordered(a.cmp(&b), direction);
         prop_assert_eq!(bytes_of(&a, direction).cmp(&bytes_of(&b, direction)), wanted);
     }
 
     #[test]
-    fn values_of_one_type_too(a in decimals(), b in decimals(), c in integers(), d in integers()) {
+    fn encoding_preserves_order_within_a_type(a in decimals(), b in decimals(), c in integers(), d in integers()) {
         for (a, b) in [(Value::Decimal(a), Value::Decimal(b)), (Value::Int(c), Value::Int(d))] {
             prop_assert_eq!(bytes_of(&a, Direction::Asc).cmp(&bytes_of(&b, Direction::Asc)), a.cmp(&b));
         }
     }
 
     #[test]
-    fn what_is_written_is_read(value in values(), direction in directions(), behind in vec(any::<u8>(), 0..4)) {
+    fn values_round_trip(value in values(), direction in directions(), suffix in vec(any::<u8>(), 0..4)) {
         let mut bytes = bytes_of(&value, direction);
-        bytes.extend(&behind);
+        bytes.extend(&suffix);
         let mut decoder = Decoder::new(&bytes);
         prop_assert_eq!(decoder.value(direction), Ok(value));
-        prop_assert_eq!(decoder.rest(), &behind[..]);
+        prop_assert_eq!(decoder.rest(), &suffix[..]);
     }
 
     #[test]
-    fn no_value_begins_another(a in values(), b in values(), direction in directions()) {
+    fn encoding_is_prefix_free(a in values(), b in values(), direction in directions()) {
         let (x, y) = (bytes_of(&a, direction), bytes_of(&b, direction));
-        prop_assert!(x == y || !y.starts_with(&x), "{a:?} begins {b:?}");
+        prop_assert!(x == y || !y.starts_with(&x), "the encoding of {a:?} is a prefix of that of {b:?}");
     }
 
     #[test]
-    fn what_is_read_is_what_would_be_written(bytes in vec(any::<u8>(), 0..12), direction in directions()) {
+    fn only_canonical_encodings_decode(bytes in vec(any::<u8>(), 0..12), direction in directions()) {
         let mut decoder = Decoder::new(&bytes);
         if let Ok(value) = decoder.value(direction) {
             let read = &bytes[..bytes.len() - decoder.rest().len()];
@@ -124,7 +124,7 @@ proptest! {
 }
 
 #[test]
-fn keys_of_others_are_refused() {
+fn mismatched_keys_are_rejected() {
     let key = row_key(TableId(7), IndexId(1), [(Value::Int(5), Direction::Asc)], FamilyId(0));
     assert!(decode_row_key(&key, &[Direction::Asc]).is_ok());
     assert!(decode_row_key(&key, &[]).is_err());

@@ -1,4 +1,4 @@
-//! What a range is: its span, its replicas, and the version of both.
+//! Range descriptors: the key span and replica set of a range, versioned by a generation.
 
 use std::collections::BTreeSet;
 
@@ -7,36 +7,38 @@ use thiserror::Error;
 
 use crate::{Generation, Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId, Term};
 
-/// What a replica may do in its Raft group. The four voter kinds appear together only in a joint configuration
-/// (Ongaro's thesis, section 4.3).
+/// The role of a replica in its Raft group.
+///
+/// `VoterIncoming`, `VoterOutgoing` and `VoterDemoting` exist only in a joint configuration (Ongaro's thesis, section
+/// 4.3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaKind {
-    /// Votes and acknowledges.
+    /// Votes in elections and counts towards the commit quorum.
     Voter,
-    /// Receives the log, counts for nothing.
+    /// Receives the log, but neither votes nor counts towards the commit quorum.
     Learner,
-    /// Joint: a voter of the incoming configuration only.
+    /// A voter in the incoming configuration only.
     VoterIncoming,
-    /// Joint: a voter of the outgoing configuration only, about to be removed.
+    /// A voter in the outgoing configuration only. It is removed when the range leaves the joint configuration.
     VoterOutgoing,
-    /// Joint: a voter of the outgoing configuration only, about to become a learner.
+    /// A voter in the outgoing configuration only. It becomes a learner when the range leaves the joint configuration.
     VoterDemoting,
 }
 
 impl ReplicaKind {
-    /// Counts in the incoming (or only) configuration.
+    /// Returns whether the replica votes in the incoming (or only) configuration.
     #[must_use]
     pub const fn votes_incoming(self) -> bool {
         matches!(self, Self::Voter | Self::VoterIncoming)
     }
 
-    /// Counts in the outgoing configuration while the range is joint.
+    /// Returns whether the replica votes in the outgoing configuration while the range is joint.
     #[must_use]
     pub const fn votes_outgoing(self) -> bool {
         matches!(self, Self::Voter | Self::VoterOutgoing | Self::VoterDemoting)
     }
 
-    /// Exists only in a joint configuration.
+    /// Returns whether this kind exists only in a joint configuration.
     #[must_use]
     pub const fn is_joint(self) -> bool {
         matches!(self, Self::VoterIncoming | Self::VoterOutgoing | Self::VoterDemoting)
@@ -46,54 +48,57 @@ impl ReplicaKind {
 /// One replica of a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaDescriptor {
-    /// Its id within the range; also its Raft peer id.
+    /// The replica's id, unique within the range. Also its Raft peer id.
     pub replica: ReplicaId,
-    /// Where it lives.
+    /// The store that hosts the replica.
     pub store: StoreId,
-    /// What it may do.
+    /// The replica's role in the Raft group.
     pub kind: ReplicaKind,
 }
 
-/// A range as its replicas agreed on it.
+/// The key span and replica set of a range. Replicated through the range's own Raft log.
 ///
-/// Invariants (checked by `validate`): the span is not empty; replica ids and stores are each unique; every replica
-/// id is below `next_replica`; there is a voter in each configuration.
+/// Invariants, checked by [`Self::validate`]:
+/// - The span is not empty.
+/// - No two replicas share a replica id or a store.
+/// - Every replica id is below `next_replica`.
+/// - The incoming (or only) configuration has a voter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeDescriptor {
-    /// Its id.
+    /// The range's id.
     pub range: RangeId,
-    /// The keys it owns.
+    /// The keys that the range owns.
     pub span: KeySpan,
-    /// Grows with each split, merge and membership change.
+    /// The descriptor's version. Every split and membership change increments it.
     pub generation: Generation,
-    /// Its replicas, ordered by id.
+    /// The range's replicas, ordered by replica id.
     pub replicas: SmallVec<[ReplicaDescriptor; 3]>,
-    /// The id that the next new replica gets.
+    /// The id to assign to the next replica that is added.
     pub next_replica: ReplicaId,
 }
 
-/// A descriptor that breaks its invariants.
+/// A descriptor violates one of the invariants of [`RangeDescriptor`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the descriptor of {range} is broken: {reason}")]
+#[error("invalid descriptor for {range}: {reason}")]
 pub struct DescriptorError {
     range: RangeId,
     reason: &'static str,
 }
 
 impl RangeDescriptor {
-    /// The log position that every range is born with. Its first own entry has the next index.
+    /// The Raft log index at which every range starts. The range's first entry has the next index.
     pub const INITIAL_INDEX: LogIndex = LogIndex(10);
-    /// The term that every range is born with.
+    /// The Raft term at which every range starts.
     pub const INITIAL_TERM: Term = Term(5);
 
-    /// Checks the invariants; call it on everything that was decoded.
+    /// Checks the invariants. Call this on every descriptor decoded from the disk or the network.
     ///
     /// # Errors
-    /// Says which invariant does not hold.
+    /// Returns the first invariant that is violated.
     pub fn validate(&self) -> Result<(), DescriptorError> {
         let reject = |reason| Err(DescriptorError { range: self.range, reason });
         if self.span.start >= self.span.end {
-            return reject("its span is empty");
+            return reject("the span is empty");
         }
         let ids: BTreeSet<_> = self.replicas.iter().map(|r| r.replica).collect();
         let stores: BTreeSet<_> = self.replicas.iter().map(|r| r.store).collect();
@@ -104,41 +109,42 @@ impl RangeDescriptor {
             return reject("a replica id is not below next_replica");
         }
         if !self.replicas.iter().any(|r| r.kind.votes_incoming()) {
-            return reject("it has no voter");
+            return reject("there is no voter");
         }
         Ok(())
     }
 
-    /// The replica on a store.
+    /// Returns the replica hosted on `store`, if any.
     #[must_use]
     pub fn on_store(&self, store: StoreId) -> Option<&ReplicaDescriptor> {
         self.replicas.iter().find(|r| r.store == store)
     }
 
-    /// The replica with an id.
+    /// Returns the replica with the given id, if any.
     #[must_use]
     pub fn replica(&self, id: ReplicaId) -> Option<&ReplicaDescriptor> {
         self.replicas.iter().find(|r| r.replica == id)
     }
 
-    /// Whether a membership change is half done.
+    /// Returns whether the range is in a joint configuration.
     #[must_use]
     pub fn is_joint(&self) -> bool {
         self.replicas.iter().any(|r| r.kind.is_joint())
     }
 
-    /// Stores of the voters of the incoming (or only) configuration.
+    /// Returns the voters of the incoming (or only) configuration.
     pub fn voters_incoming(&self) -> impl Iterator<Item = &ReplicaDescriptor> {
         self.replicas.iter().filter(|r| r.kind.votes_incoming())
     }
 
-    /// Voters of the outgoing configuration; empty unless joint.
+    /// Returns the voters of the outgoing configuration. Empty unless the range is in a joint configuration.
     pub fn voters_outgoing(&self) -> impl Iterator<Item = &ReplicaDescriptor> {
         let joint = self.is_joint();
         self.replicas.iter().filter(move |r| joint && r.kind.votes_outgoing())
     }
 
-    /// Whether the chosen replicas are a majority of each configuration.
+    /// Returns whether the replicas selected by `chosen` form a quorum. A joint configuration requires a majority of
+    /// both the incoming and the outgoing voters.
     pub fn is_quorum(&self, chosen: impl Fn(&ReplicaDescriptor) -> bool) -> bool {
         let majority = |voters: &mut dyn Iterator<Item = &ReplicaDescriptor>| {
             let (all, yes) = voters.fold((0, 0), |(all, yes), r| (all + 1, yes + usize::from(chosen(r))));
@@ -147,8 +153,8 @@ impl RangeDescriptor {
         majority(&mut self.voters_incoming()) && majority(&mut self.voters_outgoing())
     }
 
-    /// The two halves that a split at `key` makes; the left one keeps the id. `None` unless the key lies strictly
-    /// inside.
+    /// Returns the left and right descriptors that result from a split at `key`. The left one keeps the range id, and
+    /// both get the next generation. Returns `None` unless `key` is strictly inside the span.
     #[must_use]
     pub fn split(&self, key: &Key, right: RangeId) -> Option<(Self, Self)> {
         if *key <= self.span.start || *key >= self.span.end {
@@ -183,18 +189,21 @@ mod tests {
     }
 
     #[test]
-    fn a_joint_quorum_needs_both_halves() {
+    fn joint_quorum_requires_both_majorities() {
         use ReplicaKind::{Voter, VoterIncoming, VoterOutgoing};
         let joint = descriptor(&[Voter, Voter, VoterOutgoing, VoterIncoming]);
         assert!(joint.is_quorum(|r| r.replica.0 <= 2));
-        assert!(!joint.is_quorum(|r| r.replica.0 == 1 || r.replica.0 == 4), "outgoing has only one of three");
+        assert!(
+            !joint.is_quorum(|r| r.replica.0 == 1 || r.replica.0 == 4),
+            "only one of the three outgoing voters is chosen"
+        );
         let plain = descriptor(&[Voter, Voter, Voter]);
         assert!(plain.is_quorum(|r| r.replica.0 != 2));
         assert!(!plain.is_quorum(|r| r.replica.0 == 2));
     }
 
     #[test]
-    fn a_broken_descriptor_is_refused() {
+    fn invalid_descriptor_is_rejected() {
         let good = descriptor(&[ReplicaKind::Voter]);
         assert_eq!(good.validate(), Ok(()));
         let mut twice = good.clone();

@@ -1,4 +1,4 @@
-//! The record of a descriptor, as it stands in stores, in the log and under meta keys.
+//! The binary encoding of a range descriptor, used in replica state, Raft entries and addressing records.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::{
 const VERSION: u8 = 1;
 
 impl RangeDescriptor {
-    /// The record's bytes.
+    /// Encodes the descriptor in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut record = RecordWriter::new(VERSION)
@@ -26,10 +26,10 @@ impl RangeDescriptor {
         record.finish().into()
     }
 
-    /// Reads a record and checks its invariants.
+    /// Decodes a descriptor and validates it.
     ///
     /// # Errors
-    /// It is damaged, of another version, or breaks an invariant.
+    /// Fails if the record is corrupt, has an unsupported version, or violates a descriptor invariant.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("descriptor", VERSION, bytes)?;
         let range = RangeId(record.u64()?);
@@ -41,13 +41,13 @@ impl RangeDescriptor {
         for _ in 0..count {
             let (replica, store) = (ReplicaId(record.u64()?), StoreId(record.u64()?));
             let Some(kind) = kind_from(record.u8()?) else {
-                return record.reject("a replica is of an unknown kind");
+                return record.reject("unknown replica kind");
             };
             replicas.push(ReplicaDescriptor { replica, store, kind });
         }
         let descriptor = Self { range, span: KeySpan { start, end }, generation, replicas, next_replica };
         if descriptor.validate().is_err() {
-            return record.reject("it breaks an invariant of descriptors");
+            return record.reject("the descriptor violates an invariant");
         }
         record.end()?;
         Ok(descriptor)

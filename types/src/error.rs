@@ -1,4 +1,4 @@
-//! Why a range did not do what was asked.
+//! Errors that a range returns to the gateway.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -7,131 +7,135 @@ use thiserror::Error;
 
 use crate::{Key, KeySpan, RangeDescriptor, RangeId, StoreId, Term, Timestamp, TxnRejection};
 
-/// What a range answers when it did not do what was asked. Unless it says `Ambiguous`, nothing was done and nothing
-/// will be.
+/// The error response to a [`RangeRequest`](crate::RangeRequest).
+///
+/// Except for [`Self::Ambiguous`], an error guarantees that this attempt had no effect and never will.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum RangeError {
-    /// Another replica leads the range, or none does.
-    #[error("{range} is not led here{}", .leader.map(|s| format!(" but on {s}")).unwrap_or_default())]
+    /// This replica does not hold the lease. The router retries at another replica.
+    #[error("not the leaseholder of {range}{}", .leader.map(|s| format!("; the leader is on {s}")).unwrap_or_default())]
     NotLeaseholder {
-        /// Which range.
+        /// The range that was addressed.
         range: RangeId,
-        /// Where its leader lives, if known.
+        /// The store of the current leader, if this replica knows it.
         leader: Option<StoreId>,
-        /// The newest term known here: a hint of an older term is worth less.
+        /// The highest term known to this replica. Lets the router ignore stale leader hints.
         term: Term,
     },
-    /// This store holds no replica of the range.
+    /// This store has no replica of the range.
     #[error("{range} has no replica on {store}")]
     RangeNotFound {
-        /// Which range.
+        /// The range that was addressed.
         range: RangeId,
-        /// Which store was asked.
+        /// The store that received the request.
         store: StoreId,
     },
-    /// The range does not own all the keys asked for (any more).
-    #[error("{range} does not own all of {span}")]
+    /// The range does not own all the requested keys, usually because it has split.
+    #[error("{range} does not contain all of {span}")]
     RangeMismatch {
-        /// Which range.
+        /// The range that was addressed.
         range: RangeId,
-        /// The keys asked for.
+        /// The requested keys.
         span: KeySpan,
-        /// Descriptors known here that overlap them: fresher than what the router used.
+        /// Descriptors known to this store that overlap `span`. The router uses them to update its cache.
         known: Vec<RangeDescriptor>,
     },
-    /// The range has no quorum, or its proposals do not commit: asking again at once is no use.
+    /// The range has no quorum, or its proposals are not committing. An immediate retry will not help.
     #[error("{range} is unavailable: {reason}")]
     RangeUnavailable {
-        /// Which range.
+        /// The unavailable range.
         range: RangeId,
-        /// What is wrong.
+        /// The cause, for display.
         reason: String,
     },
-    /// The store does not serve for now: it just started, its clock is off, or its log disk is stalled.
+    /// The store is temporarily not serving: it has just started, its clock is not trusted, or its log disk is stalled.
     #[error("{store} is not serving: {reason}")]
     StoreNotServing {
-        /// Which store.
+        /// The store that received the request.
         store: StoreId,
-        /// What is wrong.
+        /// The cause, for display.
         reason: String,
     },
-    /// A queue is full.
+    /// A bounded queue is full. The caller should back off and retry.
     #[error("too many requests in {queue}; try again in {retry_after:?}")]
     Overloaded {
-        /// Which queue.
+        /// The name of the full queue, for display.
         queue: Cow<'static, str>,
-        /// When to try again.
+        /// How long the caller should wait before it retries.
         retry_after: Duration,
     },
-    /// The disk is nearly full: writes are refused, deletes and reads still pass.
-    #[error("the disk of {store} is nearly full: delete data or add disk; reads still work")]
+    /// The disk is nearly full. Writes that add data are rejected; deletes and reads still succeed.
+    #[error("the disk of {store} is nearly full: delete data or add disk space; reads still work")]
     DiskFull {
-        /// Whose disk.
+        /// The store whose disk is nearly full.
         store: StoreId,
     },
-    /// A version above the read's timestamp may have been acknowledged before the read began.
-    #[error("the read at {read} met a version of {key} at {existing}, which may be older than the read")]
+    /// The read found a version in its uncertainty interval: above the read timestamp, but possibly acknowledged before
+    /// the read began.
+    #[error("the read at {read} found a version of {key} at {existing}, within its uncertainty interval")]
     Uncertain {
-        /// The key.
+        /// The key of the uncertain version.
         key: Key,
-        /// The read's timestamp.
+        /// The read timestamp.
         read: Timestamp,
-        /// The version's timestamp; restart at or above it.
+        /// The timestamp of the version. The read must restart at or above it.
         existing: Timestamp,
     },
-    /// The read's timestamp, or the birth of a write's request id, lies further ahead than clocks may differ.
-    #[error("the timestamp {timestamp} lies in the future")]
+    /// The read timestamp, or the issue time of a write's request id, is ahead of the local clock by more than the
+    /// maximum clock offset.
+    #[error("the timestamp {timestamp} is in the future")]
     FutureTimestamp {
-        /// The timestamp.
+        /// The rejected timestamp.
         timestamp: Timestamp,
     },
-    /// The read's timestamp lies below what garbage collection left.
-    #[error("versions at {timestamp} were already collected; the oldest readable timestamp is {threshold}")]
+    /// The requested timestamp is too old: versions visible at it may have been garbage-collected.
+    #[error("versions at {timestamp} have been garbage-collected; the oldest readable timestamp is {threshold}")]
     BelowGcThreshold {
-        /// The timestamp.
+        /// The requested timestamp.
         timestamp: Timestamp,
-        /// The oldest timestamp that can be read.
+        /// The range's GC threshold.
         threshold: Timestamp,
     },
-    /// An admin command was decided on an old descriptor, or repeats one that was done.
-    #[error("the command was decided on an older descriptor of {}", .current.range)]
+    /// An admin command carries a stale generation: the range has changed, possibly through an earlier attempt of the
+    /// same command.
+    #[error("the command is based on a stale descriptor of {}", .current.range)]
     GenerationMismatch {
-        /// The present descriptor.
+        /// The range's current descriptor.
         current: Box<RangeDescriptor>,
     },
-    /// The caller's deadline passed before the command was proposed: nothing was done.
-    #[error("the deadline passed before {range} could do it; nothing was done")]
+    /// The deadline expired before the command was proposed, so the command had no effect.
+    #[error("the deadline expired before {range} executed the request; it had no effect")]
     DeadlineExceeded {
-        /// Which range.
+        /// The range that was addressed.
         range: RangeId,
     },
-    /// The command was given to consensus and its outcome is not known here.
+    /// The command was proposed to Raft, and this replica does not know whether it will be applied.
     #[error("the outcome is unknown: {reason}")]
     Ambiguous {
-        /// What happened.
+        /// Why the outcome is unknown, for display.
         reason: String,
     },
-    /// The request was born so long ago that the range may have forgotten whether it was done.
-    #[error("the request is too old: what was born before {floor} is not known to {range} any more")]
+    /// The request id is so old that the range can no longer determine whether an earlier attempt was applied.
+    #[error("request id is too old: {range} cannot deduplicate requests issued before {floor}")]
     TooOld {
-        /// Which range.
+        /// The range that was addressed.
         range: RangeId,
-        /// What was born below may be forgotten.
+        /// Requests issued before this time cannot be deduplicated.
         floor: Timestamp,
     },
-    /// Replicas of the range disagree and no majority says which is right.
-    #[error("the replicas of {range} have diverged; a person must decide")]
+    /// A consistency check found that the replicas differ and that no majority of them agrees.
+    #[error("the replicas of {range} have diverged; an administrator must intervene")]
     Diverged {
-        /// Which range.
+        /// The diverged range.
         range: RangeId,
     },
-    /// A transaction cannot do it as it stands.
+    /// A transactional operation was rejected. The transaction coordinator handles this error.
     #[error(transparent)]
     Txn(#[from] TxnRejection),
-    /// The request makes no sense; sending it again is no use.
+    /// The request is invalid. A retry will fail in the same way.
     #[error("{message}")]
     Invalid {
-        /// What is wrong, and what would be right.
+        /// A description of the problem and how to correct it.
         message: String,
     },
 }

@@ -1,4 +1,8 @@
-//! Hybrid logical clocks: Kulkarni and others, "Logical Physical Clocks" (2014), with a durable upper bound.
+//! Hybrid logical clocks (Kulkarni et al., "Logical Physical Clocks", 2014) with a durable upper bound.
+//!
+//! A store persists an upper bound for its clock ahead of time and never exposes a reading above it. After a restart
+//! the clock resumes from that bound, so readings stay monotonic even if the system clock has stepped back. The caller
+//! supplies physical time and persists the bound.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,28 +10,28 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-/// A reading of a hybrid logical clock: nanoseconds since 1970, then a counter within one nanosecond.
+/// A hybrid logical clock timestamp, ordered by wall time and then by logical counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp {
-    /// Physical part: nanoseconds since 1970.
+    /// Physical time in nanoseconds since the Unix epoch.
     pub wall: u64,
-    /// Orders readings that share a physical part.
+    /// A counter that orders timestamps with the same wall time.
     pub logical: u32,
 }
 
 impl Timestamp {
-    /// Before every reading.
+    /// The lowest timestamp.
     pub const ZERO: Self = Self { wall: 0, logical: 0 };
-    /// After every reading.
+    /// The highest timestamp.
     pub const MAX: Self = Self { wall: u64::MAX, logical: u32::MAX };
 
-    /// A timestamp at the start of a nanosecond.
+    /// Returns the timestamp with the given wall time, in nanoseconds, and a logical counter of zero.
     #[must_use]
     pub const fn from_wall(wall: u64) -> Self {
         Self { wall, logical: 0 }
     }
 
-    /// The smallest timestamp above this one. `MAX` stays where it is.
+    /// Returns the smallest timestamp greater than this one. Saturates at [`Self::MAX`].
     #[must_use]
     pub const fn next(self) -> Self {
         match (self.logical.checked_add(1), self.wall.checked_add(1)) {
@@ -37,19 +41,19 @@ impl Timestamp {
         }
     }
 
-    /// This timestamp moved into the future by a physical duration.
+    /// Adds `by` to the wall time, saturating. The logical counter is unchanged.
     #[must_use]
     pub fn plus(self, by: Duration) -> Self {
         Self { wall: self.wall.saturating_add(nanoseconds(by)), logical: self.logical }
     }
 
-    /// This timestamp moved into the past by a physical duration.
+    /// Subtracts `by` from the wall time, saturating. The logical counter is unchanged.
     #[must_use]
     pub fn minus(self, by: Duration) -> Self {
         Self { wall: self.wall.saturating_sub(nanoseconds(by)), logical: self.logical }
     }
 
-    /// Physical time from `earlier` to this; zero if it is not earlier.
+    /// Returns the wall time elapsed since `earlier`, or zero if `earlier` is later than this timestamp.
     #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.wall.saturating_sub(earlier.wall))
@@ -68,10 +72,10 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// Text that is no timestamp.
+/// A string could not be parsed as a [`Timestamp`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
-    "'{0}' is not a timestamp: write it as answers do, seconds since 1970 with nine digits behind the point, as in \
+    "'{0}' is not a timestamp: expected SECONDS.NANOSECONDS,LOGICAL with nine digits after the point, such as \
      1790000000.000000000,0"
 )]
 pub struct TimestampError(String);
@@ -79,7 +83,7 @@ pub struct TimestampError(String);
 impl FromStr for Timestamp {
     type Err = TimestampError;
 
-    /// Reads what `Display` writes.
+    /// Parses the `Display` format, `SECONDS.NANOSECONDS,LOGICAL`, with exactly nine digits of nanoseconds.
     fn from_str(text: &str) -> Result<Self, TimestampError> {
         let read = || {
             let (wall, logical) = text.split_once(',')?;
@@ -92,31 +96,33 @@ impl FromStr for Timestamp {
     }
 }
 
-/// Why a clock refused.
+/// An error from reading or forwarding an [`Hlc`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ClockError {
-    /// A peer's clock is further ahead than the bound on offsets allows (leases 1.2).
+    /// A peer's clock is ahead of local physical time by more than the maximum offset (docs/design/leases.md, 1.2).
     #[error("a peer's clock is {ahead:?} ahead of this node's, more than the allowed {max_offset:?}")]
     Ahead {
-        /// How far ahead.
+        /// How far the peer's clock is ahead.
         ahead: Duration,
-        /// The bound.
+        /// The maximum clock offset.
         max_offset: Duration,
     },
-    /// The reading lies above what is durable: the store's log disk is stalled, or it just started (leases 1.3).
-    #[error("the clock reading {reading} lies above the durable bound {bound}")]
+    /// A reading exceeds the durable HLC upper bound, because the store has just started or its log disk is stalled
+    /// (docs/design/leases.md, 1.3).
+    #[error("the clock reading {reading} exceeds the durable HLC upper bound {bound}")]
     BeyondBound {
-        /// What the clock would have said.
+        /// The reading that exceeds the bound.
         reading: Timestamp,
-        /// The durable bound.
+        /// The durable HLC upper bound.
         bound: Timestamp,
     },
 }
 
-/// One store's hybrid logical clock. Pure: physical time is handed in.
+/// The hybrid logical clock of one store. The caller passes in physical time, as a duration since the Unix epoch.
 ///
-/// Promises (leases 1.1 to 1.3): a reading is strictly greater than every reading made or received before, and
-/// none above the durable bound is ever given out.
+/// Guarantees (docs/design/leases.md, 1.1 to 1.3):
+/// - Each reading is strictly greater than every reading taken or received before.
+/// - [`Self::now`] never returns a reading above the durable upper bound.
 #[derive(Debug, Clone)]
 pub struct Hlc {
     last: Timestamp,
@@ -125,34 +131,34 @@ pub struct Hlc {
 }
 
 impl Hlc {
-    /// A clock that starts at `bound`: everything that this store said before a restart lies below.
-    /// Give `Timestamp::ZERO` for a new store.
+    /// Creates a clock that resumes from `bound`, the last persisted upper bound. No timestamp that the store exposed
+    /// before its restart exceeds that bound. Pass [`Timestamp::ZERO`] for a new store.
     #[must_use]
     pub const fn starting_at(bound: Timestamp, max_offset: Duration) -> Self {
         Self { last: bound, bound, max_offset }
     }
 
-    /// Raises the durable bound; called when the bound's log write has returned.
+    /// Raises the upper bound. Call this only after the new bound is durable.
     pub fn raise_bound(&mut self, bound: Timestamp) {
         self.bound = self.bound.max(bound);
     }
 
-    /// The durable bound.
+    /// Returns the durable upper bound.
     #[must_use]
     pub const fn bound(&self) -> Timestamp {
         self.bound
     }
 
-    /// The largest offset between two clocks of the cluster.
+    /// Returns the maximum offset allowed between any two clocks in the cluster.
     #[must_use]
     pub const fn max_offset(&self) -> Duration {
         self.max_offset
     }
 
-    /// A reading that may leave the store or decide a durable write.
+    /// Advances the clock and returns a reading that is safe to send to other nodes or to persist.
     ///
     /// # Errors
-    /// `BeyondBound` if the durable bound has fallen behind. The clock has advanced all the same.
+    /// Returns [`ClockError::BeyondBound`] if the reading exceeds the durable upper bound. The clock still advances.
     pub fn now(&mut self, physical: Duration) -> Result<Timestamp, ClockError> {
         let reading = self.peek(physical);
         if reading > self.bound {
@@ -161,17 +167,20 @@ impl Hlc {
         Ok(reading)
     }
 
-    /// A reading for the store's own use, as for choosing the next bound. It must not leave the store.
+    /// Advances the clock and returns a reading without checking the upper bound. The reading is for internal use, such
+    /// as choosing the next bound, and must not leave the store.
     pub fn peek(&mut self, physical: Duration) -> Timestamp {
         self.last = self.last.next().max(Timestamp::from_wall(nanoseconds(physical)));
         self.last
     }
 
-    /// Takes in a reading that came with a message of another store, before the message is looked at.
+    /// Forwards the clock to a reading received from another store. Call this before processing the message that
+    /// carried the reading.
     ///
     /// # Errors
-    /// `Ahead` if it is too far ahead of this store's physical time: drop the message.
-    /// `BeyondBound` if it lies above this store's durable bound: hold the message until the bound has risen.
+    /// - [`ClockError::Ahead`] if `remote` is more than the maximum offset ahead of `physical`. Drop the message.
+    /// - [`ClockError::BeyondBound`] if `remote` exceeds the durable upper bound. Hold the message until the bound has
+    ///   been raised.
     pub fn forward(&mut self, remote: Timestamp, physical: Duration) -> Result<(), ClockError> {
         let ahead = Duration::from_nanos(remote.wall.saturating_sub(nanoseconds(physical)));
         if ahead > self.max_offset {
@@ -185,13 +194,13 @@ impl Hlc {
     }
 }
 
-/// Nanoseconds as the wall part of a timestamp, a record and a message count them; saturates after 584 years.
+/// Converts a duration to nanoseconds, saturating at `u64::MAX` (about 584 years).
 #[must_use]
 pub fn nanoseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Whole milliseconds as a message and a request id count them; saturates.
+/// Converts a duration to whole milliseconds, saturating at `u64::MAX`.
 #[must_use]
 pub fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
@@ -204,7 +213,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_timestamp_is_read_as_it_is_written() {
+    fn timestamp_round_trips_through_text() {
         for at in [Timestamp::ZERO, Timestamp { wall: 1_790_000_000_000_000_007, logical: 3 }, Timestamp::MAX] {
             assert_eq!(at.to_string().parse(), Ok(at));
         }
@@ -214,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_grow_while_physical_time_stands_still_or_steps_back() {
+    fn readings_increase_when_physical_time_stalls_or_steps_back() {
         let mut clock = Hlc::starting_at(Timestamp::ZERO, SECOND);
         clock.raise_bound(Timestamp::MAX);
         let first = clock.now(10 * SECOND).unwrap();
@@ -224,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_above_the_durable_bound_is_said() {
+    fn now_fails_above_the_durable_bound() {
         let mut clock = Hlc::starting_at(Timestamp::ZERO, SECOND);
         clock.raise_bound(Timestamp::from_wall(5_000_000_000));
         assert!(clock.now(4 * SECOND).is_ok());
@@ -234,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_may_pull_the_clock_forward_only_within_the_offset() {
+    fn forward_is_limited_by_the_max_offset() {
         let mut clock = Hlc::starting_at(Timestamp::ZERO, SECOND);
         clock.raise_bound(Timestamp::MAX);
         let remote = Timestamp::from_wall(10_500_000_000);
@@ -245,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_logical_part_carries_over() {
+    fn logical_overflow_carries_into_wall_time() {
         let edge = Timestamp { wall: 7, logical: u32::MAX };
         assert_eq!(edge.next(), Timestamp { wall: 8, logical: 0 });
         assert_eq!(Timestamp::MAX.next(), Timestamp::MAX);

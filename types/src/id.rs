@@ -1,4 +1,4 @@
-//! Identifiers. Each is a type of its own, so that a store id cannot be passed where a range id is meant.
+//! Identifiers. Each is a distinct type, so that a store id cannot be passed where a range id is expected.
 
 use std::fmt;
 use std::str::FromStr;
@@ -12,7 +12,7 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The next larger value.
+            /// Returns the next higher value.
             #[must_use]
             pub const fn next(self) -> Self {
                 Self(self.0 + 1)
@@ -34,23 +34,24 @@ macro_rules! number {
 }
 
 number! {
-    /// A process of the cluster. Given out once, by consensus, when the node joins.
+    /// Identifies a node. Allocated through consensus when the node joins the cluster.
     NodeId(u64), "n"
 }
 number! {
-    /// One directory with its two engines. In this version a node has one store, and both carry the same number.
+    /// Identifies a store: a data directory with its KV engine and Raft log. Currently each node has exactly one store,
+    /// whose id equals the node id.
     StoreId(u64), "s"
 }
 number! {
-    /// One Raft group. Never reused.
+    /// Identifies a range and its Raft group. Never reused.
     RangeId(u64), "r"
 }
 number! {
-    /// One incarnation of a replica within its range. Never reused (durability: replica lifecycle).
+    /// Identifies a replica within its range. Never reused: a store that rejoins a range gets a new replica id.
     ReplicaId(u64), "p"
 }
 number! {
-    /// Version of a range descriptor: grows with each split, merge and membership change.
+    /// The version of a range descriptor. Every split and membership change increments it.
     Generation(u64), "g"
 }
 number! {
@@ -58,14 +59,14 @@ number! {
     Term(u64), "t"
 }
 number! {
-    /// A position in a Raft log. The first entry of a range has index 11 (see `RangeDescriptor::INITIAL_INDEX`).
+    /// An index in a Raft log. The first entry of a range has index 11 (see `RangeDescriptor::INITIAL_INDEX`).
     LogIndex(u64), "i"
 }
 
 impl RangeId {
-    /// The range of meta1. It has no addressing record: its descriptor is handed from node to node.
+    /// The range that holds meta1. It has no addressing record; nodes pass its descriptor to each other directly.
     pub const META1: Self = Self(1);
-    /// The range of the system keyspace: where it is led, the placement driver runs.
+    /// The range that holds the system keyspace. The placement driver runs on the node that leads it.
     pub const SYSTEM: Self = Self(3);
 }
 
@@ -81,7 +82,7 @@ impl From<StoreId> for NodeId {
     }
 }
 
-/// A text that should have been an id.
+/// A string or byte slice could not be parsed as a 16-byte id.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("'{text}' is not {expected}")]
 pub struct IdError {
@@ -111,13 +112,13 @@ macro_rules! sixteen_bytes {
             type Err = IdError;
 
             fn from_str(text: &str) -> Result<Self, IdError> {
-                let refused = || IdError { text: text.to_owned(), expected: $expected };
+                let invalid = || IdError { text: text.to_owned(), expected: $expected };
                 if text.len() != 32 || !text.is_ascii() {
-                    return Err(refused());
+                    return Err(invalid());
                 }
                 let mut bytes = [0; 16];
                 for (i, byte) in bytes.iter_mut().enumerate() {
-                    *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| refused())?;
+                    *byte = u8::from_str_radix(&text[2 * i..2 * i + 2], 16).map_err(|_| invalid())?;
                 }
                 Ok(Self(bytes))
             }
@@ -137,23 +138,25 @@ macro_rules! sixteen_bytes {
 }
 
 sixteen_bytes! {
-    /// Names one cluster for ever. Drawn at `flotilla init`.
+    /// Identifies a cluster. Generated randomly by `flotilla init` and never changed.
     ClusterId, "a cluster id of 16 bytes (32 hex digits)"
 }
 sixteen_bytes! {
-    /// Names one store directory for ever, so that a copied or restored directory is recognised.
+    /// Identifies a store directory permanently, so that a copied or restored directory can be detected.
     StoreUuid, "a store uuid of 16 bytes (32 hex digits)"
 }
 sixteen_bytes! {
-    /// Names one intention of a client; the same on every retry, so that a command takes effect once.
+    /// Identifies one logical request. A client sends the same id with every retry, so that the request is applied at
+    /// most once.
     ///
-    /// Layout: 48 bits of birth (cluster time, ms since 1970), 48 random bits of the client instance, a 32-bit
-    /// counter; all big-endian. The birth lets a range forget ids that are too old to be retried.
+    /// The layout is big-endian: a 48-bit issue time (cluster time in milliseconds since the Unix epoch), 48 random
+    /// bits that identify the client instance, and a 32-bit counter. The issue time lets a range discard deduplication
+    /// state for requests that are too old to be retried.
     RequestId, "a request id of 16 bytes (32 hex digits)"
 }
 
 sixteen_bytes! {
-    /// Names one transaction for ever. Laid out like a `RequestId`: birth, gateway instance, counter.
+    /// Identifies a transaction. Has the layout of a [`RequestId`]: issue time, gateway instance and counter.
     TxnId, "a transaction id of 16 bytes (32 hex digits)"
 }
 
@@ -180,7 +183,7 @@ impl RequestId {
         Self(bytes)
     }
 
-    /// When the intention was born: cluster time in milliseconds since 1970.
+    /// Returns the issue time: cluster time in milliseconds since the Unix epoch.
     #[must_use]
     pub fn issued_ms(&self) -> u64 {
         let mut wide = [0; 8];
@@ -194,14 +197,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_keeps_its_birth() {
+    fn request_id_preserves_its_issue_time() {
         let id = RequestId::new(1_790_000_000_123, 0xffff_1234_5678_9abc, 7);
         assert_eq!(id.issued_ms(), 1_790_000_000_123);
         assert_eq!(id.to_string().parse::<RequestId>(), Ok(id));
     }
 
     #[test]
-    fn text_that_is_no_id_is_refused() {
+    fn malformed_ids_are_rejected() {
         assert!("xyz".parse::<ClusterId>().is_err());
         assert!("zz".repeat(16).parse::<ClusterId>().is_err());
         assert!(StoreUuid::try_from(&[0u8; 15][..]).is_err());

@@ -1,44 +1,56 @@
-//! Logical keys: what clients address and what ranges are cut by. Their physical form is storage's matter.
+//! Logical keys and key spans. Requests and range boundaries use logical keys; the `storage` crate maps them to engine
+//! keys.
+//!
+//! The first byte of a key selects its keyspace:
+//!
+//! | prefix | content |
+//! |---|---|
+//! | `01` | meta1: addressing records for the ranges of meta2 |
+//! | `02` | meta2: addressing records for all other ranges |
+//! | `03` | cluster metadata |
+//! | `08` | SQL tables |
+//! | `10 00 00 00 00` | application keys |
 
 use std::fmt;
 
 use bytes::Bytes;
 use thiserror::Error;
 
-/// A logical key: one byte of keyspace, then the body. The empty key lies before all others.
+/// A logical key: a keyspace byte followed by the key body. Keys are ordered bytewise, and cloning is cheap.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Key(Bytes);
 
 impl Key {
-    /// The key before all others.
+    /// The empty key, which sorts before all others.
     pub const MIN: Self = Self(Bytes::from_static(b""));
-    /// The key after all others: an end, never the key of a value.
+    /// A key that sorts after all valid keys. Used only as the end of a span.
     pub const MAX: Self = Self(Bytes::from_static(b"\xff"));
 
-    /// Takes the bytes of a logical key as they are, keyspace byte included.
+    /// Wraps the bytes of a logical key, including the keyspace byte.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self(bytes.into())
     }
 
-    /// The bytes, keyspace byte included.
+    /// Returns the key's bytes, including the keyspace byte.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The bytes, keyspace byte included, without copying.
+    /// Converts the key into its bytes, including the keyspace byte, without copying.
     #[must_use]
     pub fn into_bytes(self) -> Bytes {
         self.0
     }
 
-    /// A copy for keeping: a key that was cut out of a message holds all of that message in memory.
+    /// Copies the key into its own allocation. Use this for long-lived keys: a key sliced from a network message keeps
+    /// the entire message in memory.
     #[must_use]
     pub fn detached(&self) -> Self {
         Self(Bytes::copy_from_slice(&self.0))
     }
 
-    /// The smallest key above this one.
+    /// Returns the smallest key greater than this one.
     #[must_use]
     pub fn next(&self) -> Self {
         let mut bytes = Vec::with_capacity(self.0.len() + 1);
@@ -47,7 +59,7 @@ impl Key {
         Self(bytes.into())
     }
 
-    /// The smallest key above every key that starts with this one; `MAX` if there is none.
+    /// Returns the smallest key greater than every key with this prefix, or [`Self::MAX`] if there is none.
     #[must_use]
     pub fn prefix_end(&self) -> Self {
         let mut bytes = self.0.to_vec();
@@ -60,7 +72,7 @@ impl Key {
         Self::MAX
     }
 
-    /// Which part of the keyspace the key lies in.
+    /// Returns the keyspace that the key belongs to.
     #[must_use]
     pub fn keyspace(&self) -> Keyspace {
         match self.0.first() {
@@ -74,7 +86,7 @@ impl Key {
 }
 
 impl fmt::Display for Key {
-    /// Printable bytes as they are, others as `\xNN`; `Min` and `Max` by name.
+    /// Prints the keyspace by name and escapes unprintable bytes as `\xNN`. The extreme keys print as `Min` and `Max`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::MIN {
             return f.write_str("Min");
@@ -105,49 +117,49 @@ impl fmt::Debug for Key {
     }
 }
 
-/// The parts of the keyspace, in key order.
+/// The top-level divisions of the keyspace, in key order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Keyspace {
-    /// Where the ranges of `Meta2` are. Never splits.
+    /// Addressing records for the ranges of `Meta2`. Held by a single range that never splits.
     Meta1,
-    /// Where all other ranges are.
+    /// Addressing records for all other ranges.
     Meta2,
-    /// The cluster's own facts: nodes, id blocks, settings, placement.
+    /// Cluster metadata, such as the node registry, the range id allocator and protected timestamps.
     System,
     /// SQL tables.
     Sql,
-    /// Keys of applications.
+    /// Application keys, accessed through the KV API.
     User,
 }
 
-/// The places in the keyspace that have names.
+/// Well-known keys, and constructors for the keys of each keyspace.
 pub mod keys {
     use super::{Key, KeySpan, Keyspace};
 
-    /// Start of meta2.
+    /// The first key of meta2.
     pub const META2: Key = Key(bytes::Bytes::from_static(b"\x02"));
-    /// Start of the system keyspace.
+    /// The first key of the system keyspace.
     pub const SYSTEM: Key = Key(bytes::Bytes::from_static(b"\x03"));
-    /// Start of SQL tables.
+    /// The first key of the SQL keyspace.
     pub const SQL: Key = Key(bytes::Bytes::from_static(b"\x08"));
-    /// Start of user keys.
+    /// The first key of the user keyspace.
     pub const USER: Key = Key(bytes::Bytes::from_static(b"\x10"));
 
     const USER_KEYSPACE: [u8; 5] = [0x10, 0, 0, 0, 0];
 
-    /// The logical key of an application's key in the default keyspace.
+    /// Returns the logical key for an application key in the default user keyspace.
     #[must_use]
     pub fn user(body: &[u8]) -> Key {
         Key::new([&USER_KEYSPACE, body].concat())
     }
 
-    /// The application's own bytes of a logical key in the default keyspace.
+    /// Strips the prefix that [`user`] adds. Returns `None` if `key` is not in the default user keyspace.
     #[must_use]
     pub fn user_body(key: &Key) -> Option<bytes::Bytes> {
         key.0.starts_with(&USER_KEYSPACE).then(|| key.0.slice(USER_KEYSPACE.len()..))
     }
 
-    /// All keys of the default keyspace.
+    /// Returns the span of the entire default user keyspace.
     #[must_use]
     pub fn user_span() -> KeySpan {
         let start = user(b"");
@@ -155,15 +167,17 @@ pub mod keys {
         KeySpan { start, end }
     }
 
-    /// A key of the cluster's own facts.
+    /// Returns the key of the system record called `name`.
     #[must_use]
     pub fn system(name: &str) -> Key {
         Key::new([b"\x03", name.as_bytes()].concat())
     }
 
-    /// Where the descriptor of a range that ends at `end` is recorded: meta1 for ranges of meta2, meta2 for all
-    /// others. A record sits under the *end* key, so that "the first record above K" names the owner of K.
-    /// `None` for the range of meta1 itself, which every node knows.
+    /// Returns the key of the addressing record for the range `[start, end)`.
+    ///
+    /// Ranges of meta2 are recorded in meta1, and all others in meta2. The record is keyed by the range's *end* key, so
+    /// the first record above a key describes the range that owns the key. Returns `None` for the meta1 range, which
+    /// has no record.
     #[must_use]
     pub fn meta_record(start: &Key, end: &Key) -> Option<Key> {
         let level = match start.keyspace() {
@@ -174,8 +188,8 @@ pub mod keys {
         Some(Key::new([&[level], end.as_bytes()].concat()))
     }
 
-    /// Where to look for the owner of `key`: the first record in this span names it. `None` if that is the range of
-    /// meta1 itself.
+    /// Returns the span to scan to find the range that owns `key`: the first record in the span is its descriptor.
+    /// Returns `None` if `key` belongs to the meta1 range.
     #[must_use]
     pub fn meta_lookup(key: &Key) -> Option<KeySpan> {
         let level = match key.keyspace() {
@@ -188,67 +202,67 @@ pub mod keys {
     }
 }
 
-/// A span that is not one.
+/// The end of a span is not greater than its start.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("the span [{start}, {end}) is empty: its end must lie above its start")]
+#[error("the span [{start}, {end}) is empty: its end must be greater than its start")]
 pub struct SpanError {
     start: Key,
     end: Key,
 }
 
-/// The keys from `start`, included, to `end`, excluded. Invariant: `start < end` for spans made by `KeySpan::new`.
+/// The half-open key interval `[start, end)`. [`KeySpan::new`] guarantees `start < end`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeySpan {
-    /// First key.
+    /// The start key, inclusive.
     pub start: Key,
-    /// First key that is not in the span any more.
+    /// The end key, exclusive.
     pub end: Key,
 }
 
 impl KeySpan {
-    /// Everything.
+    /// The entire keyspace.
     pub const ALL: Self = Self { start: Key::MIN, end: Key::MAX };
 
-    /// A span with at least room for one key.
+    /// Creates a non-empty span.
     ///
     /// # Errors
-    /// `SpanError` if `end` does not lie above `start`.
+    /// Fails unless `start < end`.
     pub fn new(start: Key, end: Key) -> Result<Self, SpanError> {
         if start < end { Ok(Self { start, end }) } else { Err(SpanError { start, end }) }
     }
 
-    /// The span of one key.
+    /// Returns the span that contains only `key`.
     #[must_use]
     pub fn point(key: Key) -> Self {
         let end = key.next();
         Self { start: key, end }
     }
 
-    /// Whether it is the span of one key.
+    /// Returns whether the span contains exactly one key.
     #[must_use]
     pub fn is_point(&self) -> bool {
         self.end.as_bytes().split_last() == Some((&0, self.start.as_bytes()))
     }
 
-    /// Whether the key lies in the span.
+    /// Returns whether the span contains `key`.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         self.start <= *key && *key < self.end
     }
 
-    /// Whether all of `other` lies in the span.
+    /// Returns whether the span contains all of `other`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.start <= other.start && other.end <= self.end
     }
 
-    /// Whether the two share a key.
+    /// Returns whether the two spans have a key in common.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         self.start < other.end && other.start < self.end
     }
 
-    /// The keys that both hold.
+    /// Returns the keys that both spans contain, or `None` if they do not overlap.
     #[must_use]
     pub fn intersection(&self, other: &Self) -> Option<Self> {
         let start = self.start.clone().max(other.start.clone());
@@ -274,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_owner_of_a_key_is_the_first_record_above_it() {
+    fn meta_lookup_finds_the_first_record_above_the_key() {
         let end = keys::user(b"m");
         let record = keys::meta_record(&keys::USER, &end).unwrap();
         assert!(keys::meta_lookup(&keys::user(b"a")).unwrap().contains(&record));
@@ -285,13 +299,13 @@ mod tests {
     }
 
     #[test]
-    fn prefix_end_skips_bytes_that_cannot_grow() {
+    fn prefix_end_skips_trailing_ff_bytes() {
         assert_eq!(Key::new(&b"a\xff"[..]).prefix_end(), Key::new(&b"b"[..]));
         assert_eq!(Key::new(&b"\xff\xff"[..]).prefix_end(), Key::MAX);
     }
 
     #[test]
-    fn spans_meet_only_where_they_share_a_key() {
+    fn spans_overlap_only_if_they_share_a_key() {
         let span = |a: &[u8], b: &[u8]| KeySpan::new(keys::user(a), keys::user(b)).unwrap();
         assert!(!span(b"a", b"b").overlaps(&span(b"b", b"c")));
         assert!(span(b"a", b"c").overlaps(&span(b"b", b"d")));

@@ -1,8 +1,22 @@
-//! The nouns of Flotilla: ids, keys, spans, timestamps, descriptors, requests and errors.
+//! Domain types shared by all Flotilla crates.
 //!
-//! The ground floor of the house: every other crate names these, and this one names none of them. Nothing
-//! here does IO, waits, or asks a clock. Values that came from a network, a disk or a user become these
-//! types at the door, so that the rooms behind it need not check again.
+//! - Identifiers: [`NodeId`], [`StoreId`], [`RangeId`], [`ReplicaId`], [`RequestId`] and [`TxnId`].
+//! - The keyspace: [`Key`], [`KeySpan`] and the well-known prefixes in [`keys`].
+//! - Time: [`Timestamp`] and the hybrid logical clock [`Hlc`].
+//! - Ranges: [`RangeDescriptor`], and the protocol between a gateway and a range ([`RangeRequest`], [`RangeReply`] and
+//!   [`RangeError`]).
+//! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
+//! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
+//!
+//! # Invariants
+//!
+//! This crate depends on no other Flotilla crate. It performs no I/O, never blocks and never reads a system clock, so
+//! the node and the deterministic simulator use it unchanged.
+//!
+//! Input from the network, the disk or a user is validated when it is converted into these types. Code behind that
+//! boundary may rely on the invariants that each type documents.
+//!
+//! The `encode` methods define on-disk formats. Existing bytes must stay readable.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

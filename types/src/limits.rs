@@ -1,22 +1,23 @@
-//! How large a key, a value and a request may be. Checked at the door, once.
+//! Size limits for keys, values and requests. The gateway enforces them when it admits a request.
 
-/// Bounds on what a client may send and what an answer may hold, in bytes.
+/// Limits on the size of client requests and responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// Largest key of an application.
+    /// Maximum size of an application key, in bytes.
     pub key_bytes: usize,
-    /// Largest value.
+    /// Maximum size of a value, in bytes.
     pub value_bytes: usize,
-    /// Largest request, all its keys and values together.
+    /// Maximum total size of the keys and values in one request, in bytes.
     pub request_bytes: usize,
-    /// Most keys that a batch or a transaction known as a whole may name: it is evaluated in one step.
+    /// Maximum number of keys in a batch or one-shot transaction. Bounded because a range evaluates the request in a
+    /// single step.
     pub request_keys: usize,
-    /// Largest chunk of a scan's answer, unless one row is larger.
+    /// Maximum size of a scan response chunk, in bytes. A single larger row is still returned.
     pub scan_chunk_bytes: usize,
 }
 
 impl Limits {
-    /// What a gRPC message may weigh so that the largest request and its envelope fit.
+    /// Returns the maximum gRPC message size in bytes: the largest request plus 1 MiB for encoding overhead.
     #[must_use]
     pub const fn message_bytes(&self) -> usize {
         self.request_bytes + (1 << 20)

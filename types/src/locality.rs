@@ -1,4 +1,4 @@
-//! Where a node stands: `region=eu,dc=eu-1,rack=7`, largest failure domain first.
+//! Node localities, such as `region=eu,dc=eu-1,rack=7`. Placement uses them to spread replicas over failure domains.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,40 +8,38 @@ use thiserror::Error;
 /// One level of a locality.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tier {
-    /// The kind of failure domain, as `dc`.
+    /// The kind of failure domain, such as `dc`.
     pub name: String,
-    /// Which one, as `eu-1`.
+    /// The name of the failure domain, such as `eu-1`.
     pub value: String,
 }
 
-/// A node's place in the hierarchy of failure domains, largest first. May be empty.
+/// A node's position in the hierarchy of failure domains. May be empty.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Locality {
-    /// The levels, largest domain first.
+    /// The levels of the hierarchy, largest failure domain first.
     pub tiers: Vec<Tier>,
 }
 
-/// A text that is no locality.
+/// A string could not be parsed as a [`Locality`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error(
-    "'{0}' is not a locality: write comma-separated name=value pairs, largest domain first, such as region=eu,dc=eu-1,rack=7"
-)]
+#[error("'{0}' is not a locality: expected name=value pairs, largest domain first, such as region=eu,dc=eu-1,rack=7")]
 pub struct LocalityError(String);
 
 impl FromStr for Locality {
     type Err = LocalityError;
 
     fn from_str(text: &str) -> Result<Self, LocalityError> {
-        let refused = || LocalityError(text.to_owned());
+        let invalid = || LocalityError(text.to_owned());
         if text.is_empty() {
             return Ok(Self::default());
         }
         let mut tiers: Vec<Tier> = Vec::new();
         for part in text.split(',') {
-            let (name, value) = part.split_once('=').ok_or_else(refused)?;
+            let (name, value) = part.split_once('=').ok_or_else(invalid)?;
             let fresh = tiers.iter().all(|tier| tier.name != name);
             if name.is_empty() || value.is_empty() || !fresh {
-                return Err(refused());
+                return Err(invalid());
             }
             tiers.push(Tier { name: name.to_owned(), value: value.to_owned() });
         }
@@ -60,8 +58,8 @@ impl fmt::Display for Locality {
 }
 
 impl Locality {
-    /// How little the two share: 0 if they stand in the same smallest domain, more the larger the domain in which they
-    /// differ. Two nodes that differ in the first of three tiers have diversity 3.
+    /// Returns the number of tiers after the common prefix of the two localities. Identical localities score 0.
+    /// Localities that differ in the first of three tiers score 3.
     #[must_use]
     pub fn diversity(&self, other: &Self) -> usize {
         let depth = self.tiers.len().max(other.tiers.len());
@@ -75,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_locality_prints_as_it_was_written() {
+    fn locality_round_trips_through_text() {
         let text = "region=eu,dc=eu-1,rack=7";
         assert_eq!(text.parse::<Locality>().unwrap().to_string(), text);
         for wrong in ["eu", "region=", "=eu", "dc=a,dc=b"] {
@@ -84,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn the_larger_the_domain_that_differs_the_larger_the_diversity() {
+    fn diversity_grows_with_the_differing_domain() {
         let at = |text: &str| text.parse::<Locality>().unwrap();
         let here = at("region=eu,dc=1,rack=1");
         assert_eq!(here.diversity(&here), 0);

@@ -1,4 +1,7 @@
-//! Protected timestamps: who needs which old versions, and until when (docs/design/durability.md, "Protected timestamps").
+//! Protected timestamps, which keep old versions from being garbage-collected, for example during a backup.
+//!
+//! All protections of a cluster are stored in a single record in the system range. This module defines that record
+//! (docs/design/durability.md, "Protected timestamps").
 
 use std::time::Duration;
 
@@ -6,52 +9,53 @@ use crate::{Key, KeySpan, RecordError, RecordReader, RecordWriter, RequestId, Ti
 
 const VERSION: u8 = 1;
 
-/// Somebody needs some keys as they were at a timestamp.
+/// A protected timestamp: keeps `spans` readable at `timestamp` until the protection expires or is released.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protection {
-    /// Names it: the id of the request that made it.
+    /// The protection's id, which is the id of the request that created it.
     pub id: RequestId,
-    /// Which keys. Invariant: at least one span, none of them empty.
+    /// The protected keys. Invariant: there is at least one span, and no span is empty.
     pub spans: Vec<KeySpan>,
-    /// Reads at this timestamp and above stay possible.
+    /// Reads at or above this timestamp remain possible.
     pub timestamp: Timestamp,
-    /// Who reads the record at this timestamp or later does not find it any more.
+    /// The expiry time. A read of the record at or after this timestamp omits the protection.
     pub expires: Timestamp,
-    /// For people: who needs it, and what for.
+    /// A free-form description of the protection's owner and purpose.
     pub owner: String,
 }
 
 impl Protection {
-    /// Spans that one protection may name: who needs more tables than that protects the span that holds them all.
+    /// Maximum number of spans in one protection. A caller that needs more can protect one enclosing span.
     pub const SPANS_MAX: usize = 64;
-    /// Bytes of `owner`.
+    /// Maximum length of `owner`, in bytes.
     pub const OWNER_MAX: usize = 256;
-    /// The longest time until it expires, unless it is renewed: a forgotten one must not fill the disks for ever.
+    /// Maximum lifetime from creation or renewal. Keeps an abandoned protection from filling the disks indefinitely.
     pub const LIFETIME_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 }
 
-/// The protections of a cluster that had not expired at a moment.
+/// The cluster's unexpired protections as of one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Protections {
-    /// That moment: the timestamp of a read of the record. Zero: nobody has read it.
+    /// The timestamp at which the record was read, or zero if it has not been read yet.
     pub as_of: Timestamp,
-    /// In the order in which they were made.
+    /// The protections, in creation order.
     pub list: Vec<Protection>,
 }
 
 impl Protections {
-    /// So many may there be.
+    /// Maximum number of protections in a cluster.
     pub const MAX: usize = 1024;
 
-    /// The least timestamp that is protected in a span.
+    /// Returns the lowest protected timestamp among the protections that overlap `span`, if any.
     #[must_use]
     pub fn min_timestamp(&self, span: &KeySpan) -> Option<Timestamp> {
-        let here = self.list.iter().filter(|protection| protection.spans.iter().any(|other| other.overlaps(span)));
-        here.map(|protection| protection.timestamp).min()
+        let overlapping =
+            self.list.iter().filter(|protection| protection.spans.iter().any(|other| other.overlaps(span)));
+        overlapping.map(|protection| protection.timestamp).min()
     }
 
-    /// The record's bytes. They hold the moment, so that no two records are alike: a late copy of a change must not find what it
-    /// expects again.
+    /// Encodes the record. The encoding includes `as_of`, so that no two versions of the record are equal and a delayed
+    /// duplicate of a compare-and-swap cannot succeed (the ABA problem).
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut record = RecordWriter::new(VERSION).timestamp(self.as_of).u32(self.list.len() as u32);
@@ -65,18 +69,18 @@ impl Protections {
         record.finish()
     }
 
-    /// Reads the record, as it was at a moment. What has expired by then is left out: so one clock says for the whole cluster
-    /// when that is, the clock that this moment was read from.
+    /// Decodes a record that was read at `as_of`, and drops the protections that have expired by then. Expiry thus
+    /// depends only on the clock that supplied `as_of`, and not on each node's own clock.
     ///
     /// # Errors
-    /// It is damaged, or of another version.
+    /// Fails if the record is corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8], as_of: Timestamp) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("protections", VERSION, bytes)?;
         let _changed = record.timestamp()?;
         let mut list = Vec::new();
         for _ in 0..record.u32()? {
             let Ok(id) = RequestId::try_from(record.bytes()?) else {
-                return record.reject("an id has not 16 bytes");
+                return record.reject("a protection id is not 16 bytes long");
             };
             let (timestamp, expires) = (record.timestamp()?, record.timestamp()?);
             let owner = String::from_utf8_lossy(record.bytes()?).into_owned();
@@ -107,14 +111,14 @@ mod tests {
         Protection { id: RequestId::new(1, 2, n), spans: vec![span], timestamp, expires, owner: format!("backup {n}") }
     }
 
-    fn some() -> Protections {
+    fn sample() -> Protections {
         let list = vec![protection(1, ["a", "c"], [5, 100]), protection(2, ["b", "d"], [3, 50])];
         Protections { as_of: Timestamp::from_wall(10), list }
     }
 
     #[test]
-    fn the_least_timestamp_counts_where_spans_meet_and_until_it_expires() {
-        let record = some().encode();
+    fn min_timestamp_considers_overlapping_unexpired_protections() {
+        let record = sample().encode();
         let span =
             |from: &str, to: &str| KeySpan { start: keys::user(from.as_bytes()), end: keys::user(to.as_bytes()) };
         let min_timestamp = |as_of, span| {
@@ -129,8 +133,8 @@ mod tests {
     }
 
     #[test]
-    fn the_record_is_read_back_and_refused_if_it_is_cut() {
-        let protections = some();
+    fn record_round_trips_and_truncation_is_rejected() {
+        let protections = sample();
         let bytes = protections.encode();
         assert_eq!(Protections::decode(&bytes, protections.as_of), Ok(protections));
         assert!((0..bytes.len()).all(|cut| Protections::decode(&bytes[..cut], Timestamp::ZERO).is_err()));

@@ -1,33 +1,34 @@
-//! Reading and writing the small records of a store: a version byte, then fields of fixed or prefixed length, big-endian.
+//! The binary encoding of stored records: a version byte followed by fixed-size or length-prefixed fields. Integers are
+//! big-endian. Fields carry no tags, so they must be read in the order in which they were written.
 
 use thiserror::Error;
 
 use crate::Timestamp;
 
-/// A record that cannot be read. Below raft this stops the replica; it is never skipped.
+/// A record could not be decoded. In replicated state this error stops the replica; the record is never skipped.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a {record} record cannot be read: {reason}")]
+#[error("cannot decode {record} record: {reason}")]
 pub struct RecordError {
     record: &'static str,
     reason: &'static str,
 }
 
-/// Most records are shorter.
-const SMALL: usize = 63;
+/// Default buffer capacity after the version byte. Most records fit.
+const DEFAULT_CAPACITY: usize = 63;
 
-/// Builds a record.
+/// Encodes a record field by field.
 #[derive(Debug)]
 pub struct RecordWriter(Vec<u8>);
 
 impl RecordWriter {
-    /// Starts with the version byte.
+    /// Starts a record with the given version byte.
     #[must_use]
     pub fn new(version: u8) -> Self {
-        Self::with_capacity(version, SMALL)
+        Self::with_capacity(version, DEFAULT_CAPACITY)
     }
 
-    /// The same, with room for so many bytes that follow: a long record is not moved while it grows, and one that fills its room becomes
-    /// `Bytes` as it is.
+    /// Starts a record and reserves space for `bytes` bytes after the version byte. An exact size avoids reallocation,
+    /// and lets the result be converted to `Bytes` without another allocation.
     #[must_use]
     pub fn with_capacity(version: u8, bytes: usize) -> Self {
         let mut record = Vec::with_capacity(1 + bytes);
@@ -35,34 +36,34 @@ impl RecordWriter {
         Self(record)
     }
 
-    /// Adds a byte.
+    /// Appends a byte.
     #[must_use]
     pub fn u8(mut self, value: u8) -> Self {
         self.0.push(value);
         self
     }
 
-    /// Adds a number.
+    /// Appends a big-endian `u32`.
     #[must_use]
     pub fn u32(mut self, value: u32) -> Self {
         self.0.extend_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// Adds a number.
+    /// Appends a big-endian `u64`.
     #[must_use]
     pub fn u64(mut self, value: u64) -> Self {
         self.0.extend_from_slice(&value.to_be_bytes());
         self
     }
 
-    /// Adds a timestamp.
+    /// Appends a timestamp: 8 bytes of wall time and 4 bytes of logical counter.
     #[must_use]
     pub fn timestamp(self, value: Timestamp) -> Self {
         self.u64(value.wall).u32(value.logical)
     }
 
-    /// Adds bytes behind their length.
+    /// Appends a byte string, prefixed with its length as a `u32`.
     #[must_use]
     pub fn bytes(self, value: &[u8]) -> Self {
         let mut record = self.u32(u32::try_from(value.len()).unwrap_or(u32::MAX));
@@ -70,14 +71,14 @@ impl RecordWriter {
         record
     }
 
-    /// The record's bytes.
+    /// Returns the encoded record.
     #[must_use]
     pub fn finish(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// Takes a record apart. Every method fails on a record that is cut short.
+/// Decodes a record written by [`RecordWriter`], field by field.
 #[derive(Debug)]
 pub struct RecordReader<'a> {
     record: &'static str,
@@ -85,62 +86,62 @@ pub struct RecordReader<'a> {
 }
 
 impl<'a> RecordReader<'a> {
-    /// Checks the version byte, of which only `version` is known.
+    /// Starts decoding `bytes`. `record` names the kind of record in error messages.
     ///
     /// # Errors
-    /// The record is empty or of another version.
+    /// Fails if `bytes` is empty or does not start with `version`.
     pub fn new(record: &'static str, version: u8, bytes: &'a [u8]) -> Result<Self, RecordError> {
         match bytes.split_first() {
             Some((found, rest)) if *found == version => Ok(Self { record, rest }),
-            Some(_) => Err(RecordError { record, reason: "it was written by another version" }),
-            None => Err(RecordError { record, reason: "it is empty" }),
+            Some(_) => Err(RecordError { record, reason: "unsupported format version" }),
+            None => Err(RecordError { record, reason: "the record is empty" }),
         }
     }
 
-    /// Refuses the record.
+    /// Rejects the record as corrupt, for the given reason.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Always returns an error.
     pub fn reject<T>(&self, reason: &'static str) -> Result<T, RecordError> {
         Err(RecordError { record: self.record, reason })
     }
 
     fn chunk<const N: usize>(&mut self) -> Result<[u8; N], RecordError> {
         let Some((chunk, rest)) = self.rest.split_first_chunk::<N>() else {
-            return self.reject("it is cut short");
+            return self.reject("the record is truncated");
         };
         self.rest = rest;
         Ok(*chunk)
     }
 
-    /// Takes a byte.
+    /// Reads a byte.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated.
     pub fn u8(&mut self) -> Result<u8, RecordError> {
         Ok(self.chunk::<1>()?[0])
     }
 
-    /// Takes a number.
+    /// Reads a big-endian `u32`.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated.
     pub fn u32(&mut self) -> Result<u32, RecordError> {
         Ok(u32::from_be_bytes(self.chunk()?))
     }
 
-    /// Takes a number.
+    /// Reads a big-endian `u64`.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated.
     pub fn u64(&mut self) -> Result<u64, RecordError> {
         Ok(u64::from_be_bytes(self.chunk()?))
     }
 
-    /// Takes a flag.
+    /// Reads a boolean encoded as one byte.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated, or if the byte is neither 0 nor 1.
     pub fn flag(&mut self) -> Result<bool, RecordError> {
         match self.u8()? {
             0 => Ok(false),
@@ -149,32 +150,32 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Takes a timestamp.
+    /// Reads a timestamp.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated.
     pub fn timestamp(&mut self) -> Result<Timestamp, RecordError> {
         Ok(Timestamp { wall: self.u64()?, logical: self.u32()? })
     }
 
-    /// Takes bytes behind their length.
+    /// Reads a length-prefixed byte string.
     ///
     /// # Errors
-    /// Always, or the record is damaged.
+    /// Fails if the record is truncated.
     pub fn bytes(&mut self) -> Result<&'a [u8], RecordError> {
         let length = self.u32()? as usize;
         let Some((bytes, rest)) = self.rest.split_at_checked(length) else {
-            return self.reject("it is cut short");
+            return self.reject("the record is truncated");
         };
         self.rest = rest;
         Ok(bytes)
     }
 
-    /// The record must end here.
+    /// Checks that the entire record has been read.
     ///
     /// # Errors
-    /// Bytes follow.
+    /// Fails if there are trailing bytes.
     pub fn end(self) -> Result<(), RecordError> {
-        if self.rest.is_empty() { Ok(()) } else { self.reject("bytes follow its end") }
+        if self.rest.is_empty() { Ok(()) } else { self.reject("unexpected trailing bytes") }
     }
 }

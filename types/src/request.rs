@@ -1,8 +1,8 @@
-//! What `kv` asks of one range, and what the range answers.
+//! Requests from the router (`kv`) to a single range, and the range's responses.
 //!
-//! A request has been cut so that all its keys lie in one range as the router knows it; the range checks that again.
-//! Reads are answered by the leaseholder without the log, writes after they were applied, admin commands after the
-//! descriptor changed.
+//! The router splits each request so that its keys fall in one range, according to its descriptor cache. The range
+//! checks this again. Reads are served without going through the Raft log. Writes are acknowledged after they are
+//! applied, and admin commands after they have taken effect.
 
 use std::time::Duration;
 
@@ -15,167 +15,170 @@ use crate::{
     TxnStatus, WaitsFor,
 };
 
-/// How far behind its clock a leader closes timestamps: what is older may be read at any replica, and a transaction that lives
-/// longer writes at a later timestamp than it read.
+/// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
+/// timestamp. A transaction that runs for longer than this has its write timestamp pushed, and must refresh its reads.
 pub const CLOSED_TIMESTAMP_LAG: Duration = Duration::from_secs(3);
 
 /// A request to one range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// The range that the router believes to own the keys.
+    /// The range that owns the keys, according to the router.
     pub range: RangeId,
-    /// How long the caller still waits. The range gives up waiting (latches, read-index) when it is over.
+    /// The time left until the caller's deadline. When it expires, the range stops waiting, for example for latches or
+    /// ReadIndex.
     pub timeout: Duration,
-    /// What to do.
+    /// The command to execute.
     pub command: Command,
 }
 
-/// What to do.
+/// The operation that a [`RangeRequest`] carries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// Answered from state, without the log.
+    /// A non-transactional read, served from the replica's state without a Raft entry.
     Read {
-        /// At which timestamp.
+        /// How the read timestamp is chosen.
         at: ReadAt,
-        /// What to read.
+        /// The read to perform.
         read: Read,
     },
-    /// Goes through the log; takes effect once per id.
+    /// A write outside an interactive transaction. Replicated through Raft and applied at most once per `id`.
     Write {
-        /// The same on every retry.
+        /// The deduplication id, identical on every retry.
         id: RequestId,
-        /// What to write.
+        /// The write to perform.
         write: Write,
     },
-    /// An operation of a transaction. Answered when the locks that it lays were applied; a repetition with the same number
-    /// changes nothing.
+    /// An operation within a transaction. Unless it is pipelined, the range responds after the locks that it acquires
+    /// have been applied. A retry with the same sequence number is idempotent.
     Txn {
-        /// Whose.
+        /// The transaction's identity, timestamps and options.
         header: Box<TxnHeader>,
-        /// What.
+        /// The operation to perform.
         op: TxnOp,
     },
-    /// A request to a transaction's record.
+    /// An operation on a transaction record.
     Record(Box<RecordOp>),
-    /// Clears locks of a transaction that has ended.
+    /// Resolves the locks of a committed or aborted transaction.
     Resolve(Box<Resolve>),
-    /// Changes the range itself.
+    /// An admin command, which concerns the range as a whole.
     Admin(Admin),
 }
 
-/// The timestamp of a read.
+/// Selects the timestamp of a non-transactional read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadAt {
-    /// The leaseholder's clock at admission: linearizable for one range.
+    /// Reads at the leaseholder's clock when it admits the request. Linearizable within one range.
     Leaseholder,
-    /// A timestamp chosen by the gateway. A version in (timestamp, limit] may have been acknowledged before the read
-    /// began, so meeting one is answered with `RangeError::Uncertain` and the caller restarts above it.
+    /// Reads at a timestamp chosen by the gateway. A version in `(timestamp, limit]` may have been acknowledged before
+    /// the read began. Such a version fails the read with `RangeError::Uncertain`, and the caller retries at a higher
+    /// timestamp.
     Timestamp {
-        /// Versions at or below are seen.
+        /// The read sees versions at or below this timestamp.
         timestamp: Timestamp,
-        /// `timestamp + max_offset` for a read of the present, `timestamp` for one of the past.
+        /// The uncertainty limit: `timestamp + max_offset` for a current read, or `timestamp` for a historical read.
         limit: Timestamp,
     },
 }
 
-/// A read of one range.
+/// A non-transactional read within one range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Read {
-    /// The value of one key.
+    /// Reads the value of one key.
     Get {
-        /// Which.
+        /// The key to read.
         key: Key,
     },
-    /// Rows in key order, or in reverse key order.
+    /// Reads the rows of a span in ascending or descending key order.
     Scan {
-        /// Which keys.
+        /// The keys to scan.
         span: KeySpan,
-        /// From the end to the start.
+        /// Whether to scan in descending key order.
         reverse: bool,
-        /// At most so many rows; 0 for no bound.
+        /// Maximum number of rows, or 0 for no limit.
         rows_max: u64,
-        /// Stops after the row that reaches this many bytes of keys and values.
+        /// The scan stops after the row that brings the total size of keys and values to this many bytes.
         bytes_max: u64,
     },
-    /// Reads nothing, and gets a pledge: versions at `timestamp` and above are there, and nobody lets go of one before he knows all
-    /// timestamps that were protected at the read's own timestamp or before.
+    /// Requests a protection acknowledgement, and returns no data. The leaseholder confirms that `span` is still
+    /// readable at `timestamp`. It also guarantees that the GC threshold will be raised only by a leader that knows
+    /// every protection recorded up to this request's read timestamp (docs/design/durability.md, "Protected
+    /// timestamps").
     Protect {
-        /// Of which keys.
+        /// The keys to protect.
         span: KeySpan,
         /// The protected timestamp.
         timestamp: Timestamp,
     },
 }
 
-/// A write of one range.
+/// A write within one range, outside an interactive transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Write {
-    /// Sets a key.
+    /// Sets the value of a key.
     Put {
-        /// Which.
+        /// The key to write.
         key: Key,
-        /// To what.
+        /// The new value.
         value: Bytes,
     },
-    /// Removes a key. Removing an absent key succeeds.
+    /// Deletes a key. Deleting a key that does not exist succeeds.
     Delete {
-        /// Which.
+        /// The key to delete.
         key: Key,
     },
-    /// Sets or removes a key if its value is what the caller expects.
+    /// Sets or deletes a key if its current value equals `expected`.
     CompareAndSwap {
-        /// Which.
+        /// The key to write.
         key: Key,
-        /// The value it must have; `None`: it must be absent.
+        /// The required current value. `None` requires that the key does not exist.
         expected: Option<Bytes>,
-        /// The value it gets; `None`: it is removed.
+        /// The new value. `None` deletes the key.
         new: Option<Bytes>,
     },
-    /// Several blind writes, all or nothing, at one timestamp. Keys must differ.
+    /// Applies several blind writes atomically at one timestamp.
     Batch {
-        /// What to write.
+        /// The writes. Their keys must be distinct.
         ops: Vec<BatchOp>,
     },
-    /// Removes the keys of a span, in key order, until `keys_max` were removed.
+    /// Deletes up to `keys_max` keys of a span, in key order.
     DeleteRange {
-        /// Which keys.
+        /// The keys to delete.
         span: KeySpan,
-        /// At most so many keys; at least 1.
+        /// Maximum number of keys to delete. Must be at least 1.
         keys_max: u64,
     },
     /// Adds to a counter.
     Increment(Increment),
-    /// A transaction that is known as a whole.
+    /// Executes a conditional transaction whose keys are all in this range, as a one-phase commit.
     ConditionalTxn(Box<ConditionalTxn>),
-    /// Records a descriptor under its meta key unless a newer one is there already. Used by ranges to keep the
-    /// addressing records true; idempotent.
+    /// Writes an addressing record, unless the existing record has a newer generation. Idempotent.
     PutMeta {
-        /// The record's key.
+        /// The record's key in meta1 or meta2.
         key: Key,
-        /// What to record.
+        /// The descriptor to store.
         descriptor: RangeDescriptor,
     },
 }
 
-/// One blind write of a batch.
+/// One blind write in a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BatchOp {
-    /// Sets a key.
+    /// Sets the value of a key.
     Put {
-        /// Which.
+        /// The key to write.
         key: Key,
-        /// To what.
+        /// The new value.
         value: Bytes,
     },
-    /// Removes a key.
+    /// Deletes a key.
     Delete {
-        /// Which.
+        /// The key to delete.
         key: Key,
     },
 }
 
 impl BatchOp {
-    /// The key it writes.
+    /// Returns the key that the operation writes.
     #[must_use]
     pub const fn key(&self) -> &Key {
         match self {
@@ -184,199 +187,206 @@ impl BatchOp {
     }
 }
 
-/// Names one consistency check.
+/// Identifies one consistency check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckId(pub u64);
 
-/// Which replicas a range should have.
+/// The desired replica set of a range. Replicas on stores that are in neither list are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfTarget {
-    /// Stores that should hold voters, and all stores that should hold anything.
+    /// The stores that should host voters.
     pub voters: SmallVec<[StoreId; 3]>,
-    /// Stores that should hold learners.
+    /// The stores that should host learners.
     pub learners: SmallVec<[StoreId; 3]>,
 }
 
-/// A change of the range itself. Each carries the generation it was decided on, so that a repeat is refused with the
-/// present descriptor instead of being done twice.
+/// A command that concerns the range as a whole.
+///
+/// Commands that change the descriptor carry the generation that they are based on. A retry of a command that was
+/// already applied therefore fails with `RangeError::GenerationMismatch` instead of being applied twice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admin {
-    /// Cuts the range in two; the right half gets the new id.
+    /// Splits the range at `key`. The left half keeps the range id.
     Split {
-        /// Generation that the caller saw.
+        /// The expected generation of the range's descriptor.
         generation: Generation,
-        /// First key of the right half.
+        /// The start key of the right half.
         key: Key,
-        /// A fresh id for the right half.
+        /// An unused range id for the right half.
         right: RangeId,
     },
-    /// Makes another replica the leader, and so the leaseholder.
+    /// Transfers Raft leadership, and with it the lease, to another replica.
     TransferLeader {
-        /// Which store's replica.
+        /// The store of the new leader.
         to: StoreId,
     },
-    /// One step of a membership change: adds a learner, enters a joint configuration, leaves it, removes a learner.
-    /// The range proposes the single step that leads from its present configuration towards the target and answers
-    /// when it was applied; call again until the descriptor matches.
+    /// Performs one step of a membership change: adds a learner, enters or leaves a joint configuration, or removes a
+    /// learner. The range picks the next step towards `target` and responds once that step is applied. The caller
+    /// repeats the command until the descriptor matches the target.
     ChangeReplicas {
-        /// Generation that the caller saw.
+        /// The expected generation of the range's descriptor.
         generation: Generation,
-        /// Where to go.
+        /// The desired replica set.
         target: ConfTarget,
     },
-    /// Has every replica hash its state at one applied index (durability, "Checking that replicas agree").
+    /// Starts a consistency check: every replica hashes its state at the same applied index (docs/design/durability.md,
+    /// "Checking that replicas agree").
     Check {
-        /// Names the check; results are asked for by it.
+        /// The id under which the caller collects the hashes.
         check: CheckId,
     },
 }
 
-/// One key and its value.
+/// A key and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
-    /// Logical key.
+    /// The logical key.
     pub key: Key,
-    /// Value.
+    /// The value.
     pub value: Bytes,
-    /// When it was written.
+    /// The timestamp of the version that holds the value.
     pub timestamp: Timestamp,
 }
 
 impl Row {
-    /// Bytes of its key and value.
+    /// Returns the combined size of the key and the value, in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         (self.key.as_bytes().len() + self.value.len()) as u64
     }
 }
 
-/// A scan's answer.
+/// The result of a scan.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ScanResult {
-    /// Rows in the order asked for.
+    /// The rows, in scan order. May be empty even if `resume` is set.
     pub rows: Vec<Row>,
-    /// Where to go on if the scan stopped before the end of its span, perhaps without any row: the start of the rest, or for a
-    /// reverse scan its end (excluded).
+    /// The key at which to continue, or `None` if the scan reached the end of its span. This is the start key of the
+    /// remaining span, or its exclusive end key for a reverse scan.
     pub resume: Option<Key>,
 }
 
-/// A write's answer.
+/// The result of a [`Write`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WriteResult {
-    /// It was written.
+    /// The write was applied.
     Done,
-    /// A compare-and-swap met another value, and nothing was written.
+    /// A compare-and-swap found an unexpected value and wrote nothing.
     ConditionFailed {
-        /// The value it met.
+        /// The current value, or `None` if the key does not exist.
         actual: Option<Bytes>,
     },
-    /// A counter's value after the addition.
+    /// The value of the counter after an increment.
     Number(i64),
-    /// A transaction that is known as a whole.
+    /// The result of a conditional transaction.
     ConditionalTxn {
-        /// Whether all comparisons held, and so which branch was done; `None` if it had none, or if nobody knows any more.
+        /// Whether all comparisons were true, and hence which branch ran. `None` if there were no comparisons, or if
+        /// the result is no longer known.
         succeeded: Option<bool>,
-        /// What its steps returned; `None` if an earlier try of the same request had done it.
+        /// One result per operation of the branch. `None` if an earlier attempt of the same request committed.
         rows: Option<Vec<Option<Row>>>,
     },
-    /// A piece of a range delete.
+    /// The result of one batch of a range deletion.
     Deleted {
-        /// How many keys were removed.
+        /// The number of keys deleted.
         keys: u64,
-        /// Where to go on, unless at the end of the span: it was enough for one piece, or repeats one that was longer.
+        /// The key at which to continue, or `None` at the end of the span. Set if the batch reached its limit, or if
+        /// this is a retry of a batch that covered less of the span.
         resume: Option<Key>,
     },
 }
 
-/// One replica's hash of a check.
+/// One replica's result of a consistency check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaHash {
-    /// Which replica.
+    /// The replica that computed the hash.
     pub replica: ReplicaId,
     /// The applied index at which the state was hashed.
     pub applied: LogIndex,
-    /// The hash over the replicated state.
+    /// The hash of the replicated state.
     pub hash: u64,
-    /// How many key-value pairs were hashed.
+    /// The number of key-value pairs hashed.
     pub pairs: u64,
 }
 
-/// What a range answers when it did what was asked.
+/// The successful response to a [`RangeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeReply {
-    /// The timestamp of the read or write.
+    /// The timestamp at which the command read or wrote.
     pub timestamp: Timestamp,
-    /// The answer.
+    /// The command's result.
     pub reply: Reply,
 }
 
-/// The answer proper.
+/// The result of a [`Command`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// To `Read::Get`.
+    /// The result of `Read::Get`. `None` if the key does not exist.
     Get(Option<Row>),
-    /// To `Read::Scan`.
+    /// The result of `Read::Scan`.
     Scan(ScanResult),
-    /// To `Read::Protect`: the pledge.
+    /// The result of `Read::Protect`: the protection acknowledgement.
     Protected,
-    /// To `Command::Write`.
+    /// The result of `Command::Write`.
     Write(WriteResult),
-    /// To `Command::Txn`.
+    /// The result of `Command::Txn`.
     Txn {
-        /// What was read or done.
+        /// The operation's result.
         result: TxnOpResult,
-        /// The transaction commits at or above, if it laid locks.
+        /// The timestamp of the locks that the operation acquired, if any. The transaction must commit at or above it.
         locked: Option<Timestamp>,
     },
-    /// To `RecordOp::End` and `RecordOp::Recover`, and to a repetition of one that is past: the record's word.
+    /// The transaction's final outcome, according to its record. Returned for `RecordOp::End` and `RecordOp::Recover`,
+    /// including retries that arrive after the transaction has ended.
     Ended(Outcome),
-    /// To `EndKind::Stage`: the record is there.
+    /// The result of `EndKind::Stage`: the staging record was written.
     Staged,
-    /// To `RecordOp::Heartbeat`: the transaction may go on.
+    /// The result of `RecordOp::Heartbeat`: the transaction has not been aborted.
     Alive,
-    /// To `RecordOp::Push`.
+    /// The result of `RecordOp::Push`.
     Pushed(PushResult),
-    /// To `RecordOp::Query`.
+    /// The result of `RecordOp::Query`.
     Queried {
-        /// `None`: no record, and none can come any more, so that what became of it is not known here.
+        /// The transaction's state. `None` if there is no record and none can be created any more, so that the outcome
+        /// is unknown.
         status: Option<TxnState>,
-        /// What it waits for, as far as is known here.
+        /// The locks that the transaction is known to be waiting for.
         waits_for: Vec<WaitsFor>,
     },
-    /// To `RecordOp::Collect`.
+    /// The result of `RecordOp::Collect`.
     Collected,
-    /// To `Command::Resolve`: where to go on, if the span holds more.
+    /// The result of `Command::Resolve`.
     Resolved {
-        /// The first key that was not looked at.
+        /// The first key that was not examined, or `None` if resolution is complete.
         resume: Option<Key>,
     },
-    /// To `Command::Admin`: the descriptors that resulted, left before right after a split.
+    /// The result of `Command::Admin`: the resulting descriptors. After a split, the left one comes first.
     Admin(Vec<RangeDescriptor>),
 }
 
-/// What a record says.
+/// The state of a transaction, as reported by the range that holds its record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnState {
-    /// It has not ended. `recorded`: there is a record already.
+    /// The transaction is still in progress.
     Open {
-        /// Whether there is a record.
+        /// Whether its record has been written yet.
         recorded: bool,
     },
-    /// It is committed if its writes are there.
+    /// The transaction is in a parallel commit. It is committed if all its in-flight writes succeeded.
     Staging(Staged),
-    /// It has ended.
+    /// The transaction has committed or aborted.
     Ended {
-        /// How.
+        /// The final outcome.
         outcome: Outcome,
-        /// Of a conditional transaction, where that is known: whether its comparisons held.
+        /// For a conditional transaction, whether its comparisons were true, if known.
         succeeded: Option<bool>,
-        /// If others aborted it, and that is known: who, and why.
+        /// If another request aborted the transaction, the cause, if known.
         aborted_by: Option<AbortedBy>,
     },
 }
 
 impl TxnState {
-    /// Whether nothing changes it any more.
+    /// Returns whether the state is final.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         matches!(self, Self::Ended { .. })
@@ -396,7 +406,8 @@ impl From<TxnStatus> for TxnState {
 }
 
 impl Command {
-    /// The keys it touches; `None` for admin commands, which concern the whole range.
+    /// Returns the smallest span that covers the keys that the command accesses. Returns `None` for admin commands and
+    /// for commands without keys.
     #[must_use]
     pub fn span(&self) -> Option<KeySpan> {
         match self {
@@ -410,12 +421,15 @@ impl Command {
         }
     }
 
-    /// The timestamp of a read of the past, or the least one that will do. Nothing there is uncertain, and whoever reads has
-    /// written nothing: any replica may answer that has everything up to there.
+    /// Returns the timestamp of a historical read (for bounded staleness, the oldest acceptable one), or `None` for any
+    /// other command.
+    ///
+    /// A historical read has no uncertainty interval and no writes of its own, so any replica that has closed the
+    /// timestamp may serve it.
     #[must_use]
     pub fn historical_timestamp(&self) -> Option<Timestamp> {
         match self {
-            // A pledge binds the leaseholder, whatever its timestamp.
+            // Only the leaseholder can acknowledge a protection, regardless of the timestamp.
             Self::Read { read: Read::Protect { .. }, .. } => None,
             Self::Read { at: ReadAt::Timestamp { timestamp, limit }, .. } if timestamp == limit => Some(*timestamp),
             Self::Txn { header, op: TxnOp::Get { lock: None, .. } | TxnOp::Scan { .. } } if header.historical => {
@@ -427,7 +441,7 @@ impl Command {
 }
 
 impl Write {
-    /// The smallest span over all keys it touches; `None` for an empty batch.
+    /// Returns the smallest span that covers the keys that the write accesses, or `None` if it has no keys.
     #[must_use]
     pub fn span(&self) -> Option<KeySpan> {
         match self {
@@ -437,14 +451,14 @@ impl Write {
             | Self::Increment(Increment { key, .. })
             | Self::PutMeta { key, .. } => Some(KeySpan::point(key.clone())),
             Self::DeleteRange { span, .. } => Some(span.clone()),
-            Self::Batch { ops } => hull(ops.iter().map(BatchOp::key)),
-            Self::ConditionalTxn(whole) => hull(whole.keys()),
+            Self::Batch { ops } => covering_span(ops.iter().map(BatchOp::key)),
+            Self::ConditionalTxn(txn) => covering_span(txn.keys()),
         }
     }
 }
 
-/// The smallest span over some keys; `None` without any.
-fn hull<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeySpan> {
+/// Returns the smallest span that covers `keys`, or `None` if there are no keys.
+fn covering_span<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeySpan> {
     let (first, last) = (keys.clone().min()?, keys.max()?);
     Some(KeySpan { start: first.clone(), end: last.next() })
 }

@@ -1,4 +1,4 @@
-//! Descriptors, as both the public API and the nodes write them.
+//! Conversions for range descriptors, which the public API and the node-to-node protocol encode in the same way.
 
 use flotilla_types::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
@@ -54,7 +54,7 @@ impl TryFrom<v1::RangeDescriptor> for RangeDescriptor {
         };
         let descriptor = Self {
             range: RangeId(descriptor.range_id),
-            // Descriptors are kept for long.
+            // Descriptors are long-lived, so copy the keys instead of keeping the receive buffer in memory.
             span: KeySpan { start: Key::new(descriptor.start).detached(), end: Key::new(descriptor.end).detached() },
             generation: Generation(descriptor.generation),
             replicas: descriptor.replicas.into_iter().map(replica).collect::<Result<_, _>>()?,

@@ -1,4 +1,4 @@
-//! Why a range did not do it.
+//! Conversions for `RangeError`.
 
 use std::time::Duration;
 
@@ -108,7 +108,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             Kind::Diverged => Self::Diverged { range },
             Kind::Invalid => Self::Invalid { message: error.text },
             Kind::Unspecified => return Err(WireError::new("an error has no kind")),
-            // Taken above.
+            // `txn::rejection_in` has handled these kinds above.
             Kind::WriteTooOld
             | Kind::TxnPushed
             | Kind::RefreshFailed
@@ -117,7 +117,7 @@ impl TryFrom<wire::RangeError> for RangeError {
             | Kind::LockTimeout
             | Kind::StaleWrite
             | Kind::IntentMissing
-            | Kind::AlreadyCommitted => return Err(WireError::new("a transaction's error is malformed")),
+            | Kind::AlreadyCommitted => return Err(WireError::new("unexpected transaction rejection kind")),
         })
     }
 }

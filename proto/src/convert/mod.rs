@@ -1,7 +1,9 @@
-//! The gate between wire and nouns: `From` on the way out, `TryFrom` on the way in.
+//! Conversions between wire messages and domain types: `From` to encode, `TryFrom` to decode.
 //!
-//! Promises: what passes inward holds the invariants of `types`; what does not pass is told as a [`WireError`] and never
-//! panics; values stay slices of the buffer that they came in.
+//! Decoding validates its input. The result satisfies the invariants of `flotilla_types`, and malformed input produces
+//! a [`WireError`] instead of a panic. Decoded values are slices of the receive buffer and are not copied.
+//!
+//! Helpers named `*_out` convert to the wire format, and helpers named `*_in` convert from it.
 
 mod descriptor;
 mod error;
@@ -19,24 +21,24 @@ use thiserror::Error;
 
 use crate::{internal, v1};
 
-/// Bytes from the network that are no noun.
+/// A message from the network could not be converted into a domain type.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("a message from the network is malformed: {message}")]
+#[error("malformed network message: {message}")]
 pub struct WireError {
     message: String,
 }
 
 impl WireError {
-    /// Says what is wrong.
+    /// Creates an error with a description of the problem.
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into() }
     }
 }
 
-/// What a message must have; `name` says what, for the error.
+/// Unwraps a required message field. `name` identifies the field in the error.
 ///
 /// # Errors
-/// It is not there.
+/// Fails if the field is absent.
 pub fn required<T>(field: Option<T>, name: &'static str) -> Result<T, WireError> {
     field.ok_or_else(|| WireError::new(format!("{name} is missing")))
 }

@@ -1,4 +1,4 @@
-//! What a range answers.
+//! Conversions for `RangeReply`.
 
 use flotilla_types::{
     Key, PushResult, RangeReply, Reply, Row, ScanResult, Timestamp, TxnOpResult, TxnState, WaitsFor, WriteResult,
@@ -9,7 +9,7 @@ use crate::internal::{self as wire, push_reply, query_reply::State, range_reply,
 use crate::v1;
 
 impl From<Row> for v1::Row {
-    /// With the logical key; the public API cuts the keyspace off.
+    /// Keeps the full logical key. The public API strips the keyspace prefix separately.
     fn from(row: Row) -> Self {
         Self { key: row.key.into_bytes(), value: row.value, timestamp: Some(row.timestamp.into()) }
     }
@@ -95,7 +95,7 @@ impl TryFrom<wire::RangeReply> for RangeReply {
                 }
             }),
             R::Txn(reply) => Reply::Txn {
-                result: op_result_in(required(reply.result, "a transaction's answer")?)?,
+                result: op_result_in(required(reply.result, "a transaction operation's result")?)?,
                 locked: reply.locked.map(Into::into),
             },
             R::Ended(outcome) => Reply::Ended(txn::outcome_in(Some(outcome))?),
@@ -224,7 +224,7 @@ fn queried_in(queried: wire::QueryReply) -> Result<Reply, WireError> {
         State::Open => Some(TxnState::Open { recorded: false }),
         State::Recorded => Some(TxnState::Open { recorded: true }),
         State::Staging => {
-            let staged = required(queried.staged, "what a transaction staged")?;
+            let staged = required(queried.staged, "a staging transaction's commit condition")?;
             Some(TxnState::Staging(txn::staged_in(staged)?))
         }
         State::Ended => {

@@ -1,4 +1,4 @@
-//! Requests to one range, as one node forwards them to another.
+//! Conversions for `RangeRequest`, used when a gateway forwards a request to another node.
 
 use std::time::Duration;
 
@@ -143,9 +143,9 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
 fn at_in(at: Option<wire::ReadAt>) -> Result<ReadAt, WireError> {
     let Some(at) = at else { return Ok(ReadAt::Leaseholder) };
     let timestamp = required(at.timestamp, "a read's timestamp")?.into();
-    let limit = required(at.limit, "a read's limit")?.into();
+    let limit = required(at.limit, "a read's uncertainty limit")?.into();
     if limit < timestamp {
-        return Err(WireError::new("a read's limit lies below its timestamp"));
+        return Err(WireError::new("a read's uncertainty limit is below its timestamp"));
     }
     Ok(ReadAt::Timestamp { timestamp, limit })
 }

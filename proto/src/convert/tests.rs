@@ -1,4 +1,4 @@
-//! Nouns come back from the wire as they went; garbage is refused and never panics.
+//! Checks that domain types round-trip through the wire format, and that malformed input is rejected without a panic.
 
 use std::time::Duration;
 
@@ -92,7 +92,7 @@ fn replies() -> Vec<Reply> {
 }
 
 fn errors() -> Vec<RangeError> {
-    let (range, store, reason) = (RangeId(1), StoreId(2), "why".to_owned());
+    let (range, store, reason) = (RangeId(1), StoreId(2), "reason".to_owned());
     let span = KeySpan { start: key(1), end: key(2) };
     vec![
         RangeError::NotLeaseholder { range, leader: Some(store), term: Term(3) },
@@ -116,7 +116,7 @@ fn errors() -> Vec<RangeError> {
 }
 
 #[test]
-fn requests_replies_and_errors_come_back_as_they_went() {
+fn requests_replies_and_errors_round_trip() {
     for command in commands().into_iter().chain(txn_tests::commands()) {
         let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1500), command };
         let bytes = wire::RangeRequest::from(&request).encode_to_vec();
@@ -135,7 +135,7 @@ fn requests_replies_and_errors_come_back_as_they_went() {
 }
 
 #[test]
-fn a_descriptor_does_not_keep_the_message_it_came_with() {
+fn decoded_descriptor_does_not_retain_the_buffer() {
     let message = Bytes::from(crate::v1::RangeDescriptor::from(&descriptor()).encode_to_vec());
     let kept = RangeDescriptor::try_from(crate::v1::RangeDescriptor::decode(message.clone()).unwrap()).unwrap();
     assert_eq!(kept, descriptor());
@@ -143,7 +143,7 @@ fn a_descriptor_does_not_keep_the_message_it_came_with() {
 }
 
 #[test]
-fn what_breaks_an_invariant_does_not_pass() {
+fn invalid_messages_are_rejected() {
     let mut broken = crate::v1::RangeDescriptor::from(&descriptor());
     broken.next_replica_id = 1;
     assert!(RangeDescriptor::try_from(broken).is_err());
@@ -156,9 +156,12 @@ fn what_breaks_an_invariant_does_not_pass() {
 
 proptest! {
     #[test]
-    fn flipped_bytes_are_refused_or_read_without_panic(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), by in 1u8..) {
+    fn corrupted_requests_do_not_panic(
+        which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), by in 1u8..,
+    ) {
         let all: Vec<_> = commands().into_iter().chain(txn_tests::commands()).collect();
-        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1), command: which.get(&all).clone() };
+        let command = which.get(&all).clone();
+        let request = RangeRequest { range: RangeId(5), timeout: Duration::from_millis(1), command };
         let mut bytes = wire::RangeRequest::from(&request).encode_to_vec();
         let at = at.index(bytes.len());
         bytes[at] ^= by;

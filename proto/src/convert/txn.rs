@@ -1,4 +1,4 @@
-//! Transactions, as one node tells another of them.
+//! Conversions for transactional requests, results and rejections.
 
 use bytes::Bytes;
 use flotilla_types::{
@@ -36,7 +36,7 @@ impl From<Isolation> for v1::Isolation {
 }
 
 impl From<v1::Isolation> for Isolation {
-    /// Unspecified is the default.
+    /// Maps `Unspecified` to the default, `Serializable`.
     fn from(isolation: v1::Isolation) -> Self {
         match isolation {
             v1::Isolation::ReadCommitted => Self::ReadCommitted,
@@ -57,7 +57,7 @@ impl From<Priority> for v1::Priority {
 }
 
 impl From<v1::Priority> for Priority {
-    /// Unspecified is the default.
+    /// Maps `Unspecified` to the default, `Normal`.
     fn from(priority: v1::Priority) -> Self {
         match priority {
             v1::Priority::Low => Self::Low,
@@ -78,7 +78,7 @@ impl From<Wait> for v1::WaitPolicy {
 }
 
 impl From<v1::WaitPolicy> for Wait {
-    /// Unspecified is the default.
+    /// Maps `Unspecified` to the default, `Block`.
     fn from(wait: v1::WaitPolicy) -> Self {
         match wait {
             v1::WaitPolicy::Block | v1::WaitPolicy::Unspecified => Self::Block,
@@ -111,8 +111,8 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
         Ok(Self {
             id: id_in(&meta.id)?,
             anchor: key_in(meta.anchor)?,
-            anchored: timestamp_in(meta.anchored, "when a transaction was anchored")?,
-            min_ts: timestamp_in(meta.min_ts, "a transaction's birth")?,
+            anchored: timestamp_in(meta.anchored, "a transaction's anchor timestamp")?,
+            min_ts: timestamp_in(meta.min_ts, "a transaction's start timestamp")?,
             isolation,
             priority,
             commit_id,
@@ -121,7 +121,7 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
 }
 
 fn meta_in(meta: Option<wire::TxnMeta>) -> Result<TxnMeta, WireError> {
-    required(meta, "a transaction")?.try_into()
+    required(meta, "a transaction's metadata")?.try_into()
 }
 
 pub(super) fn ignored_out(ignored: &[SeqRange]) -> Vec<wire::SeqRange> {
@@ -165,9 +165,9 @@ impl TryFrom<wire::TxnHeader> for TxnHeader {
     fn try_from(header: wire::TxnHeader) -> Result<Self, WireError> {
         let wait = header.wait().into();
         let read = timestamp_in(header.read, "a transaction's read timestamp")?;
-        let limit = timestamp_in(header.limit, "a transaction's limit")?;
+        let limit = timestamp_in(header.limit, "a transaction's uncertainty limit")?;
         if limit < read {
-            return Err(WireError::new("a transaction's limit lies below its read timestamp"));
+            return Err(WireError::new("a transaction's uncertainty limit is below its read timestamp"));
         }
         Ok(Self {
             meta: meta_in(header.meta)?,
@@ -259,7 +259,7 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
         Op::QueryIntent(query_intent) => TxnOp::QueryIntent {
             key: key_in(query_intent.key)?,
             seq: Seq(query_intent.seq),
-            at: timestamp_in(query_intent.at, "a proof's timestamp")?,
+            at: timestamp_in(query_intent.at, "a QueryIntent's timestamp")?,
         },
         Op::CompareAndSet(swap) => {
             TxnOp::CompareAndSet { key: key_in(swap.key)?, expected: swap.expected, new: swap.new }
@@ -271,8 +271,8 @@ pub(super) fn step_in(step: wire::TxnStep) -> Result<Command, WireError> {
         },
         Op::Refresh(refresh) => TxnOp::Refresh {
             span: required(refresh.span, "a refresh's span")?.try_into()?,
-            from: timestamp_in(refresh.from, "a refresh's begin")?,
-            to: timestamp_in(refresh.to, "a refresh's end")?,
+            from: timestamp_in(refresh.from, "a refresh's start timestamp")?,
+            to: timestamp_in(refresh.to, "a refresh's end timestamp")?,
         },
     };
     Ok(Command::Txn { header, op })
@@ -326,7 +326,7 @@ pub(super) fn record_out(op: &RecordOp) -> range_request::Command {
 
 pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError> {
     use txn_record_step::Op;
-    let op = match required(step.op, "what is asked of a record")? {
+    let op = match required(step.op, "a transaction record operation")? {
         Op::End(end) => RecordOp::End(EndTxn {
             meta: meta_in(end.meta)?,
             kind: match (end.commit_at, end.stage) {
@@ -351,7 +351,7 @@ pub(super) fn record_in(step: wire::TxnRecordStep) -> Result<Command, WireError>
         }),
         Op::Recover(recover) => RecordOp::Recover {
             meta: meta_in(recover.meta)?,
-            at: timestamp_in(recover.at, "when a transaction would commit")?,
+            at: timestamp_in(recover.at, "a provisional commit timestamp")?,
             all_intents_found: recover.all_intents_found,
         },
         Op::Collect(meta) => RecordOp::Collect { meta: meta.try_into()? },
@@ -373,7 +373,7 @@ pub(super) fn staged_out(staged: &Staged) -> wire::Staged {
 
 pub(super) fn staged_in(staged: wire::Staged) -> Result<Staged, WireError> {
     let in_flight = staged.in_flight.into_iter().map(in_flight_in).collect::<Result<_, _>>()?;
-    Ok(Staged { at: timestamp_in(staged.at, "when a transaction would commit")?, in_flight })
+    Ok(Staged { at: timestamp_in(staged.at, "a provisional commit timestamp")?, in_flight })
 }
 
 pub(super) fn conditional_out(conditional_txn: &ConditionalTxn) -> wire::ConditionalTxn {
@@ -407,7 +407,7 @@ pub(super) fn conditional_in(conditional_txn: wire::ConditionalTxn) -> Result<Co
 
 fn conditional_op_in(step: v1::TransactOp) -> Result<ConditionalOp, WireError> {
     use v1::transact_op::Op;
-    Ok(match required(step.op, "a step of a transaction")? {
+    Ok(match required(step.op, "a conditional transaction's operation")? {
         Op::Get(key) => ConditionalOp::Get(key_in(key)?),
         Op::Put(put) => ConditionalOp::Write(key_in(put.key)?, Some(put.value)),
         Op::Delete(key) => ConditionalOp::Write(key_in(key)?, None),
@@ -429,10 +429,10 @@ fn kind_out(kind: PushKind) -> wire::PushKind {
 
 fn kind_in(kind: Option<wire::PushKind>) -> Result<PushKind, WireError> {
     use wire::push_kind::Kind;
-    Ok(match required(kind.and_then(|kind| kind.kind), "what a push wants")? {
+    Ok(match required(kind.and_then(|kind| kind.kind), "a push's kind")? {
         Kind::Timestamp(wanted) => PushKind::Timestamp {
             above: timestamp_in(wanted.above, "a push's timestamp")?,
-            limit: timestamp_in(wanted.limit, "a push's limit")?,
+            limit: timestamp_in(wanted.limit, "a push's uncertainty limit")?,
         },
         Kind::Uncertainty(limit) => PushKind::Uncertainty { limit: limit.into() },
         Kind::End(wire::Empty {}) => PushKind::End,
@@ -456,7 +456,7 @@ fn push_in(push: wire::PushTxn) -> Result<PushTxn, WireError> {
         pushee: meta_in(push.pushee)?,
         kind: kind_in(push.kind)?,
         pusher: push.pusher.map(|pusher| meta_in(Some(pusher))).transpose()?,
-        lock_acquired_at: timestamp_in(push.lock_acquired_at, "when a lock was laid")?,
+        lock_acquired_at: timestamp_in(push.lock_acquired_at, "a lock's acquisition time")?,
         victim: push.victim,
     })
 }
@@ -486,7 +486,7 @@ pub(super) fn aborted_by_out(by: AbortedBy) -> wire::AbortedBy {
     wire::AbortedBy { cause: cause.into(), other_txn_id: by.other.map(id_out).unwrap_or_default() }
 }
 
-/// A cause that is not known here is left out: it only explains.
+/// Returns `None` for an unknown cause instead of failing, because the cause is only diagnostic.
 pub(super) fn aborted_by_in(by: &wire::AbortedBy) -> Result<Option<AbortedBy>, WireError> {
     let cause = match by.cause() {
         wire::aborted_by::Cause::Unspecified => return Ok(None),
@@ -564,12 +564,12 @@ pub(super) fn rejection_out(rejection: TxnRejection) -> wire::RangeError {
     }
 }
 
-/// `None`: the error is none of a transaction's.
+/// Returns `None` if the error is not a transaction rejection.
 pub(super) fn rejection_in(error: &wire::RangeError) -> Result<Option<TxnRejection>, WireError> {
     let key = || key_in(error.key.clone());
     let timestamp = || timestamp_in(error.timestamp, "an error's timestamp");
     let other = || error.txn_id.as_deref().map(id_in).transpose();
-    let by = || Ok::<_, WireError>(LockedBy { key: key()?, holder: required(other()?, "who holds a lock")? });
+    let by = || Ok::<_, WireError>(LockedBy { key: key()?, holder: required(other()?, "a lock's holder")? });
     Ok(Some(match error.kind() {
         Kind::WriteTooOld => TxnRejection::WriteTooOld { key: key()?, existing: timestamp()?, other: other()? },
         Kind::TxnPushed => TxnRejection::Pushed { above: timestamp()? },

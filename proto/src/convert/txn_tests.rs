@@ -1,4 +1,4 @@
-//! One of each that transactions say.
+//! Sample transactional commands, replies and errors for the round-trip tests.
 
 use bytes::Bytes;
 use flotilla_types::{

@@ -1,4 +1,5 @@
-//! Transactions that are known as a whole when they are sent: compare, then do one thing or another.
+//! Conditional transactions: one-shot transactions that compare values and then run one of two branches, like etcd's
+//! `Txn`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,28 +7,28 @@ use bytes::Bytes;
 
 use crate::Key;
 
-/// What must hold for the first branch.
+/// An equality condition on the value of a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Compare {
-    /// Which key.
+    /// The key to compare.
     pub key: Key,
-    /// The value it must have; `None`: it must be absent.
+    /// The required value. `None` requires that the key does not exist.
     pub expected: Option<Bytes>,
 }
 
-/// One step of a branch.
+/// One operation in a branch of a [`ConditionalTxn`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConditionalOp {
     /// Reads a key.
     Get(Key),
-    /// Sets a key, or removes it with `None`.
+    /// Sets a key, or deletes it if the value is `None`.
     Write(Key, Option<Bytes>),
-    /// Adds to a counter.
+    /// Adds a signed amount to a counter.
     Increment(Key, i64),
 }
 
 impl ConditionalOp {
-    /// The key it is about.
+    /// Returns the key that the operation accesses.
     #[must_use]
     pub const fn key(&self) -> &Key {
         match self {
@@ -35,47 +36,49 @@ impl ConditionalOp {
         }
     }
 
-    /// Whether it changes the key.
+    /// Returns whether the operation writes its key.
     #[must_use]
     pub const fn writes(&self) -> bool {
         !matches!(self, Self::Get(_))
     }
 }
 
-/// If all comparisons hold, the first branch is done, else the second: all or nothing, at one timestamp.
+/// A transaction that is sent as a single request. Runs `success` if all comparisons are true and `failure` otherwise,
+/// atomically and at one timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConditionalTxn {
-    /// What must hold.
+    /// The conditions. An empty list counts as true.
     pub compares: Vec<Compare>,
-    /// What is done then, in order.
+    /// The operations to run, in order, if all comparisons are true.
     pub success: Vec<ConditionalOp>,
-    /// What is done else, in order.
+    /// The operations to run, in order, if any comparison is false.
     pub failure: Vec<ConditionalOp>,
 }
 
 impl ConditionalTxn {
-    /// All keys that it names, in no order and some perhaps twice.
+    /// Returns the keys of the comparisons and of both branches, unsorted and possibly with duplicates.
     pub fn keys(&self) -> impl Iterator<Item = &Key> + Clone {
         let steps = self.success.iter().chain(&self.failure).map(ConditionalOp::key);
         self.compares.iter().map(|compare| &compare.key).chain(steps)
     }
 
-    /// It only writes, whatever is there.
+    /// Returns whether the transaction consists only of blind writes: no comparisons, reads or increments.
     #[must_use]
     pub fn is_blind(&self) -> bool {
         self.compares.is_empty() && self.success.iter().all(|step| matches!(step, ConditionalOp::Write(..)))
     }
 
-    /// Bytes of values that it may read: the answer is sent as a whole.
+    /// Maximum total size of the values that the transaction may read, in bytes. The results are returned in a single
+    /// message.
     pub const READ_BYTES_MAX: usize = 32 << 20;
 
-    /// One of the branches.
+    /// Returns the branch to run for the given result of the comparisons.
     #[must_use]
     pub fn branch(&self, succeeded: bool) -> &[ConditionalOp] {
         if succeeded { &self.success } else { &self.failure }
     }
 
-    /// The keys whose values matter to it.
+    /// Returns the keys whose current values may be needed: those of comparisons, reads and increments.
     #[must_use]
     pub fn read_keys(&self) -> BTreeSet<&Key> {
         let steps = self.success.iter().chain(&self.failure);
@@ -83,14 +86,13 @@ impl ConditionalTxn {
         self.compares.iter().map(|compare| &compare.key).chain(read).collect()
     }
 
-    /// All keys that it names, each once, and whether a step of any branch may change it.
+    /// Returns every key of the transaction, mapped to whether either branch writes it.
     #[must_use]
     pub fn accessed_keys(&self) -> BTreeMap<&Key, bool> {
-        let mut accessed_keys: BTreeMap<&Key, bool> =
-            self.compares.iter().map(|compare| (&compare.key, false)).collect();
+        let mut keys: BTreeMap<&Key, bool> = self.compares.iter().map(|compare| (&compare.key, false)).collect();
         for step in self.success.iter().chain(&self.failure) {
-            *accessed_keys.entry(step.key()).or_default() |= step.writes();
+            *keys.entry(step.key()).or_default() |= step.writes();
         }
-        accessed_keys
+        keys
     }
 }

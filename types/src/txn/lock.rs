@@ -1,6 +1,7 @@
-//! The lock of a transaction on a key, as region 04 keeps it. A lock with a value is an intent: it becomes a version when its
-//! transaction commits. The value lies in the lock and not among the versions, so that readers of versions never meet what
-//! is not committed.
+//! Lock records, which are stored in the lock table (region `04` of the engine's keyspace).
+//!
+//! A lock that carries a provisional value is an intent. The value is stored in the lock and becomes an MVCC version
+//! only when the transaction commits, so the versions never contain uncommitted data.
 
 use bytes::Bytes;
 
@@ -9,50 +10,52 @@ use crate::{RecordError, RecordReader, RecordWriter, Timestamp};
 
 const VERSION: u8 = 1;
 
-/// How many overwritten values a lock keeps.
+/// Maximum number of superseded entries in a lock's history.
 pub const HISTORY_MAX: usize = 64;
 
-/// How strong a lock is.
+/// The strength of a lock, from weakest to strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Strength {
-    /// Keeps others from writing; any number of transactions may hold one.
+    /// Blocks writes and exclusive locks of other transactions. Any number of transactions may share the lock.
     Shared,
-    /// Keeps others from writing and locking.
+    /// Blocks all writes and locks of other transactions.
     Exclusive,
-    /// Exclusive, with a value that becomes a version at commit.
+    /// An exclusive lock with a provisional value, which becomes a version on commit.
     Intent,
 }
 
 /// One transaction's lock on one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRecord {
-    /// Whose.
+    /// The transaction that holds the lock.
     pub txn: TxnMeta,
-    /// Its transaction commits at or above.
+    /// A lower bound on the transaction's commit timestamp.
     pub ts: Timestamp,
-    /// The leaseholder's clock when it was laid: its owner lived then. May lie above `ts`, since who waits for a lock keeps its snapshot.
+    /// The leaseholder's clock when the lock was acquired, which shows that the holder was alive at that time. May be
+    /// above `ts`, because a transaction keeps its snapshot while it waits for a lock.
     pub acquired_at: Timestamp,
-    /// What laid it last.
+    /// The sequence number of the last operation that acquired or updated the lock.
     pub seq: Seq,
-    /// How strong.
+    /// The lock's current strength.
     pub strength: Strength,
-    /// An intent's value; `None` for a deletion, and for locks without one.
+    /// The provisional value of an intent. `None` for a deletion, and for locks that are not intents.
     pub value: Option<Bytes>,
-    /// What it was before, oldest first: for the own reads of earlier statements and for savepoints.
+    /// Earlier states of the lock, oldest first. Needed for savepoint rollbacks and for reads at an earlier sequence
+    /// number.
     pub history: Vec<(Seq, Strength, Option<Bytes>)>,
 }
 
-/// What an own read sees in an own lock.
+/// The value that a transaction reads from its own lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OwnValue {
-    /// The lock carries nothing for it: the versions tell.
+    /// The lock holds no visible write. The read falls through to the committed versions.
     NotWritten,
-    /// This value, or a deletion.
+    /// The transaction's own write. `None` is a deletion.
     Value(Option<Bytes>),
 }
 
 impl LockRecord {
-    /// The newest write with a number up to `seq` that was not taken back.
+    /// Returns the newest write with a sequence number at or below `seq` that was not rolled back.
     #[must_use]
     pub fn own_value(&self, seq: Seq, ignored: &[SeqRange]) -> OwnValue {
         let newest = (self.seq, self.strength, &self.value);
@@ -63,13 +66,13 @@ impl LockRecord {
         found.map_or(OwnValue::NotWritten, |(_, _, value)| OwnValue::Value(value.clone()))
     }
 
-    /// What remains at the end of the transaction: the value to be written, if any write was not taken back.
+    /// Returns the value to commit: the newest write that was not rolled back.
     #[must_use]
     pub fn final_value(&self, ignored: &[SeqRange]) -> OwnValue {
         self.own_value(Seq(u32::MAX), ignored)
     }
 
-    /// The record's bytes.
+    /// Encodes the lock in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let record = self.txn.write(RecordWriter::new(VERSION)).timestamp(self.ts).timestamp(self.acquired_at);
@@ -81,10 +84,10 @@ impl LockRecord {
         record.finish().into()
     }
 
-    /// Reads the record.
+    /// Decodes a lock record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("lock", VERSION, bytes)?;
         let txn = TxnMeta::read(&mut record)?;
@@ -112,9 +115,9 @@ fn read_entry(record: &mut RecordReader<'_>) -> Result<(Seq, Strength, Option<By
         1 => Strength::Shared,
         2 => Strength::Exclusive,
         3 => Strength::Intent,
-        _ => return record.reject("its strength is unknown"),
+        _ => return record.reject("unknown lock strength"),
     };
-    let there = record.flag()?;
+    let has_value = record.flag()?;
     let value = Bytes::copy_from_slice(record.bytes()?);
-    Ok((seq, strength, there.then_some(value)))
+    Ok((seq, strength, has_value.then_some(value)))
 }

@@ -1,4 +1,7 @@
-//! What a transaction is made of (docs/design/transactions.md): who it is, what it locks, what its record says.
+//! Transaction types: metadata, locks, records, and the requests that a coordinator sends to ranges.
+//!
+//! A transaction reads from a snapshot and writes intents. A single write to its transaction record, which is stored at
+//! its anchor key, commits all the intents at one timestamp. The protocol is described in docs/design/transactions.md.
 
 mod conditional;
 mod lock;
@@ -15,90 +18,94 @@ pub use request::{
 
 use crate::{Key, RecordError, RecordReader, RecordWriter, RequestId, Timestamp, TxnId};
 
-/// Counts what one transaction does. Ascends; never used twice under one id.
+/// The sequence number of an operation within a transaction. Increases, and is never reused under one transaction id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Seq(pub u32);
 
 impl Seq {
-    /// The next one.
+    /// Returns the next sequence number.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// What a rollback to a savepoint took back: the writes with these numbers, both ends included.
+/// An inclusive range of sequence numbers whose writes were undone by a rollback to a savepoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SeqRange {
-    /// The first that is ignored.
+    /// The first ignored sequence number.
     pub from: Seq,
-    /// The last that is ignored.
+    /// The last ignored sequence number.
     pub to: Seq,
 }
 
-/// Whether a write was taken back.
+/// Returns whether the write with sequence number `seq` was rolled back.
 #[must_use]
 pub fn is_ignored(ignored: &[SeqRange], seq: Seq) -> bool {
     ignored.iter().any(|range| range.from <= seq && seq <= range.to)
 }
 
-/// What a transaction may see of others (Adya 1999; docs/design/transactions.md, "Isolation").
+/// The isolation level of a transaction (Adya 1999; docs/design/transactions.md, "Isolation").
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Isolation {
-    /// Each statement sees what was committed before it began.
+    /// Each statement sees the data committed before that statement began.
     ReadCommitted,
-    /// All statements see what was committed before the first; writes collide.
+    /// All statements see the data committed before the first one began. Of two concurrent transactions that write the
+    /// same key, one fails.
     Snapshot,
-    /// As if all transactions ran one after the other.
+    /// The result is equivalent to running the transactions one at a time.
     #[default]
     Serializable,
 }
 
-/// Who gives way where two transactions meet.
+/// The priority of a transaction, which decides who yields in a conflict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Priority {
-    /// Gives way to all others.
+    /// Yields to transactions of higher priority.
     Low,
-    /// Waits for its equals.
+    /// The default. Waits for conflicting transactions of the same priority.
     #[default]
     Normal,
-    /// Aborts whom it meets. For administrative work.
+    /// Aborts conflicting transactions of lower priority. Intended for administrative work.
     High,
 }
 
-/// What a request does that meets a foreign lock.
+/// The behaviour of a request that encounters another transaction's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Wait {
-    /// Waits its turn.
+    /// Waits in the lock wait queue.
     #[default]
     Block,
-    /// Fails at once (`NOWAIT`).
+    /// Fails immediately (`NOWAIT`).
     Error,
-    /// Leaves the key out (`SKIP LOCKED`).
+    /// Skips the locked key (`SKIP LOCKED`).
     Skip,
 }
 
-/// What every lock and record of a transaction says about it.
+/// The transaction metadata that is stored in every lock and in the transaction record.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct TxnMeta {
-    /// Who it is.
+    /// The transaction's id. A restart uses a new id.
     pub id: TxnId,
-    /// The first key that it locked, where its record lies; for one-shots the least key that is named.
+    /// The key at which the transaction record is stored: the first key locked, or the lowest key of a one-shot
+    /// transaction.
     pub anchor: Key,
-    /// The coordinator's clock when it chose the anchor: no message about the record is older.
+    /// The coordinator's clock when it chose the anchor. No request to the record is older than this.
     pub anchored: Timestamp,
-    /// When it was born.
+    /// The timestamp at which the transaction began.
     pub min_ts: Timestamp,
-    /// What it may see.
+    /// The isolation level.
     pub isolation: Isolation,
-    /// Who gives way.
+    /// The priority in conflicts.
     pub priority: Priority,
-    /// Names the intention: the own id, or for one-shots the client's request id, which commits at most once.
+    /// Identifies the logical request, which commits at most once. This is the client's request id for a one-shot
+    /// transaction, and equal to `id` otherwise.
     pub commit_id: RequestId,
 }
 
 impl TxnMeta {
-    /// Whether a client may send the same intention again under another id.
+    /// Returns whether this is a one-shot transaction, whose logical request may be retried under another transaction
+    /// id.
     #[must_use]
     pub fn is_one_shot(&self) -> bool {
         RequestId::from(self.id) != self.commit_id
@@ -128,13 +135,13 @@ impl TxnMeta {
             1 => Isolation::ReadCommitted,
             2 => Isolation::Snapshot,
             3 => Isolation::Serializable,
-            _ => return record.reject("its isolation level is unknown"),
+            _ => return record.reject("unknown isolation level"),
         };
         let priority = match record.u8()? {
             1 => Priority::Low,
             2 => Priority::Normal,
             3 => Priority::High,
-            _ => return record.reject("its priority is unknown"),
+            _ => return record.reject("unknown priority"),
         };
         let commit_id = RequestId(read_id(record)?.0);
         Ok(Self { id, anchor, anchored, min_ts, isolation, priority, commit_id })
@@ -144,7 +151,7 @@ impl TxnMeta {
 fn read_id(record: &mut RecordReader<'_>) -> Result<TxnId, RecordError> {
     match record.bytes()?.try_into() {
         Ok(id) => Ok(TxnId(id)),
-        Err(_) => record.reject("an id has another length"),
+        Err(_) => record.reject("an id is not 16 bytes long"),
     }
 }
 
@@ -158,14 +165,14 @@ fn read_ignored(record: &mut RecordReader<'_>) -> Result<Vec<SeqRange>, RecordEr
     (0..count).map(|_| Ok(SeqRange { from: Seq(record.u32()?), to: Seq(record.u32()?) })).collect()
 }
 
-/// What became of a transaction. Never changes once it was told.
+/// The final outcome of a transaction. It never changes once it has been reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// All that it wrote is there.
+    /// All the transaction's writes took effect.
     Committed {
-        /// At this timestamp.
+        /// The commit timestamp.
         at: Timestamp,
     },
-    /// Nothing of it is there, and never will be.
+    /// None of the transaction's writes took effect, and none ever will.
     Aborted,
 }

@@ -1,4 +1,8 @@
-//! The record of a transaction, at its anchor: the one judge of what became of it.
+//! Transaction records. The record is stored at the transaction's anchor key and is the only authority on its outcome.
+//!
+//! A [`TxnRecord`] exists while the transaction is in progress or has committed locks left to resolve. A smaller
+//! [`TxnDedupRecord`] then replaces it, so that retries still find the outcome (docs/design/transactions.md, "The
+//! record").
 
 use bytes::Bytes;
 
@@ -6,56 +10,57 @@ use super::{Outcome, Seq, SeqRange, TxnMeta, read_id, read_ignored, write_ignore
 use crate::{Key, KeySpan, RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
 const RECORD_VERSION: u8 = 1;
-/// Another than that of a finished range deletion, which lies under a key of the same form.
-const FINISHED_VERSION: u8 = 2;
+/// Differs from the version byte of a range deletion's dedup record, which is stored under the same kind of key.
+const DEDUP_VERSION: u8 = 2;
 
-/// A write that may not have arrived yet.
+/// A write that has been sent, but is not yet known to be replicated.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct InFlightWrite {
-    /// Of which key.
+    /// The key that was written.
     pub key: Key,
-    /// Which write: its intent carries this number.
+    /// The sequence number that the write's intent carries.
     pub seq: Seq,
 }
 
-/// A transaction is committed at `at` if all these writes are there, each at or below (parallel commit).
+/// The condition of a parallel commit: the transaction is committed at `at` if every in-flight write has an intent at
+/// or below `at`.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Staged {
-    /// When it would commit.
+    /// The provisional commit timestamp.
     pub at: Timestamp,
-    /// What was on its way when the record was written.
+    /// The writes that were in flight when the staging record was written.
     pub in_flight: Vec<InFlightWrite>,
 }
 
-/// How far a transaction is.
+/// The status in a [`TxnRecord`]. An aborted transaction has a [`TxnDedupRecord`] instead.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum TxnStatus {
-    /// Its coordinator works.
+    /// The transaction is in progress.
     Pending,
-    /// Its coordinator has sent everything. Whether that makes it committed counts once its coordinator has told its caller so,
-    /// or somebody has proven it and written it here.
+    /// The coordinator has sent all writes and started a parallel commit. The outcome is settled when the coordinator
+    /// has acknowledged the commit to its client, or when recovery has checked the writes and updated the record.
     Staging(Staged),
-    /// Committed at this timestamp; some locks may still be there.
+    /// The transaction committed at this timestamp. Some of its locks may be unresolved.
     Committed(Timestamp),
 }
 
-/// The record while something may be left to do: region 03, kind `t`.
+/// The record of a transaction that is in progress or has locks left to resolve. Stored in region `03`, kind `t`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnRecord {
-    /// How far it is.
+    /// The transaction's status.
     pub status: TxnStatus,
-    /// Whose.
+    /// The transaction's metadata.
     pub meta: TxnMeta,
-    /// When its coordinator was last heard of, by the clock of the anchor's leader.
+    /// The time of the coordinator's last heartbeat, by the clock of the anchor range's leaseholder.
     pub heartbeat: Timestamp,
-    /// Writes that were taken back.
+    /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// Where its locks lie.
+    /// Spans that cover the transaction's known locks.
     pub lock_spans: Vec<KeySpan>,
 }
 
 impl TxnRecord {
-    /// The record's bytes.
+    /// Encodes the record in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (status, at, in_flight) = match &self.status {
@@ -67,19 +72,19 @@ impl TxnRecord {
         let record = write_ignored(record.timestamp(self.heartbeat), &self.ignored).u32(self.lock_spans.len() as u32);
         let spans = self.lock_spans.iter();
         let record = spans.fold(record, |record, span| record.bytes(span.start.as_bytes()).bytes(span.end.as_bytes()));
-        let claims = in_flight.iter();
-        claims
-            .fold(record.u32(in_flight.len() as u32), |record, claim| {
-                record.bytes(claim.key.as_bytes()).u32(claim.seq.0)
+        let writes = in_flight.iter();
+        writes
+            .fold(record.u32(in_flight.len() as u32), |record, write| {
+                record.bytes(write.key.as_bytes()).u32(write.seq.0)
             })
             .finish()
             .into()
     }
 
-    /// Reads the record.
+    /// Decodes a transaction record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
         let mut record = RecordReader::new("transaction", RECORD_VERSION, bytes)?;
         let (status, at) = (record.u8()?, record.timestamp()?);
@@ -92,38 +97,38 @@ impl TxnRecord {
         };
         let lock_spans = (0..count).map(|_| span(&mut record)).collect::<Result<_, _>>()?;
         let count = record.u32()?;
-        let claim = |record: &mut RecordReader<'_>| {
+        let write = |record: &mut RecordReader<'_>| {
             Ok(InFlightWrite { key: Key::new(record.bytes()?.to_vec()), seq: Seq(record.u32()?) })
         };
-        let in_flight = (0..count).map(|_| claim(&mut record)).collect::<Result<_, RecordError>>()?;
+        let in_flight = (0..count).map(|_| write(&mut record)).collect::<Result<_, RecordError>>()?;
         let status = match status {
             1 => TxnStatus::Pending,
             2 => TxnStatus::Committed(at),
             3 => TxnStatus::Staging(Staged { at, in_flight }),
-            _ => return record.reject("its status is unknown"),
+            _ => return record.reject("unknown transaction status"),
         };
         record.end()?;
         Ok(Self { status, meta, heartbeat, ignored, lock_spans })
     }
 }
 
-/// Why others aborted a transaction.
+/// The reason why a pusher aborted a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum AbortCause {
-    /// Its coordinator was not heard of for too long.
+    /// The coordinator stopped sending heartbeats.
     HeartbeatExpired,
-    /// It was one of several that waited for each other in a circle.
+    /// The transaction was chosen as the victim of a deadlock.
     Deadlock,
-    /// Whoever met it is more urgent.
+    /// The pusher had a higher priority.
     Priority,
 }
 
-/// Who aborted a transaction, and why.
+/// Describes the push that aborted a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct AbortedBy {
-    /// Why.
+    /// The reason for the abort.
     pub cause: AbortCause,
-    /// The transaction in whose way it stood; `None` if that was a request without one, or one that did not want to wait.
+    /// The pushing transaction. `None` if the pusher was non-transactional or did not wait for locks.
     pub other: Option<TxnId>,
 }
 
@@ -144,70 +149,71 @@ impl AbortedBy {
             1 => AbortCause::HeartbeatExpired,
             2 => AbortCause::Deadlock,
             3 => AbortCause::Priority,
-            _ => return record.reject("why it was aborted is unknown"),
+            _ => return record.reject("unknown abort cause"),
         };
         let other = match record.bytes()? {
             [] => None,
             id => match id.try_into() {
                 Ok(id) => Some(TxnId(id)),
-                Err(_) => return record.reject("an id has another length"),
+                Err(_) => return record.reject("an id is not 16 bytes long"),
             },
         };
         Ok(Some(Self { cause, other }))
     }
 }
 
-/// What is kept of a transaction when nothing is left to do: region 03, kind `f`, under its id, or under the request id that
-/// it did.
+/// The dedup record of a finished transaction, kept so that retries find the outcome. Stored in region `03`, kind `f`,
+/// under the transaction id or under the request id of a one-shot transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnDedupRecord {
-    /// What became of it.
+    /// The transaction's outcome.
     pub outcome: Outcome,
-    /// Whose. Differs from the id in the key where that is a client's request.
+    /// The transaction's id. Differs from the id in the record's key if that is a client's request id.
     pub txn: TxnId,
-    /// When it ended, by the clock of the anchor's leader. The record may be forgotten when no copy of a message is as old.
+    /// The time at which the transaction ended, by the clock of the anchor range's leaseholder. The record may be
+    /// garbage-collected once no request that old can still arrive.
     pub end: Timestamp,
-    /// Writes that were taken back.
+    /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// Of a conditional transaction: whether its comparisons held.
+    /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
-    /// If others aborted it: who, and why.
+    /// If a pusher aborted the transaction, the pusher and the cause.
     pub aborted_by: Option<AbortedBy>,
 }
 
 impl TxnDedupRecord {
-    /// Whether the bytes of a finished record are a transaction's.
+    /// Returns whether an encoded dedup record belongs to a transaction, as opposed to a range deletion.
     #[must_use]
     pub fn has_version_tag(bytes: &[u8]) -> bool {
-        bytes.first() == Some(&FINISHED_VERSION)
+        bytes.first() == Some(&DEDUP_VERSION)
     }
 
-    /// The record's bytes.
+    /// Encodes the record in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let (kind, at) = match self.outcome {
             Outcome::Committed { at } => (1, at),
             Outcome::Aborted => (3, Timestamp::ZERO),
         };
-        let record = RecordWriter::new(FINISHED_VERSION).u8(kind).timestamp(at).bytes(&self.txn.0);
+        let record = RecordWriter::new(DEDUP_VERSION).u8(kind).timestamp(at).bytes(&self.txn.0);
         let succeeded = self.succeeded.map_or(2, u8::from);
         let record = write_ignored(record.timestamp(self.end), &self.ignored).u8(succeeded);
         let aborted = self.outcome == Outcome::Aborted;
         if aborted { AbortedBy::write(self.aborted_by.as_ref(), record) } else { record }.finish().into()
     }
 
-    /// Reads the record.
+    /// Decodes a transaction's dedup record.
     ///
     /// # Errors
-    /// It is damaged or of another version.
+    /// Fails if the record is corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
-        let mut record = RecordReader::new("finished transaction", FINISHED_VERSION, bytes)?;
+        let mut record = RecordReader::new("transaction dedup", DEDUP_VERSION, bytes)?;
         let (kind, at) = (record.u8()?, record.timestamp()?);
         let outcome = match kind {
             1 => Outcome::Committed { at },
-            // Before it was written who had aborted it.
+            // Kind 2 is the older encoding of an abort, without `aborted_by`.
             2 | 3 => Outcome::Aborted,
-            _ => return record.reject("its outcome is unknown"),
+            _ => return record.reject("unknown outcome tag"),
         };
         let txn = read_id(&mut record)?;
         let (end, ignored) = (record.timestamp()?, read_ignored(&mut record)?);
@@ -215,7 +221,7 @@ impl TxnDedupRecord {
             0 => Some(false),
             1 => Some(true),
             2 => None,
-            _ => return record.reject("its branch is unknown"),
+            _ => return record.reject("unknown branch tag"),
         };
         let aborted_by = if kind == 3 { AbortedBy::read(&mut record)? } else { None };
         record.end()?;
@@ -243,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn records_read_back_as_written_and_cut_ones_are_refused() {
+    fn records_round_trip_and_truncation_is_rejected() {
         let (ts, ignored) = (Timestamp { wall: 9, logical: 2 }, vec![SeqRange { from: Seq(2), to: Seq(4) }]);
         let in_flight = vec![InFlightWrite { key: keys::user(b"b"), seq: Seq(9) }];
         let staging = TxnStatus::Staging(Staged { at: ts, in_flight });
@@ -285,7 +291,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn damaged_records_are_refused_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn decoding_random_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = (TxnRecord::decode(&bytes), TxnDedupRecord::decode(&bytes), LockRecord::decode(&bytes));
         }
     }

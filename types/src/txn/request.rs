@@ -1,4 +1,7 @@
-//! What a coordinator asks of ranges, and what they answer (docs/design/transactions.md, "The record").
+//! Transactional requests to ranges, and their results.
+//!
+//! A [`TxnOp`] reads or writes keys. A [`RecordOp`] goes to the range of the anchor key and acts on the transaction
+//! record (docs/design/transactions.md, "The record"). [`Resolve`] cleans up locks after the transaction has ended.
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -6,206 +9,214 @@ use thiserror::Error;
 use super::{InFlightWrite, Isolation, Outcome, Seq, SeqRange, Staged, Strength, TxnMeta, Wait};
 use crate::{Key, KeySpan, Priority, Row, ScanResult, Timestamp, TxnId};
 
-/// What goes with every operation of a transaction.
+/// The transaction state that accompanies every [`TxnOp`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnHeader {
-    /// Whose.
+    /// The transaction's metadata.
     pub meta: TxnMeta,
-    /// The snapshot that it reads.
+    /// The read timestamp, which defines the transaction's snapshot.
     pub read: Timestamp,
-    /// It writes at or above.
+    /// The write timestamp. Locks are acquired at or above it.
     pub write: Timestamp,
-    /// A version in (`read`, `limit`] may have been acknowledged before it began. Invariant: not below `read`.
+    /// The uncertainty limit. A version in (`read`, `limit`] may have been acknowledged before the transaction began.
+    /// Invariant: `limit >= read`.
     pub limit: Timestamp,
-    /// Numbers the operation. Reads see own writes with lower numbers.
+    /// The operation's sequence number. A read sees the transaction's own writes with lower sequence numbers.
     pub seq: Seq,
-    /// Writes that were taken back.
+    /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// Overwritten values with lower numbers are of no use any more: no savepoint and no statement looks at them.
+    /// Superseded values with lower sequence numbers can be dropped from a lock's history, because no savepoint or
+    /// statement can see them.
     pub keep_from: Seq,
-    /// Nothing was read yet that the operation's timestamp would have to agree with: the range may move `read` up instead of
-    /// refusing, and a reader of the past takes the latest that is at hand.
+    /// Whether the range may advance `read` instead of rejecting the operation, because the transaction has no earlier
+    /// reads to refresh. A bounded-staleness read then uses the newest timestamp that the replica can serve.
     pub can_forward: bool,
-    /// The transaction reads the past and writes nothing.
+    /// Whether this is a read-only transaction at a historical timestamp.
     pub historical: bool,
-    /// What to do at a foreign lock.
+    /// The behaviour on encountering another transaction's lock.
     pub wait: Wait,
-    /// A write is answered before it is applied: its coordinator proves it later.
+    /// Whether the range may acknowledge a write before it is applied. The coordinator verifies the write later with
+    /// `QueryIntent`.
     pub pipelined: bool,
-    /// Locks without a value outlive the leader that granted them. Those of the weaker levels always do.
+    /// Whether locks without a value are replicated, so that they survive a leader change. Below SERIALIZABLE they
+    /// always are.
     pub durable: bool,
 }
 
-/// An operation of a transaction on keys of one range.
+/// A transactional operation on the keys of one range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnOp {
-    /// Reads a key, and locks it if asked to.
+    /// Reads a key and optionally locks it.
     Get {
-        /// Which.
+        /// The key to read.
         key: Key,
-        /// `Shared` or `Exclusive`; `None`: no lock.
+        /// The lock to acquire, `Shared` or `Exclusive`. `None` for a non-locking read.
         lock: Option<Strength>,
     },
-    /// Reads rows in key order, or in reverse.
+    /// Reads the rows of a span in ascending or descending key order.
     Scan {
-        /// Which keys.
+        /// The keys to scan.
         span: KeySpan,
-        /// From the end to the start.
+        /// Whether to scan in descending key order.
         reverse: bool,
-        /// At most so many rows; 0 for no bound.
+        /// Maximum number of rows, or 0 for no limit.
         rows_max: u64,
-        /// Stops after the row that reaches this many bytes of keys and values.
+        /// The scan stops after the row that brings the total size of keys and values to this many bytes.
         bytes_max: u64,
     },
-    /// Sets or removes a key, whatever it was.
+    /// Sets or deletes a key unconditionally.
     Write {
-        /// Which.
+        /// The key to write.
         key: Key,
-        /// To what; `None`: removes it.
+        /// The new value. `None` deletes the key.
         value: Option<Bytes>,
-        /// The transaction has read the key. If others have written it since, it cannot commit: better refused now than locked in
-        /// vain.
+        /// Whether the transaction has read the key. If so, a newer version means that the transaction cannot commit,
+        /// and the range rejects the write instead of acquiring a useless lock.
         was_read: bool,
     },
-    /// Sets or removes several keys, which differ, whatever they were.
+    /// Sets or deletes several distinct keys unconditionally.
     Batch {
-        /// Keys and what they get; `None`: they are removed.
+        /// The keys and their new values. `None` deletes the key.
         writes: Vec<(Key, Option<Bytes>)>,
     },
-    /// Sets or removes a key if its value is what the caller expects.
+    /// Sets or deletes a key if its current value equals `expected`.
     CompareAndSet {
-        /// Which.
+        /// The key to write.
         key: Key,
-        /// The value it must have; `None`: it must be absent.
+        /// The required current value. `None` requires that the key does not exist.
         expected: Option<Bytes>,
-        /// The value it gets; `None`: it is removed.
+        /// The new value. `None` deletes the key.
         new: Option<Bytes>,
     },
     /// Adds to a counter.
     Increment(Increment),
-    /// Removes the keys of a span, in key order, until `keys_max` were removed.
+    /// Deletes up to `keys_max` keys of a span, in key order.
     DeleteRange {
-        /// Which keys.
+        /// The keys to delete.
         span: KeySpan,
-        /// At most so many; at least 1.
+        /// Maximum number of keys to delete. Must be at least 1.
         keys_max: u64,
     },
-    /// What was read up to `from` must be the same up to `to`.
+    /// Verifies that no other transaction wrote to `span` in (`from`, `to`], so that an earlier read is still valid at
+    /// `to`.
     Refresh {
-        /// What was read.
+        /// The keys that were read.
         span: KeySpan,
-        /// At which timestamp.
+        /// The timestamp of the original read.
         from: Timestamp,
-        /// Up to where it must have stayed the same.
+        /// The new read timestamp.
         to: Timestamp,
     },
-    /// Whether a write of the transaction is there. If it is not, it never will be at or below the timestamp.
+    /// Checks whether an in-flight write left its intent. If not, the range also prevents the write from succeeding
+    /// later at or below `at`.
     QueryIntent {
-        /// Of which key.
+        /// The key that was written.
         key: Key,
-        /// Which write.
+        /// The write's sequence number.
         seq: Seq,
-        /// Its intent must lie at or below.
+        /// The intent must be at or below this timestamp.
         at: Timestamp,
     },
 }
 
-/// Adds to a counter: a value of 8 bytes, signed, big-endian. An absent key counts as 0.
+/// Adds to a counter, which is stored as an 8-byte big-endian signed integer. A missing key counts as 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Increment {
-    /// Which key.
+    /// The counter's key.
     pub key: Key,
-    /// How much; may be negative.
+    /// The amount to add. May be negative.
     pub by: i64,
 }
 
-/// The answer to a `TxnOp`. `RangeReply::timestamp` is the read timestamp that it holds for.
+/// The result of a [`TxnOp`]. `RangeReply::timestamp` is the read timestamp at which the result is valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TxnOpResult {
-    /// To `Get`.
+    /// The result of `Get`. `None` if the key does not exist.
     Row(Option<Row>),
-    /// To `Scan`.
+    /// The result of `Scan`.
     Rows(ScanResult),
-    /// To `Write` and `Batch`.
+    /// The result of `Write` and `Batch`.
     Written,
-    /// To `CompareAndSet`: whether it was written, and what was met if not.
+    /// The result of `CompareAndSet`.
     Compared {
-        /// Whether it was written.
+        /// Whether the value matched and the key was written.
         swapped: bool,
-        /// What was met if not.
+        /// The current value if it did not match. `None` if the key does not exist.
         actual: Option<Bytes>,
     },
-    /// To `Increment`: the counter's value now.
+    /// The result of `Increment`: the counter's new value.
     Number(i64),
-    /// To `DeleteRange`.
+    /// The result of `DeleteRange`.
     Deleted {
-        /// The keys that were removed: their locks are the transaction's.
+        /// The deleted keys, on which the transaction now holds intents.
         keys: Vec<Key>,
-        /// Where to go on, unless at the end of the span.
+        /// The key at which to continue, or `None` at the end of the span.
         resume: Option<Key>,
     },
-    /// To `Refresh`.
+    /// The result of `Refresh`.
     Refreshed {
-        /// Where to go on, unless all of the span was looked at.
+        /// The key at which to continue, or `None` if the entire span was verified.
         resume: Option<Key>,
     },
-    /// To `QueryIntent`: whether it is there.
+    /// The result of `QueryIntent`: whether the intent exists.
     IntentFound(bool),
 }
 
-/// A request to the record of a transaction, at the range of its anchor.
+/// An operation on a transaction record. Sent to the range that owns the transaction's anchor key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RecordOp {
-    /// Its coordinator commits it or gives it up.
+    /// Commits, stages or aborts the transaction. Sent by its coordinator.
     End(EndTxn),
-    /// Its coordinator lives.
+    /// Reports that the coordinator is alive, so that the transaction does not expire.
     Heartbeat {
-        /// Whose.
+        /// The transaction to keep alive.
         meta: TxnMeta,
-        /// Where its locks lie, as far as is known.
+        /// Spans that cover the locks acquired so far.
         lock_spans: Vec<KeySpan>,
     },
-    /// It stands in somebody's way.
+    /// Pushes a transaction whose lock blocks another request.
     Push(PushTxn),
-    /// What became of it, and what it waits for.
+    /// Returns the transaction's state and the locks that it waits for.
     Query(QueryTxn),
-    /// Somebody has looked whether the writes of a staged transaction are there.
+    /// Commits or aborts a staging transaction after recovery has queried its in-flight writes.
     Recover {
-        /// Whose.
+        /// The transaction to recover.
         meta: TxnMeta,
-        /// When it would commit, as the record said.
+        /// The provisional commit timestamp that recovery read from the staging record.
         at: Timestamp,
-        /// Whether all its writes are there.
+        /// Whether every in-flight write left its intent, in which case the transaction is committed.
         all_intents_found: bool,
     },
-    /// All its locks are resolved: the record shrinks to what retries may ask for.
+    /// Replaces the record with a dedup record. Sent after all the transaction's locks have been resolved.
     Collect {
-        /// Whose.
+        /// The finished transaction.
         meta: TxnMeta,
     },
 }
 
-/// Ends a transaction.
+/// A request to commit, stage or abort a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EndTxn {
-    /// Whose.
+    /// The transaction to end.
     pub meta: TxnMeta,
-    /// How.
+    /// Whether to commit, stage or abort.
     pub kind: EndKind,
-    /// Where its locks lie.
+    /// Spans that cover all the transaction's locks.
     pub lock_spans: Vec<KeySpan>,
-    /// Writes that were taken back.
+    /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// All its locks, if all lie in the anchor's range: they are resolved in the same step. Else empty.
+    /// The keys of all the transaction's locks if they are all in the anchor range, and empty otherwise. These locks
+    /// are resolved atomically with the record update.
     pub local: Vec<Key>,
-    /// Writes that nobody has proven yet, all in the anchor's range: it commits only if they are there.
+    /// Pipelined writes in the anchor range that have not been verified yet. The commit succeeds only if their intents
+    /// exist.
     pub unverified_writes: Vec<InFlightWrite>,
-    /// Of a conditional transaction: whether its comparisons held.
+    /// For a conditional transaction, whether its comparisons were true.
     pub succeeded: Option<bool>,
 }
 
 impl EndTxn {
-    /// Ends a transaction of which nothing was taken back, and whose locks are resolved later.
+    /// Creates a request with no rolled-back or unverified writes. The locks are left to be resolved separately.
     #[must_use]
     pub const fn new(meta: TxnMeta, kind: EndKind, lock_spans: Vec<KeySpan>) -> Self {
         Self {
@@ -220,195 +231,198 @@ impl EndTxn {
     }
 }
 
-/// How a transaction ends.
+/// The way in which an [`EndTxn`] ends the transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndKind {
-    /// All its writes become versions at this timestamp; those of the weaker levels above it, if readers were promised that.
+    /// Commits at this timestamp. Below SERIALIZABLE, the commit moves to a higher timestamp if readers have pushed the
+    /// transaction's `MinCommitTs`.
     Commit(Timestamp),
-    /// It is committed if all its writes are there.
+    /// Starts a parallel commit: the transaction is committed if all its in-flight writes succeed.
     Stage(Staged),
-    /// Nothing of it remains.
+    /// Aborts the transaction and discards its writes.
     Abort,
 }
 
-/// What a pusher wants of the transaction in its way.
+/// The condition that a pusher needs in order to get past the pushee's lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PushKind {
-    /// A reader at `above` wants it to commit above; nothing that it writes may have been acknowledged up to `limit`.
+    /// A reader needs the pushee to commit above `above`, and not to have been acknowledged at or below `limit`.
     Timestamp {
         /// The reader's timestamp.
         above: Timestamp,
         /// The reader's uncertainty limit.
         limit: Timestamp,
     },
-    /// A reader met a write of it in its uncertainty window: was it acknowledged before the reader began?
+    /// A reader found the pushee's intent in its uncertainty interval. It needs to know whether the pushee may have
+    /// been acknowledged before the read began.
     Uncertainty {
         /// The reader's uncertainty limit.
         limit: Timestamp,
     },
-    /// A writer wants it to end.
+    /// A writer or locking reader needs the pushee to commit or abort.
     End,
 }
 
-/// A transaction stands in somebody's way.
+/// A request to push a transaction whose lock blocks the pusher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PushTxn {
-    /// Who stands in the way.
+    /// The transaction that holds the lock.
     pub pushee: TxnMeta,
-    /// What is wanted.
+    /// The condition that the pusher needs.
     pub kind: PushKind,
-    /// Who waits; `None` for requests without a transaction, which hold nothing, and for those that do not want to wait.
+    /// The waiting transaction. `None` for non-transactional requests, which hold no locks, and for requests that do
+    /// not wait.
     pub pusher: Option<TxnMeta>,
-    /// How urgent the pusher is.
+    /// The pusher's priority.
     pub priority: Priority,
-    /// When the lock was laid that was met: its owner lived then.
+    /// When the blocking lock was acquired. Counts as a heartbeat of the pushee.
     pub lock_acquired_at: Timestamp,
-    /// The pushed one was chosen to give way in a deadlock.
+    /// Whether the pushee was chosen as a deadlock victim and must be aborted.
     pub victim: bool,
 }
 
-/// What a transaction waits for. Its record's range knows that, for whoever searches for deadlocks.
+/// An edge in the waits-for graph. The range of the waiter's record tracks these edges for deadlock detection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct WaitsFor {
-    /// Whose lock is in its way.
+    /// The transaction that holds the blocking lock.
     pub holder: TxnMeta,
-    /// On which key.
+    /// The locked key.
     pub key: Key,
-    /// What would get it out of the way.
+    /// The kind of push that would unblock the waiter.
     pub kind: PushKind,
 }
 
-/// The answer to a `PushTxn`.
+/// The result of a [`PushTxn`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushResult {
-    /// It will commit above the pusher's timestamp, or was not acknowledged up to its limit: for this pusher it is out of the
-    /// way.
+    /// The pusher may ignore the lock: the pushee will commit above the pusher's timestamp, or was not acknowledged at
+    /// or below its uncertainty limit. The result is valid only for this pusher.
     Passed,
-    /// It has ended.
+    /// The pushee has committed or aborted, so its locks can be resolved.
     Final {
-        /// How.
+        /// The pushee's outcome.
         outcome: Outcome,
-        /// Writes that were taken back.
+        /// The sequence numbers of writes that were rolled back.
         ignored: Vec<SeqRange>,
-        /// Where locks of it may be left.
+        /// Spans that may contain unresolved locks of the pushee.
         lock_spans: Vec<KeySpan>,
     },
-    /// It lives, and the pusher has to wait on.
+    /// The pushee is still in progress, and the pusher must keep waiting.
     Waiting {
-        /// What the pushed one waits for itself, as far as is known.
+        /// The locks that the pushee itself is known to be waiting for.
         waits_for: Vec<WaitsFor>,
     },
-    /// Whoever pushes was itself aborted meanwhile, and waits for nothing any more.
+    /// The pusher itself has been aborted and must stop waiting.
     PusherAborted,
-    /// Its coordinator was not heard of since it sent everything: whoever proves its writes knows what became of it, and has to
-    /// say so to the record.
+    /// The pushee is staging, and has expired or lost the conflict. The pusher must query its in-flight writes and
+    /// then send `RecordOp::Recover`.
     Indeterminate(Staged),
 }
 
-/// Asks what became of a transaction.
+/// A request for the state of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueryTxn {
-    /// Who. Only id, anchor, anchored and commit id matter.
+    /// The transaction to query. Only `id`, `anchor`, `anchored` and `commit_id` are used.
     pub meta: TxnMeta,
-    /// Whether a transaction that has not ended is given up, so that the answer is final.
+    /// Whether to abort the transaction if it is still in progress, so that the result is final.
     pub abort_if_open: bool,
-    /// What it waits for, if that is to be known to others.
+    /// A lock that the transaction is waiting for, to be registered for deadlock detection.
     pub waits_for: Option<WaitsFor>,
 }
 
-/// What is to be resolved.
+/// The keys to which a [`Resolve`] applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ResolveTarget {
-    /// These keys.
+    /// A list of individual keys.
     Keys(Vec<Key>),
-    /// Whatever of the transaction lies in a span, so many keys at a time.
+    /// All the transaction's locks in a span. One request examines a bounded number of keys and returns a resume key.
     Span(KeySpan),
 }
 
-/// Turns locks of an ended transaction into versions, or removes them.
+/// A request to resolve the locks of a finished transaction. Committed intents become versions, and all other locks are
+/// removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resolve {
-    /// Whose locks.
+    /// The transaction that holds the locks.
     pub meta: TxnMeta,
-    /// What its record said.
+    /// The outcome according to the transaction record.
     pub outcome: Outcome,
-    /// Writes that were taken back.
+    /// The sequence numbers of writes that were rolled back.
     pub ignored: Vec<SeqRange>,
-    /// Where.
+    /// The keys to resolve.
     pub target: ResolveTarget,
 }
 
-/// Who has a key locked.
+/// A locked key and the holder of the lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockedBy {
-    /// Which key.
+    /// The locked key.
     pub key: Key,
-    /// Who.
+    /// The transaction that holds the lock.
     pub holder: TxnId,
 }
 
-/// Why an operation of a transaction was refused. Nothing was done.
+/// The reason why a range rejected a transactional operation. The operation had no effect.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum TxnRejection {
-    /// The key has a version above the transaction's snapshot.
+    /// The key has a committed version above the transaction's read timestamp.
     #[error("{key} was written at {existing}, after this transaction's snapshot")]
     WriteTooOld {
-        /// Which key.
+        /// The conflicting key.
         key: Key,
-        /// The version's timestamp.
+        /// The timestamp of the newer version.
         existing: Timestamp,
-        /// Who wrote it, where that is known: the transaction, or the request by whose id it is known.
+        /// The id of the transaction or request that wrote the version, if known.
         other: Option<TxnId>,
     },
-    /// The transaction can commit only above this timestamp.
-    #[error("it can commit only above {above}")]
+    /// The transaction's commit timestamp has been pushed.
+    #[error("the transaction was pushed and must commit above {above}")]
     Pushed {
-        /// Refresh to a timestamp above.
+        /// The transaction must refresh its reads and commit above this timestamp.
         above: Timestamp,
     },
-    /// What was read has changed.
+    /// A key that the transaction read has been written since.
     #[error("{key} has changed since this transaction read it")]
     RefreshFailed {
-        /// Which key.
+        /// The key that changed.
         key: Key,
-        /// Who changed it, where that is known: the transaction, or the request by whose id it is known.
+        /// The id of the transaction or request that changed the key, if known.
         other: Option<TxnId>,
     },
-    /// The transaction's record says that it was aborted.
-    #[error(
-        "the transaction was aborted: another one needed its locks, or its coordinator was not heard of for too long"
-    )]
+    /// The transaction has been aborted, according to its record.
+    #[error("the transaction was aborted by a conflicting transaction or because its heartbeat expired")]
     Aborted,
-    /// The lock is held and the request does not wait.
+    /// Another transaction holds a conflicting lock, and the wait policy forbids waiting.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     LockHeld(LockedBy),
-    /// The lock was held until the deadline.
-    #[error("{} was locked by transaction {} until the deadline", .0.key, .0.holder)]
+    /// The deadline expired while the request was waiting for a lock.
+    #[error("timed out waiting for {}, which is locked by transaction {}", .0.key, .0.holder)]
     LockTimeout(LockedBy),
-    /// A write that was answered before it was applied is not there.
-    #[error("the transaction's write of {key} was lost")]
+    /// A pipelined write was acknowledged but never applied.
+    #[error("the transaction's pipelined write to {key} was lost")]
     IntentMissing {
-        /// Which key.
+        /// The key of the lost write.
         key: Key,
     },
-    /// A late copy: the transaction has written the key since. Nobody waits for the answer.
-    #[error("{key} was written by a later step of the same transaction")]
+    /// The request is a delayed duplicate: the transaction has since written the key with a higher sequence number. No
+    /// caller is waiting for this response.
+    #[error("stale write: a later step of the same transaction has already written {key}")]
     StaleWrite {
-        /// Which key.
+        /// The key of the stale write.
         key: Key,
     },
-    /// The same intention was done before, by another transaction.
-    #[error("the request was done already, at {at}")]
+    /// Another transaction has already committed the same logical request.
+    #[error("the request was already committed at {at}")]
     AlreadyCommitted {
-        /// When.
+        /// The commit timestamp of that transaction.
         at: Timestamp,
-        /// Of a conditional transaction, where that is known: whether its comparisons held.
+        /// For a conditional transaction, whether its comparisons were true, if known.
         succeeded: Option<bool>,
     },
 }
 
 impl TxnRejection {
-    /// The key that it is about.
+    /// Returns the key that caused the rejection, if there is one.
     #[must_use]
     pub const fn key(&self) -> Option<&Key> {
         match self {
@@ -421,7 +435,7 @@ impl TxnRejection {
         }
     }
 
-    /// The other transaction that it is about.
+    /// Returns the conflicting transaction, if it is known.
     #[must_use]
     pub const fn other(&self) -> Option<TxnId> {
         match self {
@@ -433,8 +447,8 @@ impl TxnRejection {
 }
 
 impl TxnHeader {
-    /// Of a step that reads and writes at one moment, with the defaults of everything else: it waits at foreign locks, and its
-    /// timestamp is fixed.
+    /// Creates a header that reads and writes at the fixed timestamp `at`, has no uncertainty interval, and waits for
+    /// conflicting locks.
     #[must_use]
     pub fn new(meta: TxnMeta, at: Timestamp, seq: Seq) -> Self {
         Self {
@@ -453,7 +467,7 @@ impl TxnHeader {
         }
     }
 
-    /// Whether everything it read must still hold at the commit timestamp.
+    /// Returns whether the transaction is SERIALIZABLE, so that its reads must still be valid at its commit timestamp.
     #[must_use]
     pub fn is_serializable(&self) -> bool {
         self.meta.isolation == Isolation::Serializable
@@ -461,7 +475,7 @@ impl TxnHeader {
 }
 
 impl TxnOp {
-    /// The keys it touches.
+    /// Returns the smallest span that covers the keys that the operation accesses.
     #[must_use]
     pub fn span(&self) -> KeySpan {
         match self {
@@ -479,7 +493,7 @@ impl TxnOp {
         }
     }
 
-    /// Whether it lays locks.
+    /// Returns whether the operation acquires locks.
     #[must_use]
     pub const fn locks(&self) -> bool {
         match self {
@@ -493,7 +507,7 @@ impl TxnOp {
         }
     }
 
-    /// Whether its answer depends on what is there.
+    /// Returns whether the operation's result depends on existing data, that is, whether it is not a blind write.
     #[must_use]
     pub const fn reads(&self) -> bool {
         !matches!(self, Self::Write { was_read: false, .. } | Self::Batch { .. })
@@ -501,7 +515,7 @@ impl TxnOp {
 }
 
 impl RecordOp {
-    /// Whose record.
+    /// Returns the transaction whose record the operation addresses.
     #[must_use]
     pub const fn meta(&self) -> &TxnMeta {
         match self {
@@ -514,7 +528,7 @@ impl RecordOp {
 }
 
 impl RecordOp {
-    /// The keys it touches: the anchor, and what is resolved with it.
+    /// Returns the smallest span that covers the anchor and any keys that are resolved or verified in the same request.
     #[must_use]
     pub fn span(&self) -> KeySpan {
         let anchor = &self.meta().anchor;
@@ -527,7 +541,7 @@ impl RecordOp {
 }
 
 impl Resolve {
-    /// The keys it touches; `None` if it names none.
+    /// Returns the smallest span that covers the keys to resolve, or `None` if the key list is empty.
     #[must_use]
     pub fn span(&self) -> Option<KeySpan> {
         match &self.target {
