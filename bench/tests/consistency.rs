@@ -6,8 +6,8 @@ use crate::harness::{bench, result};
 #[tokio::test(flavor = "multi_thread")]
 async fn correct_cluster_shows_no_anomaly() {
     let cluster = Cluster::start(2).await;
-    let lost = [("commit", Fault::LoseAnswer), ("commit", Fault::LoseRequest)];
-    cluster.will_at(lost.into_iter().cycle().take(10));
+    let lost = [("commit", Fault::LoseResponse), ("commit", Fault::LoseRequest)];
+    cluster.inject_at(lost.into_iter().cycle().take(10));
     let (output, report) = bench(&cluster, "consistency", &["--clients", "8"]).await;
     let line = result(&output);
     assert!(output.status.success(), "{line}\n{}", String::from_utf8_lossy(&output.stderr));
@@ -20,7 +20,7 @@ async fn correct_cluster_shows_no_anomaly() {
 async fn lost_write_is_reported_and_its_history_saved() {
     let cluster = Cluster::start(1).await;
     // Lose many writes: some of these transactions are read-only, or their writes are overwritten before any read.
-    cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 20));
+    cluster.inject_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 20));
     let options = ["--clients", "4", "--isolation", "snapshot,strict", "--duration", "2s"];
     let (output, report) = bench(&cluster, "consistency", &options).await;
     let line = result(&output);

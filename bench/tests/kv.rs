@@ -75,7 +75,7 @@ fn completion_scripts_cover_subcommands_and_options() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_operations_are_counted_by_reason_and_fail_the_run() {
     let cluster = Cluster::start(1).await;
-    cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::DiskFull), 1_000_000));
+    cluster.inject(std::iter::repeat_n(Fault::Reject(Reason::DiskFull), 1_000_000));
     let (output, report) = bench(&cluster, "kv", &["--read-share", "0", "--clients", "2"]).await;
     assert_eq!(output.status.code(), Some(1));
     assert!(report["runs"][0]["errors"]["DISK_FULL"].as_u64() > Some(0), "{report}");
@@ -88,14 +88,14 @@ async fn per_client_connections_are_spread_over_nodes() {
     let (output, report) = bench(&cluster, "kv", &options).await;
     assert!(output.status.success(), "{report}");
     let world = cluster.world();
-    let puts = |node| world.asked.iter().filter(|(asked, what, _)| (*asked, *what) == (node, "put")).count();
+    let puts = |node| world.requests.iter().filter(|(asked, what, _)| (*asked, *what) == (node, "put")).count();
     assert!((0..3).all(|node| puts(node) > 0), "{:?}", [puts(0), puts(1), puts(2)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn open_loop_counts_rejections_and_includes_queueing_delay() {
     let cluster = Cluster::start(1).await;
-    cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::Overloaded), 1_000_000));
+    cluster.inject(std::iter::repeat_n(Fault::Reject(Reason::Overloaded), 1_000_000));
     let (output, report) = bench(&cluster, "kv", &["--rate", "100", "--no-wait"]).await;
     assert!(output.status.success(), "a rejection is not an error: {report}");
     let run = &report["runs"][0];
@@ -115,7 +115,7 @@ async fn rejections_fail_a_closed_loop_unless_no_wait_is_set() {
     // Without `--no-wait`, the SDK retries until the timeout.
     for (options, code) in [(&["--timeout", "200ms", "--duration", "2s"][..], 1), (&["--no-wait"], 0)] {
         let cluster = Cluster::start(1).await;
-        cluster.will(std::iter::repeat_n(Fault::Refuse(Reason::Overloaded), 1_000_000));
+        cluster.inject(std::iter::repeat_n(Fault::Reject(Reason::Overloaded), 1_000_000));
         let (output, report) = bench(&cluster, "kv", &[&["--clients", "2"], options].concat()).await;
         let run = &report["runs"][0];
         assert_eq!(output.status.code(), Some(code), "{run}");

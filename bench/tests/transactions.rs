@@ -19,8 +19,8 @@ fn operations(report: &serde_json::Value, kind: &str) -> f64 {
 async fn bank_total_is_preserved_despite_ambiguous_commits() {
     for lock in [&[][..], &["--lock"], &["--lock", "--random-order"]] {
         let cluster = Cluster::start(2).await;
-        let lost = [("commit", Fault::LoseAnswer), ("commit", Fault::LoseRequest)];
-        cluster.will_at(lost.into_iter().cycle().take(10));
+        let lost = [("commit", Fault::LoseResponse), ("commit", Fault::LoseRequest)];
+        cluster.inject_at(lost.into_iter().cycle().take(10));
         let options = [&["--clients", "4", "--accounts", "20"], lock].concat();
         let (output, report) = bench(&cluster, "bank", &options).await;
         let line = result(&output);
@@ -36,7 +36,7 @@ async fn bank_total_is_preserved_despite_ambiguous_commits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bank_detects_lost_writes() {
     let cluster = Cluster::start(1).await;
-    cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 50));
+    cluster.inject_at(std::iter::repeat_n(("commit", Fault::LoseWrite), 50));
     let (output, report) = bench(&cluster, "bank", &["--clients", "4"]).await;
     let line = result(&output);
     assert_eq!(output.status.code(), Some(1), "{line}");
@@ -48,7 +48,7 @@ async fn bank_detects_lost_writes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn bank_fails_if_no_transfer_succeeds() {
     let cluster = Cluster::start(1).await;
-    cluster.will_at(std::iter::repeat_n(("txn put", Fault::Refuse(Reason::Invalid)), 100_000));
+    cluster.inject_at(std::iter::repeat_n(("txn put", Fault::Reject(Reason::Invalid)), 100_000));
     let (output, report) = bench(&cluster, "bank", &["--clients", "4"]).await;
     let run = &report["runs"][0];
     assert!(run["checks_wrong"] == 0 && operations(&report, "transfer") == 0.0, "{run}");
@@ -68,8 +68,8 @@ async fn counter_accounts_for_acknowledged_and_ambiguous_increments() {
     }
     // With a single client there are no conflicts, so every commit whose response is lost has taken effect.
     let cluster = Cluster::start(2).await;
-    cluster.world().forgetful = true;
-    cluster.will_at(std::iter::repeat_n(("commit", Fault::LoseAnswer), 3));
+    cluster.world().outcomes_forgotten = true;
+    cluster.inject_at(std::iter::repeat_n(("commit", Fault::LoseResponse), 3));
     let options = ["--clients", "1", "--interactive", "--duration", "2s"];
     let (output, report) = bench(&cluster, "counter", &options).await;
     let run = &report["runs"][0];
@@ -81,7 +81,7 @@ async fn counter_accounts_for_acknowledged_and_ambiguous_increments() {
 #[tokio::test(flavor = "multi_thread")]
 async fn counter_detects_lost_increment() {
     let cluster = Cluster::start(1).await;
-    cluster.will_at([("commit", Fault::LoseWrite)]);
+    cluster.inject_at([("commit", Fault::LoseWrite)]);
     let (output, report) = bench(&cluster, "counter", &["--clients", "2", "--interactive"]).await;
     let run = &report["runs"][0];
     assert_eq!(output.status.code(), Some(1), "{run}");

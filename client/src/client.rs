@@ -1,4 +1,4 @@
-//! The client: a handle on the cluster, cheap to clone.
+//! [`Client`]: connection setup, node discovery, request ids, and the entry points into the transport layer.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -10,21 +10,24 @@ use flotilla_proto::v1::admin_client::AdminClient;
 use flotilla_proto::v1::kv_client::KvClient;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
-use flotilla_types::RequestId;
+use flotilla_types::{RequestId, Timestamp};
 use tokio::task::AbortHandle;
+use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::births::Births;
-use crate::call::{Answer, Bounds, INIT_PATIENCE, Repeat, call, operate};
-use crate::channel::Channel;
-use crate::options::TIMEOUT_MAX;
-use crate::pool::Pool;
-use crate::{Error, Options};
+use crate::error::Error;
+use crate::options::{Options, TIMEOUT_MAX};
+use crate::request_id::RequestIdGenerator;
+use crate::transport::grpc::{admin_client, kv_client};
+use crate::transport::pool::Pool;
+use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, execute};
 
-/// Between two questions for the cluster's time.
-const TIME_PAUSE: Duration = Duration::from_millis(50);
+/// Delay between status requests while waiting for a node that can report the cluster time.
+const CLUSTER_TIME_POLL: Duration = Duration::from_millis(50);
 
-/// A handle on a cluster. Clones share connections; a dropped last one closes them.
+/// A handle to a Flotilla cluster.
+///
+/// Clones are cheap and share their connections, which close when the last clone is dropped.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
@@ -32,219 +35,249 @@ pub struct Client {
     resumed: Option<RequestId>,
 }
 
-/// What clones share.
+/// State shared by all clones of a client.
 pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) options: Options,
-    pub(crate) births: Arc<Births>,
-    learner: Option<AbortHandle>,
+    pub(crate) request_ids: Arc<RequestIdGenerator>,
+    discovery: Option<AbortHandle>,
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        if let Some(learner) = &self.learner {
-            learner.abort();
+        if let Some(discovery) = &self.discovery {
+            discovery.abort();
         }
     }
 }
 
 impl Client {
-    /// Connects to a cluster through some of its nodes (`host:port`); the others are learnt.
+    /// Connects to a cluster with the default [`Options`].
+    ///
+    /// `addresses` are the client addresses (`host:port`) of one or more nodes. The other nodes are discovered.
     ///
     /// # Errors
-    /// `BadEndpoint` for what is no address, `Unreachable` if no node answered in time.
+    /// [`Error::BadEndpoint`] if an address is invalid or none is given. [`Error::Unreachable`] if no node responds
+    /// within the timeout.
     pub async fn connect<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
         Self::connect_with(addresses, Options::default()).await
     }
 
-    /// [`Client::connect`] with options of one's own.
+    /// Connects to a cluster with the given options.
     ///
     /// # Errors
-    /// As `connect`.
+    /// The same as [`Client::connect`].
     pub async fn connect_with<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         options: Options,
     ) -> Result<Self, Error> {
         let addresses: Vec<String> = addresses.into_iter().map(Into::into).collect();
         let pool = Arc::new(Pool::new(&addresses, &options)?);
-        let births = Arc::new(Births::new());
-        births.learn(status(&pool, &options, options.timeout).await?.timestamp.as_ref());
-        let learner = options.learn_nodes.then(|| {
-            let task = learn_nodes(Arc::clone(&pool), options.clone());
+        let request_ids = Arc::new(RequestIdGenerator::new());
+        request_ids.observe(status(&pool, &options, options.timeout).await?.timestamp.as_ref());
+        let discovery = options.discover_nodes.then(|| {
+            let task = discover_nodes(Arc::clone(&pool), options.clone());
             tokio::spawn(task).abort_handle()
         });
         let timeout = options.timeout.min(TIMEOUT_MAX);
-        Ok(Self { shared: Arc::new(Shared { pool, options, births, learner }), timeout, resumed: None })
+        Ok(Self { shared: Arc::new(Shared { pool, options, request_ids, discovery }), timeout, resumed: None })
     }
 
-    /// The same client with another timeout per call, of a day at most.
+    /// Returns a clone that uses `timeout` for each request, including its retries. The timeout is capped at one day.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: timeout.min(TIMEOUT_MAX), ..self.clone() }
     }
 
-    /// The same client, whose writes carry this id instead of a fresh one: for asking again after
-    /// [`Error::Ambiguous`], with the very same write. Not for another write: it would be taken for the old one.
+    /// Returns a clone whose writes carry `id` instead of a new request id.
+    ///
+    /// Use it to resolve an [`Error::Ambiguous`] by repeating exactly the same write. Never use it for a different
+    /// write, which the cluster could mistake for a duplicate of the first.
+    ///
+    /// ```no_run
+    /// use flotilla_client::{Client, Error};
+    ///
+    /// # async fn example(client: &Client) -> Result<(), Error> {
+    /// let visits = match client.increment("visits", 1).await {
+    ///     Err(Error::Ambiguous { request_id: Some(id), .. }) => client.resuming(id).increment("visits", 1).await?,
+    ///     result => result?,
+    /// };
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
     pub fn resuming(&self, id: RequestId) -> Self {
         Self { resumed: Some(id), ..self.clone() }
     }
 
-    /// How long a call may take.
+    /// Returns the timeout for each request, including its retries.
     #[must_use]
     pub const fn timeout(&self) -> Duration {
         self.timeout
     }
 
-    /// Whether its writes may have been done before.
-    pub(crate) const fn resumes(&self) -> bool {
+    /// Returns whether this clone came from [`Client::resuming`], so that its writes may already have been applied.
+    pub(crate) const fn is_resuming(&self) -> bool {
         self.resumed.is_some()
     }
 
-    /// The id of the next write.
+    /// Returns the request id for the next write. Fetches the cluster time first if it is unknown.
     pub(crate) async fn request_id(&self) -> Result<RequestId, Error> {
-        if let Some(id) = self.resumed.or_else(|| self.shared.births.next()) {
+        if let Some(id) = self.resumed.or_else(|| self.shared.request_ids.next()) {
             return Ok(id);
         }
-        // The cluster was not made yet when the client connected, or its node just starts: it has no time to tell.
-        let (first, mut asked, mut unmade) = (Instant::now(), 0, true);
+        // The cluster time is unknown if the cluster was uninitialized or the node was starting when the client
+        // connected, or if it was invalidated since.
+        let (first, mut attempts, mut uninitialized) = (Instant::now(), 0, true);
         loop {
-            let answer = status(&self.shared.pool, &self.shared.options, self.timeout).await?;
-            self.shared.births.learn(answer.timestamp.as_ref());
-            if let Some(id) = self.shared.births.next() {
+            let response = status(&self.shared.pool, &self.shared.options, self.timeout).await?;
+            self.shared.request_ids.observe(response.timestamp.as_ref());
+            if let Some(id) = self.shared.request_ids.next() {
                 return Ok(id);
             }
-            asked += 1;
-            unmade &= answer.cluster_id.is_empty();
-            if unmade && asked >= self.shared.pool.len() && first.elapsed() >= INIT_PATIENCE.min(self.timeout) {
-                let (reason, message) = (Reason::NotInitialized, "the nodes belong to no cluster yet".to_owned());
+            attempts += 1;
+            uninitialized &= response.cluster_id.is_empty();
+            if uninitialized && attempts >= self.shared.pool.len() && first.elapsed() >= INIT_WAIT.min(self.timeout) {
+                let (reason, message) = (Reason::NotInitialized, "the cluster has not been initialized".to_owned());
                 let node = self.shared.pool.first().address.clone();
-                return Err(Error::Refused { reason, message, node, retry_after: None, conflict: None });
+                return Err(Error::Rejected { reason, message, node, retry_after: None, conflict: None });
             }
             if first.elapsed() >= self.timeout {
-                return Err(Error::Unreachable { why: "no node knows the cluster's time yet".to_owned() });
+                return Err(Error::Unreachable { message: "no node can report the cluster time yet".to_owned() });
             }
-            tokio::time::sleep(TIME_PAUSE).await;
+            tokio::time::sleep(CLUSTER_TIME_POLL).await;
         }
     }
 
-    /// A write that a stream can carry, and the id that it was done with.
-    pub(crate) async fn write(&self, mut operation: Operation) -> Result<(RequestId, Answer<Reply>), Error> {
+    /// Executes a write operation. Returns the request id of the successful attempt along with the response.
+    pub(crate) async fn write(&self, mut operation: Operation) -> Result<(RequestId, Completed<Reply>), Error> {
         let mut renewed = false;
         loop {
             let id = self.request_id().await?;
             operation.set_request_id(id);
-            let outcome = self.operate(Repeat::SameId(id), &operation).await;
-            if !self.wants_fresh_id(&outcome, &mut renewed) {
+            let outcome = self.execute(RetrySafety::Deduplicated(id), &operation).await;
+            if !self.should_renew_id(&outcome, &mut renewed) {
                 return Ok((id, outcome?));
             }
         }
     }
 
-    /// Whether a write was refused because its id was born ahead of the cluster's clocks, as happens when this machine's clock runs faster.
-    /// An id of the time that the cluster tells next may pass: one more is tried.
-    pub(crate) fn wants_fresh_id<T>(&self, outcome: &Result<T, Error>, renewed: &mut bool) -> bool {
-        let ahead = matches!(outcome, Err(Error::Refused { reason: Reason::FutureTimestamp, .. }));
-        ahead && !self.resumes() && !std::mem::replace(renewed, true)
+    /// Returns whether to retry a write with a new id, which is allowed once per write (tracked in `renewed`).
+    ///
+    /// A range rejects an id whose issue time is ahead of the cluster's clocks, as happens when this machine's clock
+    /// runs fast. An id based on a newly fetched cluster time may be accepted.
+    pub(crate) fn should_renew_id<T>(&self, outcome: &Result<T, Error>, renewed: &mut bool) -> bool {
+        let ahead = matches!(outcome, Err(Error::Rejected { reason: Reason::FutureTimestamp, .. }));
+        ahead && !self.is_resuming() && !std::mem::replace(renewed, true)
     }
 
-    /// A call that a stream can carry.
-    pub(crate) async fn operate(&self, repeat: Repeat, operation: &Operation) -> Result<Answer<Reply>, Error> {
-        let bounds = self.bounds(repeat, self.shared.options.attempt_timeout);
-        self.noted(operate(&self.shared.pool, &self.shared.options, bounds, operation).await)
+    /// Executes an operation with retries, over the shared stream where possible.
+    pub(crate) async fn execute(&self, safety: RetrySafety, operation: &Operation) -> Result<Completed<Reply>, Error> {
+        let policy = self.policy(safety, self.shared.options.attempt_timeout);
+        self.check_clock_drift(execute(&self.shared.pool, &self.shared.options, policy, operation).await)
     }
 
-    /// Ranges doubt a write whose id seems old to them, and refuse one that seems to come from the future. Perhaps it is the clock that is
-    /// wrong.
-    fn noted<T>(&self, outcome: Result<T, Error>) -> Result<T, Error> {
+    /// Invalidates the estimate of the cluster time if `outcome` suggests that it has drifted. A range returns
+    /// `AMBIGUOUS` for an id that is too old, and `FUTURE_TIMESTAMP` for one that is ahead of its clock.
+    fn check_clock_drift<T>(&self, outcome: Result<T, Error>) -> Result<T, Error> {
         let reason = outcome.as_ref().err().and_then(Error::reason);
-        if matches!(reason, Some(Reason::Ambiguous | Reason::FutureTimestamp)) && !self.resumes() {
-            self.shared.births.forget();
+        if matches!(reason, Some(Reason::Ambiguous | Reason::FutureTimestamp)) && !self.is_resuming() {
+            self.shared.request_ids.invalidate();
         }
         outcome
     }
 
-    /// A call of the Kv service.
-    pub(crate) async fn kv<M, T, F, Fut>(&self, repeat: Repeat, message: M, method: F) -> Result<T, Error>
+    /// Calls an RPC of the Kv service with retries.
+    pub(crate) async fn kv<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(KvClient<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        Ok(self.kv_answer(repeat, message, method).await?.answer)
+        Ok(self.kv_completed(safety, message, method).await?.response)
     }
 
-    /// A call of the Kv service, for who wants to know more than the answer.
-    pub(crate) async fn kv_answer<M, T, F, Fut>(
+    /// Like [`Self::kv`], but also returns which node responded.
+    pub(crate) async fn kv_completed<M, T, F, Fut>(
         &self,
-        repeat: Repeat,
+        safety: RetrySafety,
         message: M,
         method: F,
-    ) -> Result<Answer<T>, Error>
+    ) -> Result<Completed<T>, Error>
     where
         M: Clone,
         F: Fn(KvClient<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let bounds = self.bounds(repeat, self.shared.options.attempt_timeout);
+        let policy = self.policy(safety, self.shared.options.attempt_timeout);
         let size = self.shared.options.message_bytes_max;
         let attempt = |channel, request| method(kv_client(channel, size), request);
-        self.noted(call(&self.shared.pool, &self.shared.options, bounds, message, attempt).await)
+        self.check_clock_drift(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await)
     }
 
-    /// A call of the Admin service. Those that change ranges wait for more than one node, so silence is no bad sign.
-    pub(crate) async fn admin<M, T, F, Fut>(&self, repeat: Repeat, message: M, method: F) -> Result<T, Error>
+    /// Calls an RPC of the Admin service with retries. RPCs that are not idempotent may have to wait for several nodes,
+    /// so a single attempt may use the whole timeout.
+    pub(crate) async fn admin<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(AdminClient<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let patience = if repeat == Repeat::Read { self.shared.options.attempt_timeout } else { self.timeout };
-        let bounds = self.bounds(repeat, patience);
+        let attempt_timeout =
+            if safety == RetrySafety::Idempotent { self.shared.options.attempt_timeout } else { self.timeout };
+        let policy = self.policy(safety, attempt_timeout);
         let size = self.shared.options.message_bytes_max;
         let attempt = |channel, request| method(admin_client(channel, size), request);
-        Ok(call(&self.shared.pool, &self.shared.options, bounds, message, attempt).await?.answer)
+        Ok(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await?.response)
     }
 
-    const fn bounds(&self, repeat: Repeat, attempt_timeout: Duration) -> Bounds {
-        let doubtful = self.resumes() && matches!(repeat, Repeat::SameId(_));
-        Bounds { repeat, timeout: self.timeout, attempt_timeout, doubtful }
+    /// Converts a response's timestamp, and updates the estimate of the cluster time from it.
+    pub(crate) fn observe_timestamp(&self, response: Option<&v1::Timestamp>) -> Timestamp {
+        // A resumed write returns its original timestamp, which may be old.
+        if !self.is_resuming() {
+            self.shared.request_ids.observe(response);
+        }
+        timestamp(response)
+    }
+
+    const fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
+        let ambiguous = self.is_resuming() && matches!(safety, RetrySafety::Deduplicated(_));
+        RetryPolicy { safety, timeout: self.timeout, attempt_timeout, ambiguous }
     }
 }
 
-/// A stub with the limits raised to match the cluster's.
-pub(crate) fn kv_client(channel: Channel, size: usize) -> KvClient<Channel> {
-    let node = channel.node();
-    KvClient::with_origin(channel, node).max_decoding_message_size(size).max_encoding_message_size(size)
+/// Returns the error for a reply whose type does not match the operation.
+pub(crate) const fn unexpected_reply() -> Error {
+    Error::BadResponse { message: "the reply's type does not match the operation" }
 }
 
-/// A stub with the limits raised to match the cluster's.
-pub(crate) fn admin_client(channel: Channel, size: usize) -> AdminClient<Channel> {
-    let node = channel.node();
-    AdminClient::with_origin(channel, node).max_decoding_message_size(size).max_encoding_message_size(size)
+/// Converts a wire timestamp, mapping an absent one to zero.
+pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
+    wire.copied().map(Timestamp::from).unwrap_or_default()
 }
 
 async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1::StatusResponse, Error> {
     let attempt_timeout = options.attempt_timeout;
-    let bounds = Bounds { repeat: Repeat::Read, timeout, attempt_timeout, doubtful: false };
+    let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
     let size = options.message_bytes_max;
     let attempt = |channel, request| async move { admin_client(channel, size).status(request).await };
-    Ok(call(pool, options, bounds, v1::StatusRequest {}, attempt).await?.answer)
+    Ok(call(pool, options, policy, v1::StatusRequest {}, attempt).await?.response)
 }
 
-/// Keeps the list of nodes fresh; ends with the client. Failures are the calls' matter, not this one's.
-async fn learn_nodes(pool: Arc<Pool>, options: Options) {
+/// Refreshes the pool's node list periodically until the client is dropped. Errors are ignored: requests report their
+/// own.
+async fn discover_nodes(pool: Arc<Pool>, options: Options) {
     let size = options.message_bytes_max;
-    let (timeout, attempt_timeout) = (options.learn_interval, options.attempt_timeout);
-    let bounds = Bounds { repeat: Repeat::Read, timeout, attempt_timeout, doubtful: false };
+    let (timeout, attempt_timeout) = (options.discovery_interval, options.attempt_timeout);
+    let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
     loop {
-        let answer = call(&pool, &options, bounds, v1::NodesRequest {}, |channel, request| async move {
+        let response = call(&pool, &options, policy, v1::NodesRequest {}, |channel, request| async move {
             admin_client(channel, size).nodes(request).await
         });
-        if let Ok(Answer { answer, .. }) = answer.await {
-            let addresses = answer.nodes.into_iter().map(|node| node.address);
+        if let Ok(Completed { response, .. }) = response.await {
+            let addresses = response.nodes.into_iter().map(|node| node.address);
             pool.refresh(&addresses.filter(|address| !address.is_empty()).collect::<Vec<_>>());
         }
-        tokio::time::sleep(options.learn_interval).await;
+        tokio::time::sleep(options.discovery_interval).await;
     }
 }

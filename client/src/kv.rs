@@ -1,4 +1,4 @@
-//! Keys and values.
+//! Key-value operations outside interactive transactions.
 
 use bytes::Bytes;
 use flotilla_proto::v1;
@@ -6,45 +6,49 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::Timestamp;
 
-use crate::call::{Answer, Repeat};
-use crate::{Client, Error, Span};
+use crate::client::{Client, timestamp, unexpected_reply};
+use crate::error::Error;
+use crate::scan::Span;
+use crate::transport::retry::{Completed, RetrySafety};
 
-/// How many keys one request of a range delete removes, so that each ends within its deadline.
+/// Maximum number of keys that one request of a range deletion deletes, so that each request meets its deadline.
 const DELETE_PAGE: u64 = 10_000;
 
-/// A value and when it was written.
+/// A value with its write timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Value {
-    /// The value.
+    /// The stored bytes.
     pub value: Bytes,
-    /// When it was written.
-    pub written: Timestamp,
+    /// The commit timestamp of the write. Provisional if a transaction reads its own write.
+    pub written_at: Timestamp,
 }
 
-/// What a compare-and-swap did.
+/// The result of [`Client::compare_and_swap`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Swap {
-    /// The key had the expected value and has the new one now.
+    /// The key had the expected value, and the new value was written at this timestamp.
     Swapped(Timestamp),
-    /// The key had another value, or none; nothing was written.
-    Met(Option<Bytes>),
+    /// The key had this value instead (`None` if it did not exist). Nothing was written.
+    Mismatch(Option<Bytes>),
 }
 
-/// Several writes, done all or not at all. Their keys must differ. Those of one range are written at the price of one
-/// write, those of several as a transaction.
+/// A set of writes that [`Client::batch`] applies atomically.
+///
+/// The keys must be distinct. A batch within one range costs as much as a single write. A batch that spans ranges runs
+/// as a transaction.
 #[derive(Debug, Clone, Default)]
 pub struct Batch {
     ops: Vec<v1::BatchOp>,
 }
 
 impl Batch {
-    /// No writes yet.
+    /// Creates an empty batch.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets a key.
+    /// Adds a write of `value` to `key`.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let put = v1::BatchPut { key: key.into(), value: value.into() };
@@ -52,7 +56,7 @@ impl Batch {
         self
     }
 
-    /// Removes a key.
+    /// Adds a deletion of `key`.
     #[must_use]
     pub fn delete(mut self, key: impl Into<Bytes>) -> Self {
         let delete = v1::BatchDelete { key: key.into() };
@@ -62,7 +66,7 @@ impl Batch {
 }
 
 impl Client {
-    /// Reads a key; linearizable.
+    /// Reads the current value of a key, or `None` if the key does not exist. The read is linearizable.
     ///
     /// # Errors
     /// See [`Error`].
@@ -70,53 +74,54 @@ impl Client {
         self.read(key.into(), None).await
     }
 
-    /// Reads a key as it was at a timestamp.
+    /// Reads the value that a key had at timestamp `at`, or `None` if the key did not exist then.
     ///
     /// # Errors
-    /// `BELOW_GC_THRESHOLD` if its versions were collected, `FUTURE_TIMESTAMP` for one ahead of the cluster's clocks;
-    /// else see [`Error`].
+    /// `BELOW_GC_THRESHOLD` if `at` is older than the garbage collection threshold. `FUTURE_TIMESTAMP` if it is ahead
+    /// of the cluster's clocks. See also [`Error`].
     pub async fn get_at(&self, key: impl Into<Bytes>, at: Timestamp) -> Result<Option<Value>, Error> {
         self.read(key.into(), Some(at)).await
     }
 
     async fn read(&self, key: Bytes, at: Option<Timestamp>) -> Result<Option<Value>, Error> {
         let request = v1::GetRequest { key, at: at.map(Into::into), causality_token: None };
-        let answer = self.operate(Repeat::Read, &Operation::Get(request)).await?.answer;
-        let Reply::Get(answer) = answer else { return Err(strange()) };
+        let response = self.execute(RetrySafety::Idempotent, &Operation::Get(request)).await?.response;
+        let Reply::Get(response) = response else { return Err(unexpected_reply()) };
         if at.is_none() {
-            self.learnt(answer.timestamp.as_ref());
+            self.observe_timestamp(response.timestamp.as_ref());
         }
-        let written = timestamp(answer.written_at.as_ref());
-        Ok(answer.value.map(|value| Value { value, written }))
+        let written_at = timestamp(response.written_at.as_ref());
+        Ok(response.value.map(|value| Value { value, written_at }))
     }
 
-    /// Sets a key, and says when.
+    /// Writes a value and returns the commit timestamp.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<Timestamp, Error> {
         let request = v1::PutRequest { key: key.into(), value: value.into(), ..Default::default() };
-        let (_, Answer { answer, .. }) = self.write(Operation::Put(request)).await?;
-        let Reply::Put(answer) = answer else { return Err(strange()) };
-        Ok(self.learnt(answer.timestamp.as_ref()))
+        let (_, Completed { response, .. }) = self.write(Operation::Put(request)).await?;
+        let Reply::Put(response) = response else { return Err(unexpected_reply()) };
+        Ok(self.observe_timestamp(response.timestamp.as_ref()))
     }
 
-    /// Removes a key, and says when. Removing an absent key succeeds.
+    /// Deletes a key and returns the commit timestamp. Deleting a key that does not exist succeeds.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Timestamp, Error> {
         let request = v1::DeleteRequest { key: key.into(), ..Default::default() };
-        let (_, Answer { answer, .. }) = self.write(Operation::Delete(request)).await?;
-        let Reply::Delete(answer) = answer else { return Err(strange()) };
-        Ok(self.learnt(answer.timestamp.as_ref()))
+        let (_, Completed { response, .. }) = self.write(Operation::Delete(request)).await?;
+        let Reply::Delete(response) = response else { return Err(unexpected_reply()) };
+        Ok(self.observe_timestamp(response.timestamp.as_ref()))
     }
 
-    /// Removes all keys of a span, and says how many. Not atomic: an error leaves some removed, and another call removes
-    /// the rest.
+    /// Deletes all keys in a span and returns their number.
+    ///
+    /// The deletion is not atomic. For an atomic one, use [`Txn::delete_range`](crate::Txn::delete_range).
     ///
     /// # Errors
-    /// See [`Error`].
+    /// See [`Error`]. After any error, some keys may have been deleted. Call again to delete the rest.
     pub async fn delete_range(&self, span: Span) -> Result<u64, Error> {
         let (mut start, end) = (span.start, span.end);
         let (mut removed, mut renewed) = (0, false);
@@ -130,26 +135,31 @@ impl Client {
                 causality_token: None,
                 resumable: true,
             };
-            let outcome =
-                self.kv(Repeat::SameId(id), request, |mut kv, r| async move { kv.delete_range(r).await }).await;
-            if self.wants_fresh_id(&outcome, &mut renewed) {
+            let outcome = self
+                .kv(RetrySafety::Deduplicated(id), request, |mut kv, r| async move { kv.delete_range(r).await })
+                .await;
+            if self.should_renew_id(&outcome, &mut renewed) {
                 continue;
             }
-            let answer = outcome?;
-            self.learnt(answer.timestamp.as_ref());
-            removed += answer.keys.unwrap_or_default();
-            match answer.resume {
+            let response = outcome?;
+            self.observe_timestamp(response.timestamp.as_ref());
+            removed += response.keys.unwrap_or_default();
+            match response.resume {
                 Some(resume) if resume >= start => start = resume,
-                Some(_) => return Err(Error::BadAnswer { what: "a range delete that goes on where it has been" }),
+                Some(_) => {
+                    return Err(Error::BadResponse { message: "the resume key of a range deletion moved backwards" });
+                }
                 None => return Ok(removed),
             }
         }
     }
 
-    /// Sets a key, or with `new` absent removes it, if its value is the expected one (`None`: if it has none).
+    /// Atomically replaces a key's value with `new` if it equals `expected`.
+    ///
+    /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the key.
     ///
     /// # Errors
-    /// See [`Error`]. That another value was met is an answer, not an error.
+    /// See [`Error`]. A failed comparison is not an error; it returns [`Swap::Mismatch`].
     pub async fn compare_and_swap(
         &self,
         key: impl Into<Bytes>,
@@ -157,61 +167,43 @@ impl Client {
         new: Option<Bytes>,
     ) -> Result<Swap, Error> {
         let request = v1::CompareAndSwapRequest { key: key.into(), expected, new, ..Default::default() };
-        let (id, Answer { answer, doubtful, .. }) = self.write(Operation::CompareAndSwap(request)).await?;
-        let Reply::CompareAndSwap(answer) = answer else { return Err(strange()) };
-        let when = self.learnt(answer.timestamp.as_ref());
-        match answer.swapped {
+        let (id, Completed { response, ambiguous, .. }) = self.write(Operation::CompareAndSwap(request)).await?;
+        let Reply::CompareAndSwap(response) = response else { return Err(unexpected_reply()) };
+        let when = self.observe_timestamp(response.timestamp.as_ref());
+        match response.swapped {
             true => Ok(Swap::Swapped(when)),
-            // A failed condition leaves no record of the id: a former copy of the request that is still on its way may
-            // meet another value, and swap.
-            false if doubtful => Err(Error::Ambiguous {
+            // A failed comparison leaves no dedup record. An earlier attempt that is still in flight could find the
+            // expected value later, and swap.
+            false if ambiguous => Err(Error::Ambiguous {
                 request_id: Some(id),
-                why: "an attempt was lost, and a later one met another value".to_owned(),
+                message: "the comparison failed on a retry, but an earlier attempt may still succeed".to_owned(),
             }),
-            false => Ok(Swap::Met(answer.actual)),
+            false => Ok(Swap::Mismatch(response.actual)),
         }
     }
 
-    /// Does all writes of a batch, or none, and says when.
+    /// Applies a batch atomically and returns the commit timestamp.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn batch(&self, batch: Batch) -> Result<Timestamp, Error> {
         let request = v1::BatchRequest { ops: batch.ops, ..Default::default() };
-        let (_, Answer { answer, .. }) = self.write(Operation::Batch(request)).await?;
-        let Reply::Batch(answer) = answer else { return Err(strange()) };
-        Ok(self.learnt(answer.timestamp.as_ref()))
+        let (_, Completed { response, .. }) = self.write(Operation::Batch(request)).await?;
+        let Reply::Batch(response) = response else { return Err(unexpected_reply()) };
+        Ok(self.observe_timestamp(response.timestamp.as_ref()))
     }
 
-    /// Adds to a counter, and says what it holds then. A counter is a value of 8 bytes, signed, big-endian; an absent key
-    /// counts as 0.
+    /// Atomically adds `by` to a counter and returns the new value.
+    ///
+    /// A counter is an 8-byte, big-endian signed integer. A key that does not exist counts as 0.
     ///
     /// # Errors
-    /// `INVALID` if the value is no counter, or would not fit; else see [`Error`].
+    /// `INVALID` if the value is not 8 bytes long or the sum overflows. See also [`Error`].
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64, Error> {
         let request = v1::IncrementRequest { key: key.into(), by, ..Default::default() };
-        let (_, Answer { answer, .. }) = self.write(Operation::Increment(request)).await?;
-        let Reply::Increment(answer) = answer else { return Err(strange()) };
-        self.learnt(answer.timestamp.as_ref());
-        Ok(answer.value)
+        let (_, Completed { response, .. }) = self.write(Operation::Increment(request)).await?;
+        let Reply::Increment(response) = response else { return Err(unexpected_reply()) };
+        self.observe_timestamp(response.timestamp.as_ref());
+        Ok(response.value)
     }
-
-    /// A timestamp of an answer, from which cluster time is learnt too.
-    pub(crate) fn learnt(&self, answer: Option<&v1::Timestamp>) -> Timestamp {
-        // A write that is resumed may have been done long ago, and tells when.
-        if !self.resumes() {
-            self.shared.births.learn(answer);
-        }
-        timestamp(answer)
-    }
-}
-
-/// An operation was answered as another one.
-pub(crate) const fn strange() -> Error {
-    Error::BadAnswer { what: "an operation was answered by something else" }
-}
-
-/// A timestamp as the nouns have it; zero if it is absent.
-pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
-    wire.copied().map(Timestamp::from).unwrap_or_default()
 }

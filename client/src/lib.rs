@@ -1,10 +1,8 @@
-//! The Rust SDK, and what the command line is made of.
+//! The Rust SDK for Flotilla, and the client commands of the `flotilla` binary ([`cli`]).
 //!
-//! Any node answers any question of a [`Client`], and finds out where the keys live. The client spreads its calls over the
-//! nodes it was given and those it learns of, and turns to another one when one fails; nodes tell it which of them lead which
-//! keys, and it goes straight there. What callers do at the same time on single keys travels together. Writes carry a
-//! request id, the same on every retry, so that they take effect once; an outcome that stays unknown is told as
-//! [`Error::Ambiguous`], never as a failure.
+//! # Keys and values
+//!
+//! A [`Client`] is a handle to a cluster. It is cheap to clone and needs a Tokio runtime.
 //!
 //! ```no_run
 //! use flotilla_client::{Batch, Client, ScanOptions, Span, Swap};
@@ -15,11 +13,11 @@
 //! client.batch(Batch::new().put("fruit/lime", "green").delete("fruit/apple")).await?;
 //!
 //! if let Some(found) = client.get("fruit/lime").await? {
-//!     println!("{:?}, since {}", found.value, found.written);
+//!     println!("{:?}, written at {}", found.value, found.written_at);
 //! }
 //! match client.compare_and_swap("fruit/lime", Some("green".into()), Some("yellow".into())).await? {
-//!     Swap::Swapped(when) => println!("ripe at {when}"),
-//!     Swap::Met(actual) => println!("somebody was faster: {actual:?}"),
+//!     Swap::Swapped(timestamp) => println!("swapped at {timestamp}"),
+//!     Swap::Mismatch(actual) => println!("not swapped: the value is {actual:?}"),
 //! }
 //!
 //! let mut rows = client.scan(Span::prefix("fruit/"), ScanOptions::default());
@@ -30,8 +28,10 @@
 //! # }
 //! ```
 //!
-//! Transactions are closures that are run again until they pass, and never while an earlier run may have been committed
-//! ([`Client::run`]); [`Client::begin`] is for those who want each step in their own hands.
+//! # Transactions
+//!
+//! [`Client::run`] runs a closure in a transaction and retries it after conflicts. [`Client::begin`] leaves the commit
+//! and the retries to the caller. [`Client::transact`] runs a conditional transaction in a single request.
 //!
 //! ```no_run
 //! # async fn example(client: flotilla_client::Client) -> Result<(), flotilla_client::Error> {
@@ -45,46 +45,58 @@
 //!         Ok(true)
 //!     })
 //!     .await?;
-//! println!("{} at {}", moved.value, moved.timestamp);
+//! println!("moved: {}, committed at {}", moved.value, moved.timestamp);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! What it leaves out: TLS.
+//! # Retries and ambiguous results
+//!
+//! The client retries failed attempts until [`Options::timeout`] expires, with these guarantees:
+//!
+//! - A write is applied at most once. Every attempt carries the same request id, which the cluster deduplicates.
+//! - A write that may have been applied is reported as [`Error::Ambiguous`] or [`Error::CommitUnknown`], never as a
+//!   definite failure. See [`Client::resuming`] and [`Client::outcome`] for how to resolve them.
+//! - [`Client::run`] never reruns a closure while an earlier run may have committed.
+//!
+//! # Routing
+//!
+//! Any node can serve any request. The client balances requests over the nodes that it was given and those that it
+//! discovers, and fails over when a node does not respond. It caches the range leaders that nodes report, and sends
+//! operations directly to the leader. Concurrent small operations share one gRPC stream per node.
+//!
+//! TLS is not supported.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod admin;
-mod births;
-mod call;
-mod channel;
 pub mod cli;
 mod client;
-pub mod connection;
 mod error;
 mod kv;
-mod leaders;
 mod options;
-mod pool;
 mod protect;
+mod request_id;
 mod scan;
-mod stream;
 mod transact;
+mod transport;
 mod txn;
-mod window;
+mod txn_handle;
 
 pub use client::Client;
 pub use error::{Conflict, Error};
-/// Why a node refused, in words that stay.
+/// The machine-readable reason of an [`Error::Rejected`]. Reasons are stable across versions.
 pub use flotilla_proto::reason::Reason;
-/// The messages of the API.
+/// The generated protobuf messages and gRPC stubs of the public API.
 pub use flotilla_proto::v1 as messages;
 pub use kv::{Batch, Swap, Value};
 pub use options::Options;
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};
-pub use txn::{Committed, Compared, Lock, OpenTxn, Outcome, Past, Txn, TxnHandle, TxnOptions, TxnScan, Wait};
+pub use transport::connection;
+pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait};
+pub use txn_handle::TxnHandle;
 
-/// The nouns that transactions are described with.
+/// Domain types that appear in the SDK's interface.
 pub use flotilla_types::{Isolation, Priority, Timestamp};

@@ -1,40 +1,48 @@
-//! How a client behaves.
+//! Client configuration.
 
 use std::time::Duration;
 
 use flotilla_types::Limits;
 
-/// How a client behaves; the defaults serve most.
+/// Client configuration for [`Client::connect_with`](crate::Client::connect_with).
+///
+/// ```
+/// use std::time::Duration;
+///
+/// let mut options = flotilla_client::Options::default();
+/// options.timeout = Duration::from_secs(5);
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
-    /// How long a call may take, its retries included. At most a minute counts for writes: the cluster may have
-    /// forgotten their ids after that.
+    /// Timeout for a request, including its retries. Writes are retried for at most one minute, because the cluster may
+    /// not deduplicate older request ids. Default: 30 s.
     pub timeout: Duration,
-    /// How long one node may be silent before another one is asked, which gets twice as long. A hung node delays calls
-    /// by this much, and a slower answer is asked for twice.
+    /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A hung node delays a
+    /// request by this long, and a request that takes longer is sent again. Default: 5 s.
     pub attempt_timeout: Duration,
-    /// How long a connection may take to be made.
+    /// Timeout for establishing a TCP connection. Default: 2 s.
     pub connect_timeout: Duration,
-    /// Connections to each node, which calls take in turn. One serves thousands of them at once; more help when one core is the limit.
-    /// Streams need one.
+    /// Number of connections to each node, used round-robin. More than one helps only if the CPU core that drives a
+    /// connection is the bottleneck. The shared stream uses a single connection. Default: 1.
     pub connections_per_node: usize,
-    /// Whether operations on single keys, batches and transactions in one request go over one stream to each node, many in one
-    /// message. It costs much less than a call for each.
+    /// Whether single-key operations, batches and conditional transactions share one gRPC stream per node. This takes
+    /// much less CPU than one RPC per operation. Default: true.
     pub streams: bool,
-    /// First wait between attempts; it doubles, with jitter, up to `backoff_max`.
+    /// Initial delay between attempts. It doubles, with jitter, up to `backoff_max`. Default: 10 ms.
     pub backoff_min: Duration,
-    /// Longest wait between attempts, unless a node asks for more.
+    /// Maximum delay between attempts, unless a node requests a longer one. Default: 500 ms.
     pub backoff_max: Duration,
-    /// Whether a call that the cluster has no room for waits and asks again until its timeout. Else it ends at once with
-    /// `OVERLOADED`, and says when to come again: better for a service whose own callers do not wait for each other, since those that
-    /// wait would only become more.
-    pub wait_for_room: bool,
-    /// Whether to learn of nodes that were not given.
-    pub learn_nodes: bool,
-    /// How often the list of nodes is refreshed.
-    pub learn_interval: Duration,
-    /// Largest message sent or received; must cover the largest value, should the cluster's limits have been raised.
+    /// Whether to retry a request that an overloaded cluster rejects. If false, the request fails at once with
+    /// `OVERLOADED` and a retry delay. Turn this off in a service with open-loop load, where waiting requests would
+    /// pile up. Default: true.
+    pub wait_for_capacity: bool,
+    /// Whether to discover and use nodes other than those passed to `connect`. Default: true.
+    pub discover_nodes: bool,
+    /// Interval between refreshes of the node list. Default: 30 s.
+    pub discovery_interval: Duration,
+    /// Size limit for requests and responses, in bytes. Raise it if the cluster's size limits were raised. Default:
+    /// enough for the cluster's default limits.
     pub message_bytes_max: usize,
 }
 
@@ -48,16 +56,17 @@ impl Default for Options {
             streams: true,
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(500),
-            wait_for_room: true,
-            learn_nodes: true,
-            learn_interval: Duration::from_secs(30),
+            wait_for_capacity: true,
+            discover_nodes: true,
+            discovery_interval: Duration::from_secs(30),
             message_bytes_max: Limits::default().message_bytes(),
         }
     }
 }
 
-/// A longer timeout counts as this one: a deadline has to be a time that the clock can show.
+/// Upper bound on timeouts, so that computing a deadline cannot overflow `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
-/// Longest time in which a write is tried again: only ranges with more than a thousand transactions a second forget ids sooner.
+/// Maximum time for which a write is retried. Only ranges with more than 1,000 transactions per second expire their
+/// dedup records sooner.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(60);

@@ -1,5 +1,4 @@
-//! Protected timestamps: keys as they were stay readable beyond the time for which old versions are kept. Read them with
-//! [`Client::get_at`] or [`crate::ScanOptions::at`].
+//! Protected timestamps, which exempt old versions from garbage collection.
 
 use std::time::Duration;
 
@@ -7,27 +6,31 @@ use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_types::{KeySpan, RequestId, Timestamp, milliseconds};
 
-use crate::call::Repeat;
-use crate::{Client, Error};
+use crate::client::Client;
+use crate::error::Error;
+use crate::transport::retry::RetrySafety;
 
-/// What to protect.
+/// The parameters of [`Client::protect`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Protect {
-    /// Logical keys; none for all keys of applications, and all tables.
+    /// The spans to protect, in logical keys. If empty, all application keys and all tables are protected.
     pub spans: Vec<KeySpan>,
-    /// As of when; `None`: now, and everything that was acknowledged before is seen there.
+    /// The timestamp to protect. `None` selects the current time, which covers all writes acknowledged so far.
     pub timestamp: Option<Timestamp>,
-    /// When it expires, from now; at most 366 days.
+    /// The time until the protection expires, at most 366 days.
     pub lifetime: Duration,
-    /// For people: who needs it, and what for.
+    /// A free-form description of the protection's owner and purpose.
     pub owner: String,
 }
 
 impl Client {
-    /// Keeps keys as they were at a timestamp, until the protection is released or expires.
+    /// Protects a timestamp from garbage collection until the protection is released or expires.
+    ///
+    /// Read the protected data with [`Client::get_at`] or [`ScanOptions::at`](crate::ScanOptions::at).
     ///
     /// # Errors
-    /// `BELOW_GC_THRESHOLD` if some of it is gone already, `TOO_MANY_PROTECTIONS`; else see [`Error`].
+    /// `BELOW_GC_THRESHOLD` if some of the data may already have been garbage-collected. `TOO_MANY_PROTECTIONS` if the
+    /// cluster's limit is reached. See also [`Error`].
     pub async fn protect(&self, protect: Protect) -> Result<v1::Protection, Error> {
         let id = self.request_id().await?;
         let request = v1::ProtectRequest {
@@ -37,43 +40,47 @@ impl Client {
             lifetime_ms: milliseconds(protect.lifetime),
             owner: protect.owner,
         };
-        let answer = self.admin(Repeat::SameId(id), request, |mut admin, r| async move { admin.protect(r).await });
-        protection(answer.await?.protection)
+        let response =
+            self.admin(RetrySafety::Deduplicated(id), request, |mut admin, r| async move { admin.protect(r).await });
+        protection(response.await?.protection)
     }
 
-    /// Puts off when a protection expires. Do it in good time: one that has expired may be gone.
+    /// Renews a protection, so that it expires `lifetime` from now. Renew well before the current expiration.
     ///
     /// # Errors
-    /// `PROTECTION_NOT_FOUND` if it has expired or was released; else see [`Error`].
+    /// `PROTECTION_NOT_FOUND` if the protection has expired or was released. See also [`Error`].
     pub async fn renew_protection(&self, id: RequestId, lifetime: Duration) -> Result<v1::Protection, Error> {
         let request = v1::RenewProtectionRequest { protection_id: bytes_of(id), lifetime_ms: milliseconds(lifetime) };
-        let answer = self.admin(Repeat::Read, request, |mut admin, r| async move { admin.renew_protection(r).await });
-        protection(answer.await?.protection)
+        let response =
+            self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.renew_protection(r).await });
+        protection(response.await?.protection)
     }
 
-    /// Releases a protection. Says whether it was there.
+    /// Releases a protection and returns whether it existed.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn unprotect(&self, id: RequestId) -> Result<bool, Error> {
         let request = v1::UnprotectRequest { protection_id: bytes_of(id) };
-        let answer = self.admin(Repeat::Read, request, |mut admin, r| async move { admin.unprotect(r).await });
-        Ok(answer.await?.released)
+        let response =
+            self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.unprotect(r).await });
+        Ok(response.await?.released)
     }
 
-    /// The protections of the cluster, in the order in which they were made.
+    /// Lists the cluster's protections in order of creation.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn protections(&self) -> Result<Vec<v1::Protection>, Error> {
         let request = v1::ProtectionsRequest {};
-        let answer = self.admin(Repeat::Read, request, |mut admin, r| async move { admin.protections(r).await });
-        Ok(answer.await?.protections)
+        let response =
+            self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.protections(r).await });
+        Ok(response.await?.protections)
     }
 }
 
-fn protection(answer: Option<v1::Protection>) -> Result<v1::Protection, Error> {
-    answer.ok_or(Error::BadAnswer { what: "a protection that is none" })
+fn protection(response: Option<v1::Protection>) -> Result<v1::Protection, Error> {
+    response.ok_or(Error::BadResponse { message: "the protection is missing" })
 }
 
 fn bytes_of(id: RequestId) -> Bytes {

@@ -1,7 +1,7 @@
-//! Reading many rows as of one moment.
+//! Consistent scans that survive node failures.
 //!
-//! A scan is a stream that breaks with the node that serves it. The client then goes on at another node, behind the last
-//! chunk it received and at the timestamp of the first, so that the reader sees one moment from beginning to end.
+//! A scan is a server-streaming RPC. If the stream breaks, the client resumes on any node, after the last chunk that it
+//! received and at the timestamp of the first chunk. The whole scan therefore reads one snapshot.
 
 use std::time::Instant;
 
@@ -10,28 +10,28 @@ use flotilla_proto::v1;
 use flotilla_types::Timestamp;
 use tonic::Streaming;
 
-use crate::call::{ATTEMPT_MIN, Backoff, Repeat};
-use crate::error::{Failure, Next};
-use crate::kv::timestamp;
-use crate::{Client, Error};
+use crate::client::{Client, timestamp};
+use crate::error::Error;
+use crate::transport::failure::{Failure, Next};
+use crate::transport::retry::{ATTEMPT_MIN, Backoff, RetrySafety};
 
-/// A span of keys: from `start`, included, to `end`, excluded; without end to the last key of all.
+/// The half-open key interval `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Span {
-    /// First key.
+    /// The inclusive start key.
     pub start: Bytes,
-    /// First key that does not belong to it any more.
+    /// The exclusive end key, or `None` for no upper bound.
     pub end: Option<Bytes>,
 }
 
 impl Span {
-    /// All keys.
+    /// Returns the span of all keys.
     #[must_use]
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// All keys that begin with these bytes.
+    /// Returns the span of all keys that start with `prefix`.
     #[must_use]
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start: Bytes = prefix.into();
@@ -47,29 +47,29 @@ impl Span {
     }
 }
 
-/// How to scan; the default reads all rows of the span in key order as of now.
+/// Options for [`Client::scan`]. The default reads all rows in ascending key order at the current time.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ScanOptions {
-    /// From the end to the start.
+    /// Whether to return rows in descending key order.
     pub reverse: bool,
-    /// At most so many rows; 0 for all.
+    /// The maximum number of rows, or 0 for no limit.
     pub rows_max: u64,
-    /// The past as of this timestamp.
+    /// The timestamp for a historical read, or `None` for the current time.
     pub at: Option<Timestamp>,
 }
 
-/// One key and its value.
+/// A key-value pair returned by a scan.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Row {
     /// The key.
     pub key: Bytes,
     /// The value.
     pub value: Bytes,
-    /// When it was written.
-    pub written: Timestamp,
+    /// The commit timestamp of the write. Provisional if a transaction reads its own write.
+    pub written_at: Timestamp,
 }
 
-/// A scan under way. Drop it to end it early.
+/// A scan in progress, created by [`Client::scan`]. Drop it to stop early.
 pub struct Scan {
     client: Client,
     rest: Span,
@@ -81,7 +81,7 @@ pub struct Scan {
 }
 
 impl Client {
-    /// Reads the rows of a span as of one moment. Nothing is asked before the first row is.
+    /// Scans a span at a single timestamp. No request is sent until the first call of [`Scan::next`].
     #[must_use]
     pub fn scan(&self, span: Span, options: ScanOptions) -> Scan {
         let rows_left = if options.rows_max == 0 { u64::MAX } else { options.rows_max };
@@ -91,28 +91,29 @@ impl Client {
 }
 
 impl Scan {
-    /// The next row; `None` after the last.
+    /// Returns the next row, or `None` at the end of the scan.
+    ///
+    /// The client's timeout applies to each chunk of rows, not to the whole scan.
     ///
     /// # Errors
-    /// See [`Error`]. The client's timeout bounds the time without progress, not the whole scan. The scan may be asked
-    /// again after an error: it goes on where it was.
+    /// See [`Error`]. After an error, calling `next` again resumes the scan where it stopped.
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         loop {
             if let Some(row) = self.rows.next() {
-                let written = timestamp(row.timestamp.as_ref());
-                return Ok(Some(Row { key: row.key, value: row.value, written }));
+                let written_at = timestamp(row.timestamp.as_ref());
+                return Ok(Some(Row { key: row.key, value: row.value, written_at }));
             }
             if self.done {
                 return Ok(None);
             }
-            self.more().await?;
+            self.fetch_chunk().await?;
         }
     }
 
-    /// All rows that are left.
+    /// Returns all remaining rows.
     ///
     /// # Errors
-    /// As `next`.
+    /// The same as [`Scan::next`].
     pub async fn collect(mut self) -> Result<Vec<Row>, Error> {
         let mut rows = Vec::new();
         while let Some(row) = self.next().await? {
@@ -121,58 +122,60 @@ impl Scan {
         Ok(rows)
     }
 
-    /// The timestamp of the read, once the first rows came.
+    /// Returns the read timestamp. For a scan at the current time, it is `None` until the first chunk has arrived.
     #[must_use]
     pub const fn timestamp(&self) -> Option<Timestamp> {
         self.options.at
     }
 
-    /// Fetches the next chunk, or finds that there is none.
-    async fn more(&mut self) -> Result<(), Error> {
+    /// Fetches the next chunk, reopening the stream as needed.
+    async fn fetch_chunk(&mut self) -> Result<(), Error> {
         let deadline = Instant::now() + self.client.timeout();
         let mut backoff = Backoff::new(&self.client.shared.options);
-        let mut patience = self.client.shared.options.attempt_timeout;
+        let mut attempt_timeout = self.client.shared.options.attempt_timeout;
         loop {
-            // A node bounds each chunk by the time that was left when it was asked: a stream that began late would send small ones.
+            // The node limits every chunk of a stream to the timeout that the stream was opened with. A stream opened
+            // close to the deadline would produce small chunks, so it is used for only one.
             let (mut stream, is_new) = match self.stream.take() {
                 Some(stream) => (stream, false),
                 None => (self.open(deadline).await?, true),
             };
             let began_late = is_new && Instant::now() + self.client.timeout() / 2 > deadline;
-            let time = patience.min(deadline.saturating_duration_since(Instant::now()));
+            let time = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
             let failure = match tokio::time::timeout(time, stream.message()).await {
                 Ok(Ok(Some(chunk))) => {
                     self.stream = (!began_late).then_some(stream);
                     return self.take(chunk);
                 }
-                // The stream ended before the span: the node stops, or it bounds its streams. Go on with a new one.
+                // The node ended the stream early, for example because it is shutting down. Open a new one.
                 Ok(Ok(None)) => None,
-                Ok(Err(status)) => Some(Failure::of(&status, "the node that was read from")),
+                Ok(Err(status)) => Some(Failure::from_status(&status, "the node serving the scan")),
                 Err(_) => {
-                    // What takes long, as a large row over a busy link does, begins anew, and would be cut off again.
-                    patience = time * 2;
-                    Some(Failure::silence("the node that was read from", time))
+                    // A slow chunk, such as a large row on a busy link, restarts from scratch and would time out again.
+                    attempt_timeout = time * 2;
+                    Some(Failure::timed_out("the node serving the scan", time))
                 }
             };
-            let asked = match failure.as_ref().map(|failure| failure.next) {
+            let retry_after = match failure.as_ref().map(|failure| failure.next) {
                 Some(Next::Later(after)) => after,
                 _ => None,
             };
-            let pause = backoff.pause(asked);
-            // Cut off by the deadline, another attempt would say less than this one, and its node be taken for dead.
+            let pause = backoff.pause(retry_after);
+            // An attempt that the deadline cuts off would return a less useful error and mark its node as failed.
             let no_time = Instant::now() + pause + ATTEMPT_MIN >= deadline;
             match failure {
                 Some(Failure { error, next: Next::GiveUp, .. }) => return Err(error),
                 Some(Failure { error, .. }) if no_time => return Err(error),
                 None if no_time => {
-                    return Err(Error::BadAnswer { what: "a scan that ends again and again without a row" });
+                    return Err(Error::BadResponse { message: "the scan's stream repeatedly ended without data" });
                 }
                 _ => tokio::time::sleep(pause).await,
             }
         }
     }
 
-    /// The node learns how much time is left, so that it says what is wrong before that is over.
+    /// Opens a stream for the rest of the span. The node receives the remaining time, so that it can report a specific
+    /// error before the deadline.
     async fn open(&self, deadline: Instant) -> Result<Streaming<v1::ScanResponse>, Error> {
         let request = v1::ScanRequest {
             causality_token: None,
@@ -184,21 +187,22 @@ impl Scan {
             at: self.options.at.map(Into::into),
         };
         let bounded = self.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        bounded.kv(Repeat::Read, request, |mut kv, r| async move { kv.scan(r).await }).await
+        bounded.kv(RetrySafety::Idempotent, request, |mut kv, r| async move { kv.scan(r).await }).await
     }
 
-    /// Takes a chunk in, and remembers where the rest begins.
+    /// Buffers a chunk's rows and advances the resume position.
     fn take(&mut self, chunk: v1::ScanResponse) -> Result<(), Error> {
         if let Some(at) = &chunk.timestamp {
-            // All chunks tell the time of the read: only the first of a scan as of now tells what time it is.
+            // Every chunk carries the read timestamp. It reflects the current time only in the first chunk of a scan
+            // that is not historical.
             if self.options.at.is_none() {
-                self.client.shared.births.learn(Some(at));
+                self.client.shared.request_ids.observe(Some(at));
             }
             self.options.at = Some(timestamp(Some(at)));
         }
         let count = chunk.rows.len() as u64;
         if count > self.rows_left {
-            return Err(Error::BadAnswer { what: "a scan with more rows than asked for" });
+            return Err(Error::BadResponse { message: "the scan returned more rows than requested" });
         }
         if self.rows_left != u64::MAX {
             self.rows_left -= count;
@@ -222,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_span_of_a_prefix_ends_where_the_prefix_does() {
+    fn prefix_span_ends_at_prefix_successor() {
         assert_eq!(Span::prefix("ab").end, Some("ac".into()));
         assert_eq!(Span::prefix(&b"a\xff\xff"[..]).end, Some("b".into()));
         assert_eq!(Span::prefix(&b"\xff\xff"[..]).end, None);

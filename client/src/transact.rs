@@ -1,4 +1,4 @@
-//! Conditional transactions in one request: if all comparisons hold do this, else that.
+//! Conditional transactions that run in a single request, like etcd's `Txn`.
 
 use bytes::Bytes;
 use flotilla_proto::v1;
@@ -7,53 +7,61 @@ use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::transact_op::Op;
 use flotilla_types::Timestamp;
 
-use crate::call::Answer;
-use crate::kv::strange;
-use crate::{Client, Error};
+use crate::client::{Client, unexpected_reply};
+use crate::error::Error;
+use crate::transport::retry::Completed;
 
-/// A conditional transaction: which keys must have which values, and what is done if they have or have not. Without a
-/// comparison the first branch is done.
+/// A conditional transaction for [`Client::transact`]: a list of comparisons and two branches.
 ///
-/// ```
+/// The `success` branch runs if all comparisons hold, or if there are none. Otherwise the `failure` branch runs.
+///
+/// ```no_run
 /// use flotilla_client::{Branch, Transact};
 ///
-/// let take = Transact::new()
+/// # async fn example(client: flotilla_client::Client) -> Result<(), flotilla_client::Error> {
+/// let reserve = Transact::new()
 ///     .compare("seat/12", None)
-///     .then(Branch::new().put("seat/12", "ada").increment("seats-taken", 1))
-///     .otherwise(Branch::new().get("seat/12"));
+///     .success(Branch::new().put("seat/12", "ada").increment("seats-taken", 1))
+///     .failure(Branch::new().get("seat/12"));
+/// let result = client.transact(reserve).await?;
+/// if !result.succeeded {
+///     println!("the seat belongs to {:?}", result.results[0]);
+/// }
+/// # Ok(())
+/// # }
 /// ```
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Transact {
     compare: Vec<v1::Compare>,
-    then: Branch,
-    otherwise: Branch,
+    success: Branch,
+    failure: Branch,
 }
 
 impl Transact {
-    /// Compares nothing and does nothing yet.
+    /// Creates a transaction with no comparisons and two empty branches.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The key must have this value; `None`: it must have none.
+    /// Adds the condition that `key` has the value `expected`. `None` requires that the key does not exist.
     pub fn compare(mut self, key: impl Into<Bytes>, expected: Option<Bytes>) -> Self {
         self.compare.push(v1::Compare { key: key.into(), expected });
         self
     }
 
-    /// What is done if all comparisons hold.
-    pub fn then(self, then: Branch) -> Self {
-        Self { then, ..self }
+    /// Sets the branch that runs if all comparisons hold.
+    pub fn success(self, success: Branch) -> Self {
+        Self { success, ..self }
     }
 
-    /// What is done if one does not.
-    pub fn otherwise(self, otherwise: Branch) -> Self {
-        Self { otherwise, ..self }
+    /// Sets the branch that runs if any comparison fails.
+    pub fn failure(self, failure: Branch) -> Self {
+        Self { failure, ..self }
     }
 }
 
-/// The steps of one branch, done in order.
+/// One branch of a [`Transact`]: a list of operations that run in order.
 #[derive(Debug, Clone, Default)]
 #[must_use]
 pub struct Branch {
@@ -61,27 +69,27 @@ pub struct Branch {
 }
 
 impl Branch {
-    /// No steps yet.
+    /// Creates an empty branch.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Reads a key.
+    /// Adds a read of `key`.
     pub fn get(self, key: impl Into<Bytes>) -> Self {
         self.and(Op::Get(key.into()))
     }
 
-    /// Sets a key.
+    /// Adds a write of `value` to `key`.
     pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.and(Op::Put(v1::BatchPut { key: key.into(), value: value.into() }))
     }
 
-    /// Removes a key.
+    /// Adds a deletion of `key`.
     pub fn delete(self, key: impl Into<Bytes>) -> Self {
         self.and(Op::Delete(key.into()))
     }
 
-    /// Adds to a counter.
+    /// Adds an increment of the counter at `key`. See [`Client::increment`] for the counter format.
     pub fn increment(self, key: impl Into<Bytes>, by: i64) -> Self {
         self.and(Op::Increment(v1::TransactIncrement { key: key.into(), by }))
     }
@@ -96,45 +104,46 @@ impl Branch {
     }
 }
 
-/// What a conditional transaction did.
+/// The result of [`Client::transact`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transacted {
-    /// Whether all comparisons held, and so which branch was done.
-    pub held: bool,
-    /// One for each step of that branch: what a get read, or the 8 bytes that a counter holds now; `None` for puts,
-    /// deletes and keys without a value. Empty although the branch has steps if an attempt whose answer was lost had
-    /// done it: what it read is not kept.
+    /// True if all comparisons held and the `success` branch ran; false if the `failure` branch ran.
+    pub succeeded: bool,
+    /// One result per operation of the branch: the value for a get, the new 8-byte value for an increment, and `None`
+    /// for a put, a delete or a missing key.
+    ///
+    /// Empty if the response came from deduplication, that is, if an earlier attempt applied the writes and its
+    /// response was lost. The cluster does not keep the results.
     pub results: Vec<Option<Bytes>>,
-    /// When.
+    /// The transaction's timestamp.
     pub timestamp: Timestamp,
 }
 
 impl Client {
-    /// Does a conditional transaction, all or nothing and at one timestamp. The cluster does it again until it passes,
-    /// or the deadline has come.
+    /// Runs a conditional transaction atomically. The cluster retries it after conflicts until the deadline.
     ///
     /// # Errors
-    /// `RETRY_TXN` or `TXN_ABORTED` if others were in its way until the deadline; else see [`Error`].
+    /// `RETRY_TXN` or `TXN_ABORTED` if conflicts persisted until the deadline. See also [`Error`].
     pub async fn transact(&self, transact: Transact) -> Result<Transacted, Error> {
-        let (then_writes, otherwise_writes) = (transact.then.writes(), transact.otherwise.writes());
+        let (success_writes, failure_writes) = (transact.success.writes(), transact.failure.writes());
         let request = v1::TransactRequest {
             compare: transact.compare,
-            success: transact.then.ops,
-            failure: transact.otherwise.ops,
+            success: transact.success.ops,
+            failure: transact.failure.ops,
             ..Default::default()
         };
-        let (id, Answer { answer, doubtful, .. }) = self.write(Operation::Transact(request)).await?;
-        let Reply::Transact(answer) = answer else { return Err(strange()) };
-        let timestamp = self.learnt(answer.timestamp.as_ref());
-        let (done, other) =
-            if answer.succeeded { (then_writes, otherwise_writes) } else { (otherwise_writes, then_writes) };
-        if doubtful && other && !done {
-            // A branch that only read leaves no record of the id: a former copy of the request that is still on its way
-            // may meet other values, and write.
-            let why = "an attempt was lost, and a later one did the branch that writes nothing".to_owned();
-            return Err(Error::Ambiguous { request_id: Some(id), why });
+        let (id, Completed { response, ambiguous, .. }) = self.write(Operation::Transact(request)).await?;
+        let Reply::Transact(response) = response else { return Err(unexpected_reply()) };
+        let timestamp = self.observe_timestamp(response.timestamp.as_ref());
+        let (taken_writes, other_writes) =
+            if response.succeeded { (success_writes, failure_writes) } else { (failure_writes, success_writes) };
+        if ambiguous && other_writes && !taken_writes {
+            // A read-only branch leaves no dedup record. An earlier attempt that is still in flight could take the
+            // other branch, and write.
+            let message = "a retry took the read-only branch, but an earlier attempt may still write".to_owned();
+            return Err(Error::Ambiguous { request_id: Some(id), message });
         }
-        let results = answer.results.into_iter().map(|result| result.value).collect();
-        Ok(Transacted { held: answer.succeeded, results, timestamp })
+        let results = response.results.into_iter().map(|result| result.value).collect();
+        Ok(Transacted { succeeded: response.succeeded, results, timestamp })
     }
 }

@@ -1,10 +1,12 @@
-//! The SDK and the command line against a cluster that the tests play. One program, since each takes minutes to compile.
+//! Tests of the SDK and the CLI against a fake cluster. They form one binary, because each binary takes minutes to
+//! compile.
 
-#![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
+#![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may panic")]
 
 mod cli;
-#[allow(dead_code, reason = "the harness's tests use it, too")]
+#[allow(dead_code, reason = "the tests of flotilla-bench use other parts of this module")]
 mod fake;
 mod sdk;
 mod streams;
+mod transport;
 mod txns;

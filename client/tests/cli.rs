@@ -1,4 +1,4 @@
-//! The command line against nodes that are none: what is printed, and how a command ends.
+//! Tests of the CLI's output and exit statuses against a fake cluster.
 
 use std::fs;
 
@@ -15,27 +15,27 @@ struct Line {
     command: Command,
 }
 
-struct Answer {
+struct Output {
     outcome: Result<Outcome, Failure>,
     text: String,
 }
 
-async fn flotilla(cluster: &Cluster, line: &[&str]) -> Answer {
+async fn flotilla(cluster: &Cluster, line: &[&str]) -> Output {
     let host = format!("--host={}", cluster.addresses.join(","));
     let words = ["flotilla"].into_iter().chain(line.iter().copied()).chain([host.as_str()]);
     let command = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command;
     let mut text = Vec::new();
     let outcome = execute(command, &mut text).await;
-    Answer { outcome, text: String::from_utf8(text).unwrap() }
+    Output { outcome, text: String::from_utf8(text).unwrap() }
 }
 
-fn done(answer: &Answer) -> &str {
-    assert!(matches!(answer.outcome, Ok(Outcome::Done)), "{:?}", answer.outcome);
-    &answer.text
+fn done(output: &Output) -> &str {
+    assert!(matches!(output.outcome, Ok(Outcome::Done)), "{:?}", output.outcome);
+    &output.text
 }
 
 #[tokio::test]
-async fn one_key_at_a_time() {
+async fn single_key_commands_work() {
     let cluster = Cluster::start(2).await;
     done(&flotilla(&cluster, &["kv", "put", "apple", "red"]).await);
     assert_eq!(done(&flotilla(&cluster, &["kv", "get", "apple"]).await), "red\n");
@@ -47,28 +47,28 @@ async fn one_key_at_a_time() {
     let scanned = flotilla(&cluster, &["kv", "scan"]).await;
     assert_eq!(done(&scanned), "apple\tred\n\\xff\\x00\t\\n\n");
     let swapped = flotilla(&cluster, &["kv", "cas", "apple", "--expect", "blue", "--set", "green"]).await;
-    assert!(matches!(swapped.outcome, Ok(Outcome::No)));
+    assert!(matches!(swapped.outcome, Ok(Outcome::Negative)));
     assert_eq!(swapped.text, "not swapped: the value is red\n");
     done(&flotilla(&cluster, &["kv", "cas", "apple", "--expect", "red", "--set", "green"]).await);
     done(&flotilla(&cluster, &["kv", "del", "apple"]).await);
-    assert!(matches!(flotilla(&cluster, &["kv", "get", "apple"]).await.outcome, Ok(Outcome::No)));
+    assert!(matches!(flotilla(&cluster, &["kv", "get", "apple"]).await.outcome, Ok(Outcome::Negative)));
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_is_a_usage_error_and_refusals_come_with_advice() {
+async fn errors_exit_with_status_2_and_rejections_have_hints() {
     let cluster = Cluster::start(1).await;
     for line in [&["kv", "put", "--hex", "xy", "00"][..], &["kv", "del", "b", "--to", "a"]] {
         let failure = flotilla(&cluster, line).await.outcome.unwrap_err();
         assert_eq!(failure.status(), 2, "{failure}");
     }
-    cluster.will([Fault::Refuse(Reason::AlreadyInitialized)]);
+    cluster.inject([Fault::Reject(Reason::AlreadyInitialized)]);
     let failure = flotilla(&cluster, &["init"]).await.outcome.unwrap_err();
-    assert_eq!(failure.status(), 2, "1 is the answer no");
-    assert!(failure.advice().unwrap().contains("flotilla status"));
+    assert_eq!(failure.status(), 2, "status 1 is reserved for negative results");
+    assert!(failure.hint().unwrap().contains("flotilla status"));
 }
 
 #[tokio::test]
-async fn the_cluster_is_shown() {
+async fn cluster_and_range_commands_work() {
     let cluster = Cluster::start(3).await;
     assert!(done(&flotilla(&cluster, &["init"]).await).contains("07070707"));
     assert!(done(&flotilla(&cluster, &["status"]).await).contains("1 of 3 live"));
@@ -84,14 +84,14 @@ async fn the_cluster_is_shown() {
 }
 
 #[tokio::test]
-async fn open_transactions_of_all_nodes_are_listed_oldest_first_with_whom_they_wait_for() {
+async fn txn_ls_joins_all_nodes_oldest_first() {
     let mut cluster = Cluster::start(2).await;
     let listed = flotilla(&cluster, &["txn", "ls"]).await;
     let lines: Vec<Vec<&str>> = done(&listed).lines().map(|line| line.split_whitespace().collect()).collect();
     let (older, younger) = ("00000000000000000000000000000000", "01010101010101010101010101010101");
     let of = |txn, age, node| [txn, age, "snapshot", "high", node, "5", "/user/a,/user/b,…", "/user/a"];
     assert_eq!(lines[1], [&of(older, "2.0s", "1")[..], &["-"]].concat());
-    assert_eq!(lines[2], [&of(younger, "1.0s", "2")[..], &["/user/b", "of", older]].concat());
+    assert_eq!(lines[2], [&of(younger, "1.0s", "2")[..], &["/user/b", "held", "by", older]].concat());
     assert_eq!(lines.len(), 3);
     let one = flotilla(&cluster, &["txn", "ls", "--node", "2", "--json"]).await;
     let one: serde_json::Value = serde_json::from_str(done(&one)).unwrap();
@@ -101,52 +101,60 @@ async fn open_transactions_of_all_nodes_are_listed_oldest_first_with_whom_they_w
     let part = flotilla(&cluster, &["txn", "ls"]).await;
     let failure = part.outcome.unwrap_err();
     assert_eq!((failure.status(), failure.to_string().contains("node 2")), (1, true), "{failure}");
-    assert_eq!(part.text.lines().count(), 2, "what is known is shown all the same");
+    assert_eq!(part.text.lines().count(), 2, "the available rows are still printed");
 }
 
 #[tokio::test]
-async fn protections_are_made_once_shown_renewed_and_released() {
+async fn protections_can_be_added_listed_renewed_and_released() {
     let cluster = Cluster::start(2).await;
-    cluster.will([Fault::LoseAnswer]);
+    cluster.inject([Fault::LoseResponse]);
     let add = ["protection", "add", "--for", "2h", "--prefix", "a", "--at", "5.000000007,1", "--owner", "nightly"];
     let added = flotilla(&cluster, &[&add[..], &["--json"]].concat()).await;
     let added: serde_json::Value = serde_json::from_str(done(&added)).unwrap();
     assert_eq!((&added["timestamp"], &added["spans"][0]), (&"5.000000007,1".into(), &"[/user/a, /user/b)".into()));
     let id = added["protection"].as_str().unwrap();
     let listed = flotilla(&cluster, &["protection", "ls"]).await;
-    assert_eq!(done(&listed).lines().count(), 2, "one, although it was sent twice: {}", listed.text);
+    assert_eq!(
+        done(&listed).lines().count(),
+        2,
+        "the retried request must create only one protection: {}",
+        listed.text
+    );
     assert!(listed.text.contains(id) && listed.text.contains("nightly"), "{}", listed.text);
     let renewed = flotilla(&cluster, &["protection", "renew", id, "--for", "4h", "--json"]).await;
     let renewed: serde_json::Value = serde_json::from_str(done(&renewed)).unwrap();
     assert!(renewed["expires"].as_str() > added["expires"].as_str(), "{renewed} {added}");
     done(&flotilla(&cluster, &["protection", "release", id]).await);
-    assert!(matches!(flotilla(&cluster, &["protection", "release", id]).await.outcome, Ok(Outcome::No)));
+    assert!(matches!(flotilla(&cluster, &["protection", "release", id]).await.outcome, Ok(Outcome::Negative)));
     let failure = flotilla(&cluster, &["protection", "renew", id, "--for", "4h"]).await.outcome.unwrap_err();
-    assert!(failure.advice().unwrap().contains("protection ls"));
+    assert!(failure.hint().unwrap().contains("protection ls"));
 }
 
 #[tokio::test]
-async fn replicas_that_disagree_are_one_line_each_and_a_failure() {
+async fn checksum_reports_differing_replicas() {
     let cluster = Cluster::start(1).await;
-    let answer = flotilla(&cluster, &["debug", "checksum"]).await;
-    let failure = answer.outcome.unwrap_err();
+    let output = flotilla(&cluster, &["debug", "checksum"]).await;
+    let failure = output.outcome.unwrap_err();
     assert_eq!((failure.status(), failure.to_string().contains("[2]")), (1, true), "{failure}");
-    let lines: Vec<Vec<&str>> = answer.text.lines().map(|line| line.split_whitespace().collect()).collect();
+    let lines: Vec<Vec<&str>> = output.text.lines().map(|line| line.split_whitespace().collect()).collect();
     assert_eq!(lines[0], ["range", "replica", "store", "applied", "hash", "pairs", "error"]);
     assert_eq!(lines[4], ["2", "2", "2", "12", "0000000000000def", "3", "-"]);
     assert_eq!(lines.len(), 5);
 }
 
 #[tokio::test]
-async fn a_store_that_gives_no_hash_is_not_said_to_differ() {
+async fn checksum_does_not_report_unresponsive_store_as_differing() {
     let cluster = Cluster::start(1).await;
     let failure = flotilla(&cluster, &["debug", "checksum", "--range", "1"]).await.outcome.unwrap_err();
-    let says = failure.to_string();
-    assert!(failure.status() == 1 && says.contains("{3} did not answer") && !says.contains("differ"), "{says}");
+    let message = failure.to_string();
+    assert!(
+        failure.status() == 1 && message.contains("{3} did not respond") && !message.contains("differ"),
+        "{message}"
+    );
 }
 
 #[tokio::test]
-async fn a_scan_that_was_not_told_how_many_rows_to_show_says_that_there_are_more() {
+async fn scan_without_limit_reports_truncation() {
     let cluster = Cluster::start(1).await;
     let add = |n: u32| cluster.world().rows.insert(format!("k{n:03}").into(), Default::default());
     (0..100).for_each(|n| drop(add(n)));
@@ -162,16 +170,16 @@ async fn a_scan_that_was_not_told_how_many_rows_to_show_says_that_there_are_more
 }
 
 #[tokio::test]
-async fn what_is_imported_is_exported() {
+async fn import_and_export_round_trip() {
     let cluster = Cluster::start(3).await;
     let dir = TempDir::new().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let rows: Vec<String> = (0..500).map(|i| format!("{{\"key\":\"k{i:03}\",\"value\":\"v{i}\"}}\n")).collect();
-    // The last word on a key is the one that counts, however many writes are under way.
+    // The last line for a key must win, regardless of concurrency.
     let text = rows.concat() + "{\"key\":\"k007\",\"value\":\"again\"}\n";
     fs::write(path("in.jsonl"), text).unwrap();
-    let answer = flotilla(&cluster, &["kv", "import", &path("in.jsonl")]).await;
-    assert_eq!(done(&answer), "501 rows written\n");
+    let output = flotilla(&cluster, &["kv", "import", &path("in.jsonl")]).await;
+    assert_eq!(done(&output), "501 rows written\n");
     for file in ["out.jsonl", "out.csv"] {
         assert!(done(&flotilla(&cluster, &["kv", "export", &path(file)]).await).starts_with("500 rows"));
         let exported = fs::read_to_string(path(file)).unwrap();
@@ -186,7 +194,7 @@ async fn what_is_imported_is_exported() {
 }
 
 #[tokio::test]
-async fn two_exports_to_one_file_do_not_mix_and_one_that_fails_leaves_nothing() {
+async fn export_replaces_file_atomically() {
     let cluster = Cluster::start(1).await;
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("out.csv").display().to_string();
@@ -201,21 +209,21 @@ async fn two_exports_to_one_file_do_not_mix_and_one_that_fails_leaves_nothing() 
 }
 
 #[tokio::test]
-async fn an_import_that_stops_says_where_to_go_on() {
+async fn failed_import_reports_resume_line() {
     let cluster = Cluster::start(1).await;
     let dir = TempDir::new().unwrap();
     let file = dir.path().join("rows.csv").display().to_string();
     fs::write(&file, "key,value\na,1\nb,2\nbad\nc,3\n").unwrap();
     let failure = flotilla(&cluster, &["kv", "import", &file]).await.outcome.unwrap_err();
-    assert!(failure.to_string().contains("line 4 is no row"), "{failure}");
+    assert!(failure.to_string().contains("line 4 is invalid"), "{failure}");
     assert!(failure.to_string().contains("--from-line 4"), "{failure}");
     done(&flotilla(&cluster, &["kv", "import", &file, "--from-line", "5"]).await);
     assert_eq!(cluster.world().rows.len(), 3);
     let skipped = flotilla(&cluster, &["kv", "import", &file, "--skip-bad-lines"]).await;
-    assert!(matches!(skipped.outcome, Ok(Outcome::No)));
-    assert_eq!(skipped.text, "3 rows written, 1 lines were no rows\n");
+    assert!(matches!(skipped.outcome, Ok(Outcome::Negative)));
+    assert_eq!(skipped.text, "3 rows written, 1 invalid lines skipped\n");
 
-    cluster.will([Fault::Refuse(Reason::TooLarge)]);
+    cluster.inject([Fault::Reject(Reason::TooLarge)]);
     let failure = flotilla(&cluster, &["kv", "import", &file, "--in-flight", "1"]).await.outcome.unwrap_err();
     assert!(failure.to_string().contains("--from-line 2"), "{failure}");
 }

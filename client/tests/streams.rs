@@ -1,4 +1,4 @@
-//! Operations that travel together, against nodes that fail on order.
+//! Tests of the shared operation stream, with injected faults.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use crate::fake::{Cluster, Fault};
 
-/// Adds one to a counter, so many times at once.
+/// Increments a counter from `times` concurrent tasks.
 async fn count(client: &Client, times: usize) {
     let mut callers = JoinSet::new();
     for _ in 0..times {
@@ -23,7 +23,7 @@ async fn counted(client: &Client) -> i64 {
 }
 
 #[tokio::test]
-async fn what_callers_do_at_the_same_time_travels_together() {
+async fn concurrent_operations_are_batched() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     count(&client, 200).await;
@@ -33,28 +33,28 @@ async fn what_callers_do_at_the_same_time_travels_together() {
 }
 
 #[tokio::test]
-async fn a_stream_that_breaks_with_writes_under_way_loses_and_doubles_none() {
+async fn broken_stream_neither_loses_nor_duplicates_writes() {
     let cluster = Cluster::start(2).await;
     let client = cluster.client().await;
-    for fault in [Fault::LoseAnswer, Fault::LoseRequest, Fault::EndStream, Fault::Hang] {
-        cluster.will([fault]);
+    for fault in [Fault::LoseResponse, Fault::LoseRequest, Fault::EndStream, Fault::Hang] {
+        cluster.inject([fault]);
         count(&client, 50).await;
     }
     assert_eq!(counted(&client).await, 200);
 }
 
 #[tokio::test]
-async fn what_was_not_answered_when_a_stream_ended_in_good_order_is_no_doubt() {
+async fn cleanly_ended_stream_is_not_ambiguous() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    for (fault, doubt) in [(Fault::EndStream, false), (Fault::LoseRequest, true)] {
-        cluster.will([fault, Fault::Refuse(Reason::DiskFull)]);
-        assert_eq!(client.put("a", "1").await.unwrap_err().is_ambiguous(), doubt, "{fault:?}");
+    for (fault, ambiguous) in [(Fault::EndStream, false), (Fault::LoseRequest, true)] {
+        cluster.inject([fault, Fault::Reject(Reason::DiskFull)]);
+        assert_eq!(client.put("a", "1").await.unwrap_err().is_ambiguous(), ambiguous, "{fault:?}");
     }
 }
 
 #[tokio::test]
-async fn a_node_of_an_older_version_is_asked_by_the_methods_it_knows() {
+async fn node_without_streams_gets_unary_rpcs() {
     let cluster = Cluster::start(1).await;
     cluster.world().without_streams = true;
     let client = cluster.client().await;
@@ -65,7 +65,7 @@ async fn a_node_of_an_older_version_is_asked_by_the_methods_it_knows() {
 }
 
 #[tokio::test]
-async fn large_operations_hold_up_no_others() {
+async fn large_operations_bypass_the_stream() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     client.put("a", vec![0; 1 << 20]).await.unwrap();
@@ -74,7 +74,7 @@ async fn large_operations_hold_up_no_others() {
 }
 
 #[tokio::test]
-async fn an_answer_that_cannot_be_taken_is_the_problem_of_its_caller_alone() {
+async fn oversized_response_fails_only_its_own_operation() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     client.put("large", vec![0; 1 << 20]).await.unwrap();
@@ -89,7 +89,7 @@ async fn an_answer_that_cannot_be_taken_is_the_problem_of_its_caller_alone() {
 }
 
 #[tokio::test]
-async fn operations_go_to_the_node_that_leads_while_it_lives() {
+async fn operations_go_to_the_leader_until_it_dies() {
     for streams in [true, false] {
         let mut cluster = Cluster::start_for(3, streams).await;
         cluster.world().leader = Some(2);
@@ -97,8 +97,8 @@ async fn operations_go_to_the_node_that_leads_while_it_lives() {
         for _ in 0..20 {
             client.put("a", "1").await.unwrap();
         }
-        let asked: Vec<usize> = cluster.world().asked.iter().map(|(node, ..)| *node).collect();
-        assert!(asked[2..].iter().all(|node| *node == 2), "{asked:?}");
+        let requests: Vec<usize> = cluster.world().requests.iter().map(|(node, ..)| *node).collect();
+        assert!(requests[2..].iter().all(|node| *node == 2), "{requests:?}");
         cluster.kill(2);
         client.put("a", "2").await.unwrap();
         assert_eq!(client.get("a").await.unwrap().unwrap().value, Bytes::from_static(b"2"));
@@ -106,18 +106,18 @@ async fn operations_go_to_the_node_that_leads_while_it_lives() {
 }
 
 #[tokio::test]
-async fn a_caller_that_went_away_leaves_the_stream_to_the_others() {
+async fn cancelled_operation_does_not_break_the_stream() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
-    cluster.will([Fault::Hang]);
-    let came = async {
+    cluster.inject([Fault::Hang]);
+    let received = async {
         while cluster.world().count("put") == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
     tokio::select! {
         done = client.put("a", "1") => panic!("{done:?}"),
-        () = came => {}
+        () = received => {}
     }
     count(&client, 10).await;
     assert_eq!(counted(&client).await, 10);

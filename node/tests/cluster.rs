@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_client::{Client, Past, Reason, TxnOptions, Wait};
+use flotilla_client::{Client, HistoricalRead, Reason, TxnOptions, Wait};
 use flotilla_node::cluster::InitRejected;
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
@@ -204,7 +204,8 @@ async fn isolated_node_serves_follower_reads() {
     assert_eq!(alone.get(Bytes::from_static(b"k")).await.unwrap().unwrap().value, Bytes::from_static(b"w"));
     first.stop().await.unwrap();
     second.stop().await.unwrap();
-    let options = TxnOptions { past: Some(Past::Within(Duration::from_secs(600))), ..TxnOptions::default() };
+    let options =
+        TxnOptions { historical: Some(HistoricalRead::Within(Duration::from_secs(600))), ..TxnOptions::default() };
     let read = || async { alone.begin(options).await.ok()?.get(Bytes::from_static(b"k")).await.ok()? };
     eventually("a follower read", read).await;
     let then = alone.get_at(Bytes::from_static(b"k"), wrote).await.unwrap().unwrap();

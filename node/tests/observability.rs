@@ -83,7 +83,7 @@ async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_
 /// Returns a client that talks only to `node`, which is therefore the gateway of its transactions.
 async fn client(node: &Node) -> Client {
     let mut options = Options::default();
-    options.learn_nodes = false;
+    options.discover_nodes = false;
     Client::connect_with([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
 }
 
@@ -132,7 +132,7 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     assert_eq!(holds["waits_for"], serde_json::json!([]));
     let wait = &waits["waits_for"][0];
     assert_eq!((&wait["holder"], &wait["key"]), (&holds["txn"], &"/user/account/2".into()));
-    let expected = format!("/user/account/2 of {}", holds["txn"].as_str().unwrap());
+    let expected = format!("/user/account/2 held by {}", holds["txn"].as_str().unwrap());
     eventually("the table to show the lock wait", || async {
         let table = listed(&two, &[]).await?;
         if table.contains(&expected) { Ok(()) } else { Err(table) }

@@ -174,7 +174,7 @@ impl Workload for OneKey {
         }
         let value = self.values.next(context.random);
         if self.kind == OpKind::Transact {
-            let put = Transact::new().then(Branch::new().put(key, value));
+            let put = Transact::new().success(Branch::new().put(key, value));
             return OpResult::plain(OpKind::Transact, client.transact(put).await);
         }
         OpResult::plain(OpKind::Put, client.write(key, value).await)

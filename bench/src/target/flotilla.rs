@@ -16,7 +16,7 @@ impl Target for Client {
 
     async fn open_one(address: &str, args: &ClusterArgs) -> Result<Self, TargetError> {
         let mut options = options(args);
-        options.learn_nodes = false;
+        options.discover_nodes = false;
         Ok(Self::connect_with([address], options).await?)
     }
 
@@ -45,7 +45,7 @@ fn options(args: &ClusterArgs) -> Options {
     let mut options = Options::default();
     options.timeout = args.timeout;
     options.streams = !args.unary;
-    options.wait_for_room = !args.no_wait;
+    options.wait_for_capacity = !args.no_wait;
     options.attempt_timeout = options.attempt_timeout.min(args.timeout);
     options
 }

@@ -137,7 +137,7 @@ impl Bank {
             false => txn.get(account.clone()).await?,
         };
         let balance = found.and_then(|found| amount(&found.value));
-        balance.ok_or(Error::BadAnswer { what: "an account with a missing or invalid balance" })
+        balance.ok_or(Error::BadResponse { message: "an account with a missing or invalid balance" })
     }
 
     /// Sums all accounts in one transaction and checks the total.

@@ -68,7 +68,7 @@ impl Counter {
                 };
                 let current = found.map_or(Ok([0; 8]), |found| found.value[..].try_into());
                 let current =
-                    current.map_err(|_| Error::BadAnswer { what: "a counter value that is not 8 bytes long" })?;
+                    current.map_err(|_| Error::BadResponse { message: "a counter value that is not 8 bytes long" })?;
                 let sum = i64::from_be_bytes(current) + 1;
                 txn.put(KEY, Bytes::copy_from_slice(&sum.to_be_bytes())).await
             }

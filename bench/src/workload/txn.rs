@@ -71,7 +71,7 @@ impl Workload for PutsAndTxns {
         let puts = (0..self.args.keys).fold(Branch::new(), |branch, n| {
             branch.put(self.key((first + n) % self.args.ranges, random), self.values.next(random))
         });
-        OpResult::plain(OpKind::Transact, client.transact(Transact::new().then(puts)).await)
+        OpResult::plain(OpKind::Transact, client.transact(Transact::new().success(puts)).await)
     }
 }
 

@@ -1,6 +1,6 @@
-//! The command line's grammar, as clap reads it.
+//! Command-line arguments. clap uses the doc comments as `--help` text.
 
-#![allow(missing_docs, reason = "flattened arguments and subcommands are described at their types")]
+#![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,93 +8,93 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_types::{RequestId, Timestamp};
 
-/// The subcommands that speak to a running cluster.
+/// The subcommands that operate on a running cluster.
 #[derive(Debug, Clone, Subcommand)]
 pub enum Command {
-    /// Read and write keys.
+    /// Read, write, import and export keys.
     Kv(Kv),
-    /// The nodes of the cluster.
+    /// Inspect the cluster's nodes.
     Node(Node),
-    /// The ranges that the keys are cut into.
+    /// List, split and move ranges.
     Range(Range),
-    /// The transactions that are open.
+    /// Inspect open transactions.
     Txn(Txn),
-    /// Keep keys as they are now, or were, for backups and long readers.
+    /// Protect old versions from garbage collection, for backups and long-running reads.
     Protection(Protection),
-    /// Look inside.
+    /// Run diagnostics.
     Debug(Debug),
-    /// Make a cluster out of nodes that were started and are none yet. Once, on one node.
-    Init(Plain),
-    /// The cluster at a glance, as the asked node sees it.
-    Status(Plain),
+    /// Initialize a new cluster. Run this once, against one of its started nodes.
+    Init(CommonOnly),
+    /// Show a summary of the cluster, as seen by one node.
+    Status(CommonOnly),
 }
 
-/// Whom to ask, and how to say the answer. Each may stand anywhere on the line.
+/// Connection and output options. They may appear at any position after the command name.
 #[derive(Debug, Clone, Args)]
 pub struct Common {
-    /// Client addresses of some nodes, host:port, comma-separated. The others are learnt.
+    /// Client addresses of one or more nodes, as comma-separated host:port pairs.
     #[arg(long, env = "FLOTILLA_HOST", global = true, value_delimiter = ',', default_value = "127.0.0.1:26257")]
     pub host: Vec<String>,
-    /// Print JSON, one document a line, instead of tables.
+    /// Print JSON, one document per line, instead of text.
     #[arg(long, global = true)]
     pub json: bool,
-    /// How long one request may take, its retries included.
+    /// Timeout for each request, including retries (for example 500ms, 30s, 2m).
     #[arg(long, global = true, default_value = "30s", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub timeout: Duration,
 }
 
-/// A command without further arguments.
+/// The arguments of a command that has only the common options.
 #[derive(Debug, Clone, Args)]
-pub struct Plain {
+pub struct CommonOnly {
     #[command(flatten)]
     pub common: Common,
 }
 
-/// How keys and values are written in arguments and in what is printed. Text, unless said otherwise.
+/// The encoding of keys and values in arguments and output. The default is plain text.
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub struct Form {
-    /// Keys and values are hexadecimal digits.
+pub struct Encoding {
+    /// Read and print keys and values as hexadecimal.
     #[arg(long, global = true, conflicts_with = "base64")]
     pub hex: bool,
-    /// Keys and values are base64.
+    /// Read and print keys and values as base64.
     #[arg(long, global = true)]
     pub base64: bool,
 }
 
-/// `flotilla kv`.
+/// The arguments of `flotilla kv`.
 #[derive(Debug, Clone, Args)]
 pub struct Kv {
     #[command(flatten)]
     pub common: Common,
     #[command(flatten)]
-    pub form: Form,
+    pub encoding: Encoding,
     #[command(subcommand)]
     pub command: KvCommand,
 }
 
-/// What to do with keys.
+/// The subcommands of `flotilla kv`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum KvCommand {
-    /// Print the value of a key. Exit status 1 if it has none.
+    /// Print the value of a key. Exits with status 1 if the key does not exist.
     Get {
-        /// The key.
+        /// The key to read.
         key: String,
-        /// As it was at this timestamp, as written in an answer.
+        /// Read at this timestamp, in the format that other commands print. Default: now.
         #[arg(long, value_name = "TIMESTAMP")]
         at: Option<Timestamp>,
     },
-    /// Set a key.
+    /// Write a value.
     Put {
-        /// The key.
+        /// The key to write.
         key: String,
-        /// The value; `-` reads standard input to its end, byte for byte.
+        /// The value to write, or `-` to read raw bytes from standard input.
         value: String,
     },
-    /// Remove a key, or with --to all keys of a span.
+    /// Delete a key, or with --to a span of keys.
     Del {
-        /// The key, or the first key of the span.
+        /// The key to delete, or the inclusive start of the span.
         key: String,
-        /// First key that stays. Over several ranges this is resumable, not atomic.
+        /// Delete all keys up to, but excluding, this one. Not atomic; safe to repeat after an error.
         #[arg(long, value_name = "KEY")]
         to: Option<String>,
     },
@@ -102,92 +102,92 @@ pub enum KvCommand {
     Scan {
         #[command(flatten)]
         span: SpanArgs,
-        /// From the end to the start.
+        /// Print in descending key order.
         #[arg(long)]
         reverse: bool,
-        /// At most so many rows; 0 for all. Left out: 100, and exit status 1 if there are more.
+        /// Maximum number of rows; 0 for no limit. Default: print 100, and exit with status 1 if there are more.
         #[arg(long)]
         limit: Option<u64>,
-        /// As they were at this timestamp.
+        /// Read at this timestamp, in the format that other commands print. Default: now.
         #[arg(long, value_name = "TIMESTAMP")]
         at: Option<Timestamp>,
     },
-    /// Set a key if it has the value that is expected; exit status 1 if it has another.
+    /// Compare and swap: write a key only if it has the expected value. Exits with status 1 on a mismatch.
     Cas {
-        /// The key.
+        /// The key to compare and write.
         key: String,
-        /// The value it must have. Left out: the key must have none.
+        /// The expected value. If omitted, the key must not exist.
         #[arg(long, value_name = "VALUE")]
         expect: Option<String>,
-        /// The value it gets. Left out: the key is removed.
+        /// The new value. If omitted, the key is deleted.
         #[arg(long, value_name = "VALUE")]
         set: Option<String>,
     },
-    /// Write the rows of a file. Doing it again, or going on after an error, leads to the same state.
+    /// Import rows from a JSON Lines or CSV file. Safe to repeat or resume after an error.
     Import(Import),
-    /// Write the rows of a span to a file or to standard output, all as of one moment.
+    /// Export a consistent snapshot of a span to a file or to standard output.
     Export(Export),
 }
 
-/// A span of keys.
+/// The options that select a span of keys.
 #[derive(Debug, Clone, Args)]
 pub struct SpanArgs {
-    /// First key. Left out: the first of all.
+    /// Inclusive start key. Default: the first key.
     #[arg(long, value_name = "KEY")]
     pub from: Option<String>,
-    /// First key that does not belong to it any more. Left out: to the end.
+    /// Exclusive end key. Default: no upper bound.
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
-    /// All keys that begin so.
+    /// Select all keys with this prefix.
     #[arg(long, value_name = "KEY", conflicts_with_all = ["from", "to"])]
     pub prefix: Option<String>,
 }
 
-/// How rows stand in a file.
+/// The file format for import and export.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Format {
-    /// One object a line: {"key": …, "value": …}.
+    /// JSON Lines: one {"key": …, "value": …} object per line.
     Jsonl,
-    /// A header line, then key,value.
+    /// CSV with the header line key,value.
     Csv,
 }
 
-/// `flotilla kv import`.
+/// The arguments of `flotilla kv import`.
 #[derive(Debug, Clone, Args)]
 pub struct Import {
-    /// The file; `-` for standard input.
+    /// The input file, or `-` for standard input.
     pub file: PathBuf,
-    /// Left out: told by the file's name, else jsonl.
+    /// File format. Default: csv if the file name ends in .csv, otherwise jsonl.
     #[arg(long)]
     pub format: Option<Format>,
-    /// How many writes are under way at once.
+    /// Maximum number of concurrent writes, from 1 to 4096.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub in_flight: u16,
-    /// Go on at this line of the file, as an import that failed says.
+    /// Start at this line of the file. A failed import prints the line to resume from.
     #[arg(long, default_value_t = 1, value_name = "LINE")]
     pub from_line: u64,
-    /// Pass over lines that are no rows, naming each, instead of stopping at the first.
+    /// Report and skip invalid lines instead of stopping. Exits with status 1 if any were skipped.
     #[arg(long)]
     pub skip_bad_lines: bool,
 }
 
-/// `flotilla kv export`.
+/// The arguments of `flotilla kv export`.
 #[derive(Debug, Clone, Args)]
 pub struct Export {
-    /// The file; `-` for standard output.
+    /// The output file, or `-` for standard output.
     #[arg(default_value = "-")]
     pub file: PathBuf,
     #[command(flatten)]
     pub span: SpanArgs,
-    /// Left out: told by the file's name, else jsonl.
+    /// File format. Default: csv if the file name ends in .csv, otherwise jsonl.
     #[arg(long)]
     pub format: Option<Format>,
-    /// As they were at this timestamp. Left out: now.
+    /// Export the data as of this timestamp. Default: now.
     #[arg(long, value_name = "TIMESTAMP")]
     pub at: Option<Timestamp>,
 }
 
-/// `flotilla node`.
+/// The arguments of `flotilla node`.
 #[derive(Debug, Clone, Args)]
 pub struct Node {
     #[command(flatten)]
@@ -196,63 +196,63 @@ pub struct Node {
     pub command: NodeCommand,
 }
 
-/// What to do with nodes.
+/// The subcommands of `flotilla node`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum NodeCommand {
-    /// List them.
+    /// List the nodes with their liveness and replica counts.
     Ls,
 }
 
-/// `flotilla range`.
+/// The arguments of `flotilla range`.
 #[derive(Debug, Clone, Args)]
 pub struct Range {
     #[command(flatten)]
     pub common: Common,
     #[command(flatten)]
-    pub form: Form,
+    pub encoding: Encoding,
     #[command(subcommand)]
     pub command: RangeCommand,
 }
 
-/// What to do with ranges.
+/// The subcommands of `flotilla range`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum RangeCommand {
-    /// List them in key order.
+    /// List the ranges in key order.
     Ls {
-        /// Only ranges that hold application keys.
+        /// List only ranges that contain application keys.
         #[arg(long)]
         user: bool,
-        /// At most so many; 0 for all.
+        /// Maximum number of ranges; 0 for no limit.
         #[arg(long, default_value_t = 0)]
         limit: u64,
     },
-    /// Cut the range that owns a key in two; the key becomes the first of the right half.
+    /// Split a range at a key.
     Split {
-        /// The key.
+        /// The split key, which becomes the start key of the right-hand range.
         key: String,
     },
-    /// Make another replica the leader of a range.
+    /// Transfer a range's Raft leadership and lease to another replica.
     Transfer {
-        /// Which range.
+        /// The range id.
         range: u64,
-        /// The store whose replica shall lead.
+        /// The id of the store whose replica becomes the leader.
         #[arg(long, value_name = "STORE")]
         to: u64,
     },
-    /// Bring the replicas of a range to the given stores, and wait until it is done.
+    /// Move a range's replicas to the given stores, and wait until the change is complete.
     Replicas {
-        /// Which range.
+        /// The range id.
         range: u64,
-        /// The stores that shall hold voters.
+        /// Comma-separated ids of the stores for voting replicas.
         #[arg(long, value_delimiter = ',', required = true, value_name = "STORES")]
         voters: Vec<u64>,
-        /// The stores that shall hold learners.
+        /// Comma-separated ids of the stores for learners (non-voting replicas). Default: none.
         #[arg(long, value_delimiter = ',', value_name = "STORES")]
         learners: Vec<u64>,
     },
 }
 
-/// `flotilla txn`.
+/// The arguments of `flotilla txn`.
 #[derive(Debug, Clone, Args)]
 pub struct Txn {
     #[command(flatten)]
@@ -261,67 +261,67 @@ pub struct Txn {
     pub command: TxnCommand,
 }
 
-/// What to do with transactions.
+/// The subcommands of `flotilla txn`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum TxnCommand {
-    /// List those that are open, oldest first, and for whom they wait on which key. Exit status 1 if a node did not
-    /// answer.
+    /// List open transactions, oldest first, with the locks that they wait for. Exits with status 1 if the list is
+    /// incomplete.
     Ls {
-        /// Only those with this node for their gateway. Left out: of all nodes.
+        /// List only transactions whose gateway is the node with this id. Default: all nodes.
         #[arg(long)]
         node: Option<u64>,
-        /// At most so many of each node; 0 for as many as it tells at once.
+        /// Maximum number of transactions per node; 0 for the node's default limit.
         #[arg(long, default_value_t = 0)]
         limit: u64,
     },
 }
 
-/// `flotilla protection`.
+/// The arguments of `flotilla protection`.
 #[derive(Debug, Clone, Args)]
 pub struct Protection {
     #[command(flatten)]
     pub common: Common,
     #[command(flatten)]
-    pub form: Form,
+    pub encoding: Encoding,
     #[command(subcommand)]
     pub command: ProtectionCommand,
 }
 
-/// What to do with protections.
+/// The subcommands of `flotilla protection`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum ProtectionCommand {
-    /// List them.
+    /// List the protections.
     Ls,
-    /// Keep keys as they are: they can be read at the timestamp that this prints (--at) until the protection ends.
+    /// Protect a timestamp. Until the protection ends, reads with --at can use the printed timestamp.
     Add {
-        /// When it ends, from now, unless it is renewed: 12h, 7days.
+        /// Time until the protection expires unless it is renewed (for example 12h, 7days).
         #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
         lifetime: Duration,
         #[command(flatten)]
         span: SpanArgs,
-        /// As they were at this timestamp. Left out: now.
+        /// The timestamp to protect. Default: now.
         #[arg(long, value_name = "TIMESTAMP")]
         at: Option<Timestamp>,
-        /// Who needs it, and what for.
+        /// Free-form description of the protection's owner and purpose.
         #[arg(long, default_value = "")]
         owner: String,
     },
-    /// Put off when one ends.
+    /// Extend the lifetime of a protection.
     Renew {
-        /// Which one.
+        /// The protection id, as printed by `flotilla protection ls`.
         id: RequestId,
-        /// When it ends, from now.
+        /// New time until expiration, counted from now (for example 12h, 7days).
         #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
         lifetime: Duration,
     },
-    /// End one: old versions go when nobody else needs them. Exit status 1 if there is none.
+    /// Release a protection, so that its versions can be garbage-collected. Exits with status 1 if it does not exist.
     Release {
-        /// Which one.
+        /// The protection id, as printed by `flotilla protection ls`.
         id: RequestId,
     },
 }
 
-/// `flotilla debug`.
+/// The arguments of `flotilla debug`.
 #[derive(Debug, Clone, Args)]
 pub struct Debug {
     #[command(flatten)]
@@ -330,13 +330,15 @@ pub struct Debug {
     pub command: DebugCommand,
 }
 
-/// What to look at.
+/// The subcommands of `flotilla debug`.
 #[derive(Debug, Clone, Subcommand)]
 pub enum DebugCommand {
-    /// Have all replicas hash their state at one applied index, taken through the log, and compare. One line a replica:
-    /// range, replica, store, applied index, hash, pairs. Exit status 1 if any disagree or did not answer.
+    /// Check that the replicas of each range hold identical data.
+    ///
+    /// All replicas hash their state at the same Raft log index. Prints one line per replica: range, replica, store,
+    /// applied index, hash and number of key-value pairs. Exits with status 1 if replicas differ or do not respond.
     Checksum {
-        /// Which range; left out: all.
+        /// The id of the range to check. Default: all ranges.
         #[arg(long)]
         range: Option<u64>,
     },

@@ -1,4 +1,4 @@
-//! `flotilla init`, `status`, `node`, `range` and `debug`: the cluster and its ranges.
+//! The commands `flotilla init`, `status`, `node`, `range` and `debug`.
 
 use std::collections::BTreeSet;
 
@@ -6,21 +6,21 @@ use flotilla_proto::v1;
 use flotilla_types::{ClusterId, Key, KeySpan, keys};
 use serde_json::{Value, json};
 
-use super::args::{DebugCommand, Form, NodeCommand, RangeCommand};
+use super::args::{DebugCommand, Encoding, NodeCommand, RangeCommand};
 use super::failure::{Failure, Outcome};
 use super::output::Output;
 use crate::{Client, Error};
 
 pub(crate) async fn init(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let id = cluster_id(&client.init().await?)?.ok_or(Error::BadAnswer { what: "a cluster without id" })?;
-    output.answer(&json!({ "cluster_id": id }), || format!("cluster {id} made"))?;
+    let id = cluster_id(&client.init().await?)?.ok_or(Error::BadResponse { message: "the cluster id is missing" })?;
+    output.result(&json!({ "cluster_id": id }), || format!("initialized cluster {id}"))?;
     Ok(Outcome::Done)
 }
 
 pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let status = client.status().await?;
     let id = cluster_id(&status.cluster_id)?;
-    let answer = json!({
+    let result = json!({
         "cluster_id": id,
         "version": status.version,
         "node_id": status.node_id,
@@ -28,12 +28,12 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         "nodes_live": status.nodes_live,
         "replicas": status.replicas,
         "leaders": status.leaders,
-        "timestamp": status.timestamp.map(|t| crate::kv::timestamp(Some(&t)).to_string()),
+        "timestamp": status.timestamp.map(|t| crate::client::timestamp(Some(&t)).to_string()),
     });
-    output.answer(&answer, || match &id {
-        None => format!("version {}, no cluster yet: make one with `flotilla init`", status.version),
+    output.result(&result, || match &id {
+        None => format!("version {}, not initialized: run `flotilla init`", status.version),
         Some(id) => format!(
-            "cluster   {id}\nnodes     {} of {} live\nasked     node {}, version {}\nreplicas  {} there, {} of them lead",
+            "cluster   {id}\nnodes     {} of {} live\ngateway   node {}, version {}\nreplicas  {} on this node, {} leaders",
             status.nodes_live, status.nodes, status.node_id, status.version, status.replicas, status.leaders
         ),
     })?;
@@ -62,7 +62,7 @@ fn node_object(node: &v1::Node) -> Value {
 
 pub(crate) async fn range(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     command: RangeCommand,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
@@ -73,18 +73,20 @@ pub(crate) async fn range(
             list_ranges(&ranges, output)?;
         }
         RangeCommand::Split { key } => {
-            let key = keys::user(&form.argument("the key", &key)?);
-            let answer = client.split(&key).await?;
-            let halves: Vec<Value> = [answer.left, answer.right].iter().flatten().map(descriptor_object).collect();
+            let key = keys::user(&encoding.argument("<KEY>", &key)?);
+            let result = client.split(&key).await?;
+            let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(descriptor_object).collect();
             list_ranges(&halves, output)?;
         }
         RangeCommand::Transfer { range, to } => {
             client.transfer_leader(range, to).await?;
-            output.answer(&json!({ "range": range, "leader": to }), || format!("store {to} leads range {range}"))?;
+            output.result(&json!({ "range": range, "leader": to }), || {
+                format!("transferred leadership of range {range} to store {to}")
+            })?;
         }
         RangeCommand::Replicas { range, voters, learners } => {
-            let answer = client.change_replicas(range, voters, learners).await?;
-            let changed: Vec<Value> = answer.descriptor.iter().map(descriptor_object).collect();
+            let result = client.change_replicas(range, voters, learners).await?;
+            let changed: Vec<Value> = result.descriptor.iter().map(descriptor_object).collect();
             list_ranges(&changed, output)?;
         }
     }
@@ -116,7 +118,7 @@ fn descriptor_object(descriptor: &v1::RangeDescriptor) -> Value {
     })
 }
 
-/// The store of a replica, marked unless it is an ordinary voter.
+/// Formats a replica as its store id, followed by its role unless it is a plain voter.
 fn replica(replica: &v1::ReplicaDescriptor) -> String {
     let mark = match replica.kind() {
         v1::ReplicaKind::Voter | v1::ReplicaKind::Unspecified => "",
@@ -135,39 +137,39 @@ pub(crate) async fn debug(
 ) -> Result<Outcome, Failure> {
     let DebugCommand::Checksum { range } = command;
     let mut hashes: Vec<Value> = Vec::new();
-    let (mut ranges, mut differing, mut silent) = (0_u64, Vec::new(), BTreeSet::new());
+    let (mut ranges, mut differing, mut unresponsive) = (0_u64, Vec::new(), BTreeSet::new());
     client
-        .checksum(*range, |answer| {
+        .checksum(*range, |result| {
             ranges += 1;
-            if differs(&answer) {
-                differing.push(answer.range_id);
+            if differs(&result) {
+                differing.push(result.range_id);
             }
-            silent.extend(answer.hashes.iter().filter(|hash| hash.error.is_some()).map(|hash| hash.store_id));
-            hashes.extend(answer.hashes.iter().map(|hash| hash_object(answer.range_id, hash)));
+            unresponsive.extend(result.hashes.iter().filter(|hash| hash.error.is_some()).map(|hash| hash.store_id));
+            hashes.extend(result.hashes.iter().map(|hash| hash_object(result.range_id, hash)));
         })
         .await?;
     let columns = ["range", "replica", "store", "applied", "hash", "pairs", "error"];
     output.list(&columns, &hashes, |hash| columns.iter().map(|column| cell(&hash[*column])).collect())?;
-    let mut wrong = Vec::new();
+    let mut problems = Vec::new();
     if ranges == 0 {
-        wrong.push("no range answered".to_owned());
+        problems.push("no range returned a checksum".to_owned());
     }
     if !differing.is_empty() {
-        wrong.push(format!("the replicas of ranges {differing:?} differ"));
+        problems.push(format!("the replicas of ranges {differing:?} differ"));
     }
-    if !silent.is_empty() {
-        wrong.push(format!("stores {silent:?} did not answer for all their replicas, and 'error' says why"));
+    if !unresponsive.is_empty() {
+        problems.push(format!("stores {unresponsive:?} did not respond for some replicas (see the 'error' column)"));
     }
-    if wrong.is_empty() { Ok(Outcome::Done) } else { Err(Failure::Data(wrong.join("; "))) }
+    if problems.is_empty() { Ok(Outcome::Done) } else { Err(Failure::Data(problems.join("; "))) }
 }
 
-/// Whether the replicas that answered hold different things, by their hashes or by the word of the node that compared them.
-fn differs(answer: &v1::ChecksumResponse) -> bool {
-    let all_answered = answer.hashes.iter().all(|hash| hash.error.is_none());
-    let hashed = answer.hashes.iter().filter(|hash| hash.error.is_none());
+/// Returns whether the responding replicas differ, according to their hashes or to the node that compared them.
+fn differs(result: &v1::ChecksumResponse) -> bool {
+    let all_answered = result.hashes.iter().all(|hash| hash.error.is_none());
+    let hashed = result.hashes.iter().filter(|hash| hash.error.is_none());
     let mut states = hashed.map(|hash| (hash.applied_index, hash.hash, hash.pairs));
     let first = states.next();
-    !states.all(|state| Some(state) == first) || (all_answered && !answer.agree)
+    !states.all(|state| Some(state) == first) || (all_answered && !result.agree)
 }
 
 fn hash_object(range: u64, hash: &v1::ReplicaHash) -> Value {
@@ -187,11 +189,11 @@ fn cluster_id(bytes: &[u8]) -> Result<Option<String>, Failure> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let id = ClusterId::try_from(bytes).map_err(|_| Error::BadAnswer { what: "a cluster id that is none" })?;
+    let id = ClusterId::try_from(bytes).map_err(|_| Error::BadResponse { message: "the cluster id is malformed" })?;
     Ok(Some(id.to_string()))
 }
 
-/// A JSON value as a cell of a table.
+/// Formats a JSON value as a table cell.
 pub(super) fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),

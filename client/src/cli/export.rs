@@ -1,7 +1,7 @@
-//! `flotilla kv export`: the rows of a span as of one moment.
+//! `flotilla kv export`: writes a consistent snapshot of a span.
 //!
-//! A file appears under its name when it is complete: until then it has another one, which ends in `.part`. Each export has its
-//! own, since two may write to the same file.
+//! The rows go to a temporary `.part` file, which is renamed when it is complete. Its name is random, so that
+//! concurrent exports to the same path do not interleave.
 
 use std::fs::{self, File};
 use std::io::{BufWriter, Write};
@@ -9,7 +9,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::args::{Export, Form};
+use super::args::{Encoding, Export};
 use super::failure::{Failure, Outcome};
 use super::output::Output;
 use super::progress;
@@ -18,47 +18,47 @@ use crate::{Client, ScanOptions};
 
 pub(crate) async fn run(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     args: &Export,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let span = form.span(&args.span)?;
+    let span = encoding.span(&args.span)?;
     if args.file == Path::new("-") {
-        export(client, form, args, span, &mut *output.to, true).await?;
+        export(client, encoding, args, span, &mut *output.to, true).await?;
         return Ok(Outcome::Done);
     }
     let mut part = args.file.clone().into_os_string();
     part.push(format!(".{:016x}.part", rand::random::<u64>()));
-    let failed = |what: &str| Failure::file(format!("{what} {}", args.file.display()));
+    let failed = |action: &str| Failure::file(format!("{action} {}", args.file.display()));
     let file = File::create_new(&part).map_err(failed("create"))?;
     let written = async {
         let mut file = BufWriter::with_capacity(1 << 20, file);
-        let rows = export(client, form, args, span, &mut file, output.json).await?;
+        let rows = export(client, encoding, args, span, &mut file, output.json).await?;
         file.into_inner().map_err(|error| failed("write")(error.into_error()))?.sync_all().map_err(failed("sync"))?;
-        fs::rename(&part, &args.file).map_err(failed("name"))?;
-        // Else a power failure may take the name back. Not every file system can do it.
+        fs::rename(&part, &args.file).map_err(failed("rename the temporary file to"))?;
+        // Sync the directory so that the rename survives a power failure. Not every file system supports this.
         let folder = args.file.parent().filter(|folder| !folder.as_os_str().is_empty());
         let _ = File::open(folder.unwrap_or(Path::new("."))).and_then(|folder| folder.sync_all());
         Ok::<_, Failure>(rows)
     };
     let rows = written.await.inspect_err(|_| {
-        // A part of a backup is none, and may be large.
+        // A partial export is useless and may be large.
         let _ = fs::remove_file(&part);
     })?;
-    output.answer(&json!({ "rows": rows }), || format!("{rows} rows written to {}", args.file.display()))?;
+    output.result(&json!({ "rows": rows }), || format!("{rows} rows written to {}", args.file.display()))?;
     Ok(Outcome::Done)
 }
 
 async fn export(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     args: &Export,
     span: crate::Span,
     to: &mut (dyn Write + Send),
     quiet: bool,
 ) -> Result<u64, Failure> {
     let failed = || Failure::file(format!("write {}", args.file.display()));
-    let mut writer = RowWriter::new(to, form, rows::format_of(args.format, &args.file)).map_err(failed())?;
+    let mut writer = RowWriter::new(to, encoding, rows::format_of(args.format, &args.file)).map_err(failed())?;
     let bar = progress::bar(None, quiet);
     let mut scan = client.scan(span, ScanOptions { at: args.at, ..ScanOptions::default() });
     let mut count = 0_u64;

@@ -1,92 +1,98 @@
-//! How a command ends when it does not end well, and what the user can do about it.
+//! Command outcomes and errors, with their exit statuses and hints for the user.
 
 use std::io;
 
 use flotilla_proto::reason::Reason;
 use thiserror::Error;
 
-/// What a command came to.
+/// The outcome of a command that ran to completion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was done.
+    /// The command succeeded (exit status 0).
     Done,
-    /// The answer is no: no such key, another value.
-    No,
+    /// The result is negative, for example a missing key or a failed comparison (exit status 1).
+    Negative,
 }
 
-/// Why a command was not done.
+/// The error of a command.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum Failure {
-    /// The command makes no sense.
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
-    /// The cluster did not do it.
+    /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] crate::Error),
-    /// A file could not be read or written.
-    #[error("{what}: {error}")]
+    /// An I/O operation failed.
+    #[error("cannot {action}: {error}")]
     File {
-        /// What was tried.
-        what: String,
-        /// What the system said.
+        /// The attempted operation, such as `open rows.csv`.
+        action: String,
+        /// The underlying error.
         error: io::Error,
     },
-    /// An import stopped.
+    /// An import stopped before the end of its input.
     #[error("{0}")]
     Stopped(String),
-    /// What was shown is not all, or not as it should be.
+    /// The printed result is incomplete or shows an inconsistency.
     #[error("{0}")]
     Data(String),
-    /// Whoever read the output went away.
+    /// The reader closed the output pipe.
     #[error("the output was closed")]
     Closed,
 }
 
 impl Failure {
-    /// For errors of files: `what` was tried.
-    pub(crate) fn file(what: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let what = what.into();
+    /// Returns a function that wraps an I/O error of `action`. A broken pipe becomes [`Failure::Closed`].
+    pub(crate) fn file(action: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let action = action.into();
         move |error| match error.kind() {
             io::ErrorKind::BrokenPipe => Self::Closed,
-            _ => Self::File { what, error },
+            _ => Self::File { action, error },
         }
     }
 
-    /// What the user can do.
+    /// Returns a suggestion for fixing the error, if there is one.
     #[must_use]
-    pub fn advice(&self) -> Option<&'static str> {
-        use crate::Error::{Ambiguous, BadAnswer, CommitUnknown, Failed, Unreachable};
+    pub fn hint(&self) -> Option<&'static str> {
+        use crate::Error::{Ambiguous, BadResponse, CommitUnknown, Failed, Unreachable};
         let Self::Cluster(error) = self else { return None };
         match error {
-            Unreachable { .. } => Some("is a node running there? name others with --host or FLOTILLA_HOST"),
-            Failed { .. } | BadAnswer { .. } => {
-                Some("does a node of this version listen there? --host wants its client address")
+            Unreachable { .. } => Some(
+                "check that a node is running at that address, or set other addresses with --host or FLOTILLA_HOST",
+            ),
+            Failed { .. } | BadResponse { .. } => {
+                Some("check that --host is the client address of a node with a compatible version")
             }
-            Ambiguous { request_id: None, .. } => Some("look whether it was done, with `flotilla range ls`"),
-            Ambiguous { .. } | CommitUnknown { .. } => Some("it may have been done: look, or do it again"),
+            Ambiguous { request_id: None, .. } => Some("check with `flotilla range ls` whether the change was applied"),
+            Ambiguous { .. } | CommitUnknown { .. } => {
+                Some("check whether the write was applied, or repeat it if that is safe")
+            }
             _ => match error.reason()? {
-                Reason::NotInitialized => Some("make the cluster with `flotilla init`, once, on one node"),
-                Reason::AlreadyInitialized => Some("the cluster exists: `flotilla status` shows it"),
+                Reason::NotInitialized => {
+                    Some("initialize the cluster by running `flotilla init` once, against one node")
+                }
+                Reason::AlreadyInitialized => Some("the cluster is already initialized; see `flotilla status`"),
                 Reason::RangeUnavailable => {
-                    Some("`flotilla node ls` shows which nodes live: a range needs most of its replicas")
+                    Some("a range needs a majority of its replicas; check with `flotilla node ls` which nodes are live")
                 }
-                Reason::DeadlineExceeded | Reason::Overloaded => Some("try again, or give it more time with --timeout"),
-                Reason::RangeChanged => Some("look again with `flotilla range ls`, and decide anew"),
+                Reason::DeadlineExceeded | Reason::Overloaded => Some("retry, or increase --timeout"),
+                Reason::RangeChanged => Some("check the range's current state with `flotilla range ls`, then retry"),
                 Reason::ProtectionNotFound | Reason::TooManyProtections => {
-                    Some("`flotilla protection ls` shows the protections")
+                    Some("list the protections with `flotilla protection ls`")
                 }
-                Reason::RangeNotFound => Some("`flotilla range ls` shows the ranges"),
-                Reason::NodeNotFound => Some("`flotilla node ls` shows the nodes"),
+                Reason::RangeNotFound => Some("list the ranges with `flotilla range ls`"),
+                Reason::NodeNotFound => Some("list the nodes with `flotilla node ls`"),
                 Reason::DiskFull => {
-                    Some("add disk, or move ranges to other stores; deleted data gives its room back after --gc-ttl")
+                    Some("add disk space or move ranges to other stores; deleted data is reclaimed after --gc-ttl")
                 }
                 _ => None,
             },
         }
     }
 
-    /// The exit status.
+    /// Returns the process's exit status.
     #[must_use]
     pub const fn status(&self) -> u8 {
         match self {
@@ -97,7 +103,7 @@ impl Failure {
     }
 }
 
-/// The output was written, or could not be.
+/// Converts the result of a write to the output.
 pub(crate) fn printed(result: io::Result<()>) -> Result<(), Failure> {
     result.map_err(Failure::file("write the output"))
 }

@@ -1,11 +1,11 @@
-//! `flotilla kv import`: the rows of a file, many under way at once.
+//! `flotilla kv import`: writes the rows of a file concurrently.
 //!
 //! ```text
-//!  thread: read, parse ─► queue of lines ─► writes under way (bounded) ─► done up to line N
+//!  parser thread ─► bounded queue of lines ─► up to --in-flight concurrent puts
 //! ```
 //!
-//! Writes of the same key stay in the order of the file: the second waits for the first. An import that stops says from
-//! which line to go on: all lines before it are written. Some behind it may be too; writing them again changes nothing.
+//! Writes to the same key are applied in file order. A failed import reports the line to resume from: all earlier lines
+//! have been written. Some later lines may have been written too, and rewriting them is harmless.
 
 use std::collections::{BTreeSet, HashSet};
 use std::fs::File;
@@ -18,27 +18,27 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::args::{Form, Import};
+use super::args::{Encoding, Import};
 use super::failure::{Failure, Outcome};
-use super::output::Output;
+use super::output::{Output, print_stderr};
+use super::progress;
 use super::rows::{self, Line};
-use super::{complain, progress};
 use crate::{Client, Error};
 
-/// Lines read ahead of the writes: enough that parsing never keeps them waiting, little enough that large rows fit into
-/// memory.
+/// Number of parsed lines to buffer: enough to keep the writes busy, but few enough that large rows fit in memory.
 const LINES_AHEAD: usize = 64;
 
 pub(crate) async fn run(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     args: &Import,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let (reader, bytes) = open(&args.file)?;
     let format = rows::format_of(args.format, &args.file);
     let (sender, mut lines) = mpsc::channel(LINES_AHEAD);
-    let reading = spawn_blocking(move || rows::read(reader, form, format, |line| sender.blocking_send(line).is_ok()));
+    let reading =
+        spawn_blocking(move || rows::read(reader, encoding, format, |line| sender.blocking_send(line).is_ok()));
     let bar = progress::bar(bytes, output.json);
     let mut writes = Writes::new(client, usize::from(args.in_flight), bar.clone());
     let mut bad = 0_u64;
@@ -51,10 +51,10 @@ pub(crate) async fn run(
         bar.set_position(end);
         let stopped = match row {
             Ok((key, value)) => writes.add(number, key, value).await.err(),
-            Err(why) => {
+            Err(message) => {
                 bad += 1;
-                bar.suspend(|| complain(&format!("line {number}: {why}")));
-                (!args.skip_bad_lines).then(|| (number, format!("line {number} is no row: {why}")))
+                bar.suspend(|| print_stderr(&format!("line {number}: {message}")));
+                (!args.skip_bad_lines).then(|| (number, format!("line {number} is invalid: {message}")))
             }
         };
         if stopped.is_some() {
@@ -62,25 +62,23 @@ pub(crate) async fn run(
             break;
         }
     }
-    // Ends the reading thread: its next line finds nobody.
+    // Closing the channel stops the parser thread at its next line.
     drop(lines);
     let stop = writes.finish().await.or(stop);
     bar.finish_and_clear();
     let rows = writes.rows;
-    // Before the reader has ended: it may wait for a line that comes in an hour.
-    if let Some((line, why)) = stop {
+    // Report the error without joining the parser thread, which may be blocked on standard input indefinitely.
+    if let Some((line, message)) = stop {
         let line = writes.failed.first().copied().unwrap_or(line).min(line);
-        return Err(Failure::Stopped(format!(
-            "{why}\n{rows} rows were written; all before line {line} are: go on with --from-line {line}"
-        )));
+        return Err(Failure::Stopped(format!("{message}\n{rows} rows written; resume with --from-line {line}")));
     }
     let read = reading.await.map_err(|error| Failure::Data(error.to_string()))?;
     read.map_err(Failure::file(format!("read {}", args.file.display())))?;
-    output.answer(&json!({ "rows": rows, "bad_lines": bad }), || match bad {
+    output.result(&json!({ "rows": rows, "bad_lines": bad }), || match bad {
         0 => format!("{rows} rows written"),
-        _ => format!("{rows} rows written, {bad} lines were no rows"),
+        _ => format!("{rows} rows written, {bad} invalid lines skipped"),
     })?;
-    Ok(if bad == 0 { Outcome::Done } else { Outcome::No })
+    Ok(if bad == 0 { Outcome::Done } else { Outcome::Negative })
 }
 
 fn open(file: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> {
@@ -93,16 +91,16 @@ fn open(file: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> 
     Ok((Box::new(BufReader::with_capacity(1 << 20, opened)), Some(bytes)))
 }
 
-/// A write that ended: its line, its key, and how.
-type Ended = (u64, Bytes, Result<(), Error>);
+/// A finished write: its line number, key and result.
+type Finished = (u64, Bytes, Result<(), Error>);
 
-/// The writes under way.
+/// The writes in flight.
 struct Writes<'a> {
     client: &'a Client,
-    at_once: usize,
-    tasks: JoinSet<Ended>,
+    in_flight_max: usize,
+    tasks: JoinSet<Finished>,
     keys: HashSet<Bytes>,
-    /// Lines that failed, or that nobody knows about.
+    /// The lines whose writes failed or were ambiguous.
     failed: BTreeSet<u64>,
     error: Option<String>,
     rows: u64,
@@ -110,10 +108,10 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn new(client: &'a Client, at_once: usize, bar: ProgressBar) -> Self {
+    fn new(client: &'a Client, in_flight_max: usize, bar: ProgressBar) -> Self {
         Self {
             client,
-            at_once,
+            in_flight_max,
             tasks: JoinSet::new(),
             keys: HashSet::new(),
             failed: BTreeSet::new(),
@@ -123,13 +121,14 @@ impl<'a> Writes<'a> {
         }
     }
 
-    /// Starts a write when there is room. The error is the line to go on from, and why.
+    /// Starts a write once a slot is free and no write to the same key is in flight. If an earlier write has failed,
+    /// returns `line` and that error instead.
     async fn add(&mut self, line: u64, key: Bytes, value: Bytes) -> Result<(), (u64, String)> {
-        while self.tasks.len() >= self.at_once || self.keys.contains(&key) {
-            self.one_ended().await;
+        while self.tasks.len() >= self.in_flight_max || self.keys.contains(&key) {
+            self.join_one().await;
         }
-        if let Some(why) = &self.error {
-            return Err((line, why.clone()));
+        if let Some(message) = &self.error {
+            return Err((line, message.clone()));
         }
         self.keys.insert(key.clone());
         let client = self.client.clone();
@@ -140,15 +139,15 @@ impl<'a> Writes<'a> {
         Ok(())
     }
 
-    /// Waits for all; the line to go on from if one failed, and why.
+    /// Waits for all writes. If any failed, returns the first failed line and an error message.
     async fn finish(&mut self) -> Option<(u64, String)> {
         while !self.tasks.is_empty() {
-            self.one_ended().await;
+            self.join_one().await;
         }
         self.failed.first().copied().zip(self.error.clone())
     }
 
-    async fn one_ended(&mut self) {
+    async fn join_one(&mut self) {
         let Some(Ok((line, key, result))) = self.tasks.join_next().await else { return };
         self.keys.remove(&key);
         match result {
@@ -158,7 +157,7 @@ impl<'a> Writes<'a> {
             }
             Err(error) => {
                 self.failed.insert(line);
-                self.error.get_or_insert_with(|| format!("line {line} was not written: {error}"));
+                self.error.get_or_insert_with(|| format!("failed to write line {line}: {error}"));
             }
         }
     }

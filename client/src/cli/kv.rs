@@ -1,63 +1,63 @@
-//! `flotilla kv`: one key at a time.
+//! `flotilla kv`: get, put, delete, scan and compare-and-swap.
 
 use std::io::Read;
 
 use bytes::Bytes;
 use serde_json::json;
 
-use super::args::{Form, Kv, KvCommand};
+use super::args::{Encoding, Kv, KvCommand};
 use super::failure::{Failure, Outcome, printed};
 use super::output::Output;
 use super::{export, import, rows};
 use crate::{Client, ScanOptions, Span, Swap, Timestamp};
 
-/// Rows that a scan shows unless it is told how many.
-const ROWS: u64 = 100;
+/// Number of rows that a scan prints without `--limit`.
+const DEFAULT_SCAN_ROWS: u64 = 100;
 
 pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let form = kv.form;
+    let encoding = kv.encoding;
     match kv.command {
-        KvCommand::Get { key, at } => get(client, form, &key, at, output).await,
+        KvCommand::Get { key, at } => get(client, encoding, &key, at, output).await,
         KvCommand::Put { key, value } => {
-            let key = form.argument("the key", &key)?;
-            let when = client.put(key, read_value(form, &value)?).await?;
-            output.answer(&json!({ "written": when.to_string() }), || format!("written at {when}"))?;
+            let key = encoding.argument("<KEY>", &key)?;
+            let timestamp = client.put(key, read_value(encoding, &value)?).await?;
+            output.result(&json!({ "written_at": timestamp.to_string() }), || format!("written at {timestamp}"))?;
             Ok(Outcome::Done)
         }
         KvCommand::Del { key, to: None } => {
-            let when = client.delete(form.argument("the key", &key)?).await?;
-            output.answer(&json!({ "removed": when.to_string() }), || format!("removed at {when}"))?;
+            let timestamp = client.delete(encoding.argument("<KEY>", &key)?).await?;
+            output.result(&json!({ "deleted_at": timestamp.to_string() }), || format!("deleted at {timestamp}"))?;
             Ok(Outcome::Done)
         }
         KvCommand::Del { key, to: Some(to) } => {
-            let (start, end) = (form.argument("the key", &key)?, form.argument("--to", &to)?);
+            let (start, end) = (encoding.argument("<KEY>", &key)?, encoding.argument("--to", &to)?);
             if end <= start {
-                return Err(Failure::Usage("the span is empty: --to must lie above the key".to_owned()));
+                return Err(Failure::Usage("the span is empty: --to must be greater than <KEY>".to_owned()));
             }
             let keys = client.delete_range(Span { start, end: Some(end) }).await?;
-            output.answer(&json!({ "keys": keys }), || format!("removed {keys} keys"))?;
+            output.result(&json!({ "keys": keys }), || format!("deleted {keys} keys"))?;
             Ok(Outcome::Done)
         }
         KvCommand::Scan { span, reverse, limit, at } => {
-            // One more tells that there are more.
-            let options = ScanOptions { reverse, rows_max: limit.unwrap_or(ROWS + 1), at };
-            let shown_max = if limit.is_none() { ROWS } else { u64::MAX };
-            scan(client, form, form.span(&span)?, options, shown_max, output).await
+            // Request one extra row to detect truncation.
+            let options = ScanOptions { reverse, rows_max: limit.unwrap_or(DEFAULT_SCAN_ROWS + 1), at };
+            let shown_max = if limit.is_none() { DEFAULT_SCAN_ROWS } else { u64::MAX };
+            scan(client, encoding, encoding.span(&span)?, options, shown_max, output).await
         }
-        KvCommand::Cas { key, expect, set } => cas(client, form, &key, expect, set, output).await,
-        KvCommand::Import(args) => import::run(client, form, &args, output).await,
-        KvCommand::Export(args) => export::run(client, form, &args, output).await,
+        KvCommand::Cas { key, expect, set } => cas(client, encoding, &key, expect, set, output).await,
+        KvCommand::Import(args) => import::run(client, encoding, &args, output).await,
+        KvCommand::Export(args) => export::run(client, encoding, &args, output).await,
     }
 }
 
 async fn get(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     key: &str,
     at: Option<Timestamp>,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let key = form.argument("the key", key)?;
+    let key = encoding.argument("<KEY>", key)?;
     let found = match at {
         None => client.get(key.clone()).await?,
         Some(at) => client.get_at(key.clone(), at).await?,
@@ -66,22 +66,22 @@ async fn get(
         if output.json {
             output.object(&serde_json::Value::Null)?;
         }
-        return Ok(Outcome::No);
+        return Ok(Outcome::Negative);
     };
     if output.json {
-        output.object(&rows::object(form, &key, &found.value, found.written))?;
-    } else if let (false, false) = (form.hex, form.base64) {
-        // As it is, byte for byte: a value need not be text.
+        output.object(&rows::object(encoding, &key, &found.value, found.written_at))?;
+    } else if let (false, false) = (encoding.hex, encoding.base64) {
+        // Print the raw bytes, because the value need not be text.
         printed(output.to.write_all(&found.value).and_then(|()| output.to.write_all(b"\n")))?;
     } else {
-        printed(writeln!(output.to, "{}", form.show(&found.value)))?;
+        printed(writeln!(output.to, "{}", encoding.show(&found.value)))?;
     }
     Ok(Outcome::Done)
 }
 
 async fn scan(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     span: Span,
     options: ScanOptions,
     shown_max: u64,
@@ -90,13 +90,13 @@ async fn scan(
     let (mut scan, mut shown) = (client.scan(span, options), 0);
     while let Some(row) = scan.next().await? {
         if shown == shown_max {
-            return Err(Failure::Data(format!("there are more rows than these {shown}: --limit 0 shows all")));
+            return Err(Failure::Data(format!("output truncated after {shown} rows; use --limit 0 to print all")));
         }
         shown += 1;
         if output.json {
-            output.object(&rows::object(form, &row.key, &row.value, row.written))?;
+            output.object(&rows::object(encoding, &row.key, &row.value, row.written_at))?;
         } else {
-            printed(writeln!(output.to, "{}\t{}", form.show(&row.key), form.show(&row.value)))?;
+            printed(writeln!(output.to, "{}\t{}", encoding.show(&row.key), encoding.show(&row.value)))?;
         }
     }
     Ok(Outcome::Done)
@@ -104,36 +104,36 @@ async fn scan(
 
 async fn cas(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     key: &str,
     expect: Option<String>,
     set: Option<String>,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
-    let key = form.argument("the key", key)?;
-    let expected = expect.map(|value| form.argument("--expect", &value)).transpose()?;
-    let new = set.map(|value| form.argument("--set", &value)).transpose()?;
+    let key = encoding.argument("<KEY>", key)?;
+    let expected = expect.map(|value| encoding.argument("--expect", &value)).transpose()?;
+    let new = set.map(|value| encoding.argument("--set", &value)).transpose()?;
     match client.compare_and_swap(key, expected, new).await? {
-        Swap::Swapped(when) => {
-            let answer = json!({ "swapped": true, "written": when.to_string() });
-            output.answer(&answer, || format!("swapped at {when}"))?;
+        Swap::Swapped(timestamp) => {
+            let result = json!({ "swapped": true, "written_at": timestamp.to_string() });
+            output.result(&result, || format!("swapped at {timestamp}"))?;
             Ok(Outcome::Done)
         }
-        Swap::Met(actual) => {
-            let shown = actual.as_ref().map(|value| form.show(value));
-            output.answer(&json!({ "swapped": false, "actual": shown }), || match shown {
+        Swap::Mismatch(actual) => {
+            let shown = actual.as_ref().map(|value| encoding.show(value));
+            output.result(&json!({ "swapped": false, "actual": shown }), || match shown {
                 Some(value) => format!("not swapped: the value is {value}"),
-                None => "not swapped: the key has no value".to_owned(),
+                None => "not swapped: the key does not exist".to_owned(),
             })?;
-            Ok(Outcome::No)
+            Ok(Outcome::Negative)
         }
     }
 }
 
-/// A value from the line, or all of standard input.
-fn read_value(form: Form, argument: &str) -> Result<Bytes, Failure> {
+/// Decodes a value argument, or reads all of standard input if it is `-`.
+fn read_value(encoding: Encoding, argument: &str) -> Result<Bytes, Failure> {
     if argument != "-" {
-        return form.argument("the value", argument);
+        return encoding.argument("<VALUE>", argument);
     }
     let mut value = Vec::new();
     std::io::stdin().read_to_end(&mut value).map_err(Failure::file("read standard input"))?;

@@ -1,4 +1,4 @@
-//! Tables for people, JSON for programs.
+//! Output formatting: text and tables by default, JSON with `--json`.
 
 use std::io::Write;
 
@@ -7,19 +7,20 @@ use serde::Serialize;
 
 use super::failure::{Failure, printed};
 
-/// Where answers go, and in which shape.
+/// The destination and format of a command's output.
 pub(crate) struct Output<'a> {
     pub(crate) to: &'a mut (dyn Write + Send),
     pub(crate) json: bool,
 }
 
 impl Output<'_> {
-    /// One answer: as JSON, or as the line that `text` makes of it. What it says shows in the exit status, too, whoever reads on.
-    pub(crate) fn answer(&mut self, answer: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
-        unread(if self.json { self.object(answer) } else { printed(writeln!(self.to, "{}", text())) })
+    /// Prints one result, as JSON or as the line that `text` returns. A closed pipe is ignored, so that the exit status
+    /// still reflects the result.
+    pub(crate) fn result(&mut self, result: &impl Serialize, text: impl FnOnce() -> String) -> Result<(), Failure> {
+        ignore_closed_pipe(if self.json { self.object(result) } else { printed(writeln!(self.to, "{}", text())) })
     }
 
-    /// A list: one JSON object a line, or a table.
+    /// Prints a list, as one JSON object per line or as a table.
     pub(crate) fn list<T: Serialize>(
         &mut self,
         header: &[&str],
@@ -27,10 +28,10 @@ impl Output<'_> {
         row: impl Fn(&T) -> Vec<String>,
     ) -> Result<(), Failure> {
         if self.json {
-            return unread(items.iter().try_for_each(|item| self.object(item)));
+            return ignore_closed_pipe(items.iter().try_for_each(|item| self.object(item)));
         }
         let table = table(header, items.iter().map(row));
-        unread(printed(table.lines().try_for_each(|line| writeln!(self.to, "{}", line.trim_end()))))
+        ignore_closed_pipe(printed(table.lines().try_for_each(|line| writeln!(self.to, "{}", line.trim_end()))))
     }
 
     pub(crate) fn object(&mut self, object: &impl Serialize) -> Result<(), Failure> {
@@ -39,12 +40,17 @@ impl Output<'_> {
     }
 }
 
-/// Nobody reads the rest of what was to be shown.
-fn unread(shown: Result<(), Failure>) -> Result<(), Failure> {
+/// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is a closed pipe.
+pub(crate) fn print_stderr(line: &str) {
+    let _ = writeln!(std::io::stderr(), "{line}");
+}
+
+/// Treats a closed pipe as success, as when the output goes to `head`.
+fn ignore_closed_pipe(shown: Result<(), Failure>) -> Result<(), Failure> {
     shown.or_else(|failure| if matches!(failure, Failure::Closed) { Ok(()) } else { Err(failure) })
 }
 
-/// A table without lines, so that one line is one item; columns of numbers stand to the right.
+/// Builds a borderless table with one line per item. Numeric columns are right-aligned.
 fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table {
     let rows: Vec<Vec<String>> = rows.collect();
     let mut table = Table::new();

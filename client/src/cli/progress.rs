@@ -1,10 +1,10 @@
-//! Progress on the terminal: nothing if standard error is none, or if programs are listening.
+//! Progress bars on standard error. They are hidden with `--json`, or if standard error is not a terminal.
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
-/// A bar over `bytes` if they are known, else a line that counts.
+/// Returns a progress bar if the total size in `bytes` is known, and otherwise a spinner.
 pub(crate) fn bar(bytes: Option<u64>, json: bool) -> ProgressBar {
-    // Hides itself if standard error is no terminal.
+    // indicatif hides the `stderr` target if it is not a terminal.
     let target = if json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let (bar, template) = match bytes {
         Some(bytes) => (ProgressBar::new(bytes), "{bar:30} {percent}% of {total_bytes}, {msg}, {eta} left"),

@@ -1,10 +1,10 @@
-//! `flotilla protection`: timestamps at which keys stay readable.
+//! `flotilla protection`: manages protected timestamps.
 
 use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan, RequestId, keys};
 use serde_json::{Value, json};
 
-use super::args::{Form, ProtectionCommand, SpanArgs};
+use super::args::{Encoding, ProtectionCommand, SpanArgs};
 use super::cluster::cell;
 use super::failure::{Failure, Outcome};
 use super::output::Output;
@@ -14,22 +14,22 @@ const COLUMNS: [&str; 5] = ["protection", "timestamp", "expires", "spans", "owne
 
 pub(crate) async fn run(
     client: &Client,
-    form: Form,
+    encoding: Encoding,
     command: ProtectionCommand,
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let protections = match command {
         ProtectionCommand::Ls => client.protections().await?,
         ProtectionCommand::Add { lifetime, span, at, owner } => {
-            let spans = spans(form, &span)?;
+            let spans = spans(encoding, &span)?;
             vec![client.protect(Protect { spans, timestamp: at, lifetime, owner }).await?]
         }
         ProtectionCommand::Renew { id, lifetime } => vec![client.renew_protection(id, lifetime).await?],
         ProtectionCommand::Release { id } => {
             let released = client.unprotect(id).await?;
-            let text = if released { "released" } else { "there is no such protection (any more)" };
-            output.answer(&json!({ "protection": id.to_string(), "released": released }), || text.to_owned())?;
-            return Ok(if released { Outcome::Done } else { Outcome::No });
+            let text = if released { "released" } else { "protection not found; it may have expired or been released" };
+            output.result(&json!({ "protection": id.to_string(), "released": released }), || text.to_owned())?;
+            return Ok(if released { Outcome::Done } else { Outcome::Negative });
         }
     };
     let protections = protections.iter().map(object).collect::<Result<Vec<_>, _>>()?;
@@ -37,19 +37,20 @@ pub(crate) async fn run(
     Ok(Outcome::Done)
 }
 
-/// The application's keys that were named; without any all, and all tables.
-fn spans(form: Form, args: &SpanArgs) -> Result<Vec<KeySpan>, Failure> {
+/// Converts the span options to logical keys. Without options, returns no spans, which protects all application keys
+/// and tables.
+fn spans(encoding: Encoding, args: &SpanArgs) -> Result<Vec<KeySpan>, Failure> {
     if args.from.is_none() && args.to.is_none() && args.prefix.is_none() {
         return Ok(Vec::new());
     }
-    let span = form.span(args)?;
+    let span = encoding.span(args)?;
     let end = span.end.map_or_else(|| keys::user_span().end, |end| keys::user(&end));
     Ok(vec![KeySpan { start: keys::user(&span.start), end }])
 }
 
 fn object(protection: &v1::Protection) -> Result<Value, Error> {
     let id = RequestId::try_from(&protection.protection_id[..]);
-    let id = id.map_err(|_| Error::BadAnswer { what: "a protection's id that is none" })?;
+    let id = id.map_err(|_| Error::BadResponse { message: "the protection id is malformed" })?;
     let expires = protection.expires.as_ref().map_or(0, |expires| expires.wall);
     let expires = std::time::UNIX_EPOCH + std::time::Duration::from_nanos(expires);
     let spans = protection.spans.iter().map(|span| {
@@ -58,7 +59,7 @@ fn object(protection: &v1::Protection) -> Result<Value, Error> {
     });
     Ok(json!({
         "protection": id.to_string(),
-        "timestamp": crate::kv::timestamp(protection.timestamp.as_ref()).to_string(),
+        "timestamp": crate::client::timestamp(protection.timestamp.as_ref()).to_string(),
         "expires": humantime::format_rfc3339_seconds(expires).to_string(),
         "spans": spans.collect::<Vec<_>>(),
         "owner": protection.owner,

@@ -1,8 +1,10 @@
-//! Rows in files: JSON lines and CSV.
+//! The JSON Lines and CSV formats for import and export.
 //!
-//! JSON lines are `{"key": …, "value": …}`. What `--hex` or `--base64` wrote is called `key_hex`, `value_base64` and so on, and is read
-//! as that whatever the command is told. Bytes that are no text are always written as base64. CSV has the same names in its header line
-//! and no such way out: rows that are no text need `--base64` or `--hex`.
+//! A JSON row is `{"key": …, "value": …}`. With `--hex` or `--base64`, field names get a suffix (`key_hex`,
+//! `value_base64`). On import, a suffix overrides the command's encoding. Bytes that are not valid UTF-8 fall back to
+//! base64.
+//!
+//! CSV uses the same names in its header line. It has no per-row fallback, so binary data needs `--base64` or `--hex`.
 
 use std::io::{self, BufRead, Read, Write};
 use std::path::Path;
@@ -12,36 +14,41 @@ use flotilla_types::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::args::{Form, Format};
+use super::args::{Encoding, Format};
 
-/// No line of a file may be longer: the largest row in JSON, where a byte takes up to six.
+/// Maximum line length. It fits the largest row in JSON, where an escaped byte takes up to six bytes.
 const LINE_BYTES_MAX: u64 = 128 << 20;
 
-/// A line of a file.
+/// A parsed input line.
 pub(crate) struct Line {
-    /// Counted from 1.
+    /// The line number, starting at 1.
     pub(crate) number: u64,
-    /// Where the next line begins, in bytes from the start.
+    /// The byte offset of the next line.
     pub(crate) end: u64,
-    /// The row, or why there is none.
+    /// The key and value, or a parse error.
     pub(crate) row: Result<(Bytes, Bytes), String>,
 }
 
-/// The format of a file, by its name unless told.
-pub(crate) fn format_of(told: Option<Format>, file: &Path) -> Format {
+/// Returns the `explicit` format if there is one, and otherwise infers it from the file extension.
+pub(crate) fn format_of(explicit: Option<Format>, file: &Path) -> Format {
     let csv = file.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("csv"));
-    told.unwrap_or(if csv { Format::Csv } else { Format::Jsonl })
+    explicit.unwrap_or(if csv { Format::Csv } else { Format::Jsonl })
 }
 
-/// Reads lines until the end, or until `each` says stop.
-pub(crate) fn read(reader: impl BufRead, form: Form, format: Format, each: impl FnMut(Line) -> bool) -> io::Result<()> {
+/// Parses the input and calls `each` for every line, until the input ends or `each` returns false.
+pub(crate) fn read(
+    reader: impl BufRead,
+    encoding: Encoding,
+    format: Format,
+    each: impl FnMut(Line) -> bool,
+) -> io::Result<()> {
     match format {
-        Format::Jsonl => read_jsonl(reader, form, each),
-        Format::Csv => read_csv(reader, form, each),
+        Format::Jsonl => read_jsonl(reader, encoding, each),
+        Format::Csv => read_csv(reader, encoding, each),
     }
 }
 
-fn read_jsonl(mut reader: impl BufRead, form: Form, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
+fn read_jsonl(mut reader: impl BufRead, encoding: Encoding, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
     let (mut number, mut end) = (0, 0);
     let mut text = Vec::new();
     loop {
@@ -52,18 +59,18 @@ fn read_jsonl(mut reader: impl BufRead, form: Form, mut each: impl FnMut(Line) -
         }
         (number, end) = (number + 1, end + count);
         if count == LINE_BYTES_MAX && text.last() != Some(&b'\n') {
-            return Err(io::Error::other(format!("line {number} has more than {LINE_BYTES_MAX} bytes")));
+            return Err(io::Error::other(format!("line {number} is longer than {LINE_BYTES_MAX} bytes")));
         }
         if text.iter().all(u8::is_ascii_whitespace) {
             continue;
         }
-        if !each(Line { number, end, row: parse_json(form, &text) }) {
+        if !each(Line { number, end, row: parse_json(encoding, &text) }) {
             return Ok(());
         }
     }
 }
 
-/// A JSON row as it is read.
+/// The fields that a JSON row may have.
 #[derive(Deserialize)]
 struct JsonRow {
     key: Option<String>,
@@ -74,23 +81,25 @@ struct JsonRow {
     value_base64: Option<String>,
 }
 
-fn parse_json(form: Form, text: &[u8]) -> Result<(Bytes, Bytes), String> {
-    let row: JsonRow = serde_json::from_slice(text).map_err(|error| format!("not a JSON row: {error}"))?;
+fn parse_json(encoding: Encoding, text: &[u8]) -> Result<(Bytes, Bytes), String> {
+    let row: JsonRow = serde_json::from_slice(text).map_err(|error| format!("invalid JSON row: {error}"))?;
     let field = |name: &str, texts: [Option<String>; 3]| {
-        let mut there =
-            texts.into_iter().zip([form, Form::HEX, Form::BASE64]).filter_map(|(text, form)| Some((text?, form)));
-        match (there.next(), there.next()) {
-            (Some((text, form)), None) => form.read(&text),
-            (None, _) => Err(format!("it has no \"{name}\", \"{name}_hex\" or \"{name}_base64\"")),
-            (Some(_), Some(_)) => Err(format!("it has more than one \"{name}\"")),
+        let mut present = texts
+            .into_iter()
+            .zip([encoding, Encoding::HEX, Encoding::BASE64])
+            .filter_map(|(text, encoding)| Some((text?, encoding)));
+        match (present.next(), present.next()) {
+            (Some((text, encoding)), None) => encoding.read(&text),
+            (None, _) => Err(format!("missing field \"{name}\", \"{name}_hex\" or \"{name}_base64\"")),
+            (Some(_), Some(_)) => Err(format!("field \"{name}\" is given in more than one encoding")),
         }
     };
     let key = field("key", [row.key, row.key_hex, row.key_base64])?;
     Ok((key, field("value", [row.value, row.value_hex, row.value_base64])?))
 }
 
-fn read_csv(reader: impl BufRead, form: Form, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
-    // Records of any length, so that a bad one is a bad line and not the end.
+fn read_csv(reader: impl BufRead, encoding: Encoding, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
+    // `flexible` accepts any number of fields, so that a bad record fails only its own line.
     let mut csv = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(reader);
     let mut record = csv::ByteRecord::new();
     let mut header = None;
@@ -101,68 +110,70 @@ fn read_csv(reader: impl BufRead, form: Form, mut each: impl FnMut(Line) -> bool
         }
         let number = record.position().map_or(0, csv::Position::line);
         let end = csv.position().byte();
-        let Some(form) = header else {
-            let forms = [(Form::default(), form), (Form::HEX, Form::HEX), (Form::BASE64, Form::BASE64)];
-            let told = forms.into_iter().find(|(named, _)| record == names(*named)[..]);
-            let (_, told) = told.ok_or_else(|| io::Error::other("its first line is not the header key,value"))?;
-            header = Some(told);
+        let Some(encoding) = header else {
+            let forms =
+                [(Encoding::default(), encoding), (Encoding::HEX, Encoding::HEX), (Encoding::BASE64, Encoding::BASE64)];
+            let explicit = forms.into_iter().find(|(named, _)| record == names(*named)[..]);
+            let (_, explicit) =
+                explicit.ok_or_else(|| io::Error::other("the first line must be the CSV header key,value"))?;
+            header = Some(explicit);
             continue;
         };
-        if !each(Line { number, end, row: parse_csv(form, &record) }) {
+        if !each(Line { number, end, row: parse_csv(encoding, &record) }) {
             return Ok(());
         }
     }
 }
 
-/// The header of CSV.
-fn names(form: Form) -> [String; 2] {
-    ["key", "value"].map(|name| format!("{name}{}", form.suffix()))
+/// Returns the column names of the CSV header.
+fn names(encoding: Encoding) -> [String; 2] {
+    ["key", "value"].map(|name| format!("{name}{}", encoding.suffix()))
 }
 
-fn parse_csv(form: Form, record: &csv::ByteRecord) -> Result<(Bytes, Bytes), String> {
+fn parse_csv(encoding: Encoding, record: &csv::ByteRecord) -> Result<(Bytes, Bytes), String> {
     if record.len() != 2 {
-        return Err(format!("{} fields instead of two, key and value", record.len()));
+        return Err(format!("expected 2 fields (key and value), found {}", record.len()));
     }
     let field = |i: usize| {
-        if !form.hex && !form.base64 {
+        if !encoding.hex && !encoding.base64 {
             return Ok(Bytes::copy_from_slice(&record[i]));
         }
-        std::str::from_utf8(&record[i]).map_err(|error| error.to_string()).and_then(|text| form.read(text))
+        std::str::from_utf8(&record[i]).map_err(|error| error.to_string()).and_then(|text| encoding.read(text))
     };
     Ok((field(0)?, field(1)?))
 }
 
-/// Writes rows to a file.
+/// Writes rows in one of the export formats.
 pub(crate) enum RowWriter<W: Write> {
-    Jsonl(W, Form),
-    Csv(Box<csv::Writer<W>>, Form),
+    Jsonl(W, Encoding),
+    Csv(Box<csv::Writer<W>>, Encoding),
 }
 
 impl<W: Write> RowWriter<W> {
-    pub(crate) fn new(to: W, form: Form, format: Format) -> io::Result<Self> {
+    pub(crate) fn new(to: W, encoding: Encoding, format: Format) -> io::Result<Self> {
         match format {
-            Format::Jsonl => Ok(Self::Jsonl(to, form)),
+            Format::Jsonl => Ok(Self::Jsonl(to, encoding)),
             Format::Csv => {
                 let mut writer = csv::Writer::from_writer(to);
-                writer.write_record(names(form)).map_err(csv_error)?;
-                Ok(Self::Csv(Box::new(writer), form))
+                writer.write_record(names(encoding)).map_err(csv_error)?;
+                Ok(Self::Csv(Box::new(writer), encoding))
             }
         }
     }
 
     pub(crate) fn row(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         match self {
-            Self::Jsonl(to, form) => {
+            Self::Jsonl(to, encoding) => {
                 let mut object = Map::new();
-                field(&mut object, *form, "key", key);
-                field(&mut object, *form, "value", value);
+                field(&mut object, *encoding, "key", key);
+                field(&mut object, *encoding, "value", value);
                 writeln!(to, "{}", Value::Object(object))
             }
-            Self::Csv(writer, form) => {
-                let (Some(key_text), Some(value)) = (form.write(key), form.write(value)) else {
+            Self::Csv(writer, encoding) => {
+                let (Some(key_text), Some(value)) = (encoding.write(key), encoding.write(value)) else {
                     let key = key.escape_ascii();
-                    let what = format!("the row of {key} is not text: export with --base64, or as jsonl");
-                    return Err(io::Error::other(what));
+                    let message = format!("the row with key {key} is not valid UTF-8; use --base64 or --format jsonl");
+                    return Err(io::Error::other(message));
                 };
                 writer.write_record([key_text, value]).map_err(csv_error)
             }
@@ -184,30 +195,30 @@ fn csv_error(error: csv::Error) -> io::Error {
     }
 }
 
-/// A row as `--json` prints it.
-pub(crate) fn object(form: Form, key: &[u8], value: &[u8], written: Timestamp) -> Value {
+/// Returns a row as `--json` prints it.
+pub(crate) fn object(encoding: Encoding, key: &[u8], value: &[u8], written_at: Timestamp) -> Value {
     let mut object = Map::new();
-    field(&mut object, form, "key", key);
-    field(&mut object, form, "value", value);
-    object.insert("written".to_owned(), written.to_string().into());
+    field(&mut object, encoding, "key", key);
+    field(&mut object, encoding, "value", value);
+    object.insert("written_at".to_owned(), written_at.to_string().into());
     Value::Object(object)
 }
 
-fn field(object: &mut Map<String, Value>, form: Form, name: &str, bytes: &[u8]) {
-    let (form, text) = match form.write(bytes) {
-        Some(text) => (form, text),
-        None => (Form::BASE64, Form::BASE64.write(bytes).unwrap_or_default()),
+fn field(object: &mut Map<String, Value>, encoding: Encoding, name: &str, bytes: &[u8]) {
+    let (encoding, text) = match encoding.write(bytes) {
+        Some(text) => (encoding, text),
+        None => (Encoding::BASE64, Encoding::BASE64.write(bytes).unwrap_or_default()),
     };
-    object.insert(format!("{name}{}", form.suffix()), text.into());
+    object.insert(format!("{name}{}", encoding.suffix()), text.into());
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn lines(text: &[u8], form: Form, format: Format) -> Vec<Line> {
+    fn lines(text: &[u8], encoding: Encoding, format: Format) -> Vec<Line> {
         let mut lines = Vec::new();
-        read(text, form, format, |line| {
+        read(text, encoding, format, |line| {
             lines.push(line);
             true
         })
@@ -216,45 +227,46 @@ mod tests {
     }
 
     #[test]
-    fn what_is_exported_is_imported() {
-        // In JSON such a byte takes six.
+    fn rows_round_trip_in_all_formats() {
+        // JSON escapes each of these bytes as six.
         let large = vec![1; 3 << 20];
         let rows: [(&[u8], &[u8]); 5] =
             [(b"a", b"1"), (b"b,\"\n", b"line\nbreak"), (b"\xff", b"\x00"), (b"empty", b""), (b"large", &large)];
-        for form in [Form::default(), Form::HEX, Form::BASE64] {
+        for encoding in [Encoding::default(), Encoding::HEX, Encoding::BASE64] {
             for format in [Format::Jsonl, Format::Csv] {
                 let mut file = Vec::new();
-                let mut writer = RowWriter::new(&mut file, form, format).unwrap();
-                let text_only = format == Format::Csv && !form.hex && !form.base64;
+                let mut writer = RowWriter::new(&mut file, encoding, format).unwrap();
+                let text_only = format == Format::Csv && !encoding.hex && !encoding.base64;
                 let rows = rows.iter().filter(|(key, _)| !text_only || std::str::from_utf8(key).is_ok());
                 rows.clone().for_each(|(key, value)| writer.row(key, value).unwrap());
                 writer.finish().unwrap();
                 drop(writer);
                 let wanted: Vec<(Bytes, Bytes)> =
                     rows.map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))).collect();
-                for told in [form, Form::default()] {
-                    let read: Vec<_> = lines(&file, told, format).into_iter().map(|line| line.row.unwrap()).collect();
-                    assert_eq!(read, wanted, "written with {form:?}, read with {told:?}");
+                for explicit in [encoding, Encoding::default()] {
+                    let read: Vec<_> =
+                        lines(&file, explicit, format).into_iter().map(|line| line.row.unwrap()).collect();
+                    assert_eq!(read, wanted, "written with {encoding:?}, read with {explicit:?}");
                 }
             }
         }
-        let mut writer = RowWriter::new(Vec::new(), Form::default(), Format::Csv).unwrap();
+        let mut writer = RowWriter::new(Vec::new(), Encoding::default(), Format::Csv).unwrap();
         assert!(writer.row(b"\xff", b"").is_err());
     }
 
     #[test]
-    fn bad_lines_are_named_and_the_rest_is_read() {
+    fn bad_lines_are_reported_and_parsing_continues() {
         let text =
             b"{\"key\":\"a\",\"value\":\"1\"}\n\nnot json\n{\"key\":\"b\"}\n{\"key_base64\":\"Yg==\",\"value\":\"2\"}";
-        let found = lines(text, Form::default(), Format::Jsonl);
+        let found = lines(text, Encoding::default(), Format::Jsonl);
         let bad: Vec<_> = found.iter().filter(|line| line.row.is_err()).map(|line| line.number).collect();
         assert_eq!((found.len(), bad), (4, vec![3, 4]));
         assert_eq!(found[3].row, Ok((Bytes::from("b"), Bytes::from("2"))));
         assert_eq!(found[3].end, text.len() as u64);
 
-        let found = lines(b"key,value\na,1\nb\nc,3\n", Form::default(), Format::Csv);
+        let found = lines(b"key,value\na,1\nb\nc,3\n", Encoding::default(), Format::Csv);
         let bad: Vec<_> = found.iter().filter(|line| line.row.is_err()).map(|line| line.number).collect();
         assert_eq!((found.len(), bad), (3, vec![3]));
-        assert!(read(&b"a,1\nb,2\n"[..], Form::default(), Format::Csv, |_| true).is_err(), "a file without header");
+        assert!(read(&b"a,1\nb,2\n"[..], Encoding::default(), Format::Csv, |_| true).is_err(), "a file without header");
     }
 }

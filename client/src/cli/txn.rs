@@ -1,5 +1,7 @@
-//! `flotilla txn`: what is open. Each node knows the transactions that it is the gateway of, and who waits in the ranges that it
-//! leads; all are asked, and their answers joined here.
+//! `flotilla txn`: lists open transactions.
+//!
+//! Each node knows only the transactions that it coordinates and the lock waits in the ranges that it leads. The
+//! command queries all nodes and joins their responses.
 
 use flotilla_proto::v1;
 use flotilla_types::{Key, TxnId};
@@ -14,73 +16,78 @@ use crate::{Client, Error};
 
 pub(crate) async fn run(client: &Client, command: &TxnCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let TxnCommand::Ls { node, limit } = command;
-    let Asked { answers, silent } = ask_all(client, *limit).await?;
+    let NodeResponses { responses, unresponsive } = query_all_nodes(client, *limit).await?;
     if let Some(node) = node
-        && answers.iter().all(|answer| answer.node_id != *node)
-        && silent.iter().all(|(silent, _)| silent != node)
+        && responses.iter().all(|response| response.node_id != *node)
+        && unresponsive.iter().all(|(unresponsive, _)| unresponsive != node)
     {
-        return Err(Failure::Usage(format!("node {node} is none of the cluster's: see `flotilla node ls`")));
+        return Err(Failure::Usage(format!("node {node} is not in the cluster; see `flotilla node ls`")));
     }
-    let waits: Vec<&v1::LockWait> = answers.iter().flat_map(|answer| &answer.waits).collect();
-    let mut open: Vec<(u64, &v1::OpenTransaction)> = answers
+    let waits: Vec<&v1::LockWait> = responses.iter().flat_map(|response| &response.waits).collect();
+    let mut open: Vec<(u64, &v1::OpenTransaction)> = responses
         .iter()
-        .filter(|answer| node.is_none_or(|node| answer.node_id == node))
-        .flat_map(|answer| answer.transactions.iter().map(|open| (answer.node_id, open)))
+        .filter(|response| node.is_none_or(|node| response.node_id == node))
+        .flat_map(|response| response.transactions.iter().map(|open| (response.node_id, open)))
         .collect();
-    // An id begins with its time of birth; ages were told by several nodes, each at its own moment.
+    // Sort by id, which starts with the begin time. The reported ages are not comparable, because each node measured
+    // them at a different moment.
     open.sort_by(|(_, one), (_, other)| one.txn_id.cmp(&other.txn_id));
     let rows = open.into_iter().map(|(gateway, open)| object(gateway, open, &waits));
     let rows = rows.collect::<Result<Vec<_>, Error>>()?;
     let columns = ["txn", "age", "isolation", "priority", "node", "locks", "keys", "anchor", "waits for"];
     output.list(&columns, &rows, row)?;
-    // What is missing is told after what is there.
-    let left_out = left_out(&answers, *node);
-    match (&silent[..], left_out) {
+    // Report missing data only after printing the available rows.
+    let omitted = omitted(&responses, *node);
+    match (&unresponsive[..], omitted) {
         ([], 0) => Ok(Outcome::Done),
-        ([], left_out) => Err(Failure::Data(format!("{left_out} younger ones are left out: give a larger --limit"))),
-        (silent, _) => {
-            let silent: Vec<String> = silent.iter().map(|(node, why)| format!("node {node}: {why}")).collect();
-            Err(Failure::Data(format!("what these know is missing: {}", silent.join("; "))))
+        ([], omitted) => Err(Failure::Data(format!("{omitted} newer transactions are not shown; increase --limit"))),
+        (unresponsive, _) => {
+            let unresponsive: Vec<String> =
+                unresponsive.iter().map(|(node, message)| format!("node {node}: {message}")).collect();
+            Err(Failure::Data(format!(
+                "the list is incomplete because some nodes did not respond: {}",
+                unresponsive.join("; ")
+            )))
         }
     }
 }
 
-/// What all nodes say, and why some do not.
-struct Asked {
-    answers: Vec<v1::TransactionsResponse>,
-    silent: Vec<(u64, String)>,
+/// The responses of all nodes, and the errors of those that did not respond.
+struct NodeResponses {
+    responses: Vec<v1::TransactionsResponse>,
+    unresponsive: Vec<(u64, String)>,
 }
 
-async fn ask_all(client: &Client, limit: u64) -> Result<Asked, Error> {
-    let mut asking = JoinSet::new();
-    let mut asked = Asked { answers: Vec::new(), silent: Vec::new() };
+async fn query_all_nodes(client: &Client, limit: u64) -> Result<NodeResponses, Error> {
+    let mut queries = JoinSet::new();
+    let mut queried = NodeResponses { responses: Vec::new(), unresponsive: Vec::new() };
     for node in client.nodes().await? {
         if !node.live {
-            asked.silent.push((node.node_id, "it is not reached".to_owned()));
+            queried.unresponsive.push((node.node_id, "not live".to_owned()));
             continue;
         }
         let client = client.clone();
-        asking.spawn(async move { (node.node_id, client.transactions(&node.address, limit).await) });
+        queries.spawn(async move { (node.node_id, client.transactions(&node.address, limit).await) });
     }
-    for (node, answer) in asking.join_all().await {
-        match answer {
-            Ok(answer) => asked.answers.push(answer),
-            Err(error) => asked.silent.push((node, error.to_string())),
+    for (node, response) in queries.join_all().await {
+        match response {
+            Ok(response) => queried.responses.push(response),
+            Err(error) => queried.unresponsive.push((node, error.to_string())),
         }
     }
-    asked.silent.sort();
-    Ok(asked)
+    queried.unresponsive.sort();
+    Ok(queried)
 }
 
-/// How many open transactions the answers do not name.
-fn left_out(answers: &[v1::TransactionsResponse], node: Option<u64>) -> u64 {
-    let asked = answers.iter().filter(|answer| node.is_none_or(|node| answer.node_id == node));
-    asked.map(|answer| answer.open.saturating_sub(answer.transactions.len() as u64)).sum()
+/// Returns the number of open transactions that the limit excluded from the responses.
+fn omitted(responses: &[v1::TransactionsResponse], node: Option<u64>) -> u64 {
+    let queried = responses.iter().filter(|response| node.is_none_or(|node| response.node_id == node));
+    queried.map(|response| response.open.saturating_sub(response.transactions.len() as u64)).sum()
 }
 
 fn object(gateway: u64, open: &v1::OpenTransaction, waits: &[&v1::LockWait]) -> Result<Value, Error> {
     let mut waits: Vec<&v1::LockWait> = waits.iter().filter(|wait| wait.waiter == open.txn_id).copied().collect();
-    // Two nodes may have led the range lately.
+    // After a leader change, two nodes may report the same wait.
     waits.sort_by(|a, b| (&a.key, &a.holder, a.waiting_ms).cmp(&(&b.key, &b.holder, b.waiting_ms)));
     waits.dedup_by(|a, b| (&a.key, &a.holder) == (&b.key, &b.holder));
     let waits = waits
@@ -102,8 +109,10 @@ fn object(gateway: u64, open: &v1::OpenTransaction, waits: &[&v1::LockWait]) -> 
 
 fn row(open: &Value) -> Vec<String> {
     let list = |field: &str| open[field].as_array().map(Vec::as_slice).unwrap_or_default();
-    let waits: Vec<String> =
-        list("waits_for").iter().map(|wait| format!("{} of {}", cell(&wait["key"]), cell(&wait["holder"]))).collect();
+    let waits: Vec<String> = list("waits_for")
+        .iter()
+        .map(|wait| format!("{} held by {}", cell(&wait["key"]), cell(&wait["holder"])))
+        .collect();
     let more = open["locks"].as_u64().unwrap_or_default() > list("keys").len() as u64;
     let keys = format!("{}{}", cell(&open["keys"]), if more { ",…" } else { "" });
     let or_none = |text: String| if text.is_empty() { "-".to_owned() } else { text };
@@ -120,7 +129,7 @@ fn row(open: &Value) -> Vec<String> {
     ]
 }
 
-/// Two units are enough for an age.
+/// Formats an age with at most two units.
 fn age(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms}ms"),
@@ -131,7 +140,7 @@ fn age(ms: u64) -> String {
 }
 
 fn id(bytes: &bytes::Bytes) -> Result<String, Error> {
-    let id = bytes[..].try_into().map_err(|_| Error::BadAnswer { what: "a transaction's id that is none" })?;
+    let id = bytes[..].try_into().map_err(|_| Error::BadResponse { message: "the transaction id is malformed" })?;
     Ok(TxnId(id).to_string())
 }
 

@@ -1,41 +1,46 @@
-//! Transactions that are done again until they pass.
+//! The retry loop for transactions.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use flotilla_types::Timestamp;
 
-use super::{Txn, TxnOptions};
-use crate::{Client, Error};
+use super::options::TxnOptions;
+use super::session::Session;
+use super::steps::Txn;
+use crate::client::Client;
+use crate::error::Error;
 
-/// The pause before the second attempt is at most this; it doubles with each.
+/// Upper bound on the delay after the first attempt. It doubles with each further attempt.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
-/// The longest pause.
+/// Upper bound on any delay between attempts.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// A transaction that was committed.
+/// The result of [`Client::run`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Committed<T> {
-    /// What the closure returned.
+    /// The closure's return value.
     pub value: T,
-    /// When it was committed: also the token for transactions that are to see it.
+    /// The commit timestamp. Pass it as [`TxnOptions::causality_token`] to transactions that must see this one.
     pub timestamp: Timestamp,
-    /// How often the closure was run.
+    /// The number of times that the closure ran.
     pub attempts: u32,
 }
 
 impl Client {
-    /// Runs a closure in a transaction and commits. If others were in its way (`RETRY_TXN`, `TXN_ABORTED`), or the cluster
-    /// was before the commit was sent, it is run again in a new transaction, after a pause, until the client's timeout. So
-    /// the closure should have no effects but those on the transaction, and its steps' errors should leave it by `?`; an
-    /// error of its own rolls back and is returned.
+    /// Runs a closure in a transaction, commits, and retries on transient errors.
     ///
-    /// The keys over which a run failed are locked by the reads of the next one, so that it waits its turn instead of failing over
-    /// them again.
+    /// The closure is rerun in a new transaction after a conflict (`RETRY_TXN`, `TXN_ABORTED`), or if a node or range
+    /// was unavailable before the commit was sent. It should therefore have no side effects outside the transaction,
+    /// and should propagate the errors of its steps with `?`. If it returns an error of its own, the transaction is
+    /// rolled back and that error is returned.
     ///
-    /// The closure is never run again while an earlier run may have been committed. The timeout bounds all steps and pauses
-    /// together; what the closure does besides is its own matter. When the commit's answer is lost, finding out may take a
-    /// second more. A future of `run` that is dropped meanwhile leaves open whether the transaction was committed.
+    /// On a retry, reads lock the keys that caused earlier conflicts, so that the transaction queues for them instead
+    /// of failing again.
+    ///
+    /// The closure is never rerun while an earlier run may have committed. The client's timeout covers all steps and
+    /// delays, but does not interrupt the closure's other work. Resolving a lost commit response may take one more
+    /// second. If the returned future is dropped, the transaction may or may not have committed.
     ///
     /// ```no_run
     /// use flotilla_client::{Client, Error, TxnOptions};
@@ -55,11 +60,12 @@ impl Client {
     /// # }
     /// ```
     ///
-    /// It takes the transaction by value, and not by `&mut`, because futures of async closures that borrow cannot be
-    /// spawned: the compiler does not see that they are `Send` (rust-lang/rust#110338).
+    /// The closure takes the [`Txn`] by value because the compiler cannot prove that the future of a borrowing async
+    /// closure is `Send`, which would prevent spawning it (rust-lang/rust#110338).
     ///
     /// # Errors
-    /// What the closure returned, or as [`OpenTxn::commit`](super::OpenTxn::commit). If time is over, what the last attempt met.
+    /// The closure's error, or an error of [`OpenTxn::commit`](crate::OpenTxn::commit). When the timeout expires, the
+    /// last attempt's error.
     pub async fn run<T, E, F, Fut>(&self, options: TxnOptions, mut work: F) -> Result<Committed<T>, E>
     where
         F: FnMut(Txn) -> Fut,
@@ -69,32 +75,32 @@ impl Client {
         let deadline = Instant::now() + self.timeout();
         let (mut attempts, mut contended) = (0, BTreeSet::new());
         loop {
-            let txn = self.begin_until(options, Some(deadline), std::mem::take(&mut contended)).await?;
+            let txn = Txn::new(Session::begin(self, options, Some(deadline), std::mem::take(&mut contended)).await?);
             attempts += 1;
             let error = match work(txn.clone()).await {
-                Ok(value) => match txn.conversation.lock().await.commit().await {
+                Ok(value) => match txn.session.lock().await.commit().await {
                     Ok(timestamp) => return Ok(Committed { value, timestamp, attempts }),
                     Err(error) => error.into(),
                 },
                 Err(error) => error,
             };
             let pause = pause(attempts);
-            let redoable = {
-                let mut conversation = txn.conversation.lock().await;
-                contended = std::mem::take(&mut conversation.contended);
-                conversation.redoable
+            let retryable = {
+                let mut session = txn.session.lock().await;
+                contended = std::mem::take(&mut session.contended);
+                session.retryable
             };
-            if !redoable || Instant::now() + pause >= deadline {
+            if !retryable || Instant::now() + pause >= deadline {
                 return Err(error);
             }
-            // Its locks go before the pause, not after it.
+            // Release the locks before sleeping.
             drop(txn);
             tokio::time::sleep(pause).await;
         }
     }
 }
 
-/// A random while, so that those that met do not meet again: full jitter.
+/// Returns an exponential backoff with full jitter, so that conflicting transactions do not collide again.
 fn pause(attempts: u32) -> Duration {
     let longest = PAUSE_MIN.saturating_mul(1 << (attempts - 1).min(16)).min(PAUSE_MAX);
     longest.mul_f64(rand::random_range(0.0..1.0))
@@ -105,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_to_a_tenth_of_a_second_and_no_further() {
+    fn backoff_grows_up_to_its_maximum() {
         let longest = |attempts| (0..200).map(|_| pause(attempts)).max().unwrap_or_default();
         assert!(longest(1) <= PAUSE_MIN);
         assert!((PAUSE_MAX / 2..=PAUSE_MAX).contains(&longest(8)));

@@ -1,60 +1,68 @@
-//! Reading many rows within a transaction, chunk by chunk.
+//! Scans within a transaction. Each chunk of rows is one step.
 
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 
-use super::Txn;
-use crate::kv::timestamp;
-use crate::{Error, Row, Span};
+use super::steps::Txn;
+use crate::client::timestamp;
+use crate::error::Error;
+use crate::scan::{Row, Span};
 
-/// A scan within a transaction. Drop it to end it early.
-#[must_use = "a scan reads nothing before it is asked for rows"]
+/// A scan in progress, created by [`Txn::scan`]. Drop it to stop early.
+#[must_use = "a scan does nothing until `next` or `collect` is called"]
 pub struct TxnScan {
     txn: Txn,
-    /// What is still to be read; `None` after the last chunk.
+    /// The part of the span that is still unread, or `None` after the last chunk.
     rest: Option<Span>,
     reverse: bool,
-    /// Rows that may still be asked for; 0 for no bound.
+    /// The maximum number of rows still to fetch, or 0 for no limit.
     rows_max: u64,
     rows: Option<std::vec::IntoIter<v1::Row>>,
 }
 
-impl TxnScan {
-    pub(super) fn new(txn: Txn, span: Span) -> Self {
-        Self { txn, rest: Some(span), reverse: false, rows_max: 0, rows: None }
+impl Txn {
+    /// Scans a span in key order. No request is sent until the first call of [`TxnScan::next`].
+    ///
+    /// Rows arrive in chunks of about 1 MiB. At READ COMMITTED, the chunks share one snapshot only if no other step
+    /// runs between them.
+    pub fn scan(&self, span: Span) -> TxnScan {
+        TxnScan { txn: self.clone(), rest: Some(span), reverse: false, rows_max: 0, rows: None }
     }
+}
 
-    /// From the end to the start.
+impl TxnScan {
+    /// Makes the scan return rows in descending key order.
     pub fn reverse(mut self) -> Self {
         self.reverse = true;
         self
     }
 
-    /// At most so many rows; 0 for all.
+    /// Limits the number of rows. 0 means no limit.
     pub fn rows_max(mut self, rows: u64) -> Self {
         self.rows_max = rows;
         self
     }
 
-    /// The next row; `None` after the last.
+    /// Returns the next row, or `None` at the end of the scan.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         loop {
             if let Some(row) = self.rows.as_mut().and_then(Iterator::next) {
-                let written = timestamp(row.timestamp.as_ref());
-                return Ok(Some(Row { key: row.key, value: row.value, written }));
+                let written_at = timestamp(row.timestamp.as_ref());
+                return Ok(Some(Row { key: row.key, value: row.value, written_at }));
             }
-            // It stays until its chunk is there: a step that failed may be asked again after a rollback to a savepoint.
+            // Keep `self.rest` until the chunk has arrived: a failed step may be retried after a rollback to a
+            // savepoint.
             let Some(rest) = self.rest.clone() else { return Ok(None) };
-            self.more(rest).await?;
+            self.fetch_chunk(rest).await?;
         }
     }
 
-    /// All rows that are left.
+    /// Returns all remaining rows.
     ///
     /// # Errors
-    /// As `next`.
+    /// The same as [`TxnScan::next`].
     pub async fn collect(mut self) -> Result<Vec<Row>, Error> {
         let mut rows = Vec::new();
         while let Some(row) = self.next().await? {
@@ -64,7 +72,7 @@ impl TxnScan {
     }
 
     /// Fetches the next chunk.
-    async fn more(&mut self, rest: Span) -> Result<(), Error> {
+    async fn fetch_chunk(&mut self, rest: Span) -> Result<(), Error> {
         let step = v1::TxnScan {
             start: rest.start.clone(),
             end: rest.end.clone(),
@@ -73,11 +81,11 @@ impl TxnScan {
             chunk_bytes: 0,
         };
         let rows_max = if self.rows_max == 0 { u64::MAX } else { self.rows_max };
-        let take = |answer| match answer {
+        let extract = |reply| match reply {
             Reply::Scan(chunk) if chunk.rows.len() as u64 <= rows_max => Some(chunk),
             _ => None,
         };
-        let chunk = self.txn.ask(Step::Scan(step), take).await?;
+        let chunk = self.txn.execute(Step::Scan(step), extract).await?;
         let count = chunk.rows.len() as u64;
         let full = self.rows_max > 0 && count == self.rows_max;
         self.rows_max = self.rows_max.saturating_sub(count);

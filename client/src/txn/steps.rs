@@ -1,39 +1,90 @@
-//! What can be done within a transaction. All steps see what earlier ones wrote.
+//! [`Txn`]: the reads, writes and savepoints of a transaction.
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
+use tokio::sync::Mutex;
 
-use super::{Txn, TxnScan, Wait};
-use crate::kv::timestamp;
-use crate::{Error, Span, Value};
+use super::options::Wait;
+use super::session::Session;
+use crate::client::timestamp;
+use crate::error::Error;
+use crate::kv::Value;
+use crate::scan::Span;
+use crate::txn_handle::TxnHandle;
 
-/// How a get locks.
+/// The strength of a locking read. Locks are held until the transaction ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lock {
-    /// Nobody else writes the key until the transaction has ended; others may lock it the same way.
+    /// A shared lock, like `SELECT FOR SHARE`. Other transactions can share the lock, but cannot write the key.
     Share,
-    /// Nobody else writes or locks the key until the transaction has ended.
+    /// An exclusive lock, like `SELECT FOR UPDATE`. Other transactions can neither lock nor write the key.
     Update,
 }
 
-/// What a compare-and-set within a transaction did.
+/// The result of [`Txn::compare_and_set`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Compared {
-    /// The key had the expected value, and has the new one in this transaction.
+    /// The key had the expected value, and the transaction wrote the new one.
     Set,
-    /// The key had another value, or none; nothing was written.
-    Met(Option<Bytes>),
+    /// The key had this value instead (`None` if it did not exist). Nothing was written.
+    Mismatch(Option<Bytes>),
+}
+
+/// The reads and writes ("steps") of an interactive transaction. Each step sees the transaction's earlier writes.
+///
+/// Clones refer to the same transaction, and concurrent steps run one after another.
+///
+/// A step that fails with `LOCKED`, `INVALID` or `TOO_LARGE` leaves the transaction unchanged. After any other error,
+/// the only options are [`Txn::rollback_to`] and ending the transaction. [`Client::run`](crate::Client::run) reruns
+/// the transaction if the error is transient.
+///
+/// Steps are not cancel-safe: if a step's future is dropped before it completes, all later steps fail with
+/// `TXN_FAILED`.
+#[derive(Clone)]
+pub struct Txn {
+    pub(super) session: Arc<Mutex<Session>>,
+    wait: Wait,
 }
 
 impl Txn {
-    /// Reads a key, without a lock: if others write it before this transaction commits, that may cost a `RETRY_TXN`.
+    pub(super) fn new(session: Session) -> Self {
+        Self { session: Arc::new(Mutex::new(session)), wait: Wait::default() }
+    }
+
+    /// Returns a clone whose steps use the given wait policy. The default is [`Wait::Block`].
+    ///
+    /// ```no_run
+    /// # async fn example(txn: flotilla_client::Txn) -> Result<(), flotilla_client::Error> {
+    /// use flotilla_client::Wait;
+    /// let seat = txn.with_wait(Wait::Skip).get_for_update("seat/12").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_wait(&self, wait: Wait) -> Self {
+        Self { session: Arc::clone(&self.session), wait }
+    }
+
+    /// Returns the transaction's handle, or `None` if the transaction has not locked anything yet.
+    ///
+    /// Store the handle before committing to be able to call [`Client::outcome`](crate::Client::outcome) after a crash.
+    pub async fn handle(&self) -> Option<TxnHandle> {
+        self.session.lock().await.handle.clone()
+    }
+
+    /// Reads a key, or returns `None` if it does not exist.
+    ///
+    /// The read takes no lock, so a concurrent write to the key may fail this transaction with `RETRY_TXN`. When
+    /// [`Client::run`](crate::Client::run) retries after such a conflict, the read does lock the key.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         let key = key.into();
         let waits = matches!(self.wait, Wait::Block | Wait::BlockFor(_));
-        let lock = if waits && self.conversation.lock().await.contended.contains(&key) {
+        let lock = if waits && self.session.lock().await.contended.contains(&key) {
             v1::LockStrength::Update
         } else {
             v1::LockStrength::Unspecified
@@ -41,27 +92,27 @@ impl Txn {
         self.read(key, lock).await
     }
 
-    /// Reads a key and locks it against others that write or lock it: for a key that will be written next. Where many
-    /// write the same key, waiting here costs less than doing the whole again.
+    /// Reads a key and locks it exclusively. Use this for a key that the transaction will write: under contention,
+    /// waiting for the lock is cheaper than retrying the transaction.
     ///
     /// # Errors
-    /// `LOCKED` as the wait policy says; else see [`Txn`] and [`Error`].
+    /// `LOCKED`, depending on the [`Wait`] policy. See also [`Txn`] and [`Error`].
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         self.get_with_lock(key, Lock::Update).await
     }
 
-    /// Reads a key and locks it against others that write it.
+    /// Reads a key and takes a shared lock, which blocks writers.
     ///
     /// # Errors
-    /// `LOCKED` as the wait policy says; else see [`Txn`] and [`Error`].
+    /// `LOCKED`, depending on the [`Wait`] policy. See also [`Txn`] and [`Error`].
     pub async fn get_for_share(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         self.get_with_lock(key, Lock::Share).await
     }
 
-    /// Reads a key and locks it.
+    /// Reads a key and locks it with the given strength.
     ///
     /// # Errors
-    /// `LOCKED` as the wait policy says; else see [`Txn`] and [`Error`].
+    /// `LOCKED`, depending on the [`Wait`] policy. See also [`Txn`] and [`Error`].
     pub async fn get_with_lock(&self, key: impl Into<Bytes>, lock: Lock) -> Result<Option<Value>, Error> {
         let strength = match lock {
             Lock::Share => v1::LockStrength::Share,
@@ -71,55 +122,51 @@ impl Txn {
     }
 
     async fn read(&self, key: Bytes, lock: v1::LockStrength) -> Result<Option<Value>, Error> {
-        let take = |answer| match answer {
+        let extract = |reply| match reply {
             Reply::Value(found) => {
-                let written = timestamp(found.written_at.as_ref());
-                Some(found.value.map(|value| Value { value, written }))
+                let written_at = timestamp(found.written_at.as_ref());
+                Some(found.value.map(|value| Value { value, written_at }))
             }
             _ => None,
         };
-        self.ask(Step::Get(v1::TxnGet { key, lock: lock.into() }), take).await
+        self.execute(Step::Get(v1::TxnGet { key, lock: lock.into() }), extract).await
     }
 
-    /// Sets a key.
+    /// Writes a value.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
-        self.just(Step::Put(v1::BatchPut { key: key.into(), value: value.into() })).await
+        self.execute_unit(Step::Put(v1::BatchPut { key: key.into(), value: value.into() })).await
     }
 
-    /// Removes a key. Removing an absent key succeeds.
+    /// Deletes a key. Deleting a key that does not exist succeeds.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), Error> {
-        self.just(Step::Delete(v1::BatchDelete { key: key.into() })).await
+        self.execute_unit(Step::Delete(v1::BatchDelete { key: key.into() })).await
     }
 
-    /// Reads the rows of a span in key order. Nothing is asked before the first row is. They come in chunks of about a MiB: at READ
-    /// COMMITTED all of them show one moment only if no other step comes between.
-    pub fn scan(&self, span: Span) -> TxnScan {
-        TxnScan::new(self.clone(), span)
-    }
-
-    /// Removes all keys of a span, and says how many there were.
+    /// Deletes all keys in a span and returns their number.
     ///
     /// # Errors
-    /// `TXN_TOO_LARGE` if there are more than a transaction may lock; else see [`Txn`] and [`Error`].
+    /// `TXN_TOO_LARGE` if the span has more keys than a transaction may lock. See also [`Txn`] and [`Error`].
     pub async fn delete_range(&self, span: Span) -> Result<u64, Error> {
         let delete = v1::TxnDeleteRange { start: span.start, end: span.end };
-        let take = |answer| match answer {
+        let extract = |reply| match reply {
             Reply::Deleted(keys) => Some(keys),
             _ => None,
         };
-        self.ask(Step::DeleteRange(delete), take).await
+        self.execute(Step::DeleteRange(delete), extract).await
     }
 
-    /// Sets a key, or with `new` absent removes it, if its value is the expected one (`None`: if it has none).
+    /// Replaces a key's value with `new` if it equals `expected`.
+    ///
+    /// An `expected` of `None` requires that the key does not exist. A `new` of `None` deletes the key.
     ///
     /// # Errors
-    /// See [`Txn`] and [`Error`]. That another value was met is an answer, not an error.
+    /// See [`Txn`] and [`Error`]. A failed comparison is not an error; it returns [`Compared::Mismatch`].
     pub async fn compare_and_set(
         &self,
         key: impl Into<Bytes>,
@@ -127,60 +174,69 @@ impl Txn {
         new: Option<Bytes>,
     ) -> Result<Compared, Error> {
         let set = v1::TxnCompareAndSet { key: key.into(), expected, new };
-        let take = |answer| match answer {
+        let extract = |reply| match reply {
             Reply::Compared(v1::TxnCompared { swapped: true, .. }) => Some(Compared::Set),
-            Reply::Compared(v1::TxnCompared { swapped: false, actual }) => Some(Compared::Met(actual)),
+            Reply::Compared(v1::TxnCompared { swapped: false, actual }) => Some(Compared::Mismatch(actual)),
             _ => None,
         };
-        self.ask(Step::CompareAndSet(set), take).await
+        self.execute(Step::CompareAndSet(set), extract).await
     }
 
-    /// Adds to a counter, and says what it holds then. See [`Client::increment`](crate::Client::increment).
+    /// Adds `by` to a counter and returns the new value. See [`Client::increment`](crate::Client::increment) for the
+    /// counter format.
     ///
     /// # Errors
-    /// `INVALID` if the value is no counter, or would not fit; else see [`Txn`] and [`Error`].
+    /// `INVALID` if the value is not 8 bytes long or the sum overflows. See also [`Txn`] and [`Error`].
     pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64, Error> {
-        let take = |answer| match answer {
+        let extract = |reply| match reply {
             Reply::Number(value) => Some(value),
             _ => None,
         };
-        self.ask(Step::Increment(v1::TransactIncrement { key: key.into(), by }), take).await
+        self.execute(Step::Increment(v1::TransactIncrement { key: key.into(), by }), extract).await
     }
 
-    /// Marks this moment under a name; an older one of the same name is hidden until this one is released.
+    /// Creates a savepoint. It shadows an older savepoint of the same name until it is released.
     ///
     /// # Errors
     /// See [`Txn`] and [`Error`].
     pub async fn savepoint(&self, name: impl Into<String>) -> Result<(), Error> {
-        self.just(Step::Savepoint(name.into())).await
+        self.execute_unit(Step::Savepoint(name.into())).await
     }
 
-    /// Takes back all writes since the savepoint, which stays, and makes a transaction usable again of which a step
-    /// failed.
+    /// Undoes all writes since a savepoint, and makes the transaction usable again after a failed step. The savepoint
+    /// remains valid.
     ///
     /// # Errors
-    /// `INVALID` if there is no savepoint of this name; else see [`Txn`] and [`Error`].
+    /// `INVALID` if no savepoint has this name. See also [`Txn`] and [`Error`].
     pub async fn rollback_to(&self, savepoint: impl Into<String>) -> Result<(), Error> {
-        self.just(Step::RollbackTo(savepoint.into())).await?;
-        // What failed was taken back.
-        self.conversation.lock().await.redoable = false;
+        self.execute_unit(Step::RollbackTo(savepoint.into())).await?;
+        // The failed step has been undone, so it is no longer a reason to retry the transaction.
+        self.session.lock().await.retryable = false;
         Ok(())
     }
 
-    /// Forgets a savepoint; what was written since stays.
+    /// Releases a savepoint and keeps the writes made since.
     ///
     /// # Errors
-    /// `INVALID` if there is no savepoint of this name; else see [`Txn`] and [`Error`].
+    /// `INVALID` if no savepoint has this name. See also [`Txn`] and [`Error`].
     pub async fn release(&self, savepoint: impl Into<String>) -> Result<(), Error> {
-        self.just(Step::Release(savepoint.into())).await
+        self.execute_unit(Step::Release(savepoint.into())).await
     }
 
-    /// A step that is answered by its being done.
-    pub(super) async fn just(&self, step: Step) -> Result<(), Error> {
-        let take = |answer| match answer {
+    /// Executes a step and converts its reply with `extract`, which returns `None` for a reply of the wrong type.
+    pub(super) async fn execute<T>(&self, step: Step, extract: impl FnOnce(Reply) -> Option<T>) -> Result<T, Error> {
+        let mut session = self.session.lock().await;
+        let timeout = session.time_left();
+        let reply = session.execute(step, self.wait, timeout).await?;
+        extract(reply).ok_or_else(|| session.unexpected_reply())
+    }
+
+    /// Executes a step that returns no value.
+    pub(super) async fn execute_unit(&self, step: Step) -> Result<(), Error> {
+        let extract = |reply| match reply {
             Reply::Done(v1::TxnDone {}) => Some(()),
             _ => None,
         };
-        self.ask(step, take).await
+        self.execute(step, extract).await
     }
 }

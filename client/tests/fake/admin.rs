@@ -1,4 +1,4 @@
-//! What whoever runs it asks of a cluster that is none.
+//! The fake cluster's Admin service.
 
 use bytes::Bytes;
 use flotilla_client::Reason;
@@ -6,7 +6,7 @@ use flotilla_client::messages as v1;
 use flotilla_client::messages::admin_server::Admin;
 use tonic::{Request, Response, Status};
 
-use super::{Chunks, Node, refusal};
+use super::{Chunks, Node, rejection};
 
 fn descriptor(range_id: u64, start: &'static [u8], end: &'static [u8]) -> v1::RangeDescriptor {
     let replicas = (1..=3)
@@ -95,11 +95,11 @@ impl Admin for Node {
         _: Request<v1::TransactionsRequest>,
     ) -> Result<Response<v1::TransactionsResponse>, Status> {
         let id = |n: usize| Bytes::from(vec![n as u8; 16]);
-        // Each node is the gateway of one, and knows of the wait of its neighbour's.
+        // Each node coordinates one transaction, and reports a lock wait of the next node's transaction.
         let number = self.number;
         let transactions = vec![v1::OpenTransaction {
             txn_id: id(number),
-            // Ids begin with the time of birth: the least is the oldest.
+            // Ids start with the begin time, so the smallest id is the oldest transaction.
             age_ms: 2000_u64.saturating_sub(1000 * number as u64),
             isolation: v1::Isolation::Snapshot.into(),
             priority: v1::Priority::High.into(),
@@ -114,21 +114,21 @@ impl Admin for Node {
             key: Bytes::from_static(b"\x10\0\0\0\0b"),
             waiting_ms: 40,
         }];
-        let answer = v1::TransactionsResponse { node_id: number as u64 + 1, transactions, waits, open: 1 };
-        self.serve("transactions", None, |_| answer.clone()).await
+        let response = v1::TransactionsResponse { node_id: number as u64 + 1, transactions, waits, open: 1 };
+        self.serve("transactions", None, |_| response.clone()).await
     }
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> Result<Response<v1::ProtectResponse>, Status> {
-        let asked = request.into_inner();
-        let id = asked.request_id.clone().unwrap();
+        let request = request.into_inner();
+        let id = request.request_id.clone().unwrap();
         self.serve("protect", Some(&id), |world| {
             let now = world.now();
             let protection = v1::Protection {
                 protection_id: id.clone(),
-                spans: asked.spans,
-                timestamp: asked.timestamp.or(Some(now)),
-                expires: Some(later(now, asked.lifetime_ms)),
-                owner: asked.owner,
+                spans: request.spans,
+                timestamp: request.timestamp.or(Some(now)),
+                expires: Some(later(now, request.lifetime_ms)),
+                owner: request.owner,
             };
             if world.protections.iter().all(|known| known.protection_id != id) {
                 world.protections.push(protection);
@@ -142,11 +142,11 @@ impl Admin for Node {
         &self,
         request: Request<v1::RenewProtectionRequest>,
     ) -> Result<Response<v1::RenewProtectionResponse>, Status> {
-        let asked = request.into_inner();
+        let request = request.into_inner();
         let mut world = self.world.lock().unwrap();
-        let expires = Some(later(world.now(), asked.lifetime_ms));
-        let known = world.protections.iter_mut().find(|known| known.protection_id == asked.protection_id);
-        let known = known.ok_or_else(|| refusal(Reason::ProtectionNotFound))?;
+        let expires = Some(later(world.now(), request.lifetime_ms));
+        let known = world.protections.iter_mut().find(|known| known.protection_id == request.protection_id);
+        let known = known.ok_or_else(|| rejection(Reason::ProtectionNotFound))?;
         known.expires = expires;
         Ok(Response::new(v1::RenewProtectionResponse { protection: Some(known.clone()) }))
     }
@@ -182,15 +182,16 @@ impl Admin for Node {
             error: None,
         };
         if let Some(range_id) = request.into_inner().range_id {
-            let silent = v1::ReplicaHash { store_id: 3, error: Some("it is away".to_owned()), ..Default::default() };
-            let hashes = vec![hash(1, 0xabc), hash(2, 0xabc), silent];
-            let answer = v1::ChecksumResponse { range_id, hashes, agree: false };
-            return Ok(Response::new(tokio_stream::iter(vec![Ok(answer)])));
+            let unresponsive =
+                v1::ReplicaHash { store_id: 3, error: Some("store unreachable".to_owned()), ..Default::default() };
+            let hashes = vec![hash(1, 0xabc), hash(2, 0xabc), unresponsive];
+            let response = v1::ChecksumResponse { range_id, hashes, agree: false };
+            return Ok(Response::new(tokio_stream::iter(vec![Ok(response)])));
         }
-        let answers = vec![
+        let responses = vec![
             Ok(v1::ChecksumResponse { range_id: 1, hashes: vec![hash(1, 0xabc), hash(2, 0xabc)], agree: true }),
             Ok(v1::ChecksumResponse { range_id: 2, hashes: vec![hash(1, 0xabc), hash(2, 0xdef)], agree: false }),
         ];
-        Ok(Response::new(tokio_stream::iter(answers)))
+        Ok(Response::new(tokio_stream::iter(responses)))
     }
 }

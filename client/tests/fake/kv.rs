@@ -1,4 +1,4 @@
-//! Keys and values of a cluster that is none.
+//! The fake cluster's Kv service.
 
 use std::ops::Bound;
 
@@ -18,8 +18,8 @@ impl Kv for Node {
         let key = request.into_inner().key;
         self.serve("get", None, |world| {
             let found = world.rows.get(&key).cloned();
-            let written = found.as_ref().map(|(_, written)| *written);
-            v1::GetResponse { value: found.map(|(value, _)| value), written_at: written, timestamp: Some(world.now()) }
+            let written_at = found.as_ref().map(|(_, written_at)| *written_at);
+            v1::GetResponse { value: found.map(|(value, _)| value), written_at, timestamp: Some(world.now()) }
         })
         .await
     }
@@ -57,7 +57,7 @@ impl Kv for Node {
             let upper = end.map_or(Bound::Unbounded, Bound::Excluded);
             let span: Vec<Bytes> =
                 world.rows.range((Bound::Included(start), upper)).map(|(key, _)| key.clone()).collect();
-            // A small page, so that clients have to go on.
+            // Use small pages to force clients to resume.
             let page = keys_max.min(3) as usize;
             span.iter().take(page).for_each(|key| {
                 world.rows.remove(key);
@@ -74,7 +74,7 @@ impl Kv for Node {
     async fn scan(&self, request: Request<v1::ScanRequest>) -> Result<Response<Self::ScanStream>, Status> {
         let request = request.into_inner();
         let mut world = self.world.lock().unwrap();
-        world.asked.push((self.number, "scan", Bytes::new()));
+        world.requests.push((self.number, "scan", Bytes::new()));
         let chunks_max = match world.faults.pop_front() {
             Some(Fault::BreakAfter(chunks)) => chunks,
             _ => usize::MAX,
@@ -84,11 +84,11 @@ impl Kv for Node {
         let mut rows: Vec<v1::Row> = world
             .rows
             .range((Bound::Included(request.start), upper))
-            .filter(|(_, (_, written))| written.wall <= at.wall)
-            .map(|(key, (value, written))| v1::Row {
+            .filter(|(_, (_, written_at))| written_at.wall <= at.wall)
+            .map(|(key, (value, written_at))| v1::Row {
                 key: key.clone(),
                 value: value.clone(),
-                timestamp: Some(*written),
+                timestamp: Some(*written_at),
             })
             .collect();
         if request.reverse {
@@ -155,30 +155,30 @@ impl Kv for Node {
     ) -> Result<Response<v1::IncrementResponse>, Status> {
         let v1::IncrementRequest { key, by, request_id, .. } = request.into_inner();
         let id = request_id.clone();
-        let answer = self.serve("increment", id.as_ref(), |world| {
+        let response = self.serve("increment", id.as_ref(), |world| {
             let before = number(world.value(&key).as_ref())?;
             let when = world.write(request_id.as_ref(), |world, now| {
                 world.set(key.clone(), Some(Bytes::copy_from_slice(&(before + by).to_be_bytes())), now);
             });
             Ok(v1::IncrementResponse { value: number(world.value(&key).as_ref())?, timestamp: Some(when) })
         });
-        answer.await?.into_inner().map(Response::new)
+        response.await?.into_inner().map(Response::new)
     }
 
     async fn transact(&self, request: Request<v1::TransactRequest>) -> Result<Response<v1::TransactResponse>, Status> {
-        let v1::TransactRequest { compare, success: then, failure: otherwise, request_id, .. } = request.into_inner();
+        let v1::TransactRequest { compare, success, failure, request_id, .. } = request.into_inner();
         let id = request_id.clone();
-        let answer = self.serve("transact", id.as_ref(), |world| {
-            if let Some((id, held)) = request_id.as_ref().and_then(|id| Some((id, *world.branches.get(id)?))) {
+        let response = self.serve("transact", id.as_ref(), |world| {
+            if let Some((id, succeeded)) = request_id.as_ref().and_then(|id| Some((id, *world.branches.get(id)?))) {
                 return Ok(v1::TransactResponse {
-                    succeeded: held,
+                    succeeded,
                     results: Vec::new(),
                     timestamp: world.done.get(id).copied(),
                 });
             }
-            let held = compare.iter().all(|compare| world.value(&compare.key) == compare.expected);
+            let succeeded = compare.iter().all(|compare| world.value(&compare.key) == compare.expected);
             let (now, mut results, mut wrote) = (world.now(), Vec::new(), false);
-            for op in if held { then } else { otherwise } {
+            for op in if succeeded { success } else { failure } {
                 let value = match op.op.unwrap() {
                     Op::Get(key) => world.value(&key),
                     Op::Put(put) => {
@@ -201,14 +201,14 @@ impl Kv for Node {
                 };
                 results.push(v1::TransactResult { value });
             }
-            // As on a real node, a branch that wrote nothing leaves no trace.
+            // As on a real node, a read-only branch leaves no dedup record.
             if let Some(id) = request_id.filter(|_| wrote) {
                 world.done.insert(id.clone(), now);
-                world.branches.insert(id, held);
+                world.branches.insert(id, succeeded);
             }
-            Ok(v1::TransactResponse { succeeded: held, results, timestamp: Some(now) })
+            Ok(v1::TransactResponse { succeeded, results, timestamp: Some(now) })
         });
-        answer.await?.into_inner().map(Response::new)
+        response.await?.into_inner().map(Response::new)
     }
 
     type StreamStream = ReceiverStream<Result<v1::StreamResponse, Status>>;
@@ -220,7 +220,7 @@ impl Kv for Node {
         if self.world.lock().unwrap().without_streams {
             return Err(Status::unimplemented("an older version"));
         }
-        Ok(Response::new(stream::converse(self.clone(), request.into_inner())))
+        Ok(Response::new(stream::serve(self.clone(), request.into_inner())))
     }
 
     type TxnStream = ReceiverStream<Result<v1::TxnResponse, Status>>;
@@ -229,16 +229,16 @@ impl Kv for Node {
         &self,
         request: Request<tonic::Streaming<v1::TxnRequest>>,
     ) -> Result<Response<Self::TxnStream>, Status> {
-        Ok(Response::new(txn::converse(self.clone(), request.into_inner())))
+        Ok(Response::new(txn::serve(self.clone(), request.into_inner())))
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> Result<Response<v1::OutcomeResponse>, Status> {
         let handle = request.into_inner().handle;
         self.serve("outcome", Some(&handle), |world| {
-            // Whoever has not ended is rolled back by the question.
+            // The query aborts a transaction that is still open.
             let ended = *world.ended.entry(handle.clone()).or_default();
             let outcome = match ended {
-                _ if world.forgetful => Outcome::Forgotten,
+                _ if world.outcomes_forgotten => Outcome::Forgotten,
                 Some(_) => Outcome::Committed,
                 None => Outcome::Aborted,
             };

@@ -1,4 +1,4 @@
-//! Nodes that are none: a map behind the real services, with faults on order.
+//! A fake cluster: real gRPC servers over one in-memory map, with fault injection.
 
 #![allow(unreachable_pub)]
 
@@ -23,54 +23,54 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The time that the cluster believes it is: not this machine's, so that a client that trusts its own clock is caught.
+/// The fake cluster's time. It is far from the real time, to catch a client that uses its own wall clock.
 pub const CLUSTER_SECONDS: u64 = 4_000_000_000;
 
-/// When a crowded node may be asked again: longer than tests take.
-pub const CROWDED: Duration = Duration::from_secs(60);
+/// The retry delay of [`Fault::Overloaded`], longer than any test.
+pub const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// What to do wrong, once.
+/// A fault that affects one request.
 #[derive(Debug, Clone, Copy)]
 pub enum Fault {
-    /// Say this, and do nothing.
-    Refuse(Reason),
-    /// Say that the node has too much to do, whatever it is asked, and that `CROWDED` later it may have less.
-    Crowded,
-    /// Do it, and lose the answer.
-    LoseAnswer,
-    /// Do nothing, and lose the answer.
+    /// Reject the request with this reason.
+    Reject(Reason),
+    /// Reject the request with a node-wide `OVERLOADED` error and a retry delay of [`RETRY_AFTER`].
+    Overloaded,
+    /// Apply the request, then return a transport error.
+    LoseResponse,
+    /// Return a transport error without applying the request.
     LoseRequest,
-    /// Do it, and be silent.
+    /// Apply the request and never respond.
     Hang,
-    /// Streams only: do nothing, and end the stream in good order.
+    /// Streams only: end the stream with status OK without applying the operation.
     EndStream,
-    /// Scans only: break off after so many chunks.
+    /// Scans only: fail after this many chunks.
     BreakAfter(usize),
-    /// Commits only: do all but one of the writes, and say that it was done.
+    /// Commits only: drop one of the writes, but report success.
     LoseWrite,
 }
 
-/// What all nodes share.
+/// The state shared by all nodes.
 #[derive(Default)]
 pub struct World {
     pub rows: BTreeMap<Bytes, (Bytes, v1::Timestamp)>,
     pub faults: VecDeque<Fault>,
-    /// What to do wrong at steps of transactions: the first waits for a step of its name.
+    /// Faults for transaction steps. The first entry fires at the next step with its name.
     pub step_faults: VecDeque<(&'static str, Fault)>,
-    /// Which node was asked what with which id, in order.
-    pub asked: Vec<(usize, &'static str, Bytes)>,
+    /// A log of all requests, as `(node, method, request id)`.
+    pub requests: Vec<(usize, &'static str, Bytes)>,
     pub node_addresses: Vec<String>,
-    /// How transactions ended, by handle; `None`: rolled back.
+    /// The commit timestamps of finished transactions, by handle. `None` means rolled back.
     pub ended: HashMap<Bytes, Option<v1::Timestamp>>,
-    /// Nobody knows any more how transactions ended.
-    pub forgetful: bool,
-    /// The nodes know no streams of operations.
+    /// Makes `Outcome` return `FORGOTTEN` for every transaction.
+    pub outcomes_forgotten: bool,
+    /// Makes `Kv.Stream` return `UNIMPLEMENTED`.
     pub without_streams: bool,
-    /// What came over streams: to which node, and how many operations in one message.
+    /// A log of stream messages, as `(node, number of operations)`.
     pub messages: Vec<(usize, usize)>,
-    /// The node that leads all ranges, which the others tell.
+    /// The node that leads all ranges. The other nodes send it as a leader hint.
     pub leader: Option<usize>,
-    /// Which branch was done for an id.
+    /// Whether the `success` branch ran, by request id.
     branches: HashMap<Bytes, bool>,
     protections: Vec<v1::Protection>,
     done: HashMap<Bytes, v1::Timestamp>,
@@ -83,12 +83,12 @@ impl World {
         v1::Timestamp { wall: CLUSTER_SECONDS * 1_000_000_000 + self.ticks, logical: 0 }
     }
 
-    /// Lets time pass.
+    /// Advances the cluster's clock.
     pub fn pass(&mut self, time: Duration) {
         self.ticks += u64::try_from(time.as_nanos()).unwrap();
     }
 
-    /// Does a write once per id.
+    /// Applies a write unless its id is a duplicate, and returns its timestamp.
     fn write(&mut self, id: Option<&Bytes>, write: impl FnOnce(&mut Self, v1::Timestamp)) -> v1::Timestamp {
         if let Some(before) = id.and_then(|id| self.done.get(id)) {
             return *before;
@@ -101,7 +101,7 @@ impl World {
         now
     }
 
-    /// Sets a key, or removes it.
+    /// Writes a key, or deletes it if `value` is `None`.
     fn set(&mut self, key: Bytes, value: Option<Bytes>, now: v1::Timestamp) {
         match value {
             Some(value) => self.rows.insert(key, (value, now)),
@@ -113,25 +113,25 @@ impl World {
         self.rows.get(key).map(|(value, _)| value.clone())
     }
 
-    /// How often something was asked.
-    pub fn count(&self, what: &str) -> usize {
-        self.asked.iter().filter(|(_, asked, _)| *asked == what).count()
+    /// Returns the number of requests received for `method`.
+    pub fn count(&self, method: &str) -> usize {
+        self.requests.iter().filter(|(_, requests, _)| *requests == method).count()
     }
 }
 
-/// The number in a counter.
+/// Decodes a counter value.
 fn number(value: Option<&Bytes>) -> Result<i64, Status> {
     let bytes = value.map_or(Ok([0; 8]), |value| value[..].try_into());
-    bytes.map(i64::from_be_bytes).map_err(|_| refusal(Reason::Invalid))
+    bytes.map(i64::from_be_bytes).map_err(|_| rejection(Reason::Invalid))
 }
 
-/// Some nodes over one world.
+/// A set of fake nodes that share one [`World`].
 pub struct Cluster {
     pub world: Arc<Mutex<World>>,
     pub addresses: Vec<String>,
-    /// Whether its clients use streams.
+    /// The value of `Options::streams` for this cluster's clients.
     streams: bool,
-    /// One runtime a node, so that a kill closes its connections too.
+    /// One runtime per node, so that killing a node also closes its connections.
     servers: Vec<Option<Runtime>>,
 }
 
@@ -140,7 +140,7 @@ impl Cluster {
         Self::start_for(nodes, true).await
     }
 
-    /// Some nodes, whose clients use streams or do not.
+    /// Starts a cluster whose clients have `Options::streams` set to `streams`.
     pub async fn start_for(nodes: usize, streams: bool) -> Self {
         let world = Arc::new(Mutex::new(World::default()));
         let mut cluster = Self { world, addresses: Vec::new(), streams, servers: Vec::new() };
@@ -168,17 +168,17 @@ impl Cluster {
         self.world.lock().unwrap()
     }
 
-    pub fn will(&self, faults: impl IntoIterator<Item = Fault>) {
+    pub fn inject(&self, faults: impl IntoIterator<Item = Fault>) {
         self.world().faults.extend(faults);
     }
 
-    pub fn will_at(&self, faults: impl IntoIterator<Item = (&'static str, Fault)>) {
+    pub fn inject_at(&self, faults: impl IntoIterator<Item = (&'static str, Fault)>) {
         self.world().step_faults.extend(faults);
     }
 
     pub fn kill(&mut self, node: usize) {
         let server = self.servers[node].take().unwrap();
-        // Waits until it is gone, else it might answer once more; in a thread, since a task may not wait for a runtime.
+        // Wait for the shutdown, or the node could still respond. Tokio forbids that wait in a task, so use a thread.
         std::thread::spawn(move || server.shutdown_timeout(Duration::from_secs(5))).join().unwrap();
     }
 
@@ -203,12 +203,12 @@ impl Drop for Cluster {
     }
 }
 
-/// Tests count attempts: a machine that stands still for a moment must not cost one more.
+/// Returns client options with generous timeouts. Tests count attempts, so a brief stall must not cause a retry.
 pub fn options() -> Options {
     let mut options = Options::default();
     options.timeout = Duration::from_secs(30);
     options.attempt_timeout = Duration::from_secs(3);
-    options.learn_nodes = false;
+    options.discover_nodes = false;
     options
 }
 
@@ -218,43 +218,43 @@ struct Node {
     world: Arc<Mutex<World>>,
 }
 
-fn refusal(reason: Reason) -> Status {
+fn rejection(reason: Reason) -> Status {
     let details = ErrorDetails::with_error_info(reason.as_str(), "flotilla", HashMap::new());
-    Status::with_error_details(reason.code(), format!("refused: {reason}"), details)
+    Status::with_error_details(reason.code(), format!("rejected: {reason}"), details)
 }
 
-fn crowded() -> Status {
+fn overloaded() -> Status {
     let metadata = HashMap::from([("node_wide".to_owned(), "true".to_owned())]);
     let mut details = ErrorDetails::with_error_info("OVERLOADED", "flotilla", metadata);
-    details.set_retry_info(Some(CROWDED));
+    details.set_retry_info(Some(RETRY_AFTER));
     Status::with_error_details(Reason::Overloaded.code(), "too many requests", details)
 }
 
 impl Node {
-    /// What it tells of who leads.
+    /// Returns the leader hints that this node attaches to its responses.
     fn leaders(&self) -> Vec<v1::RangeLeader> {
         let world = self.world.lock().unwrap();
         let other = world.leader.filter(|leader| *leader != self.number);
-        let told =
+        let hint =
             |leader: usize| v1::RangeLeader { address: world.node_addresses[leader].clone(), ..Default::default() };
-        other.map(told).into_iter().collect()
+        other.map(hint).into_iter().collect()
     }
 
-    /// Notes the request, does it unless a fault says no, and answers unless a fault says no.
+    /// Logs a request and serves it with `action`, subject to the next injected fault.
     async fn serve<T>(
         &self,
-        what: &'static str,
+        method: &'static str,
         id: Option<&Bytes>,
         action: impl FnOnce(&mut World) -> T,
     ) -> Result<Response<T>, Status> {
-        let (answer, hang) = {
+        let (response, hang) = {
             let mut world = self.world.lock().unwrap();
-            world.asked.push((self.number, what, id.cloned().unwrap_or_default()));
+            world.requests.push((self.number, method, id.cloned().unwrap_or_default()));
             match world.faults.pop_front() {
-                Some(Fault::Refuse(reason)) => return Err(refusal(reason)),
-                Some(Fault::Crowded) => return Err(crowded()),
+                Some(Fault::Reject(reason)) => return Err(rejection(reason)),
+                Some(Fault::Overloaded) => return Err(overloaded()),
                 Some(Fault::LoseRequest) => return Err(Status::unavailable("connection reset")),
-                Some(Fault::LoseAnswer) => {
+                Some(Fault::LoseResponse) => {
                     action(&mut world);
                     return Err(Status::unavailable("connection reset"));
                 }
@@ -266,7 +266,7 @@ impl Node {
         if hang {
             std::future::pending::<()>().await;
         }
-        let mut response = Response::new(answer);
+        let mut response = Response::new(response);
         self.leaders().iter().for_each(|leader| leader.write_to(response.metadata_mut()));
         Ok(response)
     }

@@ -1,4 +1,4 @@
-//! Many operations over one stream: each is done as by the method of its name. One that loses its answer takes the stream with it.
+//! The fake `Kv.Stream`. Each operation runs through its unary handler. A transport fault fails the whole stream.
 
 use flotilla_client::messages::kv_server::Kv;
 use flotilla_client::messages::stream_operation::Operation;
@@ -12,12 +12,12 @@ use tonic_types::StatusExt;
 
 use super::Node;
 
-/// Answers operations, in a task of its own.
-pub(super) fn converse(
+/// Spawns a task that serves one stream.
+pub(super) fn serve(
     node: Node,
     mut requests: Streaming<v1::StreamRequest>,
 ) -> ReceiverStream<Result<v1::StreamResponse, Status>> {
-    let (to, answers) = mpsc::channel(1);
+    let (to, responses) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut running = JoinSet::new();
         let mut open = true;
@@ -31,11 +31,11 @@ pub(super) fn converse(
                     operations.into_iter().for_each(|operation| drop(running.spawn(one(node.clone(), operation))));
                 }
                 Some(done) = running.join_next() => match done.unwrap() {
-                    Ok(answer) => {
+                    Ok(response) => {
                         let leaders = node.leaders();
-                        drop(to.send(Ok(v1::StreamResponse { results: vec![answer], leaders })).await);
+                        drop(to.send(Ok(v1::StreamResponse { results: vec![response], leaders })).await);
                     }
-                    // Ended in good order, without an answer.
+                    // End the stream with status OK and no result.
                     Err(status) if status.code() == Code::Ok => return,
                     Err(status) => return drop(to.send(Err(status)).await),
                 },
@@ -43,25 +43,25 @@ pub(super) fn converse(
             }
         }
     });
-    ReceiverStream::new(answers)
+    ReceiverStream::new(responses)
 }
 
 async fn one(
     node: Node,
     StreamOperation { operation_id: number, operation, .. }: StreamOperation,
 ) -> Result<v1::StreamResult, Status> {
-    let answered = match operation.unwrap() {
-        Operation::Get(asked) => inner(node.get(Request::new(asked)).await, Reply::Get),
-        Operation::Put(asked) => inner(node.put(Request::new(asked)).await, Reply::Put),
-        Operation::Delete(asked) => inner(node.delete(Request::new(asked)).await, Reply::Delete),
-        Operation::CompareAndSwap(asked) => {
-            inner(node.compare_and_swap(Request::new(asked)).await, Reply::CompareAndSwap)
+    let result = match operation.unwrap() {
+        Operation::Get(request) => inner(node.get(Request::new(request)).await, Reply::Get),
+        Operation::Put(request) => inner(node.put(Request::new(request)).await, Reply::Put),
+        Operation::Delete(request) => inner(node.delete(Request::new(request)).await, Reply::Delete),
+        Operation::CompareAndSwap(request) => {
+            inner(node.compare_and_swap(Request::new(request)).await, Reply::CompareAndSwap)
         }
-        Operation::Batch(asked) => inner(node.batch(Request::new(asked)).await, Reply::Batch),
-        Operation::Increment(asked) => inner(node.increment(Request::new(asked)).await, Reply::Increment),
-        Operation::Transact(asked) => inner(node.transact(Request::new(asked)).await, Reply::Transact),
+        Operation::Batch(request) => inner(node.batch(Request::new(request)).await, Reply::Batch),
+        Operation::Increment(request) => inner(node.increment(Request::new(request)).await, Reply::Increment),
+        Operation::Transact(request) => inner(node.transact(Request::new(request)).await, Reply::Transact),
     };
-    let answer = answered.or_else(|status| match status.get_details_error_info() {
+    let response = result.or_else(|status| match status.get_details_error_info() {
         Some(info) => Ok(Reply::Failure(v1::StreamFailure {
             code: status.code().into(),
             reason: info.reason,
@@ -74,9 +74,9 @@ async fn one(
         })),
         None => Err(status),
     })?;
-    Ok(v1::StreamResult { operation_id: number, reply: Some(answer) })
+    Ok(v1::StreamResult { operation_id: number, reply: Some(response) })
 }
 
-fn inner<T>(answered: Result<Response<T>, Status>, answer: fn(T) -> Reply) -> Result<Reply, Status> {
-    answered.map(|response| answer(response.into_inner()))
+fn inner<T>(result: Result<Response<T>, Status>, response: fn(T) -> Reply) -> Result<Reply, Status> {
+    result.map(|response| response(response.into_inner()))
 }

@@ -1,4 +1,5 @@
-//! Transactions over a map, without locks: writes are kept aside, and at the commit whatever was read must still be there.
+//! Fake interactive transactions, with optimistic concurrency control: writes are buffered, and the commit validates
+//! the reads.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -13,12 +14,12 @@ use tonic::{Status, Streaming};
 
 use super::{Fault, Node, World, number};
 
-/// Answers the steps of one transaction, in a task of its own.
-pub(super) fn converse(
+/// Spawns a task that serves one transaction.
+pub(super) fn serve(
     node: Node,
     mut steps: Streaming<v1::TxnRequest>,
 ) -> ReceiverStream<Result<v1::TxnResponse, Status>> {
-    let (to, answers) = mpsc::channel(1);
+    let (to, responses) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut session = Session::new(node);
         loop {
@@ -29,7 +30,7 @@ pub(super) fn converse(
             let Ok(Some(v1::TxnRequest { step: Some(step), .. })) = step else { break };
             let ends = matches!(step, Step::Commit(_) | Step::Rollback(_));
             match session.step(step) {
-                Some(Ok(answer)) => drop(to.send(Ok(answer)).await),
+                Some(Ok(reply)) => drop(to.send(Ok(reply)).await),
                 Some(Err(status)) => {
                     drop(to.send(Err(status)).await);
                     break;
@@ -42,7 +43,7 @@ pub(super) fn converse(
         }
         session.end();
     });
-    ReceiverStream::new(answers)
+    ReceiverStream::new(responses)
 }
 
 type Span = (Bound<Bytes>, Bound<Bytes>);
@@ -53,7 +54,7 @@ struct Session {
     id: Bytes,
     began: v1::Timestamp,
     writes: Writes,
-    /// What was looked at, and when what was there had been written.
+    /// Each span read, with the keys and version timestamps found in it.
     reads: Vec<(Span, Vec<(Bytes, u64)>)>,
     savepoints: Vec<(String, Writes)>,
     locked: bool,
@@ -69,42 +70,42 @@ impl Session {
         Self { node, id, began, writes, reads, savepoints, locked: false, failed: false, failures: 0 }
     }
 
-    /// The answer to a step, the stream's end, or silence.
+    /// Executes a step. Returns its response, an error that ends the stream, or `None` to hang.
     fn step(&mut self, step: Step) -> Option<Result<v1::TxnResponse, Status>> {
         let world = std::sync::Arc::clone(&self.node.world);
         let mut world = world.lock().unwrap();
         let name = name(&step);
-        world.asked.push((self.node.number, name, self.id.clone()));
+        world.requests.push((self.node.number, name, self.id.clone()));
         let fault = match world.step_faults.front() {
             Some((at, _)) if *at == name => world.step_faults.pop_front().map(|(_, fault)| fault),
             _ => None,
         };
         let lost = || Some(Err(Status::unavailable("connection reset")));
-        let answer = match fault {
-            Some(Fault::Refuse(reason)) => Err(reason),
-            Some(Fault::Crowded) => Err(Reason::Overloaded),
+        let reply = match fault {
+            Some(Fault::Reject(reason)) => Err(reason),
+            Some(Fault::Overloaded) => Err(Reason::Overloaded),
             Some(Fault::LoseRequest) => return lost(),
             Some(Fault::LoseWrite) => {
                 self.writes.pop_last();
                 self.work(&mut world, step)
             }
-            Some(Fault::LoseAnswer | Fault::Hang | Fault::EndStream | Fault::BreakAfter(_)) | None => {
+            Some(Fault::LoseResponse | Fault::Hang | Fault::EndStream | Fault::BreakAfter(_)) | None => {
                 self.work(&mut world, step)
             }
         };
         match fault {
-            Some(Fault::LoseAnswer) => return lost(),
+            Some(Fault::LoseResponse) => return lost(),
             Some(Fault::Hang) => return None,
             _ => {}
         }
-        let answer = answer.unwrap_or_else(|reason| {
+        let reply = reply.unwrap_or_else(|reason| {
             self.failed |= !matches!(reason, Reason::Locked | Reason::Invalid);
             self.failures += 1;
-            let (reason, message) = (reason.as_str().to_owned(), "refused".to_owned());
-            Reply::Failure(v1::TxnFailure { reason, message, key: Some("met".into()), other_txn_id: None })
+            let (reason, message) = (reason.as_str().to_owned(), "rejected".to_owned());
+            Reply::Failure(v1::TxnFailure { reason, message, key: Some("contended".into()), other_txn_id: None })
         });
         let handle = self.locked.then(|| self.id.clone());
-        Some(Ok(v1::TxnResponse { reply: Some(answer), handle }))
+        Some(Ok(v1::TxnResponse { reply: Some(reply), handle }))
     }
 
     fn work(&mut self, world: &mut MutexGuard<'_, World>, step: Step) -> Result<Reply, Reason> {
@@ -118,8 +119,8 @@ impl Session {
             Step::Get(get) => {
                 self.locked |= get.lock != 0;
                 let row = self.read(world, point(&get.key)).pop();
-                let written = row.as_ref().and_then(|row| row.timestamp);
-                Ok(Reply::Value(v1::TxnValue { value: row.map(|row| row.value), written_at: written }))
+                let written_at = row.as_ref().and_then(|row| row.timestamp);
+                Ok(Reply::Value(v1::TxnValue { value: row.map(|row| row.value), written_at }))
             }
             Step::Put(put) => {
                 self.write(put.key, Some(put.value));
@@ -135,7 +136,7 @@ impl Session {
                 if scan.reverse {
                     rows.reverse();
                 }
-                // Small chunks, so that clients have to go on.
+                // Use small chunks to force clients to resume.
                 let most = if scan.rows_max == 0 { 2 } else { scan.rows_max.min(2) } as usize;
                 let more = rows.len() > most;
                 rows.truncate(most);
@@ -193,12 +194,12 @@ impl Session {
         self.savepoints.iter().rposition(|(known, _)| known == name).ok_or(Reason::Invalid)
     }
 
-    /// The rows of a span with the transaction's own writes over them.
+    /// Reads a span, overlaid with the transaction's own writes.
     fn read(&mut self, world: &World, span: Span) -> Vec<v1::Row> {
         let row = |key: &Bytes, value: &Bytes, timestamp| v1::Row { key: key.clone(), value: value.clone(), timestamp };
         let there = world.rows.range(span.clone());
         let mut rows: BTreeMap<Bytes, v1::Row> =
-            there.map(|(key, (value, written))| (key.clone(), row(key, value, Some(*written)))).collect();
+            there.map(|(key, (value, written_at))| (key.clone(), row(key, value, Some(*written_at)))).collect();
         self.reads.push((span.clone(), versions(world, &span)));
         for (key, value) in self.writes.range(span) {
             match value {
@@ -221,7 +222,7 @@ impl Session {
         if self.reads.iter().any(|(span, seen)| versions(world, span) != *seen) {
             return Err(Reason::RetryTxn);
         }
-        // As on a real node, one that only read tells when it did.
+        // As on a real node, a read-only transaction commits at its read timestamp.
         let now = if self.writes.is_empty() { self.began } else { world.now() };
         for (key, value) in std::mem::take(&mut self.writes) {
             world.set(key, value, now);
@@ -230,17 +231,17 @@ impl Session {
         Ok(Reply::Committed(v1::TxnCommitted { timestamp: Some(now) }))
     }
 
-    /// What was not committed is rolled back.
+    /// Rolls the transaction back unless it has committed.
     fn end(self) {
         self.node.world.lock().unwrap().ended.entry(self.id).or_default();
     }
 }
 
 fn versions(world: &World, span: &Span) -> Vec<(Bytes, u64)> {
-    world.rows.range(span.clone()).map(|(key, (_, written))| (key.clone(), written.wall)).collect()
+    world.rows.range(span.clone()).map(|(key, (_, written_at))| (key.clone(), written_at.wall)).collect()
 }
 
-/// What a step is noted as.
+/// Returns a step's name in the request log and in `step_faults`.
 const fn name(step: &Step) -> &'static str {
     match step {
         Step::Begin(_) => "begin",

@@ -26,7 +26,7 @@ async fn wait_for_live_nodes(node: &Node, count: usize) {
     tokio::time::timeout(TIMEOUT, member).await.unwrap().unwrap();
     // Query only this node, because the others may reach more peers.
     let mut options = Options::default();
-    options.learn_nodes = false;
+    options.discover_nodes = false;
     let client = Client::connect_with([node.client_address().to_string()], options).await.unwrap();
     let start = Instant::now();
     loop {

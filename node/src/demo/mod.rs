@@ -291,7 +291,7 @@ where
 /// Returns a client that talks only to the node at `address`.
 async fn single_node_client(address: &str) -> Result<Client, DemoError> {
     let mut options = Options::default();
-    options.learn_nodes = false;
+    options.discover_nodes = false;
     Client::connect_with([address.to_owned()], options).await.map_err(failed("connect to a node"))
 }
 

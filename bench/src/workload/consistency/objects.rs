@@ -62,7 +62,7 @@ impl Op {
     /// Creates the history operation for a register read that returned `found`.
     pub(super) fn register(register: u8, found: Option<&Value>) -> Self {
         let element = found.and_then(|found| elements(&found.value).pop());
-        Self::ReadRegister { register, element, written: found.map(|found| found.written) }
+        Self::ReadRegister { register, element, written: found.map(|found| found.written_at) }
     }
 }
 

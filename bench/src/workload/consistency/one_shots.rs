@@ -40,7 +40,7 @@ impl TxnGenerator<'_> {
             async move { client.transact(transact).await }
         };
         match retry_while_ambiguous(client, transact).await {
-            (Ok(Transacted { held, results, timestamp }), settled) => {
+            (Ok(Transacted { succeeded: held, results, timestamp }), settled) => {
                 let (implied_reads, steps) =
                     if held { (plan.compared, plan.then) } else { (Vec::new(), plan.otherwise) };
                 self.ops = implied_reads.into_iter().chain(with_results(steps, &results)).collect();
@@ -79,7 +79,7 @@ impl TxnGenerator<'_> {
             branch = branch.increment(self.round.counter(counter), 1);
             ops.push(Op::Increment { counter, to: None });
         }
-        PlannedTxn { transact: Transact::new().then(branch), then: ops, ..PlannedTxn::default() }
+        PlannedTxn { transact: Transact::new().success(branch), then: ops, ..PlannedTxn::default() }
     }
 
     /// Reads two lists and builds a compare-and-swap that appends to both. If either list has changed, the transaction
@@ -99,7 +99,7 @@ impl TxnGenerator<'_> {
             otherwise = otherwise.get(key);
             plan.otherwise.push(Op::ReadList { list, elements: Vec::new() });
         }
-        plan.transact = plan.transact.then(then).otherwise(otherwise);
+        plan.transact = plan.transact.success(then).failure(otherwise);
         Ok(plan)
     }
 

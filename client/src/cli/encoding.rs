@@ -1,34 +1,35 @@
-//! Bytes as people write them: text, hexadecimal digits, base64.
+//! Encodings of keys and values in arguments, files and output: text, hexadecimal and base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 
-use super::args::{Form, SpanArgs};
+use super::args::{Encoding, SpanArgs};
 use super::failure::Failure;
 use crate::Span;
 
-impl Form {
+impl Encoding {
     pub(crate) const HEX: Self = Self { hex: true, base64: false };
     pub(crate) const BASE64: Self = Self { hex: false, base64: true };
 
-    /// Reads what a user or a file wrote; the error says what is wrong with it.
+    /// Decodes `text`. The error is a message for the user.
     pub(crate) fn read(self, text: &str) -> Result<Bytes, String> {
         if self.hex {
-            return hex(text).ok_or_else(|| format!("'{text}' is not hexadecimal: two of 0-9a-f for each byte"));
+            return hex(text)
+                .ok_or_else(|| format!("'{text}' is not valid hexadecimal: expected two digits (0-9, a-f) per byte"));
         }
         if self.base64 {
-            return base64(text).ok_or_else(|| format!("'{text}' is not base64"));
+            return base64(text).ok_or_else(|| format!("'{text}' is not valid base64"));
         }
         Ok(Bytes::copy_from_slice(text.as_bytes()))
     }
 
-    /// Reads an argument.
+    /// Decodes the command-line argument called `name`.
     pub(crate) fn argument(self, name: &str, text: &str) -> Result<Bytes, Failure> {
-        self.read(text).map_err(|why| Failure::Usage(format!("{name}: {why}")))
+        self.read(text).map_err(|message| Failure::Usage(format!("{name}: {message}")))
     }
 
-    /// Writes bytes so that `read` finds them again; `None` if they are no text and text is asked for.
+    /// Encodes bytes losslessly. Returns `None` if the encoding is text and the bytes are not valid UTF-8.
     pub(crate) fn write(self, bytes: &[u8]) -> Option<String> {
         match self {
             Self { hex: true, .. } => Some(bytes.iter().map(|byte| format!("{byte:02x}")).collect()),
@@ -37,7 +38,7 @@ impl Form {
         }
     }
 
-    /// What the names of fields end with that are written so.
+    /// Returns the suffix of JSON and CSV field names in this encoding.
     pub(crate) const fn suffix(self) -> &'static str {
         match self {
             Self { hex: true, .. } => "_hex",
@@ -46,7 +47,7 @@ impl Form {
         }
     }
 
-    /// Writes bytes for the eye: what is no text is escaped.
+    /// Formats bytes for display, escaping control characters and invalid UTF-8.
     pub(crate) fn show(self, bytes: &[u8]) -> String {
         match self.write(bytes) {
             Some(text) if !text.contains(char::is_control) => text,
@@ -54,7 +55,7 @@ impl Form {
         }
     }
 
-    /// Reads the span of a command.
+    /// Decodes a command's span options.
     pub(crate) fn span(self, args: &SpanArgs) -> Result<Span, Failure> {
         if let Some(prefix) = &args.prefix {
             return Ok(Span::prefix(self.argument("--prefix", prefix)?));
@@ -62,13 +63,13 @@ impl Form {
         let start = args.from.as_deref().map_or(Ok(Bytes::new()), |from| self.argument("--from", from))?;
         let end = args.to.as_deref().map(|to| self.argument("--to", to)).transpose()?;
         if end.as_ref().is_some_and(|end| *end <= start) {
-            return Err(Failure::Usage("the span is empty: --to must lie above --from".to_owned()));
+            return Err(Failure::Usage("the span is empty: --to must be greater than --from".to_owned()));
         }
         Ok(Span { start, end })
     }
 }
 
-/// Base64 with padding.
+/// Decodes padded base64.
 fn base64(text: &str) -> Option<Bytes> {
     STANDARD.decode(text).ok().map(Bytes::from)
 }
@@ -84,13 +85,13 @@ fn hex(text: &str) -> Option<Bytes> {
 mod tests {
     use super::*;
 
-    const TEXT: Form = Form { hex: false, base64: false };
+    const TEXT: Encoding = Encoding { hex: false, base64: false };
 
     #[test]
-    fn what_is_written_is_read_again() {
-        for form in [Form::HEX, Form::BASE64] {
+    fn encodings_round_trip() {
+        for encoding in [Encoding::HEX, Encoding::BASE64] {
             for bytes in [&b""[..], b"plain", b"\x00\xff\n"] {
-                assert_eq!(form.read(&form.write(bytes).unwrap()).unwrap(), bytes);
+                assert_eq!(encoding.read(&encoding.write(bytes).unwrap()).unwrap(), bytes);
             }
         }
         assert_eq!(TEXT.write(b"\xff"), None);
@@ -98,11 +99,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_in_the_form_is_refused() {
+    fn invalid_input_is_rejected() {
         for bad in ["0", "0g", "+1", "é"] {
-            assert!(Form::HEX.read(bad).is_err(), "{bad}");
+            assert!(Encoding::HEX.read(bad).is_err(), "{bad}");
         }
-        assert!(Form::BASE64.read("&&").is_err());
+        assert!(Encoding::BASE64.read("&&").is_err());
         let args = SpanArgs { from: Some("b".into()), to: Some("a".into()), prefix: None };
         assert!(matches!(TEXT.span(&args), Err(Failure::Usage(_))));
     }

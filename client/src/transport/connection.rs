@@ -1,8 +1,11 @@
-//! Connections on which a call, and its answer, leave in one piece.
+//! A buffered TCP stream that coalesces the HTTP/2 frames of a small gRPC message into one packet.
 //!
-//! HTTP/2 ends each of them with a frame of its own. The library (h2) sends a body of 256 bytes or more from where it lies, if the socket takes
-//! several pieces at once, and what follows it by another call of the kernel: another packet, for which the other side wakes again. On a
-//! socket that takes one piece at a time it copies bodies of up to a KiB behind what comes before them.
+//! A gRPC request or response ends with a frame of its own. If the socket supports vectored writes, h2 sends a body of
+//! 256 bytes or more without copying it, and sends the following frame with a second system call. That costs an extra
+//! packet and an extra wake-up of the peer. Without vectored writes, h2 copies bodies of up to 1 KiB into its own
+//! buffer, and the write buffer here coalesces somewhat larger ones.
+//!
+//! The SDK, the node's gRPC server and the benchmark harness all use this stream.
 
 use std::io;
 use std::pin::Pin;
@@ -11,15 +14,15 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Larger bodies leave by themselves; smaller ones with what comes before them.
-const TOGETHER_BYTES_MAX: usize = 8 << 10;
+/// Size of the write buffer. Larger writes go directly to the socket.
+const BUFFER_BYTES: usize = 8 << 10;
 
-/// See the module's page.
+/// A TCP stream with a write buffer and without vectored writes, for use under HTTP/2.
 pub struct Connection(BufWriter<TcpStream>);
 
 impl From<TcpStream> for Connection {
     fn from(stream: TcpStream) -> Self {
-        Self(BufWriter::with_capacity(TOGETHER_BYTES_MAX, stream))
+        Self(BufWriter::with_capacity(BUFFER_BYTES, stream))
     }
 }
 
@@ -29,7 +32,7 @@ impl AsyncRead for Connection {
     }
 }
 
-/// Says, by default, that it takes one piece at a time.
+/// Deliberately keeps the default `is_write_vectored`, which returns false.
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(context, bytes)

@@ -1,0 +1,48 @@
+//! Configuration of tonic's channels and gRPC stubs.
+
+use std::time::Duration;
+
+use flotilla_proto::v1::admin_client::AdminClient;
+use flotilla_proto::v1::kv_client::KvClient;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt;
+
+use super::connection::Connection;
+
+/// Interval between HTTP/2 pings on a silent connection, and the time after which an unanswered ping closes it.
+const KEEPALIVE: Duration = Duration::from_secs(3);
+/// HTTP/2 flow-control window per stream, in bytes. It allows several large values to be in flight.
+const STREAM_WINDOW: u32 = 4 << 20;
+/// HTTP/2 flow-control window per connection: the protocol's maximum, so that scans whose consumers have paused cannot
+/// block other responses.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
+
+/// Creates a channel that connects on first use and reconnects after a failure. Requires a Tokio runtime.
+pub(super) fn lazy_channel(endpoint: Endpoint, connect_timeout: Duration) -> Channel {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    // Set the timeout on the connector, not on the endpoint. tonic wraps only the connector's errors in `ConnectError`,
+    // which is how failure.rs knows that a request was not sent.
+    tcp.set_connect_timeout(Some(connect_timeout));
+    let connector = tcp.map_response(|stream: TokioIo<TcpStream>| TokioIo::new(Connection::from(stream.into_inner())));
+    endpoint
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .http2_keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE)
+        .keep_alive_while_idle(true)
+        .connect_with_connector_lazy(connector)
+}
+
+/// Returns a stub of the Kv service that accepts messages of up to `bytes_max` bytes in both directions.
+pub(crate) fn kv_client(channel: Channel, bytes_max: usize) -> KvClient<Channel> {
+    KvClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max)
+}
+
+/// Returns a stub of the Admin service that accepts messages of up to `bytes_max` bytes in both directions.
+pub(crate) fn admin_client(channel: Channel, bytes_max: usize) -> AdminClient<Channel> {
+    AdminClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max)
+}

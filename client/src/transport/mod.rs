@@ -1,0 +1,20 @@
+//! Delivers requests to the cluster. This layer does not depend on `Client`.
+//!
+//! ```text
+//!  retry ──► pool ──► leaders    picks a node: the cached range leader, or round-robin
+//!    ├─────► window              limits the operations in flight to that node
+//!    ├─────► stream ──► grpc     sends the operation over the shared stream, or as a unary RPC
+//!    └─────► failure             classifies an error: was the request applied, and should it be retried?
+//! ```
+//!
+//! The layer reports a write as not applied only if every attempt was either not sent or rejected by a node. Any
+//! other failure is ambiguous.
+
+pub mod connection;
+pub(crate) mod failure;
+pub(crate) mod grpc;
+mod leaders;
+pub(crate) mod pool;
+pub(crate) mod retry;
+mod stream;
+mod window;

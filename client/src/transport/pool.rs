@@ -1,0 +1,319 @@
+//! The known nodes, their health, and the choice of a node for each attempt.
+//!
+//! An operation goes to the cached leader of its key (leaders.rs). All other requests are spread round-robin over the
+//! healthy nodes. Each node has a circuit breaker: after a failure, the node is excluded for a period that doubles with
+//! each consecutive failure. Then a single request probes it, and a response closes the breaker. If all nodes are
+//! excluded, the one whose exclusion ends first is used.
+
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use flotilla_proto::v1;
+use flotilla_types::milliseconds;
+use tonic::transport::{Channel, Endpoint};
+
+use super::grpc::lazy_channel;
+use super::leaders::LeaderCache;
+use super::stream::SharedStream;
+use super::window::Window;
+use crate::error::Error;
+use crate::options::Options;
+
+/// Exclusion period after a node's first failure. It is short so that a restarted node is soon used again.
+const EXCLUSION_MIN: Duration = Duration::from_millis(100);
+/// Upper bound on the exclusion period.
+const EXCLUSION_MAX: Duration = Duration::from_secs(3);
+
+/// A node's connections, concurrency window and health.
+pub(crate) struct Node {
+    /// The client address, as `host:port`.
+    pub(crate) address: String,
+    /// The operation stream that all callers share.
+    pub(crate) stream: SharedStream,
+    /// Limits the operations in flight to this node.
+    pub(crate) window: Window,
+    /// Cleared if the node does not implement `Kv.Stream`. Reset when the node fails, since it may restart upgraded.
+    has_streams: AtomicBool,
+    channels: Vec<Channel>,
+    cursor: AtomicUsize,
+    failures: AtomicU32,
+    /// End of the exclusion period, in milliseconds since the pool was created.
+    excluded_until_ms: AtomicU64,
+}
+
+impl Node {
+    fn new(address: &str, options: &Options) -> Result<Self, Error> {
+        let invalid = || Error::BadEndpoint { endpoint: address.to_owned() };
+        let bare = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+        let port = bare.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
+        if port.is_none_or(|port| port.parse::<u16>().is_err()) {
+            return Err(invalid());
+        }
+        let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|_| invalid())?;
+        let channel = |_| lazy_channel(endpoint.clone(), options.connect_timeout);
+        let channels = (0..options.connections_per_node.max(1)).map(channel).collect();
+        Ok(Self {
+            address: bare.to_owned(),
+            stream: SharedStream::default(),
+            window: Window::new(options),
+            has_streams: AtomicBool::new(options.streams),
+            channels,
+            cursor: AtomicUsize::new(0),
+            failures: AtomicU32::new(0),
+            excluded_until_ms: AtomicU64::new(0),
+        })
+    }
+
+    /// Returns one of the node's channels, round-robin.
+    pub(crate) fn channel(&self) -> Channel {
+        let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
+        self.channels[cursor % self.channels.len()].clone()
+    }
+
+    /// Returns whether operations may use the shared stream.
+    pub(crate) fn has_streams(&self) -> bool {
+        self.has_streams.load(Ordering::Relaxed)
+    }
+
+    /// Records that the node does not implement `Kv.Stream`.
+    pub(crate) fn disable_streams(&self) {
+        self.has_streams.store(false, Ordering::Relaxed);
+    }
+
+    /// Returns whether the circuit breaker admits a request.
+    ///
+    /// After an exclusion period, one probe is admitted until the node responds or `EXCLUSION_MAX` passes. Otherwise a
+    /// dead host would stall all callers for a full timeout each time.
+    fn admits(&self, now_ms: u64) -> bool {
+        let until = self.excluded_until_ms.load(Ordering::Relaxed);
+        if until > now_ms {
+            return false;
+        }
+        if self.failures.load(Ordering::Relaxed) == 0 {
+            return true;
+        }
+        let later = now_ms + milliseconds(EXCLUSION_MAX);
+        self.excluded_until_ms.compare_exchange(until, later, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+    }
+
+    /// Closes the circuit breaker after a response from the node.
+    pub(crate) fn mark_healthy(&self) {
+        // Read before writing, so that concurrent requests do not contend for the cache line.
+        if self.failures.load(Ordering::Relaxed) > 0 {
+            self.failures.store(0, Ordering::Relaxed);
+            self.excluded_until_ms.store(0, Ordering::Relaxed);
+        }
+    }
+}
+
+/// The nodes known to one client.
+pub(crate) struct Pool {
+    options: Options,
+    began: Instant,
+    /// The seed nodes, followed by the discovered ones.
+    nodes: RwLock<Vec<Arc<Node>>>,
+    /// The number of seed nodes, which the application passed to `connect`. They are never removed.
+    seed_count: usize,
+    cursor: AtomicUsize,
+    leaders: LeaderCache<Arc<Node>>,
+    /// The first seed node, which receives `init`.
+    first: Arc<Node>,
+}
+
+impl Pool {
+    /// Creates a pool of seed nodes. Fails if an address is invalid or `addresses` is empty.
+    pub(crate) fn new(addresses: &[String], options: &Options) -> Result<Self, Error> {
+        let mut nodes: Vec<Arc<Node>> = Vec::new();
+        for address in addresses {
+            let node = Node::new(address.trim(), options)?;
+            if nodes.iter().all(|known| known.address != node.address) {
+                nodes.push(Arc::new(node));
+            }
+        }
+        let first = nodes.first().ok_or(Error::BadEndpoint { endpoint: String::new() })?.clone();
+        // Start at a random node, so that clients that start together spread out.
+        let cursor = AtomicUsize::new(rand::random_range(0..nodes.len()));
+        let (options, leaders, seed_count) = (options.clone(), LeaderCache::default(), nodes.len());
+        Ok(Self { options, began: Instant::now(), nodes: RwLock::new(nodes), seed_count, cursor, leaders, first })
+    }
+
+    /// Returns the size limit for requests and responses.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.options.message_bytes_max
+    }
+
+    /// Returns the first seed node.
+    pub(crate) fn first(&self) -> Arc<Node> {
+        self.first.clone()
+    }
+
+    /// Returns the number of known nodes.
+    pub(crate) fn len(&self) -> usize {
+        self.read().len()
+    }
+
+    /// Adds a discovered node. An invalid address is ignored, since the seed nodes still work.
+    pub(crate) fn add(&self, address: &str) {
+        if self.read().iter().any(|node| node.address == address) {
+            return;
+        }
+        if let Ok(node) = Node::new(address, &self.options) {
+            let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
+            if nodes.iter().all(|known| known.address != node.address) {
+                nodes.push(Arc::new(node));
+            }
+        }
+    }
+
+    /// Replaces the discovered nodes with `addresses`, the cluster's full node list. This drops nodes that were removed
+    /// or have changed their address.
+    pub(crate) fn refresh(&self, addresses: &[String]) {
+        addresses.iter().for_each(|address| self.add(address));
+        let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
+        let discovered = nodes.split_off(self.seed_count);
+        let (named, gone): (Vec<_>, Vec<_>) =
+            discovered.into_iter().partition(|node| addresses.contains(&node.address));
+        nodes.extend(named);
+        drop(nodes);
+        if !gone.is_empty() {
+            self.leaders.evict_all(|leader| gone.iter().any(|node| Arc::ptr_eq(node, leader)));
+        }
+    }
+
+    /// Caches the range leaders that a node reported. If discovery is off, leaders outside the pool are ignored.
+    pub(crate) fn record_leaders(&self, leaders: impl IntoIterator<Item = v1::RangeLeader>) {
+        for v1::RangeLeader { start, end, address } in leaders {
+            if self.options.discover_nodes {
+                self.add(&address);
+            }
+            let node = self.read().iter().find(|node| node.address == address).cloned();
+            if let Some(node) = node {
+                self.leaders.insert(start, end, node);
+            }
+        }
+    }
+
+    /// Returns the node at `address`, or a temporary one if the pool does not contain it.
+    ///
+    /// # Errors
+    /// `BadEndpoint` if the address is invalid.
+    pub(crate) fn at(&self, address: &str) -> Result<Arc<Node>, Error> {
+        match self.read().iter().find(|node| node.address == address) {
+            Some(node) => Ok(Arc::clone(node)),
+            None => Node::new(address, &self.options).map(Arc::new),
+        }
+    }
+
+    /// Picks the node for the next attempt, avoiding those in `tried` if possible. Prefers the cached leader of `key`.
+    pub(crate) fn pick(&self, tried: &[Arc<Node>], key: Option<&Bytes>) -> Arc<Node> {
+        let now = self.now_ms();
+        let untried = |node: &&Arc<Node>| tried.iter().all(|other| !Arc::ptr_eq(node, other));
+        let until = |node: &&Arc<Node>| node.excluded_until_ms.load(Ordering::Relaxed);
+        // `admits` must come last: it consumes the probe, so an admitted node has to be used.
+        let eligible = |node: &&Arc<Node>| untried(node) && node.admits(now);
+        if let Some(leader) = key.and_then(|key| self.leaders.get(key)).filter(|leader| eligible(&leader)) {
+            return leader;
+        }
+        let nodes = self.read();
+        let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
+        let round_robin = || (0..nodes.len()).map(|i| &nodes[(cursor + i) % nodes.len()]);
+        let found = round_robin()
+            .find(eligible)
+            .or_else(|| round_robin().filter(untried).min_by_key(until))
+            .or_else(|| round_robin().min_by_key(until));
+        found.unwrap_or(&self.first).clone()
+    }
+
+    /// Removes the cached leader of `key` if it is `node`, which could not serve the key.
+    pub(crate) fn evict_leader(&self, key: Option<&Bytes>, node: &Arc<Node>) {
+        if let Some(key) = key {
+            self.leaders.evict(key, |leader| Arc::ptr_eq(leader, node));
+        }
+    }
+
+    /// Opens the node's circuit breaker.
+    pub(crate) fn mark_failed(&self, node: &Node) {
+        node.has_streams.store(self.options.streams, Ordering::Relaxed);
+        let failures = node.failures.fetch_add(1, Ordering::Relaxed).min(8);
+        let pause = (EXCLUSION_MIN * (1 << failures)).min(EXCLUSION_MAX);
+        node.excluded_until_ms.store(self.now_ms() + milliseconds(pause), Ordering::Relaxed);
+    }
+
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, Vec<Arc<Node>>> {
+        self.nodes.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn now_ms(&self) -> u64 {
+        milliseconds(self.began.elapsed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pool(addresses: &[&str]) -> Result<Pool, Error> {
+        let addresses: Vec<String> = addresses.iter().map(|a| (*a).to_owned()).collect();
+        Pool::new(&addresses, &Options::default())
+    }
+
+    /// Marks a node as failed, with an exclusion period that never ends.
+    fn fails(pool: &Pool, node: &Node) {
+        pool.mark_failed(node);
+        assert!(node.excluded_until_ms.swap(u64::MAX, Ordering::Relaxed) > 0);
+    }
+
+    #[tokio::test]
+    async fn load_is_spread_and_failed_nodes_are_excluded() {
+        let pool = pool(&["a:1", "b:1", "a:1"]).unwrap();
+        pool.add("c:1");
+        pool.add("c:1");
+        assert_eq!(pool.len(), 3);
+        let mut seen: Vec<_> = (0..3).map(|_| pool.pick(&[], None).address.clone()).collect();
+        seen.sort();
+        assert_eq!(seen, ["a:1", "b:1", "c:1"]);
+
+        let bad = pool.pick(&[], None);
+        fails(&pool, &bad);
+        assert!((0..9).all(|_| pool.pick(&[], None).address != bad.address));
+        bad.mark_healthy();
+        assert!((0..9).any(|_| pool.pick(&[], None).address == bad.address));
+    }
+
+    #[tokio::test]
+    async fn failed_node_gets_one_probe_until_it_responds() {
+        let pool = pool(&["a:1", "b:1"]).unwrap();
+        let bad = pool.pick(&[], None);
+        pool.record_leaders(vec![v1::RangeLeader { address: bad.address.clone(), ..v1::RangeLeader::default() }]);
+        let key = Bytes::from_static(b"k");
+        for key in [None, Some(&key)] {
+            let picks = || (0..10).filter(|_| Arc::ptr_eq(&pool.pick(&[], key), &bad)).count();
+            fails(&pool, &bad);
+            assert_eq!(picks(), 0);
+            // End the exclusion period.
+            bad.excluded_until_ms.store(0, Ordering::Relaxed);
+            assert_eq!(picks(), 1, "{key:?}");
+            bad.mark_healthy();
+            assert!(picks() >= 5, "{key:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn pick_returns_a_node_when_all_have_failed() {
+        let pool = pool(&["a:1"]).unwrap();
+        let only = pool.pick(&[], None);
+        pool.mark_failed(&only);
+        assert!(Arc::ptr_eq(&pool.pick(std::slice::from_ref(&only), None), &only));
+    }
+
+    #[tokio::test]
+    async fn invalid_addresses_are_rejected() {
+        for bad in ["", "nowhere", ":1", "host:port", "host:99999"] {
+            assert!(matches!(pool(&[bad]), Err(Error::BadEndpoint { .. })), "{bad}");
+        }
+        assert!(pool(&[]).is_err());
+        assert!(pool(&["http://[::1]:26257/"]).is_ok());
+    }
+}
