@@ -358,7 +358,8 @@ mod tests {
 
         #[test]
         fn checker_agrees_with_brute_force(history in any_small_history()) {
-            let relevant: Vec<_> = history.iter().filter(|op| op.ended != Outcome::Unknown || !matches!(op.seen, Seen::Read(_))).cloned().collect();
+            let counts = |op: &&Operation<u8>| op.ended != Outcome::Unknown || !matches!(op.seen, Seen::Read(_));
+            let relevant: Vec<_> = history.iter().filter(counts).cloned().collect();
             prop_assert_eq!(accepts(&history), explained(&relevant, 0, None));
         }
     }

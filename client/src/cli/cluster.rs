@@ -33,7 +33,8 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
     output.result(&result, || match &id {
         None => format!("version {}, not initialized: run `flotilla init`", status.version),
         Some(id) => format!(
-            "cluster   {id}\nnodes     {} of {} live\ngateway   node {}, version {}\nreplicas  {} on this node, {} leaders",
+            "cluster   {id}\nnodes     {} of {} live\n\
+             gateway   node {}, version {}\nreplicas  {} on this node, {} leaders",
             status.nodes_live, status.nodes, status.node_id, status.version, status.replicas, status.leaders
         ),
     })?;
