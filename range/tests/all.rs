@@ -1,4 +1,5 @@
-//! Fleets of replicas in one thread, without network and clock. One program, since each takes a while to compile.
+//! Integration tests that run several raftstores on one thread, with a simulated network and clock (see `world`). Start
+//! with `basic`. The tests share one binary to keep compile times down.
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 

@@ -1,4 +1,4 @@
-//! What a gateway would send for a transaction, made by hand.
+//! Builders for the transactional commands that a gateway would send.
 
 use bytes::Bytes;
 use flotilla_types::{
@@ -9,7 +9,7 @@ use flotilla_types::{
 
 use super::{USER, World, user};
 
-/// A request id that is born now.
+/// Returns a request id that is issued at the current time.
 pub fn born(world: &World, n: u32) -> RequestId {
     RequestId::new(world.time.as_millis() as u64, 9, n)
 }
@@ -18,7 +18,7 @@ pub fn now(world: &World) -> Timestamp {
     Timestamp::from_wall(world.time.as_nanos() as u64)
 }
 
-/// A transaction that its client drives.
+/// Returns the metadata of a new interactive transaction.
 pub fn meta(world: &World, n: u32, anchor: &str) -> TxnMeta {
     let id = TxnId::from(born(world, n));
     TxnMeta {
@@ -36,7 +36,7 @@ pub fn header(meta: &TxnMeta, at: Timestamp, seq: u32) -> TxnHeader {
     TxnHeader::new(meta.clone(), at, Seq(seq))
 }
 
-/// A step with a number, at one timestamp.
+/// Builds a transactional operation with sequence number `seq` at timestamp `at`.
 pub fn txn(meta: &TxnMeta, at: Timestamp, seq: u32, op: TxnOp) -> Command {
     Command::Txn { header: Box::new(header(meta, at, seq)), op }
 }
@@ -58,7 +58,7 @@ pub fn end(meta: &TxnMeta, kind: EndKind, keys: &[&str]) -> Command {
     record(RecordOp::End(EndTxn::new(meta.clone(), kind, lock_spans)))
 }
 
-/// The record is staged: the transaction is committed if these writes are there.
+/// Builds a command that stages the record. The transaction is committed if all the in-flight writes exist.
 pub fn stage(meta: &TxnMeta, at: Timestamp, claims: &[(&str, u32)]) -> Command {
     let in_flight = claims.iter().map(|(key, seq)| InFlightWrite { key: user(key), seq: Seq(*seq) }).collect();
     let keys: Vec<_> = claims.iter().map(|(key, _)| *key).collect();
@@ -80,19 +80,19 @@ pub fn resolve(meta: &TxnMeta, outcome: Outcome, key: &str, ignored: &[SeqRange]
     Command::Resolve(Box::new(Resolve { meta: meta.clone(), outcome, ignored: ignored.to_vec(), target }))
 }
 
-/// One answer of the leader, whatever it is.
+/// Sends a command to the leader once, without retries, and returns the result.
 pub fn once(world: &mut World, command: Command) -> Result<RangeReply, RangeError> {
     world.run_until("a usable leader", |world| world.leader(USER).is_some());
     let leader = world.leader(USER).unwrap();
     world.answer(leader, command)
 }
 
-/// The same, if it must not be refused.
+/// Like `try_exec`, but panics if the command is rejected.
 pub fn told(world: &mut World, command: Command) -> Reply {
     once(world, command).unwrap().reply
 }
 
-/// The timestamp of the lock that was laid.
+/// Returns the timestamp of the lock that an operation acquired.
 pub fn laid(reply: &Reply) -> Timestamp {
     let Reply::Txn { locked: Some(locked), .. } = reply else { panic!("{reply:?}") };
     *locked
