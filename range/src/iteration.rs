@@ -1,4 +1,7 @@
-//! What one turn of the fleet gathers over all its ranges, and the order in which it leaves.
+//! Collects the output of one raftstore iteration over all ranges, and orders it into a list of effects.
+//!
+//! All ranges share one engine batch, one log append and one heartbeat message per peer. The cost of a write, a sync or
+//! a message is therefore paid once per iteration and not once per range.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,106 +11,115 @@ use flotilla_storage::log::LogOp;
 use flotilla_types::{RangeId, StoreId};
 
 use crate::event::{AppendSeq, Effect};
+use crate::flush::{FlushQueue, PostFlushAction};
 use crate::message::{PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{GroupReady, Outbox};
-use crate::raftstore::flush::{AfterFlush, PostFlushAction};
 
-/// When ranges have read for so long in a turn, no further request is begun in it. A thousand reads from a slow disk take seconds, in which
-/// no entry would be confirmed, no deadline kept and no lease renewed.
-const READING_MAX: Duration = Duration::from_millis(50);
+/// Once an iteration has spent this long on engine reads, it starts evaluating no more requests.
+///
+/// A thousand reads from a slow disk take seconds. Without this limit the store would acknowledge no entries, enforce
+/// no deadlines and renew no leases during that time.
+const READ_BUDGET: Duration = Duration::from_millis(50);
 
-/// The effects of a turn, by kind.
+/// The output of one iteration, grouped by kind until [`finish`](Self::finish) orders it.
 #[derive(Default)]
 pub(crate) struct IterationOutput {
-    /// Engine changes, and looks at the engine between them.
-    done: Vec<Effect>,
-    /// Engine changes of all ranges since the last look.
+    /// Completed engine batches, interleaved with the effects that read the engine between them.
+    engine_effects: Vec<Effect>,
+    /// The engine changes of all ranges since the last effect that reads the engine.
     pub(crate) batch: WriteBatch,
-    /// Empty between two ranges: the room for what one of them adds.
-    pub(crate) own: WriteBatch,
+    /// A reusable buffer in which one range stages its changes before adding them to `batch`. Empty between ranges.
+    pub(crate) scratch_batch: WriteBatch,
     pub(crate) log_ops: Vec<LogOp>,
-    /// Groups that wait for the log, with their number.
-    pub(crate) numbers: Vec<(RangeId, u64)>,
-    /// One of them wants to hear at once when the log is durable.
+    /// The Raft readies, by range and ready number, that are persisted when `log_ops` are durable.
+    pub(crate) readies: Vec<(RangeId, u64)>,
+    /// Whether a group can make progress as soon as the log is durable.
     pub(crate) awaits_log: bool,
-    /// To send then.
+    /// Messages to send once `log_ops` are durable.
     acks: Vec<(StoreId, PeerMessage)>,
+    /// Messages to send immediately.
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
-    pub(crate) beats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
-    pub(crate) heartbeat_responses: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
+    heartbeats: BTreeMap<StoreId, Vec<RaftHeartbeat>>,
+    heartbeat_responses: BTreeMap<StoreId, Vec<RaftHeartbeatResponse>>,
+    /// All effects that have no more specific field.
     pub(crate) effects: Vec<Effect>,
-    /// Answers to what the batch writes.
+    /// Replies to the commands that this iteration applied.
     pub(crate) replies: Vec<Effect>,
-    /// Ranges that applied something.
+    /// The ranges that applied entries.
     pub(crate) applied: Vec<RangeId>,
-    /// What may be done once the batch is flushed.
-    pub(crate) acts: Vec<PostFlushAction>,
-    /// At which `time_spent` of the engine no further request is begun. None before `limit_reading`.
-    reading_ends: Option<Duration>,
+    /// Actions to run once this iteration's engine changes are flushed.
+    pub(crate) post_flush: Vec<PostFlushAction>,
+    /// The value of the engine's `time_spent` at which the read budget is exhausted, once the budget has started.
+    read_deadline: Option<Duration>,
 }
 
 impl IterationOutput {
-    /// From now on reads count. Those before do not, so that the first range always has time for a request.
-    pub(crate) fn limit_reading(&mut self, engine: &dyn Reader) {
-        self.reading_ends = Some(engine.time_spent() + READING_MAX);
+    /// Starts charging engine reads to the read budget. Earlier reads are free, so that the first range can always
+    /// evaluate a request.
+    pub(crate) fn start_read_budget(&mut self, engine: &dyn Reader) {
+        self.read_deadline = Some(engine.time_spent() + READ_BUDGET);
     }
 
-    /// Whether another request may be begun.
-    pub(crate) fn has_time(&self, engine: &dyn Reader) -> bool {
-        self.reading_ends.is_none_or(|ends| engine.time_spent() < ends)
+    /// Returns whether another request may be evaluated in this iteration.
+    pub(crate) fn has_read_budget(&self, engine: &dyn Reader) -> bool {
+        self.read_deadline.is_none_or(|deadline| engine.time_spent() < deadline)
     }
 
-    /// Takes up a group's messages. The fleet has filled in the beats.
-    pub(crate) fn send(&mut self, sends: Outbox) {
-        let messages = sends.messages.into_iter();
+    /// Adds a group's outgoing messages. The caller has already filled in the heartbeat fields that the group leaves
+    /// empty.
+    pub(crate) fn send(&mut self, outbox: Outbox) {
+        let messages = outbox.messages.into_iter();
         self.messages.extend(messages.map(|(to, envelope)| (to, PeerMessage::Raft(envelope))));
-        for (to, beat) in sends.heartbeats {
-            self.beats.entry(to).or_default().push(beat);
+        for (to, heartbeat) in outbox.heartbeats {
+            self.heartbeats.entry(to).or_default().push(heartbeat);
         }
-        for (to, reply) in sends.heartbeat_responses {
-            self.heartbeat_responses.entry(to).or_default().push(reply);
+        for (to, response) in outbox.heartbeat_responses {
+            self.heartbeat_responses.entry(to).or_default().push(response);
         }
     }
 
-    /// Takes up what a group gives to the log.
-    pub(crate) fn log(&mut self, range: RangeId, ready: &mut GroupReady) {
+    /// Moves a ready's log operations, and the acknowledgements that depend on them, into this iteration's append.
+    pub(crate) fn append(&mut self, range: RangeId, ready: &mut GroupReady) {
         self.log_ops.append(&mut ready.log_ops);
         self.acks.extend(ready.acks.drain(..).map(|(to, envelope)| (to, PeerMessage::Raft(envelope))));
-        self.numbers.extend(ready.number.map(|number| (range, number)));
+        self.readies.extend(ready.number.map(|number| (range, number)));
     }
 
-    /// Looks at the engine as it is after everything that was gathered so far.
-    pub(crate) fn look(&mut self, effect: Effect) {
+    /// Adds an effect that reads the engine. The effect sees all changes added so far, and none that are added later.
+    pub(crate) fn push_engine_read(&mut self, effect: Effect) {
         self.close_batch();
-        self.done.push(effect);
+        self.engine_effects.push(effect);
     }
 
-    /// Whether the engine shows all that was applied so far.
-    pub(crate) fn changes_nothing(&self) -> bool {
-        self.batch.is_empty() && self.done.is_empty()
+    /// Returns whether the engine reflects everything applied so far, because this iteration has no pending changes.
+    pub(crate) fn engine_is_current(&self) -> bool {
+        self.batch.is_empty() && self.engine_effects.is_empty()
     }
 
     fn close_batch(&mut self) {
         if !self.batch.is_empty() {
-            self.done.push(Effect::Write(std::mem::take(&mut self.batch)));
+            self.engine_effects.push(Effect::Write(std::mem::take(&mut self.batch)));
         }
     }
 
-    /// The effects in order: write, append, send, the rest, reply. `append` names the log write, if there is one.
-    pub(crate) fn finish(mut self, append: Option<AppendSeq>, flush: &mut AfterFlush) -> Vec<Effect> {
+    /// Returns the effects in execution order: engine writes, the log append, messages, other effects, and finally the
+    /// replies to applied commands. Counts the engine changes in `flushes` and queues the post-flush actions there.
+    ///
+    /// `append` is the sequence number of the log append, or `None` if there is nothing to append.
+    pub(crate) fn finish(mut self, append: Option<AppendSeq>, flushes: &mut FlushQueue) -> Vec<Effect> {
+        assert!(append.is_some() || self.log_ops.is_empty(), "{} log operations have no append", self.log_ops.len());
         self.close_batch();
-        let mut effects = self.done;
-        effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flush.count());
-        flush.wait(self.acts);
-        effects.extend(append.map(|ticket| Effect::Append { seq: ticket, ops: self.log_ops, acks: self.acks }));
-        effects.extend(self.messages.into_iter().map(|(to, message)| Effect::Send { to, message }));
-        let beats = self.beats.into_iter().map(|(to, beats)| (to, PeerMessage::RaftHeartbeats(beats)));
-        let replies = self
-            .heartbeat_responses
-            .into_iter()
-            .map(|(to, replies)| (to, PeerMessage::RaftHeartbeatResponses(replies)));
-        effects.extend(beats.chain(replies).map(|(to, message)| Effect::Send { to, message }));
-        self.effects.iter().filter(|effect| matches!(effect, Effect::Ingest { .. })).for_each(|_| flush.count());
+        let mut effects = self.engine_effects;
+        effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flushes.count_change());
+        flushes.push(self.post_flush);
+        effects.extend(append.map(|seq| Effect::Append { seq, ops: self.log_ops, acks: self.acks }));
+        let heartbeats = self.heartbeats.into_iter().map(|(to, batch)| (to, PeerMessage::RaftHeartbeats(batch)));
+        let responses =
+            self.heartbeat_responses.into_iter().map(|(to, batch)| (to, PeerMessage::RaftHeartbeatResponses(batch)));
+        let messages = self.messages.into_iter().chain(heartbeats).chain(responses);
+        effects.extend(messages.map(|(to, message)| Effect::Send { to, message }));
+        let ingests = self.effects.iter().filter(|effect| matches!(effect, Effect::Ingest { .. }));
+        ingests.for_each(|_| flushes.count_change());
         effects.extend(self.effects);
         effects.extend(self.replies);
         effects

@@ -1,5 +1,59 @@
-//! One replicated range, and the fleet of replicas that one worker thread drives. Pure: no IO, no clock, no chance.
-
+//! Replicated ranges: Raft, leases, request evaluation, and the raftstore that drives all replicas of a store.
+//!
+//! The keyspace is split into ranges, and each range is its own Raft group. This crate holds all the protocol logic of
+//! a store as two deterministic state machines. They start no threads, read no clocks and use no sockets. Time and
+//! random seeds come in as values, the disk comes in as a read-only handle, and all writes and messages go out as
+//! ordered effects. The node, the simulator and the tests run the same code and differ only in their I/O layers.
+//!
+//! # Main types
+//!
+//! - [`raftstore::RaftStore`] owns all replicas of a store. Its `step` method turns [`event::Event`]s into
+//!   [`event::Effect`]s. Start reading here.
+//! - [`liveness::Liveness`] exchanges time-bounded support with other stores. It runs separately, so that a busy
+//!   raftstore cannot delay it. Leases are built on this support, which lets idle ranges sleep without heartbeats.
+//! - `replica::Replica` is one copy of one range: its applied state and its requests in flight.
+//! - [`raft::Group`] wraps raft-rs for one replica and adds leader leases.
+//!
+//! # The path of a request
+//!
+//! ```text
+//!  Event::Request ─► admit ─► acquire latches ─► evaluate ─► propose ─► replicate ─► apply ─► Effect::Reply
+//!                  raftstore    concurrency        eval       codec       raft      replica
+//! ```
+//!
+//! The leaseholder, which is the Raft leader, evaluates a request once and replicates the resulting writes. A read that
+//! the lease covers is answered right after evaluation. Any replica can serve a read at or below its closed timestamp.
+//!
+//! # Modules
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`raftstore`] | the event loop body, scheduling, and the replica lifecycle |
+//! | `replica` | request handling, apply, splits and membership changes of one range |
+//! | `eval` | evaluation of reads, writes and transaction operations against the engine |
+//! | [`concurrency`] | latches and the timestamp cache |
+//! | [`codec`] | the encoding of commands in Raft entries |
+//! | [`raft`] | the raft-rs wrapper, elections and leases |
+//! | [`liveness`] | store liveness and clock monitoring |
+//! | [`snapshot`] | snapshot framing, sending and receiving |
+//! | [`check`], [`gc`] | replica hashing for consistency checks; the MVCC GC policy |
+//! | [`event`], [`message`] | the interface to the I/O layer; the messages between stores |
+//! | `iteration`, `flush` | the output of one iteration; actions that wait for an engine flush |
+//!
+//! `raftstore` depends on `replica`, and `replica` on `eval` and `raft`, never the other way round.
+//!
+//! # Invariants
+//!
+//! - Every request gets exactly one reply. A write is acknowledged only after it is committed and applied.
+//! - Votes, appended entries and lead support are synced to the Raft log before another store learns of them.
+//! - The engine has no write-ahead log. The Raft log drops information only after the engine state that replaces it
+//!   has been flushed (docs/design/durability.md).
+//! - A leader serves a read from its lease only below the time until which a quorum supports it. No later leader writes
+//!   at or below a timestamp at which such a read was served (docs/design/leases.md).
+//! - A store holds at most one replica of a range, the spans of its replicas never overlap, and a replica id is never
+//!   reused.
+//! - A replica that has lost data or broken an invariant is quarantined: it stops voting and serving, and waits to be
+//!   replaced. The store's other replicas keep running.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod check;
@@ -7,6 +61,7 @@ pub mod codec;
 pub mod concurrency;
 mod eval;
 pub mod event;
+mod flush;
 pub mod gc;
 mod iteration;
 pub mod liveness;

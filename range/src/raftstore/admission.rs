@@ -1,4 +1,7 @@
-//! What a store refuses before any range looks at it.
+//! Store-level admission control: rejects a request before it reaches its range.
+//!
+//! A suspended store rejects all requests. Writes that add user data are also rejected when the range depends on a full
+//! disk, or when the engine is close to a write stall.
 
 use std::time::Duration;
 
@@ -7,53 +10,60 @@ use flotilla_types::{
     StoreId, TxnOp, Write, keys,
 };
 
-use super::RaftStore;
+use super::health::StoreHealth;
+use super::table::ReplicaTable;
 use crate::raft::Ctx;
 
-/// When a write may come again that the engine has no room for: about a flush later.
+/// The retry delay for a write that was rejected because of the engine's backlog. A flush takes about this long.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-impl RaftStore {
-    /// Why the store takes no such request at this moment.
-    pub(super) fn refusal(&self, ctx: &Ctx<'_>, request: &RangeRequest) -> Option<RangeError> {
-        let store = self.config.store;
-        if self.suspended {
-            let why = "its clock or its disk is not trusted at this moment".to_owned();
-            return Some(RangeError::StoreNotServing { store, reason: why });
-        }
-        // The cluster's own records stay writable: they are few, and how ranges move away.
-        if !adds_data(&request.command) {
-            return None;
-        }
-        if let Some(store) = self.needs_full_disk(ctx, request.range) {
-            return Some(RangeError::DiskFull { store });
-        }
-        let (behind, queue) = (self.backlog >= backlog_max(&request.command), "the engine's flushes and compactions");
-        behind.then(|| RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER })
+/// Returns the error with which the store rejects `request` in its current condition, if any.
+pub(super) fn check(
+    ctx: &Ctx<'_>,
+    health: &StoreHealth,
+    replicas: &ReplicaTable,
+    request: &RangeRequest,
+) -> Result<(), RangeError> {
+    if health.is_suspended() {
+        let reason = "the store is suspended because its clock or disk is not trusted".to_owned();
+        return Err(RangeError::StoreNotServing { store: replicas.store(), reason });
     }
-
-    /// Whose disk is nearly full, if a range that is led here has no living majority without such disks. Followers write as much as
-    /// their leader, and a process without any room ends: who leads makes no difference.
-    fn needs_full_disk(&self, ctx: &Ctx<'_>, range: RangeId) -> Option<StoreId> {
-        let (own, peers) = (self.config.store, ctx.support.full_disks());
-        // Of a range that is led elsewhere the caller has to learn that.
-        if (!self.disk_full && peers.is_empty()) || !self.leaders.contains(&range) {
-            return None;
-        }
-        let is_full = |replica: &ReplicaDescriptor| match replica.store == own {
-            true => self.disk_full,
-            false => peers.contains(&replica.store),
-        };
-        let lives = |store: StoreId| store == own || ctx.support.supports(store);
-        let descriptor = &self.replicas.get(&range)?.state.descriptor;
-        if descriptor.is_quorum(|replica| !is_full(replica) && lives(replica.store)) {
-            return None;
-        }
-        descriptor.replicas.iter().find(|replica| is_full(replica)).map(|replica| replica.store)
+    if !adds_data(&request.command) {
+        return Ok(());
     }
+    if let Some(store) = required_full_disk(ctx, health.is_disk_full(), replicas, request.range) {
+        return Err(RangeError::DiskFull { store });
+    }
+    if health.backlog() >= backlog_max(&request.command) {
+        let queue = "the engine's flushes and compactions".into();
+        return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
+    }
+    Ok(())
 }
 
-/// From which backlog on a write is refused. The engine would make all ranges of the store wait, and that is never worth one more.
+/// Returns a store with a nearly full disk, if the range is led here and its live replicas on other disks are no quorum.
+///
+/// The leader's disk gets no special treatment: followers write as much as the leader, and any node exits when its disk
+/// runs out of space.
+fn required_full_disk(ctx: &Ctx<'_>, disk_full: bool, replicas: &ReplicaTable, range: RangeId) -> Option<StoreId> {
+    let (own, full_peers) = (replicas.store(), ctx.support.full_disks());
+    // A follower lets the request pass, so that the caller is redirected to the leader.
+    if (!disk_full && full_peers.is_empty()) || !replicas.is_leader(range) {
+        return None;
+    }
+    let is_full = |replica: &ReplicaDescriptor| {
+        if replica.store == own { disk_full } else { full_peers.contains(&replica.store) }
+    };
+    let is_live = |store: StoreId| store == own || ctx.support.supports(store);
+    let descriptor = &replicas.get(range)?.state.descriptor;
+    if descriptor.is_quorum(|replica| !is_full(replica) && is_live(replica.store)) {
+        return None;
+    }
+    descriptor.replicas.iter().find(|replica| is_full(replica)).map(|replica| replica.store)
+}
+
+/// Returns the engine backlog, in percent, at which the command is rejected. All limits are below 100, because a write
+/// stall would block every range of the store.
 fn backlog_max(command: &Command) -> u8 {
     let priority = if let Command::Txn { header, .. } = command { header.meta.priority } else { Priority::Normal };
     match priority {
@@ -63,21 +73,21 @@ fn backlog_max(command: &Command) -> u8 {
     }
 }
 
-/// Whether it makes the applications' data grow. Deletes pass: they are how a person makes room.
+/// Returns whether the command can add user data. Deletes do not count, because they are how an operator frees space.
+/// Writes to system keys do not count either: they are few, and moving ranges off a full store needs them.
 fn adds_data(command: &Command) -> bool {
     let write = match command {
         Command::Write { write, .. } => write,
-        Command::Txn { op, .. } => return locks_for_data(op).is_some_and(|key| *key >= keys::SQL),
+        Command::Txn { op, .. } => return written_key(op).is_some_and(|key| *key >= keys::SQL),
         _ => return false,
     };
     let key = match write {
         Write::Put { key, .. } | Write::CompareAndSwap { key, new: Some(_), .. } => Some(key),
         Write::Increment(Increment { key, .. }) => Some(key),
         Write::Batch { ops } => ops.iter().find(|op| matches!(op, BatchOp::Put { .. })).map(BatchOp::key),
-        Write::ConditionalTxn(whole) => {
-            let mut steps = whole.success.iter().chain(&whole.failure);
-            steps
-                .find(|step| matches!(step, ConditionalOp::Write(_, Some(_)) | ConditionalOp::Increment(..)))
+        Write::ConditionalTxn(txn) => {
+            let mut ops = txn.success.iter().chain(&txn.failure);
+            ops.find(|op| matches!(op, ConditionalOp::Write(_, Some(_)) | ConditionalOp::Increment(..)))
                 .map(ConditionalOp::key)
         }
         Write::Delete { .. } | Write::CompareAndSwap { .. } | Write::DeleteRange { .. } | Write::PutMeta { .. } => None,
@@ -85,8 +95,8 @@ fn adds_data(command: &Command) -> bool {
     key.is_some_and(|key| *key >= keys::SQL)
 }
 
-/// The key that an operation of a transaction gives a value to.
-fn locks_for_data(op: &TxnOp) -> Option<&Key> {
+/// Returns the first key to which a transactional operation writes a value.
+fn written_key(op: &TxnOp) -> Option<&Key> {
     match op {
         TxnOp::Write { key, value: Some(_), .. }
         | TxnOp::CompareAndSet { key, new: Some(_), .. }

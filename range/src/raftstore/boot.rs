@@ -1,4 +1,7 @@
-//! How a store's ranges begin: the first ones of a cluster, and those that a restart finds.
+//! Creates the first ranges of a cluster, and loads a store's replicas at startup.
+//!
+//! Loading checks each replica's state in the engine against its Raft log. Differences that a crash explains are
+//! repaired. Other differences quarantine the replica, or stop the store if the engine itself is inconsistent.
 
 use std::collections::BTreeMap;
 
@@ -14,39 +17,42 @@ use flotilla_types::{
 };
 use thiserror::Error;
 
+use super::destroy::is_tombstoned;
 use crate::raft::LogRead;
 use crate::replica::apply::State;
 
-/// The store cannot start.
+/// An error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BootError {
     /// The engine could not be read.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// A record could not be read.
+    /// A range's record could not be decoded.
     #[error("{range}: {source}")]
     Record {
-        /// Of which range.
+        /// The range.
         range: RangeId,
-        /// What is wrong with it.
+        /// The decoding error.
         source: RecordError,
     },
-    /// What lies there contradicts itself in a way that no crash explains.
+    /// The stored data is inconsistent in a way that no crash can explain.
     #[error("{range}: {what}")]
     Contradiction {
-        /// Which range.
+        /// The range.
         range: RangeId,
-        /// What.
+        /// A description of the inconsistency.
         what: &'static str,
     },
 }
 
-/// Where every range begins.
+/// The log position at which every range starts.
 pub(crate) const INITIAL: LogPos =
     LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
 
-/// The first ranges of a cluster, on these stores: meta1, meta2, system, SQL, and the applications' keys. Every store
-/// writes its own part: changes for the engine (to be flushed), then operations for the log.
+/// Builds the part that the store `here` holds of a new cluster's ranges: meta1, meta2, system, SQL and user data, each
+/// replicated on `stores`.
+///
+/// The caller must write and flush the engine batch first, and then write the log operations.
 #[must_use]
 pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) {
     let bounds = [Key::MIN, logical::META2, logical::SYSTEM, logical::SQL, logical::USER, Key::MAX];
@@ -90,17 +96,17 @@ pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) 
     (batch, ops)
 }
 
-/// A replica that a restart found in the engine.
+/// A replica that was found in the engine at startup.
 pub(crate) struct Found {
     pub(crate) me: ReplicaId,
     pub(crate) state: State,
-    /// What the log knows of it, or why it must not go on.
+    /// The head of the replica's log, or the reason why the replica must be quarantined.
     pub(crate) head: Result<LogHead, &'static str>,
-    /// The log's part of a snapshot or of a split that a crash interrupted.
+    /// The log operation that completes a snapshot or split that a crash interrupted.
     pub(crate) repair: Option<LogOp>,
 }
 
-/// Everything that lives on the store, held against the log (docs/design/durability.md, laws 2 and 3).
+/// Loads all replicas from the engine and checks them against their logs (docs/design/durability.md, laws 2 and 3).
 pub(crate) fn find(
     engine: &dyn Reader,
     log: &dyn LogRead,
@@ -111,43 +117,43 @@ pub(crate) fn find(
     for range in ranges(engine)? {
         found.insert(range, load(engine, log, range, heads.get(&range))?);
     }
-    // A log without entries and without state is of a replica that exists by name only.
-    // One with a birth waits for the replay of its parent.
+    // A log without state in the engine is legitimate in three cases: it is empty (an uninitialized replica), it has a
+    // split origin (the parent will replay the split), or its replica was destroyed.
     let is_explained = |head: &LogHead| head.split_origin.is_some() || head.last == LogPos::default();
     let unexplained = |(range, head): &(&RangeId, &LogHead)| {
-        !found.contains_key(range) && !is_explained(head) && !is_gone(engine, **range, head.replica)
+        !found.contains_key(range) && !is_explained(head) && !is_tombstoned(engine, **range, head.replica)
     };
     if let Some((range, _)) = heads.iter().find(unexplained) {
         return Err(BootError::Contradiction {
             range: *range,
-            what: "its log is here and its state is not: the engine has lost something flushed",
+            what: "the range has a Raft log but no state: the engine lost flushed data",
         });
     }
     let mut spans: Vec<_> = found.values().map(|found| &found.state.descriptor).collect();
     spans.sort_by(|a, b| a.span.start.cmp(&b.span.start));
     if let Some(pair) = spans.windows(2).find(|pair| pair[0].span.overlaps(&pair[1].span)) {
-        return Err(BootError::Contradiction { range: pair[1].range, what: "its span overlaps another range's" });
+        return Err(BootError::Contradiction {
+            range: pair[1].range,
+            what: "the range's span overlaps another local range",
+        });
     }
     Ok(found)
-}
-
-/// Whether a replica was destroyed here, and its log is merely left over.
-pub(crate) fn is_gone(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> bool {
-    let tombstone = engine.get(&keys::replica_tombstone(range)).ok().flatten();
-    tombstone.is_some_and(|next| decode_replica_id(&next).is_ok_and(|next| replica < next))
 }
 
 fn ranges(engine: &dyn Reader) -> Result<Vec<RangeId>, BootError> {
     let (start, end) = keys::all_range_records();
     let mut cursor = engine.cursor(&start, &end);
     let mut ranges = Vec::new();
-    let mut there = cursor.seek(&start)?;
-    while there {
+    let mut valid = cursor.seek(&start)?;
+    while valid {
         let Ok((range, _)) = keys::decode_range_record(cursor.key()) else {
-            return Err(BootError::Contradiction { range: RangeId(0), what: "a record has a key of another version" });
+            return Err(BootError::Contradiction {
+                range: RangeId(0),
+                what: "a range record has a key in an unknown format",
+            });
         };
         ranges.push(range);
-        there = cursor.seek(&keys::spans(range, &KeySpan::ALL)[0].1)?;
+        valid = cursor.seek(&keys::spans(range, &KeySpan::ALL)[0].1)?;
     }
     Ok(ranges)
 }
@@ -157,7 +163,7 @@ fn load(engine: &dyn Reader, log: &dyn LogRead, range: RangeId, head: Option<&Lo
     let me = decode_replica_id(&record(engine, range, RangeRecord::ReplicaId)?);
     let me = me.map_err(|source| BootError::Record { range, source })?;
     if state.applied.pos == INITIAL && head.is_none_or(|head| head.replica == me && head.last == LogPos::default()) {
-        let (head, create) = start_child(range, me, head);
+        let (head, create) = create_child_log(range, me, head);
         return Ok(Found { me, state, head: Ok(head), repair: Some(create) });
     }
     let unfinished = head.filter(|head| state.applied.via_snapshot && is_behind(log, range, head, state.applied.pos));
@@ -165,12 +171,13 @@ fn load(engine: &dyn Reader, log: &dyn LogRead, range: RangeId, head: Option<&Lo
         let (head, reset) = finish_snapshot(range, head, state.applied.pos);
         return Ok(Found { me, state, head: Ok(head), repair: Some(reset) });
     }
-    let head = judge(head, me, state.applied.pos);
+    let head = check_log(head, me, state.applied.pos);
     Ok(Found { me, state, head, repair: None })
 }
 
-/// The engine was flushed with a split in it before the child's log was synced: it has promised nothing yet.
-fn start_child(range: RangeId, me: ReplicaId, uninit: Option<&LogHead>) -> (LogHead, LogOp) {
+/// Creates the log of a split child whose engine state was flushed before its log was synced. Such a child has not
+/// acknowledged anything yet.
+fn create_child_log(range: RangeId, me: ReplicaId, uninit: Option<&LogHead>) -> (LogHead, LogOp) {
     let voted = uninit.map(|head| head.hard).filter(|hard| hard.term >= INITIAL.term);
     let (term, vote) = voted.map_or((INITIAL.term, ReplicaId(0)), |hard| (hard.term, hard.vote));
     let hard = HardState { term, vote, commit: INITIAL.index };
@@ -179,7 +186,7 @@ fn start_child(range: RangeId, me: ReplicaId, uninit: Option<&LogHead>) -> (LogH
     (head, LogOp::Create { range, replica: me, split_origin, trunc, hard })
 }
 
-/// Whether a log does not reach a snapshot's position, or holds something else there.
+/// Returns whether the log ends before the snapshot position `at`, or holds a different term there.
 fn is_behind(log: &dyn LogRead, range: RangeId, head: &LogHead, at: LogPos) -> bool {
     if at == head.trunc || at == head.last {
         return false;
@@ -191,7 +198,8 @@ fn is_behind(log: &dyn LogRead, range: RangeId, head: &LogHead, at: LogPos) -> b
     found.is_ok_and(|entries| entries.first().is_some_and(|entry| entry.pos != at))
 }
 
-/// A crash came between the ingest of a snapshot and the reset of the log (docs/design/durability.md, "Snapshots").
+/// Resets the log after a crash between a snapshot's ingestion and the log reset (docs/design/durability.md,
+/// "Snapshots").
 fn finish_snapshot(range: RangeId, head: &LogHead, at: LogPos) -> (LogHead, LogOp) {
     let vote = if head.hard.term >= at.term { head.hard.vote } else { ReplicaId(0) };
     let hard = HardState { term: head.hard.term.max(at.term), vote, commit: at.index };
@@ -199,7 +207,7 @@ fn finish_snapshot(range: RangeId, head: &LogHead, at: LogPos) -> (LogHead, LogO
     (head, LogOp::Reset { range, at, hard })
 }
 
-/// The replicated state of a range that lives here.
+/// Reads the replicated state of an initialized replica from the engine.
 pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<State, BootError> {
     let failed = |source| BootError::Record { range, source };
     let descriptor = RangeDescriptor::decode(&record(engine, range, RangeRecord::Descriptor)?).map_err(failed)?;
@@ -211,21 +219,21 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<State, B
 }
 
 fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {
-    let missing = BootError::Contradiction { range, what: "one of its records is missing" };
+    let missing = BootError::Contradiction { range, what: "a required range record is missing" };
     engine.get(&keys::range_record(range, record))?.ok_or(missing)
 }
 
-/// What a start finds of a replica that lives in the engine (docs/design/durability.md, "The directory, and a start").
-fn judge(head: Option<&LogHead>, me: ReplicaId, applied: LogPos) -> Result<LogHead, &'static str> {
-    let head = head.ok_or("its state is here and its log is not")?;
+/// Checks that a replica's log matches its applied state (docs/design/durability.md, "The directory, and a start").
+fn check_log(head: Option<&LogHead>, me: ReplicaId, applied: LogPos) -> Result<LogHead, &'static str> {
+    let head = head.ok_or("the replica has state in the engine but no Raft log")?;
     if head.replica != me {
-        return Err("its log belongs to another incarnation");
+        return Err("the Raft log belongs to a different replica id");
     }
     if head.trunc.index > applied.index {
-        return Err("its log begins above what is applied: truncation ran ahead of a flush");
+        return Err("the Raft log starts above the applied index: it was truncated before the engine was flushed");
     }
     if applied.index > head.last.index || head.last.index < head.hard_last.index {
-        return Err("its log has lost a synced part");
+        return Err("the Raft log lost entries that had been synced");
     }
     Ok(*head)
 }
@@ -240,7 +248,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Not asked for in these tests.
+    /// A log without entries.
     pub(crate) struct NoLog;
 
     impl LogRead for NoLog {
@@ -255,7 +263,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A store that begins a cluster.
+    /// Returns the engine and log of a newly bootstrapped single-store cluster.
     pub(crate) fn new_store() -> (MemoryEngine, MemoryLog) {
         let (engine, log) = (MemoryEngine::new(), MemoryLog::new());
         let (batch, ops) = bootstrap(&[StoreId(1)], StoreId(1));
@@ -265,7 +273,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_new_store_holds_the_whole_keyspace_without_hole_or_overlap() {
+    fn bootstrap_covers_keyspace_without_gaps_or_overlaps() {
         let (engine, log) = new_store();
         let found = find(&engine, &NoLog, &log.heads()).unwrap();
         let mut at = Key::MIN;
@@ -280,7 +288,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_the_log_and_the_state_say_is_held_against_each_other() {
+    fn log_is_checked_against_applied_state() {
         let at = |index| LogPos { index: LogIndex(index), term: Term(5) };
         let head = |trunc, last| LogHead {
             replica: ReplicaId(1),
@@ -291,19 +299,19 @@ pub(crate) mod tests {
             trunc: at(trunc),
             last: at(last),
         };
-        assert!(judge(Some(&head(10, 20)), ReplicaId(1), at(15)).is_ok());
-        assert!(judge(Some(&head(10, 20)), ReplicaId(2), at(15)).is_err(), "another incarnation");
-        assert!(judge(Some(&head(16, 20)), ReplicaId(1), at(15)).is_err(), "a gap");
-        assert!(judge(Some(&head(10, 14)), ReplicaId(1), at(15)).is_err(), "a lost tail");
-        assert!(judge(None, ReplicaId(1), at(15)).is_err(), "a lost log");
+        assert!(check_log(Some(&head(10, 20)), ReplicaId(1), at(15)).is_ok());
+        assert!(check_log(Some(&head(10, 20)), ReplicaId(2), at(15)).is_err(), "a different replica id");
+        assert!(check_log(Some(&head(16, 20)), ReplicaId(1), at(15)).is_err(), "a gap");
+        assert!(check_log(Some(&head(10, 14)), ReplicaId(1), at(15)).is_err(), "a lost tail");
+        assert!(check_log(None, ReplicaId(1), at(15)).is_err(), "a lost log");
         assert!(
-            judge(Some(&LogHead { hard_last: at(21), ..head(10, 20) }), ReplicaId(1), at(15)).is_err(),
+            check_log(Some(&LogHead { hard_last: at(21), ..head(10, 20) }), ReplicaId(1), at(15)).is_err(),
             "a lost file"
         );
     }
 
     #[test]
-    fn a_log_without_state_stops_the_store() {
+    fn log_without_state_stops_the_store() {
         let (_, log) = new_store();
         assert!(matches!(find(&MemoryEngine::new(), &NoLog, &log.heads()), Err(BootError::Contradiction { .. })));
     }

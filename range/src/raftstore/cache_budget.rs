@@ -1,5 +1,6 @@
-//! The memory of all entry caches of a store together: when it is over its budget, the largest caches give up what they
-//! keep only to serve followers faster (docs/design/durability.md, "Log").
+//! The memory budget shared by all Raft entry caches of a store (docs/design/durability.md, "Log").
+//!
+//! When the budget is exceeded, the largest caches evict the entries that they keep only to serve followers faster.
 
 use std::collections::BTreeSet;
 
@@ -7,28 +8,28 @@ use flotilla_types::RangeId;
 
 use crate::util::hash::RangeMap;
 
-/// Bytes of entries that all groups of a store keep.
+/// The total size of all entry caches, in bytes.
 const BUDGET: usize = 256 << 20;
 
-/// Less is not worth noting.
-const GRAIN: usize = 4 << 10;
+/// Sizes are rounded down to a multiple of this, so that small changes do not update the index.
+const GRANULARITY: usize = 4 << 10;
 
-/// How much each group keeps.
+/// Tracks the size of each group's entry cache.
 #[derive(Debug, Default)]
-pub(crate) struct CacheBudget {
+pub(super) struct CacheBudget {
     total: usize,
     sizes: BTreeSet<(usize, RangeId)>,
-    of: RangeMap<usize>,
+    by_range: RangeMap<usize>,
 }
 
 impl CacheBudget {
-    /// A group keeps so much now; 0 when it is gone.
-    pub(crate) fn note(&mut self, range: RangeId, bytes: usize) {
-        let bytes = bytes / GRAIN * GRAIN;
-        if self.of.get(&range).copied().unwrap_or(0) == bytes {
+    /// Records the size of a group's cache. Pass 0 when the group is destroyed.
+    pub(super) fn record(&mut self, range: RangeId, bytes: usize) {
+        let bytes = bytes / GRANULARITY * GRANULARITY;
+        if self.by_range.get(&range).copied().unwrap_or(0) == bytes {
             return;
         }
-        let before = if bytes == 0 { self.of.remove(&range) } else { self.of.insert(range, bytes) };
+        let before = if bytes == 0 { self.by_range.remove(&range) } else { self.by_range.insert(range, bytes) };
         self.sizes.remove(&(before.unwrap_or(0), range));
         self.total = self.total + bytes - before.unwrap_or(0);
         if bytes > 0 {
@@ -36,11 +37,13 @@ impl CacheBudget {
         }
     }
 
-    /// Who is to give up what it can, if all together keep too much. What it has to keep does not count before its next turn: else
-    /// nobody smaller would ever be asked.
-    pub(crate) fn next_to_shed(&mut self) -> Option<RangeId> {
+    /// Returns the largest cache if the budget is exceeded, and stops counting it until its size is recorded again.
+    ///
+    /// A cache may be unable to evict anything. If it still counted, it would be chosen forever and smaller caches
+    /// never would.
+    pub(super) fn next_to_evict(&mut self) -> Option<RangeId> {
         let range = self.sizes.last().filter(|_| self.total > BUDGET).map(|(_, range)| *range)?;
-        self.note(range, 0);
+        self.record(range, 0);
         Some(range)
     }
 }
@@ -50,28 +53,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_largest_gives_up_first() {
+    fn largest_cache_is_evicted_first() {
         let mut budget = CacheBudget::default();
-        budget.note(RangeId(1), BUDGET / 2);
-        budget.note(RangeId(2), BUDGET / 4);
-        assert_eq!(budget.next_to_shed(), None);
-        budget.note(RangeId(2), BUDGET / 2 + GRAIN);
-        assert_eq!(budget.next_to_shed(), Some(RangeId(2)));
-        assert_eq!(budget.next_to_shed(), None);
+        budget.record(RangeId(1), BUDGET / 2);
+        budget.record(RangeId(2), BUDGET / 4);
+        assert_eq!(budget.next_to_evict(), None);
+        budget.record(RangeId(2), BUDGET / 2 + GRANULARITY);
+        assert_eq!(budget.next_to_evict(), Some(RangeId(2)));
+        assert_eq!(budget.next_to_evict(), None);
         assert_eq!(budget.total, BUDGET / 2);
     }
 
     #[test]
-    fn after_one_that_can_give_nothing_up_the_next_is_asked() {
+    fn cache_that_cannot_evict_does_not_shield_others() {
         let mut budget = CacheBudget::default();
-        budget.note(RangeId(2), BUDGET / 2 + GRAIN);
-        budget.note(RangeId(3), BUDGET / 2);
+        budget.record(RangeId(2), BUDGET / 2 + GRANULARITY);
+        budget.record(RangeId(3), BUDGET / 2);
         for _ in 0..2 {
-            // It keeps all that it has, turn after turn.
-            budget.note(RangeId(1), BUDGET);
-            assert_eq!(budget.next_to_shed(), Some(RangeId(1)));
+            // Range 1 cannot evict anything and reports the same size in every iteration.
+            budget.record(RangeId(1), BUDGET);
+            assert_eq!(budget.next_to_evict(), Some(RangeId(1)));
         }
-        assert_eq!(budget.next_to_shed(), Some(RangeId(2)));
-        assert_eq!(budget.next_to_shed(), None);
+        assert_eq!(budget.next_to_evict(), Some(RangeId(2)));
+        assert_eq!(budget.next_to_evict(), None);
     }
 }

@@ -1,149 +1,143 @@
-//! Replicas that go (docs/design/durability.md, "Destruction").
+//! Deletes the data of removed replicas, and detects removals that a store missed (docs/design/durability.md,
+//! "Destruction").
 //!
-//! A replica is destroyed on proof alone: it applied its own removal; or whoever applied it says so; or a newer replica of
-//! the range is addressed on this store; or the addressing records, read consistently, name others. Silence proves nothing.
+//! A replica is destroyed only with proof of its removal. Silence is never proof. Any of these is:
+//!
+//! - The replica applied its own removal, or a replica that applied it says so.
+//! - A message is addressed to a newer replica of the range on this store.
+//! - A consistent read of the addressing records returns a descriptor without the replica.
 //!
 //! ```text
-//!  Live ─► one engine batch: spans emptied, tombstone ─► Closing ─ flushed ─► log removed
+//!  live ─ one engine batch deletes the spans and writes a replica tombstone ─► destroying ─ flush ─► log removed
 //! ```
+//!
+//! The replica tombstone holds the lowest replica id that may still be created for the range on this store.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
 use flotilla_storage::keys;
 use flotilla_storage::log::LogOp;
-use flotilla_storage::state::encode_replica_id;
-use flotilla_types::{RangeDescriptor, RangeId, ReplicaId, StoreId};
+use flotilla_storage::state::{decode_replica_id, encode_replica_id};
+use flotilla_types::{KeySpan, RangeDescriptor, RangeId, ReplicaId};
 
-use super::RaftStore;
+use super::table::ReplicaTable;
 use crate::event::Effect;
+use crate::flush::PostFlushAction;
 use crate::iteration::IterationOutput;
-use crate::message::PeerMessage;
-use crate::raft::{Ctx, QuarantineReason};
-use crate::raftstore::flush::PostFlushAction;
-use crate::replica::ORPHANED;
+use crate::raft::Ctx;
+use crate::replica::{ORPHANED, Replica};
 
-/// A replica that a start found out of order.
-pub(super) struct Lost {
-    pub(super) me: ReplicaId,
-    pub(super) descriptor: RangeDescriptor,
+/// Destroys replicas in the engine, and removes their logs once that is durable.
+#[derive(Debug)]
+pub(super) struct Destroyer {
+    /// The ranges whose destruction is not flushed yet, each with the span to compact afterwards, if any.
+    destroying: BTreeMap<RangeId, Option<KeySpan>>,
+    /// When to look up the descriptors of the unstartable replicas next.
+    next_lookup: Duration,
 }
 
-impl RaftStore {
-    /// Destroys the replica here; ids below `next` never come back to this store.
-    pub(super) fn destroy(&mut self, ctx: &Ctx<'_>, range: RangeId, next: ReplicaId, turn: &mut IterationOutput) {
-        if self.incoming.is_ingesting(range) {
-            // The files would come back after the batch. Whoever proves it will prove it again.
-            return;
-        }
-        if let Some(arrival) = self.incoming.cancel(range) {
-            turn.effects.push(Effect::Discard { files: arrival.files });
-        }
-        let Some(mut replica) = self.replicas.remove(&range) else { return };
-        self.sleepers.woke(range);
-        self.awake.remove(&range);
-        self.leaders.remove(&range);
-        let damaged = replica.group.quarantine_reason().is_some();
-        replica.group.quarantine(ctx, QuarantineReason::Removed);
-        replica.role_changed(ctx, replica.group.role(), &mut turn.effects);
-        replica.give_up_waits(&mut turn.effects);
-        if self.peers.count(&replica.state.descriptor.replicas, &[]) {
-            turn.effects.push(Effect::Peers(self.peers.stores()));
-        }
-        if let Some(at) = replica.planned {
-            self.wakes.remove(&(at, range));
-        }
-        self.bury(&replica.state.descriptor, next, damaged, turn);
-        self.lose_unborn_of(range, turn);
+impl Destroyer {
+    pub(super) const fn new(mono: Duration) -> Self {
+        Self { destroying: BTreeMap::new(), next_lookup: mono }
     }
 
-    /// One batch for all that the range has here. Nobody rewrites files that are known to be damaged: the engine would
-    /// refuse every write from then on, and take the store's other replicas with it.
-    fn bury(&mut self, descriptor: &RangeDescriptor, next: ReplicaId, damaged: bool, turn: &mut IterationOutput) {
-        let range = descriptor.range;
-        for (start, end) in keys::spans(range, &descriptor.span) {
-            turn.batch.delete_range(start, end);
-        }
-        turn.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
-        turn.acts.push(PostFlushAction::RemoveLog { range });
-        turn.effects.push(Effect::WithdrawGc { span: descriptor.span.clone() });
-        turn.effects.push(Effect::Flush);
-        self.closing.insert(range, (!damaged).then(|| descriptor.span.clone()));
-        tracing::info!(%range, %next, "the replica was removed from this store");
+    /// Returns whether the range's previous replica is being destroyed. No new replica may be created until then,
+    /// because a crash would bring the previous one back, and it needs its log.
+    pub(super) fn is_destroying(&self, range: RangeId) -> bool {
+        self.destroying.contains_key(&range)
     }
 
-    /// The destruction is durable.
-    pub(super) fn remove_log(&mut self, range: RangeId, turn: &mut IterationOutput) {
-        if let Some(span) = self.closing.remove(&range) {
-            turn.log_ops.push(LogOp::Remove { range });
-            turn.effects.extend(span.map(|span| Effect::Reclaim { span }));
-        }
-    }
-
-    /// Somebody who applied it says that the replica of a range here is removed, if its id is below `next`.
-    pub(super) fn told_removed(&mut self, ctx: &Ctx<'_>, range: RangeId, next: ReplicaId, turn: &mut IterationOutput) {
-        if self.replicas.get(&range).is_some_and(|replica| replica.id() < next) {
-            self.destroy(ctx, range, next, turn);
-        } else if self.lost.get(&range).is_some_and(|lost| lost.me < next) {
-            if let Some(lost) = self.lost.remove(&range) {
-                self.bury(&lost.descriptor, next, true, turn);
-            }
-        } else if self.uninit.get(&range).is_some_and(|uninit| uninit.me < next) && !self.incoming.is_receiving(range) {
-            // It holds nothing and has promised nothing.
-            self.uninit.remove(&range);
-            turn.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
-            turn.acts.push(PostFlushAction::RemoveLog { range });
-            turn.effects.push(Effect::Flush);
-            self.closing.insert(range, None);
-        } else {
-            self.forget_unborn(range, next, turn);
-        }
-    }
-
-    /// A message of a replica that the applied descriptor here does not know any more: its store missed the removal.
-    pub(super) fn answer_removed(&self, range: RangeId, from: ReplicaId, store: StoreId, turn: &mut IterationOutput) {
-        let Some(replica) = self.replicas.get(&range) else { return };
-        let descriptor = &replica.state.descriptor;
-        if from < descriptor.next_replica && descriptor.replica(from).is_none() {
-            let next = from.next();
-            turn.messages.push((store, PeerMessage::Removed { range, next }));
-        }
-    }
-
-    /// The owner of the range's start key, read consistently.
-    pub(super) fn confirmed(
+    /// Deletes a replica's data and writes a tombstone for all replica ids below `next`, in one batch.
+    ///
+    /// The span of a `damaged` replica is not compacted afterwards. A compaction that reads a corrupt block makes RocksDB
+    /// reject all further writes, which would take down the store's other replicas.
+    pub(super) fn destroy_data(
         &mut self,
-        ctx: &Ctx<'_>,
-        range: RangeId,
-        current: &RangeDescriptor,
-        turn: &mut IterationOutput,
+        descriptor: &RangeDescriptor,
+        next: ReplicaId,
+        damaged: bool,
+        out: &mut IterationOutput,
     ) {
-        let live = self.replicas.get(&range).map(|replica| (replica.id(), &replica.state.descriptor));
-        let Some((me, mine)) = live.or_else(|| self.lost.get(&range).map(|lost| (lost.me, &lost.descriptor))) else {
-            return;
-        };
-        if current.range == range && current.generation >= mine.generation && current.replica(me).is_none() {
-            self.told_removed(ctx, range, me.next(), turn);
+        let range = descriptor.range;
+        delete_spans(descriptor, out);
+        out.effects.push(Effect::WithdrawGc { span: descriptor.span.clone() });
+        self.write_tombstone(range, next, (!damaged).then(|| descriptor.span.clone()), out);
+        tracing::info!(%range, %next, "destroyed a replica that was removed from its range");
+    }
+
+    /// Destroys a replica that has a log but no data, and writes a tombstone for all replica ids below `next`.
+    pub(super) fn destroy_empty(&mut self, range: RangeId, next: ReplicaId, out: &mut IterationOutput) {
+        self.write_tombstone(range, next, None, out);
+    }
+
+    fn write_tombstone(
+        &mut self,
+        range: RangeId,
+        next: ReplicaId,
+        reclaim: Option<KeySpan>,
+        out: &mut IterationOutput,
+    ) {
+        out.batch.put(keys::replica_tombstone(range), encode_replica_id(next));
+        out.post_flush.push(PostFlushAction::RemoveLog { range });
+        out.effects.push(Effect::Flush);
+        self.destroying.insert(range, reclaim);
+    }
+
+    /// Removes the log and reclaims the disk space of a replica whose destruction is now durable.
+    pub(super) fn flushed(&mut self, range: RangeId, out: &mut IterationOutput) {
+        if let Some(reclaim) = self.destroying.remove(&range) {
+            out.log_ops.push(LogOp::Remove { range });
+            out.effects.extend(reclaim.map(|span| Effect::Reclaim { span }));
         }
     }
 
-    /// Replicas that a start found lost hear nothing: whether they were replaced meanwhile they ask once a minute.
-    pub(super) fn ask_for_lost(&mut self, ctx: &Ctx<'_>, turn: &mut IterationOutput) {
-        if self.lost.is_empty() || ctx.mono < self.lost_ask_at {
-            return;
+    /// Periodically looks up the descriptors of unstartable replicas. They take no part in Raft, so they may never be
+    /// told that they were replaced.
+    pub(super) fn look_up_unstartable(&mut self, mono: Duration, replicas: &ReplicaTable, out: &mut IterationOutput) {
+        if self.next_wake(replicas).is_some_and(|at| at <= mono) {
+            self.next_lookup = mono + ORPHANED;
+            out.effects.extend(replicas.unstartable().map(|replica| lookup(&replica.descriptor)));
         }
-        self.lost_ask_at = ctx.mono + ORPHANED;
-        let keys = self.lost.iter().map(|(range, lost)| (*range, lost.descriptor.span.start.clone()));
-        turn.effects.extend(keys.map(|(range, key)| Effect::LookupDescriptor { range, key }));
     }
 
-    /// A replica that heard no leader for a minute may have been forgotten: it asks, and asks again after another minute.
-    pub(super) fn ask_if_orphaned(&mut self, ctx: &Ctx<'_>, range: RangeId, turn: &mut IterationOutput) {
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
-        if replica.asks_at().is_some_and(|at| ctx.mono >= at) {
-            replica.asked = ctx.mono;
-            if replica.slumber.asleep && replica.group.supports_current_leader(ctx) {
-                return;
-            }
-            let key = replica.state.descriptor.span.start.clone();
-            turn.effects.push(Effect::LookupDescriptor { range, key });
+    pub(super) fn next_wake(&self, replicas: &ReplicaTable) -> Option<Duration> {
+        (replicas.unstartable().len() > 0).then_some(self.next_lookup)
+    }
+}
+
+/// Periodically looks up the descriptor of a replica that has not heard from a leader, in case it missed its removal.
+pub(super) fn look_up_if_leaderless(ctx: &Ctx<'_>, replica: &mut Replica, out: &mut IterationOutput) {
+    if replica.asks_at().is_some_and(|at| ctx.mono >= at) {
+        replica.asked = ctx.mono;
+        if !(replica.slumber.asleep && replica.group.supports_current_leader(ctx)) {
+            out.effects.push(lookup(&replica.state.descriptor));
         }
     }
+}
+
+/// Returns the effect that looks up the current owner of the descriptor's start key.
+pub(super) fn lookup(descriptor: &RangeDescriptor) -> Effect {
+    Effect::LookupDescriptor { range: descriptor.range, key: descriptor.span.start.clone() }
+}
+
+/// Deletes all of a range's data from the engine.
+pub(super) fn delete_spans(descriptor: &RangeDescriptor, out: &mut IterationOutput) {
+    for (start, end) in keys::spans(descriptor.range, &descriptor.span) {
+        out.batch.delete_range(start, end);
+    }
+}
+
+/// Returns whether the range's tombstone covers `replica`, or `None` if the tombstone cannot be read.
+pub(super) fn tombstone_covers(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> Option<bool> {
+    match engine.get(&keys::replica_tombstone(range)).ok()? {
+        Some(next) => decode_replica_id(&next).ok().map(|next| replica < next),
+        None => Some(false),
+    }
+}
+
+/// Returns whether a readable tombstone proves that `replica` was destroyed on this store.
+pub(super) fn is_tombstoned(engine: &dyn Reader, range: RangeId, replica: ReplicaId) -> bool {
+    tombstone_covers(engine, range, replica) == Some(true)
 }

@@ -1,764 +1,756 @@
-//! The fleet: all replicas of one store, driven by one thread.
+//! The raftstore: all replicas of one store, driven by one thread.
 //!
-//! One turn: take events; evaluate what holds its latches, on an engine that shows every write of the turns before;
-//! propose; take what each touched group wants; apply what was committed, all ranges in one batch; then reply. Only
-//! ranges that something happened to, or whose time has come, are looked at.
+//! [`RaftStore::step`] runs one iteration:
 //!
-//! `snapshots` sends and installs them, `uninit` holds replicas that exist by name only, `peers` knows which stores share
-//! a range with this one, `sleep` and `sleepers` keep idle ranges at no cost.
+//! 1. Dispatch the events. Messages are stepped into their Raft groups, and requests queue for their latches.
+//! 2. Process each range that received an event or whose timer fired: evaluate the requests that hold their latches,
+//!    propose, collect the group's log entries and messages, and apply committed entries. Evaluation sees all writes of
+//!    earlier iterations.
+//! 3. Return the effects of all ranges, combined into one engine write and one log append where possible.
+//!
+//! `RaftStore` only coordinates. This file has the iteration, and `lifecycle` has the creation and destruction of
+//! replicas. The state belongs to these components, which take their collaborators as arguments:
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `table`, `peers` | the replicas, and the stores that they share ranges with |
+//! | `scheduler` | the ready queue and the per-range timers |
+//! | `appends` | the log appends in flight |
+//! | `health`, `admission` | suspension, drain, disk space and load, and the requests rejected because of them |
+//! | `sleep`, `sleepers` | putting idle ranges to sleep and waking them |
+//! | `snapshots` | sending, validating and ingesting snapshots |
+//! | `splits` | split children that wait for their parent's replay after a crash |
+//! | `destroy` | deleting removed replicas |
+//! | `truncate`, `cache_budget` | bounding the Raft logs on disk and in memory |
+//! | `mvcc_gc`, `tombstone_gc` | garbage collection of old versions |
 
 mod admission;
+mod appends;
 pub mod boot;
 mod cache_budget;
 mod destroy;
-pub(crate) mod flush;
+mod health;
+mod lifecycle;
+mod mvcc_gc;
 mod peers;
+mod scheduler;
 mod sleep;
 mod sleepers;
 mod snapshots;
 mod splits;
 mod status;
+mod table;
 mod tombstone_gc;
 mod truncate;
-mod uninit;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::log::{LogHead, LogOp};
-use flotilla_types::{KeySpan, Protections, RangeError, RangeId, ReplicaDescriptor, StoreId, Timestamp};
+use flotilla_storage::log::{LogEntry, LogOp};
+use flotilla_types::{RangeError, RangeId, RangeRequest, ReplicaId, StoreId};
 
-use crate::event::{AppendSeq, Effect, Event, FlushMark, Now};
+use crate::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
+use crate::flush::{FlushQueue, PostFlushAction};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
-use crate::message::{PeerMessage, RaftHeartbeatResponse};
-use crate::raft::{self, Ctx, Group, GroupBoot, GroupConfig, GroupReady, LogRead, Role, Support};
-use crate::raftstore::boot::BootError;
-use crate::raftstore::cache_budget::CacheBudget;
-use crate::raftstore::flush::{AfterFlush, PostFlushAction};
+use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
+use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
 pub use crate::replica::LocksSeen;
 use crate::replica::Replica;
-use crate::replica::apply::{Raised, State};
-use crate::snapshot::{IncomingSnapshots, OutgoingSnapshots};
-use crate::util::hash::{RangeMap, RangeSet};
-use destroy::Lost;
-use peers::Peers;
-pub(crate) use sleepers::Member;
-use sleepers::Sleepers;
+use appends::LogAppends;
+use cache_budget::CacheBudget;
+use destroy::Destroyer;
+use health::StoreHealth;
+use mvcc_gc::MvccGc;
+use scheduler::Scheduler;
+use sleep::SleepTracker;
+use snapshots::Snapshots;
+use splits::PendingSplits;
 pub use status::RangeStatus;
-use tombstone_gc::Sweeps;
-use uninit::Uninit;
+use table::ReplicaTable;
+use truncate::LogTruncator;
 
-/// A store that is suspended for longer hands over what it leads: its peers may serve.
-const SUSPENDED_LONG: Duration = Duration::from_secs(5);
-
-/// Settings of a fleet.
+/// The settings of a [`RaftStore`].
 #[derive(Debug, Clone)]
 pub struct RaftStoreConfig {
-    /// The store whose replicas these are.
+    /// The id of the store.
     pub store: StoreId,
-    /// Counts starts of the store: makes the names of transfers unique.
+    /// How many times the store has started. It makes snapshot ids unique across restarts.
     pub boot: u32,
-    /// Of every group.
+    /// The settings of every Raft group.
     pub group: Arc<GroupConfig>,
-    /// When old versions go.
+    /// The settings of MVCC garbage collection.
     pub gc: GcConfig,
 }
 
-/// All replicas of one store. See the module's page.
+/// The deterministic state machine that drives all replicas of one store.
+///
+/// Create it with [`boot`](Self::boot), then call [`step`](Self::step) in a loop as [`crate::event`] describes.
 pub struct RaftStore {
-    config: RaftStoreConfig,
-    replicas: RangeMap<Box<Replica>>,
-    /// Ranges to look at in this turn.
-    touched: BTreeSet<RangeId>,
-    /// The first range that found the last turn's time for reading used up. The next turn begins with it.
-    passed_over: Option<RangeId>,
-    /// When each range has a turn, which may be sooner than it wants one. Its replica knows it, too.
-    wakes: BTreeSet<(Duration, RangeId)>,
-    next_ticket: AppendSeq,
-    /// Log writes under way: which groups wait for them, with their number.
-    writing: BTreeMap<AppendSeq, Vec<(RangeId, u64)>>,
-    /// The last of them that somebody waits for.
-    awaited: AppendSeq,
-    suspended: bool,
-    /// Since when it is suspended, or is not.
-    suspended_at: Duration,
-    /// When the leaders that sleep here are to wake, since the store is suspended for long by then.
-    leaders_leave_at: Option<Duration>,
-    /// When to ask next who has replaced the replicas that a start found lost.
-    lost_ask_at: Duration,
-    disk_full: bool,
-    /// It is full, or that of a living peer, which holds the same old versions.
-    seeks_room: bool,
-    /// Meanwhile: leaders that are still to find out how much they can let go, and when one looks next.
-    seekers: VecDeque<RangeId>,
-    seek_at: Duration,
-    /// How near the engine is to making writers wait, in percent.
-    backlog: u8,
-    /// Requests wait long for their turns.
-    busy: bool,
-    /// The process is about to stop: it leads nothing that another can lead.
-    draining: bool,
-    flush: AfterFlush,
-    /// Reads entries for groups that are started later.
-    log: Arc<dyn LogRead>,
-    /// Replicas without state. Invariant: none of a range that is in `replicas`.
-    uninit: BTreeMap<RangeId, Uninit>,
-    /// Replicas that a start found out of order. They have state, and no group: they answer nobody until they are removed.
-    lost: BTreeMap<RangeId, Lost>,
-    /// Children with a log whose split has to be replayed first (see `births`).
-    unborn: BTreeMap<RangeId, LogHead>,
-    /// Destroyed in the engine, not known to be flushed: no new replica of these begins (durability D11). With the span
-    /// that they had, if any.
-    closing: BTreeMap<RangeId, Option<KeySpan>>,
-    outgoing: OutgoingSnapshots,
-    incoming: IncomingSnapshots,
-    peers: Peers,
-    caches: CacheBudget,
-    sleepers: Sleepers,
-    sweeps: Sweeps,
-    /// The protected timestamps, as this store last heard of them.
-    protections: Protections,
-    /// Replicas that do not sleep, and those that lead.
-    awake: RangeSet,
-    leaders: RangeSet,
-    /// Descriptors that took the place of others since the start: whoever places replicas need not look while it stands.
-    changes: u64,
-    /// Somebody may rest on support that is gone, or came.
-    support_changed: bool,
-    /// When this store last left its support of others: they may have been restarted.
-    left: BTreeMap<StoreId, Duration>,
-    /// No turn was made yet.
-    fresh: bool,
+    replicas: ReplicaTable,
+    scheduler: Scheduler,
+    appends: LogAppends,
+    flushes: FlushQueue,
+    health: StoreHealth,
+    sleep: SleepTracker,
+    snapshots: Snapshots,
+    pending_splits: PendingSplits,
+    destroyer: Destroyer,
+    truncator: LogTruncator,
+    cache_budget: CacheBudget,
+    gc: MvccGc,
 }
 
-/// Lets the engine know of a threshold that is durable.
-fn publish(state: &State, threshold: Timestamp, garbage: u64) -> Option<Effect> {
-    let span = state.descriptor.span.clone();
-    (threshold > Timestamp::ZERO).then_some(Effect::PublishGc { span, threshold, garbage })
-}
-
+/// The iteration.
 impl RaftStore {
-    /// Takes up every replica that the engine holds.
+    /// Runs one iteration and returns the effects to execute, in order.
     ///
-    /// # Errors
-    /// The store contradicts itself and must not start.
-    pub fn boot(
-        config: RaftStoreConfig,
-        engine: &dyn Reader,
-        log: Arc<dyn LogRead>,
-        heads: &[(RangeId, LogHead)],
-        mono: Duration,
-    ) -> Result<(Self, Vec<Effect>), BootError> {
-        let outgoing = OutgoingSnapshots::new(config.store, config.boot);
-        let peers = Peers::new(config.store);
-        let sleepers = Sleepers::new(config.store);
-        let mut fleet = Self {
-            config,
-            replicas: RangeMap::default(),
-            touched: BTreeSet::new(),
-            passed_over: None,
-            wakes: BTreeSet::new(),
-            next_ticket: AppendSeq(1),
-            writing: BTreeMap::new(),
-            awaited: AppendSeq(0),
-            suspended: false,
-            suspended_at: mono,
-            leaders_leave_at: None,
-            lost_ask_at: mono,
-            disk_full: false,
-            seeks_room: false,
-            seekers: VecDeque::new(),
-            seek_at: mono,
-            backlog: 0,
-            busy: false,
-            draining: false,
-            flush: AfterFlush::default(),
-            log: Arc::clone(&log),
-            uninit: BTreeMap::new(),
-            lost: BTreeMap::new(),
-            unborn: BTreeMap::new(),
-            closing: BTreeMap::new(),
-            outgoing,
-            incoming: IncomingSnapshots::default(),
-            peers,
-            caches: CacheBudget::default(),
-            sleepers,
-            sweeps: Sweeps::default(),
-            protections: Protections::default(),
-            awake: RangeSet::default(),
-            leaders: RangeSet::default(),
-            changes: 0,
-            support_changed: false,
-            left: BTreeMap::new(),
-            fresh: true,
-        };
-        let mut effects = Vec::new();
-        let found = boot::find(engine, log.as_ref(), heads)?;
-        let mut repairs = Vec::new();
-        for (range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
-            if boot::is_gone(engine, *range, head.replica) {
-                repairs.push(LogOp::Remove { range: *range });
-            } else if head.split_origin.is_some() {
-                fleet.unborn.insert(*range, *head);
-            } else {
-                fleet.start_uninit(*range, *head, mono);
+    /// `engine` must reflect all [`Effect::Write`]s of earlier iterations. `support` is the current view of store
+    /// liveness.
+    pub fn step(&mut self, events: Vec<Event>, now: Now, engine: &dyn Reader, support: &dyn Support) -> Vec<Effect> {
+        let (may_campaign, busy) = (self.health.may_campaign(), self.health.is_busy());
+        let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy };
+        let mut out = IterationOutput::default();
+        self.replay_splits(ctx, engine, &mut out);
+        self.sleep.start_once(ctx, &mut self.replicas);
+        for event in events {
+            self.handle_event(ctx, event, engine, &mut out);
+        }
+        self.run_store_timers(ctx, engine, &mut out);
+        out.start_read_budget(engine);
+        for range in self.scheduler.take_ready(ctx.mono) {
+            if !out.has_read_budget(engine) {
+                self.scheduler.mark_starved(range);
             }
+            self.process_range(ctx, range, engine, &mut out);
         }
-        for (range, found) in found {
-            repairs.extend(found.repair);
-            let started = found.head.map_err(str::to_owned).and_then(|head| {
-                let boot = GroupBoot {
-                    range,
-                    me: found.me,
-                    store: fleet.config.store,
-                    descriptor: Some(&found.state.descriptor),
-                    head,
-                    applied: found.state.applied.pos,
-                    lease: found.state.lease,
-                    commit_at_least: fleet.proven(range, found.me),
-                    mono,
-                };
-                if head.split_origin.is_some() {
-                    // What a restart finds is what was flushed, the split included.
-                    repairs.push(LogOp::ClearSplitOrigin { range });
-                }
-                Group::start(&boot, &fleet.config.group, Arc::clone(&log)).map_err(|why| why.to_string())
-            });
-            match started {
-                Ok(group) => {
-                    // What a restart finds is what was flushed.
-                    effects.extend(publish(&found.state, found.state.thresholds.gc, 0));
-                    let mut replica = Replica::new(group, found.state);
-                    replica.keeping.flushed = replica.state.applied.pos.index;
-                    fleet.replicas.insert(range, Box::new(replica));
-                    fleet.touched.insert(range);
-                }
-                Err(why) => {
-                    fleet.lost.insert(range, Lost { me: found.me, descriptor: found.state.descriptor });
-                    effects.push(Effect::Quarantined { range, reason: why });
-                }
-            }
-        }
-        for (range, _) in fleet.unborn.iter().filter(|(_, head)| !fleet.is_expected(head)) {
-            let why = "its log is here, and the split that made it cannot be found any more".to_owned();
-            effects.push(Effect::Quarantined { range: *range, reason: why });
-        }
-        for replica in fleet.replicas.values() {
-            fleet.peers.count(&[], &replica.state.descriptor.replicas);
-        }
-        if !repairs.is_empty() {
-            // Whatever the group writes comes behind it.
-            effects.insert(0, Effect::Append { seq: fleet.next_ticket, ops: repairs, acks: Vec::new() });
-            fleet.next_ticket = AppendSeq(fleet.next_ticket.0 + 1);
-        }
-        effects.push(Effect::Peers(fleet.peers.stores()));
-        Ok((fleet, effects))
+        self.evict_entry_caches(&mut out);
+        self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, engine, &mut out);
+        self.snapshots.send_due(ctx, &mut self.replicas, &mut out);
+        self.finish(out)
     }
 
-    /// Whether another turn is wanted at once.
+    /// Returns whether the caller should step again immediately.
     #[must_use]
     pub fn has_work(&self) -> bool {
-        !self.touched.is_empty()
+        self.scheduler.has_ready()
     }
 
-    /// Whether a turn is wanted as soon as more of what was given to the log is durable. If not, the next turn is soon enough to tell.
+    /// Returns whether the caller should step as soon as another log append is durable. Otherwise the
+    /// [`Event::Persisted`] can wait for the next iteration.
     #[must_use]
     pub fn awaits_log(&self) -> bool {
-        self.writing.first_key_value().is_some_and(|(first, _)| *first <= self.awaited)
+        self.appends.is_awaited()
     }
 
-    /// When a turn is wanted although nothing happens.
+    /// Returns the monotonic time at which the caller must step even without events, or `None` if no timer is set.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
-        let ranges = self.wakes.first().map(|(at, _)| *at);
-        ranges
-            .into_iter()
-            .chain(self.outgoing.next_wake())
-            .chain(self.sleepers.next_wake())
-            .chain(self.sweeps.next_wake())
-            .chain(self.seeks_room.then_some(self.seek_at))
-            .chain(self.leaders_leave_at)
-            .chain((!self.lost.is_empty()).then_some(self.lost_ask_at))
-            .min()
+        let timers = [
+            self.scheduler.next_wake(),
+            self.snapshots.next_wake(),
+            self.sleep.next_wake(),
+            self.gc.next_wake(),
+            self.health.next_wake(),
+            self.destroyer.next_wake(&self.replicas),
+        ];
+        timers.into_iter().flatten().min()
     }
 
-    /// One turn. See the module's page.
-    pub fn step(&mut self, events: Vec<Event>, now: Now, engine: &dyn Reader, support: &dyn Support) -> Vec<Effect> {
-        let may_campaign = !self.suspended && !self.draining;
-        let ctx = Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy: self.busy };
-        let mut turn = IterationOutput::default();
-        if !self.unborn.is_empty() {
-            self.replay_births(&ctx, engine, &mut turn);
-        }
-        if std::mem::take(&mut self.fresh) {
-            self.start_asleep(&ctx);
-        }
-        for event in events {
-            self.take(&ctx, event, engine, &mut turn);
-        }
-        if self.leaders_leave_at.take_if(|at| *at <= now.mono).is_some() {
-            self.sleepers.wake_leaders();
-        }
-        self.ask_for_lost(&ctx, &mut turn);
-        self.wake_sleepers(&ctx);
-        self.seek_room(&ctx, engine);
-        self.wake_due(now.mono);
-        self.turns_of_touched(&ctx, engine, &mut turn);
-        while let Some(range) = self.caches.next_to_shed() {
-            if let Some(replica) = self.replicas.get_mut(&range) {
-                replica.group.evict_cache();
-            }
-            turn.effects.push(Effect::Count("flotilla_entry_cache_evictions_total", 1));
-        }
-        self.sweep(&ctx, engine, &mut turn);
-        self.finish(&ctx, turn)
-    }
-
-    fn take(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, turn: &mut IterationOutput) {
+    fn handle_event(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, out: &mut IterationOutput) {
         match event {
-            Event::Message { from, message } => self.message(ctx, from, message, engine, turn),
-            Event::Request { caller: token, request } => {
-                let range = request.range;
-                if let Some(error) = self.refusal(ctx, &request) {
-                    return turn.effects.push(Effect::Reply { caller: token, result: Err(error) });
-                }
-                // While a snapshot is put in place the engine may show more, or less, than was applied. And what a start replays, to make
-                // children again, it shows in the next step.
-                let shown = turn.changes_nothing() && !self.incoming.is_receiving(range);
-                let replica = self.replicas.get_mut(&range).filter(|_| shown);
-                if replica.is_some_and(|replica| replica.read_closed(ctx, engine, token, &request, &mut turn.effects)) {
-                    return;
-                }
-                self.wake_for(ctx, &request);
-                match self.replicas.get_mut(&range) {
-                    Some(replica) => {
-                        replica.request(ctx, token, request, &mut turn.effects);
-                        self.touched.insert(range);
-                    }
-                    None => {
-                        let error = RangeError::RangeNotFound { range, store: self.config.store };
-                        turn.effects.push(Effect::Reply { caller: token, result: Err(error) });
-                    }
-                }
-            }
-            Event::Persisted(through) => self.persisted(ctx, through, turn),
-            Event::Flushed(through) => {
-                for act in self.flush.flushed(through) {
-                    self.after_flush(ctx, act, through, turn);
-                }
-            }
+            Event::Message { from, message } => self.handle_message(ctx, from, message, engine, out),
+            Event::Request { caller, request } => self.handle_request(ctx, caller, request, engine, out),
+            Event::Persisted(through) => self.log_persisted(ctx, through, out),
+            Event::Flushed(through) => self.engine_flushed(ctx, through, out),
+            Event::Pinned(ranges) => self.truncate_pinned(ctx, ranges, out),
             Event::SupportWithdrawn { peer, epoch } => {
-                self.left.insert(peer, ctx.mono);
-                self.sleepers.support_withdrawn(peer, epoch);
-                self.support_changed = true;
-                self.each_awake(|replica| replica.group.support_withdrawn(ctx, peer, epoch));
+                self.truncator.support_withdrawn(peer, ctx.mono);
+                self.sleep.support_withdrawn(peer, epoch);
+                self.notify_awake(|group| group.support_withdrawn(ctx, peer, epoch));
             }
             Event::SupportChanged => {
-                self.support_changed = true;
-                self.each_awake(|replica| replica.group.support_changed(ctx));
+                self.sleep.support_changed();
+                self.notify_awake(|group| group.support_changed(ctx));
             }
-            Event::Unreachable(store) => self.each_awake(|replica| replica.group.unreachable(ctx, store)),
-            Event::Suspended(suspended) => {
-                self.suspended = suspended;
-                self.suspended_at = ctx.mono;
-                self.leaders_leave_at = suspended.then_some(ctx.mono + SUSPENDED_LONG);
-                if suspended {
-                    self.each(|replica| replica.refuse_waiting(&mut turn.effects));
+            Event::Unreachable(store) => self.notify_awake(|group| group.unreachable(ctx, store)),
+            Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, out),
+            Event::Ingested(id) => self.snapshot_ingested(ctx, id, engine, out),
+            Event::SnapshotSent { id, delivered } => {
+                if let Some(transfer) = self.snapshots.finish_send(id, delivered, ctx.mono)
+                    && let Some(group) = self.schedule_group(transfer.range)
+                {
+                    group.report_snapshot(ctx, transfer.to, delivered);
                 }
             }
-            Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, turn),
-            Event::SnapshotSent { id, delivered } => self.snapshot_sent(ctx, id, delivered),
-            Event::Ingested(id) => self.ingested(ctx, id, engine, turn),
-            Event::Damaged { range, replica, reason: why } => {
-                if let Some(group) = self.group(range).filter(|group| group.me() == replica) {
-                    group.quarantine(ctx, raft::QuarantineReason::Damaged(why));
+            Event::Damaged { range, replica, reason } => {
+                if let Some(group) = self.schedule_group(range).filter(|group| group.me() == replica) {
+                    group.quarantine(ctx, QuarantineReason::Damaged(reason));
                 }
             }
-            Event::Inconsistent { range, replica, reason: why } => {
-                self.wake(ctx, range, false);
-                if let Some(found) = self.replicas.get_mut(&range).filter(|found| found.id() == replica) {
-                    found.wrong = Some(Box::new((why, ctx.mono)));
-                    self.touched.insert(range);
+            Event::Inconsistent { range, replica: id, reason } => {
+                self.wake(ctx, range);
+                if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
+                    replica.wrong = Some(Box::new((reason, ctx.mono)));
+                    self.scheduler.enqueue(range);
                 }
             }
             Event::Diverged { range, diverged } => {
-                if let Some(replica) = self.replicas.get_mut(&range) {
+                if let Some(replica) = self.replicas.get_mut(range) {
                     replica.diverged = diverged;
                 }
             }
-            Event::DescriptorFound { range, current } => self.confirmed(ctx, range, &current, turn),
+            Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),
             Event::Pushed { range, number, result } => {
-                if let Some(replica) = self.replicas.get_mut(&range) {
-                    replica.pushed(ctx, number, result.as_ref(), &mut turn.effects);
-                    self.touched.insert(range);
+                if let Some(replica) = self.replicas.get_mut(range) {
+                    replica.pushed(ctx, number, result.as_ref(), &mut out.effects);
+                    self.scheduler.enqueue(range);
                 }
             }
-            Event::Pinned(ranges) => self.pinned(ctx, ranges, turn),
+            Event::Suspended(suspended) => {
+                self.health.set_suspended(suspended, ctx.mono);
+                if suspended {
+                    self.replicas.iter_mut().for_each(|replica| replica.refuse_waiting(&mut out.effects));
+                    self.scheduler.enqueue_all(self.replicas.ranges());
+                }
+            }
             Event::Drain => {
-                self.draining = true;
-                self.sleepers.wake_leaders();
-                self.touched.extend(self.replicas.keys());
+                self.health.start_draining();
+                self.sleep.wake_leaders();
+                self.scheduler.enqueue_all(self.replicas.ranges());
             }
-            Event::Protections(protections) => self.protections = protections,
-            Event::DiskFull(full) => self.disk_full = full,
-            Event::Backlog(backlog) => self.backlog = backlog,
-            Event::Busy(busy) => self.busy = busy,
+            Event::Protections(protections) => self.gc.set_protections(protections),
+            Event::DiskFull(full) => self.health.set_disk_full(full),
+            Event::Backlog(percent) => self.health.set_backlog(percent),
+            Event::Busy(busy) => self.health.set_busy(busy),
         }
     }
 
-    /// What the log gives up once the engine has it (docs/design/durability.md, "Apply").
-    fn after_flush(&mut self, ctx: &Ctx<'_>, act: PostFlushAction, through: FlushMark, turn: &mut IterationOutput) {
-        match act {
-            PostFlushAction::MayTruncate { range } => self.flushed(ctx, range, through, turn),
-            PostFlushAction::RemoveLog { range } => self.remove_log(range, turn),
-            PostFlushAction::ClearSplitOrigin { range } => self.drop_birth(range, turn),
-            PostFlushAction::PublishGc { range, raised: Raised { threshold, garbage, sweep } } => {
-                // Of the keys that it still has: what was cut off meanwhile waits for its own next threshold. A merge, once
-                // there are some, must not widen it: the other half's threshold may not be flushed.
-                // And nobody rewrites files that are known to be damaged.
-                let replica = self.replicas.get(&range).filter(|replica| replica.group.quarantine_reason().is_none());
-                turn.effects.extend(replica.and_then(|replica| publish(&replica.state, threshold, garbage)));
-                if sweep {
-                    self.sweeps.add(range, threshold);
-                }
-            }
+    fn handle_request(
+        &mut self,
+        ctx: &Ctx<'_>,
+        caller: CallerId,
+        request: RangeRequest,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        let (range, store) = (request.range, self.replicas.store());
+        if let Err(error) = admission::check(ctx, &self.health, &self.replicas, &request) {
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
         }
-    }
-
-    /// Rare events that concern every range that does not sleep.
-    fn each_awake(&mut self, mut what: impl FnMut(&mut Replica)) {
-        for range in &self.awake {
-            if let Some(replica) = self.replicas.get_mut(range) {
-                what(replica);
-                self.touched.insert(*range);
-            }
+        let Some(replica) = self.replicas.get_mut(range) else {
+            return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
+        };
+        // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot is
+        // being installed, or while this iteration has unwritten changes, such as replayed splits.
+        let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
+        if engine_matches && replica.read_closed(ctx, engine, caller, &request, &mut out.effects) {
+            return;
         }
+        self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
+        replica.request(ctx, caller, request, &mut out.effects);
+        self.scheduler.enqueue(range);
     }
 
-    /// Rarer ones, that concern every range.
-    fn each(&mut self, mut what: impl FnMut(&mut Replica)) {
-        self.replicas.values_mut().for_each(|replica| what(replica));
-        self.touched.extend(self.replicas.keys());
-    }
-
-    fn message(
+    fn handle_message(
         &mut self,
         ctx: &Ctx<'_>,
         from: StoreId,
         message: PeerMessage,
         engine: &dyn Reader,
-        turn: &mut IterationOutput,
+        out: &mut IterationOutput,
     ) {
         match message {
             PeerMessage::Raft(envelope) => {
-                self.meet(ctx, envelope.range, envelope.to, engine, turn);
-                self.answer_removed(envelope.range, envelope.from, from, turn);
-                self.wake(ctx, envelope.range, false);
-                self.visit(envelope.range, |group| group.receive(ctx, from, &envelope));
+                self.ensure_replica(ctx, envelope.range, envelope.to, engine, out);
+                self.notify_if_removed(from, &envelope, out);
+                self.wake(ctx, envelope.range);
+                self.update_group(envelope.range, |group| group.receive(ctx, from, &envelope));
             }
-            PeerMessage::RaftHeartbeats(beats) => {
-                for beat in &beats {
-                    self.meet(ctx, beat.range, beat.to, engine, turn);
-                    self.beat(ctx, from, beat);
+            PeerMessage::RaftHeartbeats(heartbeats) => {
+                for heartbeat in &heartbeats {
+                    self.ensure_replica(ctx, heartbeat.range, heartbeat.to, engine, out);
+                    self.handle_heartbeat(ctx, from, heartbeat);
                 }
             }
-            PeerMessage::RaftHeartbeatResponses(replies) => {
-                for reply in &replies {
-                    self.beat_reply(ctx, from, reply);
-                    self.compare(reply, turn);
-                }
+            PeerMessage::RaftHeartbeatResponses(responses) => {
+                responses.iter().for_each(|response| self.handle_heartbeat_response(ctx, from, response, out));
             }
             PeerMessage::Release { range, replica, term } => {
-                self.wake(ctx, range, false);
-                if let Some(group) = self.group(range) {
+                self.wake(ctx, range);
+                if let Some(group) = self.schedule_group(range) {
                     group.receive_release(ctx, replica, term);
                 }
             }
-            PeerMessage::Removed { range, next } => self.told_removed(ctx, range, next, turn),
+            PeerMessage::Removed { range, next } => self.destroy_if_older(ctx, range, next, out),
         }
     }
 
-    /// The group of a range that something happens to.
-    fn group(&mut self, range: RangeId) -> Option<&mut Group> {
-        let group = match self.replicas.get_mut(&range) {
-            Some(replica) => &mut replica.group,
-            None => &mut self.uninit.get_mut(&range)?.group,
-        };
-        self.touched.insert(range);
-        Some(group)
-    }
-
-    /// Tells a group of something that mostly changes a number in it: a follower that confirms what is committed already, or
-    /// that it is there; entries that became durable. Only if more follows from it has the range its turn.
-    fn visit<R>(&mut self, range: RangeId, tell: impl FnOnce(&mut Group) -> R) -> Option<R> {
-        let Some(replica) = self.replicas.get_mut(&range) else { return self.group(range).map(tell) };
-        let told = tell(&mut replica.group);
-        let group = &replica.group;
-        let sooner = |at: Duration| replica.planned.is_none_or(|planned| at < planned);
-        if group.has_output() || group.quarantine_reason().is_some() || group.next_wake().is_some_and(sooner) {
-            self.touched.insert(range);
+    /// Notifies the sender of a message if the applied descriptor shows that it was removed, which it must have missed.
+    fn notify_if_removed(&self, store: StoreId, envelope: &Envelope, out: &mut IterationOutput) {
+        let Some(replica) = self.replicas.get(envelope.range) else { return };
+        let (sender, descriptor) = (envelope.from, &replica.state.descriptor);
+        if sender < descriptor.next_replica && descriptor.replica(sender).is_none() {
+            out.messages.push((store, PeerMessage::Removed { range: envelope.range, next: sender.next() }));
         }
-        if group.awaits_log() {
-            self.awaited = self.last_ticket();
+    }
+
+    /// Handles a leader's heartbeat. A follower stays asleep if the heartbeat only repeats the sleep proposal that it
+    /// accepted.
+    fn handle_heartbeat(&mut self, ctx: &Ctx<'_>, from: StoreId, heartbeat: &RaftHeartbeat) {
+        let range = heartbeat.range;
+        if let Some(replica) = self.replicas.get_mut(range).filter(|replica| !replica.sleeps_through(ctx, heartbeat)) {
+            self.sleep.wake(ctx, replica, &mut self.scheduler);
         }
-        Some(told)
-    }
-
-    /// A group begins anew, and its numbers with it: those that the former one waits for would count for it.
-    fn forget_numbers(&mut self, range: RangeId, turn: &mut IterationOutput) {
-        turn.numbers.retain(|(of, _)| *of != range);
-        self.writing.values_mut().for_each(|groups| groups.retain(|(of, _)| *of != range));
-    }
-
-    /// What was given to the log last.
-    const fn last_ticket(&self) -> AppendSeq {
-        AppendSeq(self.next_ticket.0 - 1)
-    }
-
-    fn persisted(&mut self, ctx: &Ctx<'_>, through: AppendSeq, turn: &mut IterationOutput) {
-        while let Some(entry) = self.writing.first_entry()
-            && *entry.key() <= through
-        {
-            for (range, number) in entry.remove() {
-                if self.replicas.get_mut(&range).is_some_and(|replica| replica.group.try_defer_persisted(number)) {
-                    continue;
-                }
-                let Some(sends) = self.visit(range, |group| group.persisted(ctx, number)) else { continue };
-                self.send(ctx, range, sends, turn);
-            }
+        if let Some(group) = self.schedule_group(range) {
+            group.receive_heartbeat(ctx, from, heartbeat);
         }
-        self.snapshots_logged(through, turn);
+        if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == heartbeat.to) {
+            replica.heard_beat(heartbeat);
+        }
     }
 
-    /// Fills in what the group does not know.
-    fn send(&mut self, ctx: &Ctx<'_>, range: RangeId, mut sends: raft::Outbox, turn: &mut IterationOutput) {
-        if sends.is_empty() {
+    /// Handles a follower's heartbeat response and compares its apply checksum. A response never wakes the leader.
+    fn handle_heartbeat_response(
+        &mut self,
+        ctx: &Ctx<'_>,
+        from: StoreId,
+        response: &RaftHeartbeatResponse,
+        out: &mut IterationOutput,
+    ) {
+        self.update_group(response.range, |group| group.receive_heartbeat_response(ctx, from, response));
+        let Some(replica) = self.replicas.get_mut(response.range) else { return };
+        if response.asleep {
+            // If this was the last live follower awake, the leader can now sleep.
+            replica.heard_asleep(response);
+            self.scheduler.enqueue(response.range);
+        }
+        let role = replica.group.role();
+        if role.role != Role::Leader || role.term != response.term {
             return;
         }
-        // A replica that has just applied its own removal has nothing left to be compared by.
-        let applied = self.replicas.get(&range).map(|replica| replica.state.applied).unwrap_or_default();
-        for (_, reply) in &mut sends.heartbeat_responses {
-            (reply.applied, reply.checksum) = (applied.pos.index, applied.checksum);
+        replica.heard_applied(response);
+        if replica.sums.differs(&replica.state.applied, response) && replica.sums.note(response.from) {
+            tracing::error!(
+                range = %response.range, replica = %response.from, index = %response.applied,
+                "a follower's apply checksum differs from the leader's; the follower must be replaced"
+            );
+            out.effects.push(Effect::Count("flotilla_replicas_diverged_total", 1));
         }
-        self.tell_sleep(ctx, range, &mut sends);
-        if !(sends.heartbeats.is_empty() && sends.heartbeat_responses.is_empty()) {
-            self.truncate(ctx, range, turn);
-            let keep_from = self.replicas.get(&range).map(|replica| replica.keeping.keep_from).unwrap_or_default();
-            sends.heartbeats.iter_mut().for_each(|(_, beat)| beat.keep_from = keep_from);
-        }
-        for (to, _) in std::mem::take(&mut sends.wants_snapshot) {
-            self.outgoing.request(range, to, ctx.mono);
-        }
-        turn.send(sends);
     }
 
-    fn wake_due(&mut self, mono: Duration) {
-        while let Some((at, range)) = self.wakes.first().copied()
-            && at <= mono
+    /// Tells the groups that their readies are durable, and sends the messages that waited for that.
+    fn log_persisted(&mut self, ctx: &Ctx<'_>, through: AppendSeq, out: &mut IterationOutput) {
+        while let Some(readies) = self.appends.pop_durable(through) {
+            for (range, number) in readies {
+                if self.replicas.get_mut(range).is_some_and(|replica| replica.group.try_defer_persisted(number)) {
+                    continue;
+                }
+                if let Some(outbox) = self.update_group(range, |group| group.persisted(ctx, number)) {
+                    self.send(ctx, range, outbox, out);
+                }
+            }
+        }
+        self.snapshots.log_persisted(through, &self.replicas, out);
+    }
+
+    /// Runs the actions that waited for this flush (docs/design/durability.md, "Apply").
+    fn engine_flushed(&mut self, ctx: &Ctx<'_>, through: FlushMark, out: &mut IterationOutput) {
+        for action in self.flushes.take_due(through) {
+            match action {
+                PostFlushAction::MayTruncate { range } => {
+                    let Some(replica) = self.replicas.get_mut(range) else { continue };
+                    if let Some(next_mark) = replica.keeping.flushed_through(through) {
+                        self.flushes.push_at(next_mark, action);
+                    }
+                    self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
+                }
+                PostFlushAction::RemoveLog { range } => self.destroyer.flushed(range, out),
+                PostFlushAction::ClearSplitOrigin { range } => {
+                    if self.replicas.get(range).is_some() {
+                        out.log_ops.push(LogOp::ClearSplitOrigin { range });
+                    }
+                }
+                PostFlushAction::PublishGc { range, raised } => {
+                    self.gc.threshold_flushed(range, raised, &self.replicas, out);
+                }
+            }
+        }
+    }
+
+    /// Truncates the logs that pin old log files as far as possible, and requests a flush if that would allow more.
+    fn truncate_pinned(&mut self, ctx: &Ctx<'_>, ranges: Vec<RangeId>, out: &mut IterationOutput) {
+        let mut unflushed = false;
+        for range in ranges {
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
+            replica.keeping.urgent = true;
+            unflushed |= replica.keeping.flushed < replica.state.applied.pos.index;
+            self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
+        }
+        if unflushed {
+            out.effects.push(Effect::Flush);
+        }
+    }
+
+    /// Runs the store-wide timers. They may wake ranges, which this iteration then processes.
+    fn run_store_timers(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, out: &mut IterationOutput) {
+        if self.health.take_leader_wakeup(ctx.mono) {
+            self.sleep.wake_leaders();
+        }
+        self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
+        self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);
+        if let Some(range) =
+            self.gc.estimate_if_low_on_space(ctx, self.health.is_disk_full(), &mut self.replicas, engine)
         {
-            self.wakes.remove(&(at, range));
-            if let Some(replica) = self.replicas.get_mut(&range) {
-                replica.planned = None;
-            }
-            self.touched.insert(range);
+            self.wake(ctx, range);
         }
     }
 
-    /// Each has its turn. Those that come too late for their requests come first the next time.
-    fn turns_of_touched(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, turn: &mut IterationOutput) {
-        turn.limit_reading(engine);
-        let mut touched = std::mem::take(&mut self.touched);
-        let first = self.passed_over.take().map(|range| touched.split_off(&range)).unwrap_or_default();
-        for range in first.into_iter().chain(touched) {
-            if !turn.has_time(engine) {
-                self.passed_over.get_or_insert(range);
-            }
-            self.turn_of(ctx, range, engine, turn);
-        }
-    }
-
-    fn turn_of(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: &dyn Reader, turn: &mut IterationOutput) {
-        if !self.replicas.contains_key(&range) {
-            return self.turn_of_uninit(ctx, range, turn);
-        }
-        self.tick(ctx, range);
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
-        // What is done now and then is due in no turn before the planned one.
-        let due = replica.planned.is_none();
-        replica.expire(ctx, &mut turn.effects);
-        replica.evaluate_granted(ctx, engine, turn);
+    /// Processes one range: ticks it, evaluates its requests, handles its Raft readies, and schedules its next run.
+    fn process_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: &dyn Reader, out: &mut IterationOutput) {
+        let Some(replica) = self.replicas.get_mut(range) else { return self.process_uninit(ctx, range, out) };
+        // Periodic work sets the range's timer, so none is due while a timer is pending.
+        let periodic = !self.scheduler.has_timer(range);
+        self.sleep.tick(ctx, replica, self.snapshots.is_sending(range));
+        replica.expire(ctx, &mut out.effects);
+        replica.evaluate_granted(ctx, engine, out);
         replica.prove_leadership(ctx);
-        if due {
-            replica.forget_finished(ctx, engine, &mut turn.effects);
-            replica.look_for_leftovers(ctx, engine, &mut turn.effects);
-            replica.collect_garbage(ctx, &self.config.gc, &self.protections, engine, &mut turn.effects);
+        if periodic {
+            replica.forget_finished(ctx, engine, &mut out.effects);
+            replica.look_for_leftovers(ctx, engine, &mut out.effects);
+            self.gc.maybe_raise_threshold(ctx, replica, engine, out);
         }
         replica.leave_joint(ctx);
         replica.give_up_if_wrong(ctx);
-        let suspended_long = self.suspended && ctx.mono.saturating_sub(self.suspended_at) >= SUSPENDED_LONG;
-        if self.draining || suspended_long {
+        if self.health.must_transfer_leadership(ctx.mono) {
             replica.leave_to_others(ctx);
         }
-        while let Some(replica) = self.replicas.get_mut(&range)
+        // Applying entries may destroy the replica, so it is looked up again for each ready.
+        while let Some(replica) = self.replicas.get_mut(range)
             && let Some(ready) = replica.group.ready(ctx)
         {
-            let ended = ready.snapshot.is_some();
-            self.carry_out(ctx, range, ready, engine, turn);
-            if ended {
+            let has_snapshot = ready.snapshot.is_some();
+            self.handle_ready(ctx, range, ready, engine, out);
+            if has_snapshot {
                 break;
             }
         }
-        if let Some(replica) = self.replicas.get_mut(&range) {
-            replica.admit_proven(ctx, &mut turn.effects);
-        }
-        self.discard_refused(range, turn);
-        self.ask_if_orphaned(ctx, range, turn);
-        self.settle(ctx, range, turn);
-        let Some(replica) = self.replicas.get_mut(&range) else { return self.caches.note(range, 0) };
-        self.caches.note(range, replica.group.cached_bytes());
-        turn.awaits_log |= replica.group.awaits_log();
-        if let Some(why) = replica.newly_lost() {
-            turn.effects.push(Effect::Quarantined { range, reason: why });
-            replica.role_changed(ctx, replica.group.role(), &mut turn.effects);
-            self.lose_unborn_of(range, turn);
-        }
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
-        // A leader that was just elected, and requests whose latches came free, go on in the next turn, on an engine that
-        // shows what this one wrote.
-        if replica.has_work() || replica.group.needs_lease_start() {
-            self.touched.insert(range);
-        }
-        let look = if due { replica.next_look() } else { None };
-        let Some(at) = replica.next_wake().into_iter().chain(look).min() else { return };
-        // A turn too many costs less than to put off each one whenever a leader is heard or a request is done.
-        if replica.planned.is_some_and(|planned| planned <= at) {
-            return;
-        }
-        if let Some(planned) = replica.planned.replace(at) {
-            self.wakes.remove(&(planned, range));
-        }
-        self.wakes.insert((at, range));
+        self.finish_range(ctx, range, out);
+        self.reschedule(range, periodic);
     }
 
-    /// One ready of a replica that has state.
-    fn carry_out(
+    /// Handles the readies of an uninitialized replica, which only votes and receives snapshots.
+    fn process_uninit(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
+        while let Some(group) = self.replicas.uninit_mut(range)
+            && let Some(mut ready) = group.ready(ctx)
+        {
+            let has_snapshot = ready.snapshot.is_some();
+            self.persist_ready(range, &mut ready, out);
+            self.send(ctx, range, ready.sends, out);
+            if has_snapshot {
+                break;
+            }
+        }
+        out.awaits_log |= self.replicas.uninit_mut(range).is_some_and(|group| group.awaits_log());
+        self.snapshots.discard_if_rejected(range, out);
+    }
+
+    /// Adds a ready's log operations to the iteration's append, and schedules the ingestion of its snapshot, if any.
+    fn persist_ready(&mut self, range: RangeId, ready: &mut GroupReady, out: &mut IterationOutput) {
+        if ready.snapshot.is_some() {
+            let barrier = self.appends.barrier(ready, out);
+            self.snapshots.ingest_after(range, barrier, &self.replicas, out);
+        }
+        if let Some(replica) = self.replicas.get_mut(range) {
+            for op in &ready.log_ops {
+                if let LogOp::Append { entries, .. } = op {
+                    replica.keeping.appended(entries);
+                }
+            }
+        }
+        out.append(range, ready);
+    }
+
+    /// Handles one ready of an initialized replica.
+    fn handle_ready(
         &mut self,
         ctx: &Ctx<'_>,
         range: RangeId,
         mut ready: GroupReady,
         engine: &dyn Reader,
-        turn: &mut IterationOutput,
+        out: &mut IterationOutput,
     ) {
-        self.snapshot_ready(range, &ready, turn);
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
-        for op in &ready.log_ops {
-            if let LogOp::Append { entries, .. } = op {
-                replica.keeping.appended(entries);
-            }
-        }
-        turn.log(range, &mut ready);
+        self.persist_ready(range, &mut ready, out);
+        let Some(replica) = self.replicas.get_mut(range) else { return };
         for (to, term) in ready.releases {
-            turn.messages.push((to, PeerMessage::Release { range, replica: replica.id(), term }));
+            out.messages.push((to, PeerMessage::Release { range, replica: replica.id(), term }));
         }
         if ready.wants_catch_up {
             replica.catch_up_term(ctx);
         }
         if let Some(role) = ready.role {
-            replica.role_changed(ctx, role, &mut turn.effects);
+            replica.role_changed(ctx, role, &mut out.effects);
             if role.role == Role::Leader {
-                turn.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.state.descriptor.clone()) });
+                out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.state.descriptor.clone()) });
             }
         }
         replica.proven(&ready.reads);
-        let mut committed = &ready.committed[..];
-        while !committed.is_empty() {
-            let Some(replica) = self.replicas.get_mut(&range) else { break };
-            let before = &replica.state.descriptor;
-            let (generation, before) = (before.generation, before.replicas.clone());
-            let born = match replica.apply_committed(ctx, committed, turn) {
-                Ok((applied, born)) => {
-                    committed = &committed[applied..];
-                    born
-                }
-                Err(why) => {
-                    replica.group.quarantine(ctx, raft::QuarantineReason::Damaged(why));
-                    committed = &[];
-                    None
-                }
-            };
-            let changed = replica.state.descriptor.generation != generation;
-            if let Some(born) = born {
-                self.born(ctx, range, *born, engine, turn);
-            }
-            if changed {
-                self.descriptor_changed(ctx, range, &before, turn);
-            }
-            turn.applied.push(range);
-        }
-        self.send(ctx, range, ready.sends, turn);
+        self.apply(ctx, range, &ready.committed, engine, out);
+        self.send(ctx, range, ready.sends, out);
     }
 
-    /// What follows from a new descriptor that was just applied.
-    fn descriptor_changed(
+    /// Applies committed entries. The replica pauses after a split, so that the child is created before later entries
+    /// are applied. An entry that cannot be applied quarantines the replica.
+    fn apply(
         &mut self,
         ctx: &Ctx<'_>,
         range: RangeId,
-        before: &[ReplicaDescriptor],
-        turn: &mut IterationOutput,
+        mut entries: &[LogEntry],
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
     ) {
-        let Some(replica) = self.replicas.get(&range) else { return };
-        let after = &replica.state.descriptor;
-        self.changes += 1;
-        if self.peers.count(before, &after.replicas) {
-            turn.effects.push(Effect::Peers(self.peers.stores()));
+        while !entries.is_empty()
+            && let Some(replica) = self.replicas.get_mut(range)
+        {
+            let descriptor = &replica.state.descriptor;
+            let (generation, replicas_before) = (descriptor.generation, descriptor.replicas.clone());
+            let (count, child) = replica.apply_committed(ctx, entries, out).unwrap_or_else(|reason| {
+                replica.group.quarantine(ctx, QuarantineReason::Damaged(reason));
+                (entries.len(), None)
+            });
+            entries = &entries[count..];
+            let descriptor_changed = replica.state.descriptor.generation != generation;
+            if let Some(child) = child {
+                self.create_split_child(ctx, range, *child, engine, out);
+            }
+            if descriptor_changed {
+                self.descriptor_applied(ctx, range, &replicas_before, out);
+            }
+            out.applied.push(range);
         }
-        if replica.group.role().role == Role::Leader {
-            turn.effects.push(Effect::PublishDescriptor { descriptor: Box::new(after.clone()) });
-            // Whoever is gone does not hear it from the log any more.
-            for gone in before.iter().filter(|replica| after.replica(replica.replica).is_none()) {
-                turn.messages.push((gone.store, PeerMessage::Removed { range, next: gone.replica.next() }));
+    }
+
+    /// Queues a group's outgoing messages, after filling in the heartbeat fields that the group does not know.
+    fn send(&mut self, ctx: &Ctx<'_>, range: RangeId, mut outbox: Outbox, out: &mut IterationOutput) {
+        let has_heartbeats = !outbox.heartbeats.is_empty() || !outbox.heartbeat_responses.is_empty();
+        if has_heartbeats {
+            let replica = self.replicas.get_mut(range);
+            // A replica that is uninitialized or has just been destroyed reports zeros, which the leader does not compare.
+            let applied = replica.as_ref().map(|replica| replica.state.applied).unwrap_or_default();
+            for (_, response) in &mut outbox.heartbeat_responses {
+                (response.applied, response.checksum) = (applied.pos.index, applied.checksum);
+            }
+            if let Some(replica) = replica {
+                self.sleep.fill_heartbeats(ctx, replica, &mut outbox);
+                self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
+                outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.keep_from = replica.keeping.keep_from);
             }
         }
-        let me = replica.id();
-        if after.replica(me).is_none() {
-            self.destroy(ctx, range, me.next(), turn);
+        for (to, _) in std::mem::take(&mut outbox.wants_snapshot) {
+            self.snapshots.request(range, to, ctx.mono);
+        }
+        out.send(outbox);
+    }
+
+    /// Updates the store's bookkeeping for a range whose readies have all been handled.
+    fn finish_range(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
+        self.replicas.refresh_role(range);
+        let Some(replica) = self.replicas.get_mut(range) else { return self.cache_budget.record(range, 0) };
+        replica.admit_proven(ctx, &mut out.effects);
+        self.snapshots.discard_if_rejected(range, out);
+        destroy::look_up_if_leaderless(ctx, replica, out);
+        let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, self.health.is_disk_full(), replica);
+        if self.sleep.update(ctx, replica, keep_awake, &mut self.scheduler) {
+            // An empty log takes no memory, and a sleeping range has no heartbeats that would trigger a truncation.
+            self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
+        }
+        self.cache_budget.record(range, replica.group.cached_bytes());
+        out.awaits_log |= replica.group.awaits_log();
+        if let Some(reason) = replica.newly_lost() {
+            out.effects.push(Effect::Quarantined { range, reason });
+            replica.role_changed(ctx, replica.group.role(), &mut out.effects);
+            self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
         }
     }
 
-    /// A follower says what it has applied.
-    fn compare(&mut self, reply: &RaftHeartbeatResponse, turn: &mut IterationOutput) {
-        let Some(replica) = self.replicas.get_mut(&reply.range) else { return };
-        let role = replica.group.role();
-        if role.role != Role::Leader || role.term != reply.term {
-            return;
+    /// Schedules a range's next run. `periodic` says whether this run included the periodic work.
+    fn reschedule(&mut self, range: RangeId, periodic: bool) {
+        let Some(replica) = self.replicas.get(range) else { return };
+        // A new leader, and requests whose latches were just granted, continue in the next iteration, when the engine
+        // reflects this iteration's writes.
+        if replica.has_work() || replica.group.needs_lease_start() {
+            self.scheduler.enqueue(range);
         }
-        replica.heard_applied(reply);
-        if replica.sums.differs(&replica.state.applied, reply) && replica.sums.note(reply.from) {
-            tracing::error!(
-                range = %reply.range, replica = %reply.from, index = %reply.applied,
-                "a replica has applied other commands than its leader; it should be replaced"
-            );
-            turn.effects.push(Effect::Count("flotilla_replicas_diverged_total", 1));
+        let next_periodic = if periodic { replica.next_look() } else { None };
+        if let Some(at) = replica.next_wake().into_iter().chain(next_periodic).min() {
+            self.scheduler.wake_by(range, at);
         }
     }
 
-    /// Puts the turn's effects in order.
-    fn finish(&mut self, ctx: &Ctx<'_>, mut turn: IterationOutput) -> Vec<Effect> {
-        self.send_snapshots(ctx, &mut turn);
-        let append = (!turn.log_ops.is_empty() || !turn.numbers.is_empty()).then_some(self.next_ticket);
-        if let Some(ticket) = append {
-            self.next_ticket = AppendSeq(ticket.0 + 1);
-            self.writing.insert(ticket, std::mem::take(&mut turn.numbers));
+    fn evict_entry_caches(&mut self, out: &mut IterationOutput) {
+        while let Some(range) = self.cache_budget.next_to_evict() {
+            if let Some(replica) = self.replicas.get_mut(range) {
+                replica.group.evict_cache();
+            }
+            out.effects.push(Effect::Count("flotilla_entry_cache_evictions_total", 1));
         }
-        if turn.awaits_log {
-            self.awaited = self.last_ticket();
+    }
+
+    /// Orders the iteration's output, and records which flush will make the newly applied entries truncatable.
+    fn finish(&mut self, mut out: IterationOutput) -> Vec<Effect> {
+        let append = self.appends.submit(&mut out);
+        let applied = std::mem::take(&mut out.applied);
+        let effects = out.finish(append, &mut self.flushes);
+        let mark = self.flushes.current_mark();
+        for range in applied {
+            let Some(replica) = self.replicas.get_mut(range) else { continue };
+            if replica.keeping.applied(mark, replica.state.applied.pos.index) {
+                self.flushes.push_at(mark, PostFlushAction::MayTruncate { range });
+            }
         }
-        let applied = std::mem::take(&mut turn.applied);
-        let effects = turn.finish(append, &mut self.flush);
-        self.await_flush(applied);
         effects
+    }
+
+    /// Wakes the range's replica if it is asleep.
+    fn wake(&mut self, ctx: &Ctx<'_>, range: RangeId) {
+        if let Some(replica) = self.replicas.get_mut(range) {
+            self.sleep.wake(ctx, replica, &mut self.scheduler);
+        }
+    }
+
+    /// Returns the Raft group of an initialized or uninitialized replica, and schedules the range for processing.
+    fn schedule_group(&mut self, range: RangeId) -> Option<&mut Group> {
+        let group = self.replicas.group_mut(range)?;
+        self.scheduler.enqueue(range);
+        Some(group)
+    }
+
+    /// Calls `update` on a range's Raft group, and schedules the range only if that left work to do.
+    ///
+    /// Use it for frequent inputs that usually just advance an index, such as an acknowledgement of entries that are
+    /// already committed.
+    fn update_group<R>(&mut self, range: RangeId, update: impl FnOnce(&mut Group) -> R) -> Option<R> {
+        let Some(replica) = self.replicas.get_mut(range) else { return self.schedule_group(range).map(update) };
+        let result = update(&mut replica.group);
+        let group = &replica.group;
+        let needs_earlier_timer = || group.next_wake().is_some_and(|at| !self.scheduler.fires_by(range, at));
+        if group.has_output() || group.quarantine_reason().is_some() || needs_earlier_timer() {
+            self.scheduler.enqueue(range);
+        }
+        if group.awaits_log() {
+            self.appends.await_submitted();
+        }
+        Some(result)
+    }
+
+    /// Calls `notify` on the Raft group of every awake replica, and schedules those ranges.
+    fn notify_awake(&mut self, mut notify: impl FnMut(&mut Group)) {
+        for range in self.sleep.awake() {
+            if let Some(replica) = self.replicas.get_mut(range) {
+                notify(&mut replica.group);
+                self.scheduler.enqueue(range);
+            }
+        }
+    }
+}
+
+/// Status and metrics.
+impl RaftStore {
+    /// Returns the status of every initialized replica, ordered by range id.
+    #[must_use]
+    pub fn status(&self) -> Vec<RangeStatus> {
+        let mut status: Vec<_> = self.replicas.iter().map(RangeStatus::of).collect();
+        status.sort_unstable_by_key(|range| range.descriptor.range);
+        status
+    }
+
+    /// Returns the status of a range, or `None` if the store has no initialized replica of it.
+    #[must_use]
+    pub fn status_of(&self, range: RangeId) -> Option<RangeStatus> {
+        self.replicas.get(range).map(RangeStatus::of)
+    }
+
+    /// Returns the number of initialized replicas.
+    #[must_use]
+    pub fn replica_count(&self) -> usize {
+        self.replicas.len()
+    }
+
+    /// Returns the number of replicas that are Raft leaders.
+    #[must_use]
+    pub fn leader_count(&self) -> usize {
+        self.replicas.leaders().len()
+    }
+
+    /// Returns the number of sleeping replicas.
+    #[must_use]
+    pub fn asleep_count(&self) -> usize {
+        self.sleep.asleep_count()
+    }
+
+    /// Returns how many descriptor changes the store's replicas have applied since it started. The placement driver can
+    /// skip a rescan while this number is unchanged.
+    #[must_use]
+    pub const fn descriptor_changes(&self) -> u64 {
+        self.replicas.descriptor_changes()
+    }
+
+    /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so only
+    /// awake leaders count.
+    #[must_use]
+    pub fn locks_seen(&self) -> LocksSeen {
+        self.awake_leaders().map(Replica::locks_seen).fold(LocksSeen::default(), LocksSeen::and)
+    }
+
+    /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp. Followers
+    /// can serve reads that are older than this plus `CLOSING_LAG`.
+    #[must_use]
+    pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
+        let leaders = self.awake_leaders().filter(|leader| leader.group.usable());
+        leaders.map(|leader| leader.closed_nothing_for(mono)).max().unwrap_or_default()
+    }
+
+    /// Returns the number of voters that are far behind their leaders on this store. Until they catch up, their ranges
+    /// tolerate fewer failures.
+    #[must_use]
+    pub fn lagging_voters(&self) -> usize {
+        let awake = self.awake_leaders().map(|leader| {
+            let others = leader.state.descriptor.voters_incoming().filter(|voter| voter.replica != leader.id());
+            others.filter(|voter| !leader.is_near(voter.replica)).count()
+        });
+        awake.sum::<usize>() + self.sleep.lagging_voters()
+    }
+
+    /// Returns the number of ranges that a drain still waits for. These have a voter on another store, and are either
+    /// led here or hold requests that wait for the next leader.
+    #[must_use]
+    pub fn transferable_leaders(&self) -> usize {
+        let in_use = |replica: &Replica| replica.group.role().role == Role::Leader || replica.keeps_waiting();
+        let has_other_voter = |replica: &Replica| {
+            replica.state.descriptor.voters_incoming().any(|voter| voter.store != self.replicas.store())
+        };
+        self.replicas.iter().filter(|replica| in_use(replica) && has_other_voter(replica)).count()
+    }
+
+    /// Returns the replicas that must be replaced although their stores are live: quarantined replicas on this store, and
+    /// followers whose apply checksum differs from that of a leader on this store.
+    #[must_use]
+    pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
+        let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));
+        let mut unhealthy: Vec<_> = unstartable.collect();
+        for replica in self.replicas.iter() {
+            let range = replica.state.descriptor.range;
+            unhealthy.extend(replica.group.quarantine_reason().map(|_| (range, replica.id())));
+            if replica.group.usable() {
+                unhealthy.extend(replica.sums.diverged().into_iter().map(|follower| (range, follower)));
+            }
+        }
+        unhealthy.extend(self.pending_splits.orphans(&self.replicas).map(|(range, head)| (range, head.replica)));
+        unhealthy
+    }
+
+    fn awake_leaders(&self) -> impl Iterator<Item = &Replica> {
+        self.sleep.awake().filter(|range| self.replicas.is_leader(*range)).filter_map(|range| self.replicas.get(range))
     }
 }

@@ -1,10 +1,12 @@
-//! Which stores share a range with this one: store liveness asks exactly these for support.
+//! Tracks the stores that share a range with this one. Store liveness requests support from exactly these stores.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::{ReplicaDescriptor, StoreId};
 
-/// How many replicas of this store's ranges live on each other store.
+use crate::event::Effect;
+
+/// The number of replicas that each other store holds of this store's ranges.
 #[derive(Debug)]
 pub(super) struct Peers {
     own: StoreId,
@@ -16,14 +18,15 @@ impl Peers {
         Self { own, shared: BTreeMap::new() }
     }
 
-    /// A range here had some replicas and has others. Says whether the set of stores changed.
-    pub(super) fn count(&mut self, before: &[ReplicaDescriptor], after: &[ReplicaDescriptor]) -> bool {
-        let (mut came, mut left) = (BTreeSet::new(), BTreeSet::new());
+    /// Records that a local range's replicas changed from `before` to `after`. Returns an [`Effect::Peers`] if the set
+    /// of stores changed.
+    pub(super) fn update(&mut self, before: &[ReplicaDescriptor], after: &[ReplicaDescriptor]) -> Option<Effect> {
+        let (mut added, mut removed) = (BTreeSet::new(), BTreeSet::new());
         for store in after.iter().map(|replica| replica.store).filter(|store| *store != self.own) {
             let count = self.shared.entry(store).or_insert(0);
             *count += 1;
             if *count == 1 {
-                came.insert(store);
+                added.insert(store);
             }
         }
         for store in before.iter().map(|replica| replica.store).filter(|store| *store != self.own) {
@@ -31,14 +34,14 @@ impl Peers {
                 *count -= 1;
                 if *count == 0 {
                     self.shared.remove(&store);
-                    left.insert(store);
+                    removed.insert(store);
                 }
             }
         }
-        came != left
+        (added != removed).then(|| Effect::Peers(self.stores()))
     }
 
-    /// The stores.
+    /// Returns the current set of peer stores.
     pub(super) fn stores(&self) -> BTreeSet<StoreId> {
         self.shared.keys().copied().collect()
     }

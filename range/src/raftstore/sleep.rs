@@ -1,185 +1,208 @@
-//! Ranges that fall asleep, and wake (docs/design/leases.md, section 7). `sleepers` knows who rests on whom; `replica::sleep`, who
-//! may sleep.
+//! Puts idle ranges to sleep and wakes them (docs/design/leases.md, section 7).
+//!
+//! A sleeping range is not ticked and sends no heartbeats. Its lease stays valid through the support between stores.
+//! `replica::sleep` decides whether one replica may sleep. This module performs the transitions, and keeps sleeping
+//! ranges in [`Sleepers`] so that a change in support wakes only those that it affects.
 
 use std::time::Duration;
 
-use flotilla_storage::engine::Reader;
 use flotilla_types::{Command, RangeId, RangeRequest, StoreId};
 
-use super::RaftStore;
-use super::tombstone_gc::PAGE_EVERY;
-use crate::iteration::IterationOutput;
-use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
+use super::scheduler::Scheduler;
+use super::sleepers::Sleepers;
+use super::table::ReplicaTable;
 use crate::raft::{Ctx, Outbox, Role};
 use crate::replica::Replica;
+use crate::util::hash::RangeSet;
 
-/// A range is idle after so many heartbeat intervals without a proposal.
+/// A range is idle after this many heartbeat intervals without a proposal.
 const IDLE_INTERVALS: u32 = 10;
 
-impl RaftStore {
-    fn idle(&self) -> Duration {
-        self.config.group.heartbeat_interval * IDLE_INTERVALS
+/// Tracks which of a store's replicas are awake and which are asleep.
+#[derive(Debug)]
+pub(super) struct SleepTracker {
+    idle_after: Duration,
+    awake: RangeSet,
+    sleepers: Sleepers,
+    /// Whether support changed since the sleeping ranges were last checked against it.
+    support_changed: bool,
+    started: bool,
+}
+
+impl SleepTracker {
+    pub(super) fn new(store: StoreId, heartbeat_interval: Duration) -> Self {
+        Self {
+            idle_after: heartbeat_interval * IDLE_INTERVALS,
+            awake: RangeSet::default(),
+            sleepers: Sleepers::new(store),
+            support_changed: false,
+            started: false,
+        }
     }
 
-    /// After a start all replicas sleep. Those without an active promise wake one after the other (leases 7.5).
-    pub(super) fn start_asleep(&mut self, ctx: &Ctx<'_>) {
-        for (range, replica) in &mut self.replicas {
+    /// Puts all replicas to sleep on the first call, and does nothing on later calls. Replicas without active lead
+    /// support are then woken gradually, so that a restart causes no election storm (docs/design/leases.md, 7.5).
+    pub(super) fn start_once(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable) {
+        if std::mem::replace(&mut self.started, true) {
+            return;
+        }
+        for replica in replicas.iter_mut() {
             replica.slumber.asleep = true;
             match replica.group.lead_support().filter(|_| replica.group.lead_support_is_active(ctx)) {
-                Some(promise) => {
-                    let voters = replica.voter_stores();
-                    self.sleepers.follows(*range, promise.leader_store, voters, replica.is_users());
-                }
-                None => self.sleepers.starts(*range, replica.is_users()),
+                Some(support) => self.add_follower(replica, support.leader_store),
+                None => self.sleepers.add_at_startup(replica.state.descriptor.range, replica.is_users()),
             }
         }
     }
 
-    /// Wakes those whose turn it is, and looks at the sets that rest on what changed.
-    pub(super) fn wake_sleepers(&mut self, ctx: &Ctx<'_>) {
-        if std::mem::take(&mut self.support_changed) {
-            self.sleepers.look(ctx.now, ctx.support);
-        }
-        while let Some(range) = self.sleepers.next_due(ctx.mono) {
-            // A leader whose quorum stands has a heartbeat to give and nothing else.
-            self.wake(ctx, range, true);
-        }
+    fn add_follower(&mut self, replica: &Replica, leader: StoreId) {
+        self.sleepers.add_follower(replica.state.descriptor.range, leader, replica.voter_stores(), replica.is_users());
     }
 
-    /// Looked at once a turn. On a full disk the leaders, also those that sleep, find out how much they can let go, in turns of a
-    /// page. Who knows of enough wakes, and stays awake until it may go.
-    pub(super) fn seek_room(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) {
-        self.seeks_room = self.disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
-        if !self.seeks_room || self.seek_at > ctx.mono {
-            return;
-        }
-        self.seek_at = ctx.mono + PAGE_EVERY;
-        let Some(range) = self.seekers.pop_front() else { return self.seekers.extend(&self.leaders) };
-        let replica = self.replicas.get_mut(&range).filter(|replica| replica.lacks_room(ctx, self.disk_full));
-        let Some(replica) = replica else { return };
-        if replica.looks_further(&self.config.gc, engine) {
-            self.seekers.push_back(range);
-        }
-        if replica.ripens(&self.config.gc) {
-            self.wake(ctx, range, false);
-        }
+    /// Wakes a replica if it is asleep. A leader then stays awake for at least the idle period.
+    pub(super) fn wake(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, scheduler: &mut Scheduler) {
+        self.wake_with(ctx, replica, false, scheduler);
     }
 
-    /// Wakes a range, if it sleeps.
-    pub(super) fn wake(&mut self, ctx: &Ctx<'_>, range: RangeId, soon: bool) {
-        if !self.sleepers.woke(range) {
-            return;
-        }
-        let idle = self.idle();
-        if let Some(replica) = self.replicas.get_mut(&range) {
-            replica.wake(ctx, idle, soon);
+    /// Wakes a replica if it is asleep. With `briefly`, a leader proposes to sleep again in its next heartbeat.
+    fn wake_with(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, briefly: bool, scheduler: &mut Scheduler) {
+        let range = replica.state.descriptor.range;
+        if self.sleepers.remove(range) {
+            replica.wake(ctx, self.idle_after, briefly);
             self.awake.insert(range);
-            self.touched.insert(range);
+            scheduler.enqueue(range);
         }
     }
 
-    /// What is asked of a sleeping range wakes it, but for reads under its lease. A follower is woken only if it could
-    /// not name a leader.
-    pub(super) fn wake_for(&mut self, ctx: &Ctx<'_>, request: &RangeRequest) {
-        let Some(replica) = self.replicas.get_mut(&request.range).filter(|replica| replica.slumber.asleep) else {
+    /// Wakes a sleeping replica if it cannot handle `request` while asleep. A sleeping leader can serve reads that its
+    /// lease covers, and a sleeping follower can redirect the caller if it knows the leader.
+    pub(super) fn wake_for_request(
+        &mut self,
+        ctx: &Ctx<'_>,
+        replica: &mut Replica,
+        request: &RangeRequest,
+        scheduler: &mut Scheduler,
+    ) {
+        if !replica.slumber.asleep {
             return;
-        };
-        let wanted = if replica.group.role().role == Role::Leader {
+        }
+        let must_wake = if replica.group.role().role == Role::Leader {
             !matches!(request.command, Command::Read { .. }) || !replica.covers_present(ctx)
         } else {
-            self.sleepers.is_restless(request.range)
+            self.sleepers.is_leaderless(request.range)
         };
-        if wanted {
-            self.wake(ctx, request.range, false);
+        if must_wake {
+            self.wake(ctx, replica, scheduler);
         }
     }
 
-    /// A leader's heartbeat. One that only repeats the offer at which the follower fell asleep does not wake it.
-    pub(super) fn beat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &RaftHeartbeat) {
-        if !self.replicas.get(&beat.range).is_some_and(|replica| replica.sleeps_through(ctx, beat)) {
-            self.wake(ctx, beat.range, false);
+    /// Queues the ranges that a change in support affects, and wakes as many queued ranges as the rate limits allow.
+    pub(super) fn wake_queued(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, scheduler: &mut Scheduler) {
+        if std::mem::take(&mut self.support_changed) {
+            self.sleepers.queue_affected(ctx.now, ctx.support);
         }
-        if let Some(group) = self.group(beat.range) {
-            group.receive_heartbeat(ctx, from, beat);
-        }
-        if let Some(replica) = self.replicas.get_mut(&beat.range).filter(|replica| replica.id() == beat.to) {
-            replica.heard_beat(beat);
-        }
-    }
-
-    /// A follower's answer. It does not wake a leader: nothing is asked of it.
-    pub(super) fn beat_reply(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
-        self.visit(reply.range, |group| group.receive_heartbeat_response(ctx, from, reply));
-        if let Some(replica) = self.replicas.get_mut(&reply.range).filter(|_| reply.asleep) {
-            // Perhaps all do now.
-            replica.heard_asleep(reply);
-            self.touched.insert(reply.range);
+        while let Some(range) = self.sleepers.next_due(ctx.mono) {
+            if let Some(replica) = replicas.get_mut(range) {
+                // A leader that still has its quorum only needs to send one heartbeat.
+                self.wake_with(ctx, replica, true, scheduler);
+            }
         }
     }
 
-    /// Fills in what heartbeats and their answers say about sleep. A follower that may sleep does, before it says so.
-    pub(super) fn tell_sleep(&mut self, ctx: &Ctx<'_>, range: RangeId, sends: &mut Outbox) {
-        let Some(replica) = self.replicas.get_mut(&range) else { return };
-        sends.heartbeats.iter_mut().for_each(|(_, beat)| beat.sleep_at = replica.slumber.offered);
-        if sends.heartbeat_responses.is_empty() {
+    /// Queues all sleeping leaders to be woken, so that they can transfer leadership.
+    pub(super) fn wake_leaders(&mut self) {
+        self.sleepers.wake_leaders();
+    }
+
+    pub(super) fn support_withdrawn(&mut self, peer: StoreId, epoch: u64) {
+        self.sleepers.support_withdrawn(peer, epoch);
+        self.support_changed = true;
+    }
+
+    pub(super) fn support_changed(&mut self) {
+        self.support_changed = true;
+    }
+
+    /// Ticks a replica's Raft group unless it is asleep. A leader first decides whether its heartbeats propose sleep.
+    pub(super) fn tick(&self, ctx: &Ctx<'_>, replica: &mut Replica, sending_snapshot: bool) {
+        if replica.slumber.asleep {
             return;
         }
-        if !replica.slumber.asleep
-            && replica.may_doze(ctx)
-            && let Some(promise) = replica.group.lead_support()
-        {
-            replica.fall_asleep();
-            self.awake.remove(&range);
-            self.sleepers.follows(range, promise.leader_store, replica.voter_stores(), replica.is_users());
-        }
-        let asleep = replica.slumber.asleep && replica.may_doze(ctx);
-        sends.heartbeat_responses.iter_mut().for_each(|(_, reply)| reply.asleep = asleep);
-    }
-
-    /// What time brings to an awake replica.
-    pub(super) fn tick(&mut self, ctx: &Ctx<'_>, range: RangeId) {
-        let (idle, sends_snapshot) = (self.idle(), self.outgoing.retained_index(range).is_some());
-        let Some(replica) = self.replicas.get_mut(&range).filter(|replica| !replica.slumber.asleep) else { return };
         if replica.group.role().role == Role::Leader {
-            replica.offer_sleep(ctx, idle, sends_snapshot);
+            replica.offer_sleep(ctx, self.idle_after, sending_snapshot);
         }
         replica.group.tick(ctx);
     }
 
-    /// The end of a range's turn: a leader whose followers all sleep follows them; a sleeper that cannot sleep on wakes.
-    pub(super) fn settle(&mut self, ctx: &Ctx<'_>, range: RangeId, turn: &mut IterationOutput) {
-        let Some(replica) = self.replicas.get_mut(&range) else {
-            self.leaders.remove(&range);
-            self.awake.remove(&range);
-            self.sleepers.woke(range);
+    /// Fills in the sleep fields of outgoing heartbeats and their responses. A follower that accepts its leader's
+    /// proposal falls asleep here, before its response reports that.
+    pub(super) fn fill_heartbeats(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, outbox: &mut Outbox) {
+        outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.sleep_at = replica.slumber.offered);
+        if outbox.heartbeat_responses.is_empty() {
             return;
-        };
-        let leads = replica.group.role().role == Role::Leader;
-        if leads {
-            self.leaders.insert(range);
-        } else {
-            self.leaders.remove(&range);
         }
-        if replica.slumber.asleep {
-            let disturbed = replica.group.quarantine_reason().is_some()
-                || if leads { !replica.group.usable() || !replica.group.is_quiescent() } else { !follows(replica) };
-            if disturbed {
-                self.wake(ctx, range, false);
-            }
-        } else if leads
-            && replica.all_sleep(ctx)
-            && !(replica.lacks_room(ctx, self.disk_full) && replica.ripens(&self.config.gc))
+        if !replica.slumber.asleep
+            && replica.may_doze(ctx)
+            && let Some(support) = replica.group.lead_support()
         {
             replica.fall_asleep();
-            self.sleepers.leads(range, replica.crew(ctx), replica.is_users());
+            self.awake.remove(&replica.state.descriptor.range);
+            self.add_follower(replica, support.leader_store);
+        }
+        let asleep = replica.slumber.asleep && replica.may_doze(ctx);
+        outbox.heartbeat_responses.iter_mut().for_each(|(_, response)| response.asleep = asleep);
+    }
+
+    /// Updates a replica's sleep state after it was processed, and returns whether it fell asleep.
+    ///
+    /// A sleeping replica wakes if it can no longer sleep in its role. A leader falls asleep once all its live followers
+    /// sleep, unless `keep_awake` returns true.
+    pub(super) fn update(
+        &mut self,
+        ctx: &Ctx<'_>,
+        replica: &mut Replica,
+        keep_awake: impl FnOnce(&Replica) -> bool,
+        scheduler: &mut Scheduler,
+    ) -> bool {
+        let (range, role) = (replica.state.descriptor.range, replica.group.role().role);
+        if replica.slumber.asleep {
+            let group = &replica.group;
+            let at_rest = role == Role::Follower || (role == Role::Leader && group.usable() && group.is_quiescent());
+            if !at_rest || group.quarantine_reason().is_some() {
+                self.wake(ctx, replica, scheduler);
+            }
+            false
+        } else if role == Role::Leader && replica.all_sleep(ctx) && !keep_awake(replica) {
+            replica.fall_asleep();
+            self.sleepers.add_leader(range, replica.crew(ctx), replica.is_users());
             self.awake.remove(&range);
-            self.truncate(ctx, range, turn);
+            true
         } else {
             self.awake.insert(range);
+            false
         }
     }
-}
 
-fn follows(replica: &Replica) -> bool {
-    replica.group.role().role == Role::Follower
+    /// Stops tracking a destroyed replica.
+    pub(super) fn remove(&mut self, range: RangeId) {
+        self.sleepers.remove(range);
+        self.awake.remove(&range);
+    }
+
+    pub(super) fn awake(&self) -> impl Iterator<Item = RangeId> {
+        self.awake.iter().copied()
+    }
+
+    pub(super) fn asleep_count(&self) -> usize {
+        self.sleepers.len()
+    }
+
+    /// Returns the number of voters that were missing log entries when their leaders on this store fell asleep.
+    pub(super) fn lagging_voters(&self) -> usize {
+        self.sleepers.lagging_voters()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.sleepers.next_wake()
+    }
 }

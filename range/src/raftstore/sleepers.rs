@@ -1,13 +1,15 @@
-//! Which ranges sleep here, by whom they rest on, and how those that have to wake are paced (docs/design/leases.md, section 7).
+//! The index of sleeping ranges, grouped by the stores whose support they depend on, and the rate limits for waking
+//! them (docs/design/leases.md, section 7).
 //!
-//! Ranges of a store share few sets of stores, so what happens to a store costs as much as there are such sets, and not
-//! as there are ranges: the sets of a dead leader doze until an election can be won, and then wake in turn; the sets of a
-//! leader whose quorum still stands sleep on.
+//! The ranges of a store share only a few distinct sets of stores. A change in support therefore costs time
+//! proportional to the number of sets, not the number of ranges. Followers of a failed leader stay asleep until an
+//! election can be won, and then wake at a limited rate. Leaders stay asleep while a quorum still supports them.
 //!
 //! ```text
-//!  following[leader, voters] ─ support left ─► dozing[leader, voters] ─ an election can be won ─► quick
-//!  leading[crew] ─ the quorum is gone, or one that was behind is back ─► quick ; a member is back ─► slow
-//!  after a start, without a promise ─► starting
+//!  following[leader, voters] ─ support withdrawn ─► awaiting_election ─ election is winnable ─► fast queue
+//!  leading[supporters] ─┬─ quorum is lost, or a lagging replica's store returns ─► fast queue
+//!                       └─ any other supporter's store returns ─► slow queue
+//!  store started, no active lead support ─► startup queue
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,85 +19,73 @@ use std::time::Duration;
 use flotilla_types::{RangeId, StoreId, Timestamp};
 
 use crate::raft::{Support, majority_value};
+use crate::replica::Supporter;
 use crate::util::hash::RangeMap;
 
-/// Ranges woken in a second, per fleet.
-const QUICK_PER_SECOND: u32 = 4000;
-/// Ranges whose leader only lacks the promise of a store that is back: one heartbeat each.
+/// The wake rate for ranges that need an election or have replication to do.
+const FAST_PER_SECOND: u32 = 4000;
+/// The wake rate for leaders that only need to regain lead support from a store that returned, which takes one
+/// heartbeat each.
 const SLOW_PER_SECOND: u32 = 500;
-/// After a start the wakes spread over so long, unless there are few.
-const START_SPREAD_SECONDS: usize = 5;
-const START_PER_SECOND_MIN: usize = 200;
-/// How much of a second's wakes may come at once.
+/// After a restart, wakes are spread over this many seconds, but happen no slower than `STARTUP_PER_SECOND_MIN`.
+const STARTUP_SPREAD_SECONDS: usize = 5;
+const STARTUP_PER_SECOND_MIN: usize = 200;
+/// An idle queue accumulates credit for at most this long, which bounds the size of a burst.
 const BURST: Duration = Duration::from_millis(50);
 
-/// One replica of a sleeping range, as its leader saw it when it fell asleep.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Member {
-    pub(crate) store: StoreId,
-    /// Counts in the quorum.
-    pub(crate) votes: bool,
-    /// The support epoch that its promise names; 0 without one.
-    pub(crate) epoch: u64,
-    /// The boot of its store.
-    pub(crate) boot: u64,
-    /// It lacks entries: its store was not alive.
-    pub(crate) behind: bool,
-}
-
-/// Whom sleeping leaders rest on.
+/// The key that groups sleeping leaders: the replicas whose support they depend on.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SupporterSet {
-    /// Ascending by store.
-    members: Vec<Member>,
-    /// Their ranges are the users', and not the system's.
-    users: bool,
+    /// Sorted by store.
+    supporters: Vec<Supporter>,
+    /// Whether the ranges hold user data. System ranges wake first.
+    is_user: bool,
 }
 
-/// Whom sleeping followers rest on.
+/// The key that groups sleeping followers.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Followed {
+struct FollowerKey {
     /// The leader's store.
     leader: StoreId,
-    /// The stores of all voters, ascending.
+    /// The stores of all voters, sorted.
     voters: Vec<StoreId>,
-    users: bool,
+    is_user: bool,
 }
 
-/// Where a range is noted. Each has one: they are small.
+/// The group that a sleeping range belongs to. The keys are shared, because there is one value per sleeping range.
 #[derive(Debug)]
-enum Place {
-    Following(Arc<Followed>),
+enum Membership {
+    Following(Arc<FollowerKey>),
     Leading(Arc<SupporterSet>),
-    /// Since the start, without a promise.
-    Starting {
-        users: bool,
+    /// Asleep since the store started, without active lead support.
+    Startup {
+        is_user: bool,
     },
 }
 
 #[derive(Debug, Default)]
-struct Led {
+struct LeaderGroup {
     ranges: BTreeSet<RangeId>,
-    /// They stand in the slow queue already.
-    called: bool,
+    /// Whether the ranges have been added to the slow queue.
+    queued_slow: bool,
 }
 
-/// Ranges that wake one after the other: those of the system first, then by id.
+/// A rate-limited queue of ranges to wake. System ranges come first; ties are broken by range id.
 #[derive(Debug)]
-struct Queue {
-    each: Duration,
-    /// When the next one may wake.
+struct WakeQueue {
+    interval: Duration,
+    /// The earliest time of the next wake.
     next: Duration,
     waiting: BTreeSet<(bool, RangeId)>,
 }
 
-impl Queue {
+impl WakeQueue {
     fn new(per_second: u32) -> Self {
-        Self { each: Duration::from_secs(1) / per_second, next: Duration::ZERO, waiting: BTreeSet::new() }
+        Self { interval: Duration::from_secs(1) / per_second, next: Duration::ZERO, waiting: BTreeSet::new() }
     }
 
-    fn extend(&mut self, users: bool, ranges: &BTreeSet<RangeId>) {
-        self.waiting.extend(ranges.iter().map(|range| (users, *range)));
+    fn extend(&mut self, is_user: bool, ranges: &BTreeSet<RangeId>) {
+        self.waiting.extend(ranges.iter().map(|range| (is_user, *range)));
     }
 
     fn take(&mut self, mono: Duration) -> Option<RangeId> {
@@ -103,7 +93,7 @@ impl Queue {
             return None;
         }
         let (_, range) = self.waiting.pop_first()?;
-        self.next = self.next.max(mono.saturating_sub(BURST)) + self.each;
+        self.next = self.next.max(mono.saturating_sub(BURST)) + self.interval;
         Some(range)
     }
 
@@ -112,94 +102,95 @@ impl Queue {
     }
 }
 
-/// All sleeping ranges of a fleet. See the module's page.
+/// The sleeping ranges of a store, indexed by the support that they depend on.
 #[derive(Debug)]
 pub(super) struct Sleepers {
     own: StoreId,
-    places: RangeMap<Place>,
-    following: BTreeMap<Arc<Followed>, BTreeSet<RangeId>>,
-    /// Their leader's support was left in this epoch, and no election can be won yet.
-    dozing: BTreeMap<Arc<Followed>, (u64, BTreeSet<RangeId>)>,
-    leading: BTreeMap<Arc<SupporterSet>, Led>,
-    quick: Queue,
-    slow: Queue,
-    starting: Queue,
+    memberships: RangeMap<Membership>,
+    following: BTreeMap<Arc<FollowerKey>, BTreeSet<RangeId>>,
+    /// Followers whose leader's store lost this store's support in the given epoch, but that cannot win an election
+    /// yet.
+    awaiting_election: BTreeMap<Arc<FollowerKey>, (u64, BTreeSet<RangeId>)>,
+    leading: BTreeMap<Arc<SupporterSet>, LeaderGroup>,
+    fast: WakeQueue,
+    slow: WakeQueue,
+    startup: WakeQueue,
 }
 
 impl Sleepers {
     pub(super) fn new(own: StoreId) -> Self {
         Self {
             own,
-            places: RangeMap::default(),
+            memberships: RangeMap::default(),
             following: BTreeMap::new(),
-            dozing: BTreeMap::new(),
+            awaiting_election: BTreeMap::new(),
             leading: BTreeMap::new(),
-            quick: Queue::new(QUICK_PER_SECOND),
-            slow: Queue::new(SLOW_PER_SECOND),
-            starting: Queue::new(QUICK_PER_SECOND),
+            fast: WakeQueue::new(FAST_PER_SECOND),
+            slow: WakeQueue::new(SLOW_PER_SECOND),
+            startup: WakeQueue::new(FAST_PER_SECOND),
         }
     }
 
-    /// A follower sleeps under its promise to a store.
-    pub(super) fn follows(&mut self, range: RangeId, leader: StoreId, voters: Vec<StoreId>, users: bool) {
-        let wanted = Followed { leader, voters, users };
-        let known = self.following.get_key_value(&wanted).map(|(known, _)| Arc::clone(known));
-        let key = known.unwrap_or_else(|| Arc::new(wanted));
+    /// Adds a follower that sleeps while it supports a leader on the store `leader`.
+    pub(super) fn add_follower(&mut self, range: RangeId, leader: StoreId, voters: Vec<StoreId>, is_user: bool) {
+        let key = FollowerKey { leader, voters, is_user };
+        let known = self.following.get_key_value(&key).map(|(known, _)| Arc::clone(known));
+        let key = known.unwrap_or_else(|| Arc::new(key));
         self.following.entry(Arc::clone(&key)).or_default().insert(range);
-        self.places.insert(range, Place::Following(key));
+        self.memberships.insert(range, Membership::Following(key));
     }
 
-    /// A leader sleeps on the promises of its crew.
-    pub(super) fn leads(&mut self, range: RangeId, crew: Vec<Member>, users: bool) {
-        let wanted = SupporterSet { members: crew, users };
-        let known = self.leading.get_key_value(&wanted).map(|(known, _)| Arc::clone(known));
-        let key = known.unwrap_or_else(|| Arc::new(wanted));
-        let led = self.leading.entry(Arc::clone(&key)).or_default();
-        led.ranges.insert(range);
-        led.called = false;
-        self.places.insert(range, Place::Leading(key));
+    /// Adds a leader that sleeps while `supporters` support it.
+    pub(super) fn add_leader(&mut self, range: RangeId, supporters: Vec<Supporter>, is_user: bool) {
+        let key = SupporterSet { supporters, is_user };
+        let known = self.leading.get_key_value(&key).map(|(known, _)| Arc::clone(known));
+        let key = known.unwrap_or_else(|| Arc::new(key));
+        let group = self.leading.entry(Arc::clone(&key)).or_default();
+        group.ranges.insert(range);
+        group.queued_slow = false;
+        self.memberships.insert(range, Membership::Leading(key));
     }
 
-    /// Found by a start, and promised to nobody who is supported: it wakes in its turn.
-    pub(super) fn starts(&mut self, range: RangeId, users: bool) {
-        self.places.insert(range, Place::Starting { users });
-        self.starting.waiting.insert((users, range));
-        let per_second = (self.starting.waiting.len() / START_SPREAD_SECONDS).max(START_PER_SECOND_MIN);
-        let per_second = u32::try_from(per_second).unwrap_or(QUICK_PER_SECOND).min(QUICK_PER_SECOND);
-        self.starting.each = Duration::from_secs(1) / per_second;
+    /// Adds a replica that has no active lead support after a restart, and queues it to be woken.
+    pub(super) fn add_at_startup(&mut self, range: RangeId, is_user: bool) {
+        self.memberships.insert(range, Membership::Startup { is_user });
+        self.startup.waiting.insert((is_user, range));
+        let per_second = (self.startup.waiting.len() / STARTUP_SPREAD_SECONDS).max(STARTUP_PER_SECOND_MIN);
+        let per_second = u32::try_from(per_second).unwrap_or(FAST_PER_SECOND).min(FAST_PER_SECOND);
+        self.startup.interval = Duration::from_secs(1) / per_second;
     }
 
-    /// The range is awake, or gone. Says whether it slept.
-    pub(super) fn woke(&mut self, range: RangeId) -> bool {
-        let Some(place) = self.places.remove(&range) else { return false };
-        let users = match &place {
-            Place::Following(key) => key.users,
-            Place::Leading(key) => key.users,
-            Place::Starting { users } => *users,
+    /// Removes a range that woke or was destroyed. Returns whether it was asleep.
+    pub(super) fn remove(&mut self, range: RangeId) -> bool {
+        let Some(membership) = self.memberships.remove(&range) else { return false };
+        let is_user = match &membership {
+            Membership::Following(key) => key.is_user,
+            Membership::Leading(key) => key.is_user,
+            Membership::Startup { is_user } => *is_user,
         };
-        for queue in [&mut self.quick, &mut self.slow, &mut self.starting] {
-            queue.waiting.remove(&(users, range));
+        for queue in [&mut self.fast, &mut self.slow, &mut self.startup] {
+            queue.waiting.remove(&(is_user, range));
         }
-        match place {
-            Place::Starting { .. } => {}
-            Place::Following(key) => {
+        match membership {
+            Membership::Startup { .. } => {}
+            Membership::Following(key) => {
                 if let Some(ranges) = self.following.get_mut(&key) {
                     ranges.remove(&range);
                     if ranges.is_empty() {
                         self.following.remove(&key);
                     }
                 }
-                if let Some((_, ranges)) = self.dozing.get_mut(&key) {
+                if let Some((_, ranges)) = self.awaiting_election.get_mut(&key) {
                     ranges.remove(&range);
                     if ranges.is_empty() {
-                        self.dozing.remove(&key);
+                        self.awaiting_election.remove(&key);
                     }
                 }
             }
-            Place::Leading(key) => {
-                if let Some(led) = self.leading.get_mut(&key) {
-                    led.ranges.remove(&range);
-                    if led.ranges.is_empty() {
+            Membership::Leading(key) => {
+                if let Some(group) = self.leading.get_mut(&key) {
+                    group.ranges.remove(&range);
+                    if group.ranges.is_empty() {
                         self.leading.remove(&key);
                     }
                 }
@@ -208,98 +199,105 @@ impl Sleepers {
         true
     }
 
-    /// Whether the range sleeps without a leader that it could name, or waits to be woken: a request wakes it at once.
-    pub(super) fn is_restless(&self, range: RangeId) -> bool {
-        match self.places.get(&range) {
-            Some(Place::Following(key)) => !self.following.get(key).is_some_and(|ranges| ranges.contains(&range)),
-            Some(Place::Starting { .. }) => true,
-            Some(Place::Leading(_)) | None => false,
+    /// Returns whether the range sleeps without a supported leader. A request wakes such a range immediately.
+    pub(super) fn is_leaderless(&self, range: RangeId) -> bool {
+        match self.memberships.get(&range) {
+            Some(Membership::Following(key)) => !self.following.get(key).is_some_and(|ranges| ranges.contains(&range)),
+            Some(Membership::Startup { .. }) => true,
+            Some(Membership::Leading(_)) | None => false,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.places.len()
+        self.memberships.len()
     }
 
-    /// This store left its support of `peer` in `epoch`: what followed it dozes.
+    /// Marks the followers of leaders on `peer` as awaiting an election, after this store withdrew its support for
+    /// `epoch`.
     pub(super) fn support_withdrawn(&mut self, peer: StoreId, epoch: u64) {
-        let from = Followed { leader: peer, voters: Vec::new(), users: false };
-        let of_peer = self.following.range::<Followed, _>(&from..).take_while(|(key, _)| key.leader == peer);
+        let from = FollowerKey { leader: peer, voters: Vec::new(), is_user: false };
+        let of_peer = self.following.range::<FollowerKey, _>(&from..).take_while(|(key, _)| key.leader == peer);
         for key in of_peer.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
             let Some(ranges) = self.following.remove(&key) else { continue };
-            let (left, dozing) = self.dozing.entry(key).or_default();
-            *left = epoch.max(*left);
-            if dozing.is_empty() {
-                *dozing = ranges;
+            let (withdrawn_epoch, awaiting_election) = self.awaiting_election.entry(key).or_default();
+            *withdrawn_epoch = epoch.max(*withdrawn_epoch);
+            if awaiting_election.is_empty() {
+                *awaiting_election = ranges;
             } else {
-                dozing.extend(ranges);
+                awaiting_election.extend(ranges);
             }
         }
     }
 
-    /// Support or hints changed: which sets cannot sleep on.
-    pub(super) fn look(&mut self, now: Timestamp, support: &dyn Support) {
+    /// Queues the groups that can no longer sleep, after support or hints changed.
+    pub(super) fn queue_affected(&mut self, now: Timestamp, support: &dyn Support) {
         let own = self.own;
-        let winnable = |Followed { leader, voters, .. }: &Followed, epoch| {
-            let free = |store: &&StoreId| **store == own || support.hinted_withdrawn(**store, *leader, epoch);
-            voters.iter().filter(free).count() * 2 > voters.len()
+        let winnable = |FollowerKey { leader, voters, .. }: &FollowerKey, epoch| {
+            let withdrawn = |store: &&StoreId| **store == own || support.hinted_withdrawn(**store, *leader, epoch);
+            voters.iter().filter(withdrawn).count() * 2 > voters.len()
         };
-        let ready = self.dozing.iter().filter(|(key, (epoch, _))| winnable(key, *epoch));
+        let ready = self.awaiting_election.iter().filter(|(key, (epoch, _))| winnable(key, *epoch));
         for key in ready.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
-            let (_, ranges) = self.dozing.remove(&key).unwrap_or_default();
-            self.quick.extend(key.users, &ranges);
+            let (_, ranges) = self.awaiting_election.remove(&key).unwrap_or_default();
+            self.fast.extend(key.is_user, &ranges);
         }
-        for (crew, led) in &mut self.leading {
-            let back = |member: &&Member| member.store != own && is_back(member, now, support);
-            if quorum_support_until(&crew.members, own, support) <= now
-                || crew.members.iter().filter(back).any(|member| member.behind)
+        for (key, group) in &mut self.leading {
+            let returned = |supporter: &&Supporter| supporter.store != own && has_returned(supporter, now, support);
+            if quorum_support_until(&key.supporters, own, support) <= now
+                || key.supporters.iter().filter(returned).any(|supporter| supporter.behind)
             {
-                self.quick.extend(crew.users, &led.ranges);
-            } else if !led.called && crew.members.iter().any(|member| back(&member)) {
-                led.called = true;
-                self.slow.extend(crew.users, &led.ranges);
+                self.fast.extend(key.is_user, &group.ranges);
+            } else if !group.queued_slow && key.supporters.iter().any(|supporter| returned(&supporter)) {
+                group.queued_slow = true;
+                self.slow.extend(key.is_user, &group.ranges);
             }
         }
     }
 
-    /// How many voters lacked something when the leaders of their ranges fell asleep here.
-    pub(super) fn behind(&self) -> usize {
-        let lack = |crew: &SupporterSet| crew.members.iter().filter(|member| member.votes && member.behind).count();
-        self.leading.iter().map(|(crew, led)| lack(crew) * led.ranges.len()).sum()
+    /// Returns the number of voters that were missing log entries when their leaders on this store fell asleep.
+    pub(super) fn lagging_voters(&self) -> usize {
+        let lagging =
+            |key: &SupporterSet| key.supporters.iter().filter(|supporter| supporter.votes && supporter.behind).count();
+        self.leading.iter().map(|(key, group)| lagging(key) * group.ranges.len()).sum()
     }
 
-    /// Every leader wakes: its store hands over.
+    /// Queues all sleeping leaders to be woken, so that they can transfer leadership.
     pub(super) fn wake_leaders(&mut self) {
-        for (crew, led) in &self.leading {
-            self.quick.extend(crew.users, &led.ranges);
+        for (key, group) in &self.leading {
+            self.fast.extend(key.is_user, &group.ranges);
         }
     }
 
-    /// The next range whose turn it is to wake.
+    /// Dequeues the next range that the rate limits allow to wake. The caller must wake it and call `remove`.
     pub(super) fn next_due(&mut self, mono: Duration) -> Option<RangeId> {
-        [&mut self.quick, &mut self.starting, &mut self.slow].into_iter().find_map(|queue| queue.take(mono))
+        [&mut self.fast, &mut self.startup, &mut self.slow].into_iter().find_map(|queue| queue.take(mono))
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        [&self.quick, &self.slow, &self.starting].into_iter().filter_map(Queue::next_wake).min()
+        [&self.fast, &self.slow, &self.startup].into_iter().filter_map(WakeQueue::next_wake).min()
     }
 }
 
-/// Leases 3.4, of all ranges with this crew.
-fn quorum_support_until(crew: &[Member], own: StoreId, support: &dyn Support) -> Timestamp {
-    let value = |member: &Member| {
-        if member.store == own { support.own_bound() } else { support.received_until(member.store, member.epoch) }
+/// Returns the time until which a quorum of `supporters` supports the leader (docs/design/leases.md, 3.4).
+fn quorum_support_until(supporters: &[Supporter], own: StoreId, support: &dyn Support) -> Timestamp {
+    let value = |supporter: &Supporter| {
+        if supporter.store == own {
+            support.own_bound()
+        } else {
+            support.received_until(supporter.store, supporter.epoch)
+        }
     };
-    let voters = crew.iter().filter(|member| member.votes).map(value).collect();
+    let voters = supporters.iter().filter(|supporter| supporter.votes).map(value).collect();
     majority_value(voters).min(support.own_bound())
 }
 
-/// Alive now, in another epoch of its support or another boot than when the range fell asleep: it lacks the range's
-/// promise, or does not know its leader.
-fn is_back(member: &Member, now: Timestamp, support: &dyn Support) -> bool {
-    let given = support.given(member.store).filter(|given| given.active);
-    let started = given.is_some_and(|given| given.epoch >> 32 != member.boot);
-    support.is_supported_by(member.store) && (started || support.received_until(member.store, member.epoch) <= now)
+/// Returns whether the supporter's store is live, but has restarted or moved to a new support epoch since the range
+/// fell asleep. Its replica then no longer supports the leader, or does not know it.
+fn has_returned(supporter: &Supporter, now: Timestamp, support: &dyn Support) -> bool {
+    let given = support.given(supporter.store).filter(|given| given.active);
+    let restarted = given.is_some_and(|given| given.epoch >> 32 != supporter.boot);
+    support.is_supported_by(supporter.store)
+        && (restarted || support.received_until(supporter.store, supporter.epoch) <= now)
 }
 
 #[cfg(test)]
@@ -307,12 +305,13 @@ mod tests {
     use super::*;
     use crate::raft::GivenSupport;
 
-    /// Store 1's view: whom it supports, who supports it, and who is hinted free of whom.
+    /// Store 1's view of liveness: support given, support received, and hints that one store withdrew support from
+    /// another.
     #[derive(Default)]
     struct Stub {
         given: BTreeMap<StoreId, u64>,
         received: BTreeMap<StoreId, u64>,
-        free: BTreeSet<(StoreId, StoreId)>,
+        withdrawn: BTreeSet<(StoreId, StoreId)>,
     }
 
     const LATER: Timestamp = Timestamp::from_wall(1000);
@@ -336,7 +335,7 @@ mod tests {
         }
 
         fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, _: u64) -> bool {
-            self.free.contains(&(witness, of))
+            self.withdrawn.contains(&(witness, of))
         }
 
         fn full_disks(&self) -> &BTreeSet<StoreId> {
@@ -347,7 +346,7 @@ mod tests {
 
     fn drain(sleepers: &mut Sleepers, mono: Duration) -> Vec<u64> {
         let woken: Vec<_> = std::iter::from_fn(|| sleepers.next_due(mono)).collect();
-        woken.iter().for_each(|range| assert!(sleepers.woke(*range)));
+        woken.iter().for_each(|range| assert!(sleepers.remove(*range)));
         woken.iter().map(|range| range.0).collect()
     }
 
@@ -355,33 +354,37 @@ mod tests {
         ids.iter().map(|id| StoreId(*id)).collect()
     }
 
-    fn crew(third_behind: bool) -> Vec<Member> {
-        let member = |store, epoch, behind| Member { store: StoreId(store), votes: true, epoch, boot: 0, behind };
-        vec![member(1, 0, false), member(2, 7, false), member(3, if third_behind { 0 } else { 7 }, third_behind)]
+    fn supporters(third_behind: bool) -> Vec<Supporter> {
+        let supporter = |store, epoch, behind| Supporter { store: StoreId(store), votes: true, epoch, boot: 0, behind };
+        vec![
+            supporter(1, 0, false),
+            supporter(2, 7, false),
+            supporter(3, if third_behind { 0 } else { 7 }, third_behind),
+        ]
     }
 
-    fn all_well() -> Stub {
+    fn all_supported() -> Stub {
         let two = || [(StoreId(2), 7), (StoreId(3), 7)].into();
-        Stub { given: two(), received: two(), free: BTreeSet::new() }
+        Stub { given: two(), received: two(), withdrawn: BTreeSet::new() }
     }
 
     #[test]
-    fn only_ranges_led_on_the_dead_store_wake_and_only_once_an_election_can_be_won() {
+    fn followers_of_dead_store_wake_once_election_is_winnable() {
         let mut sleepers = Sleepers::new(StoreId(1));
         for range in 0..1000 {
-            sleepers.follows(RangeId(range), StoreId(2 + range % 2), stores(&[1, 2, 3]), range != 500);
+            sleepers.add_follower(RangeId(range), StoreId(2 + range % 2), stores(&[1, 2, 3]), range != 500);
         }
-        let mut support = all_well();
+        let mut support = all_supported();
         let mono = Duration::from_secs(1);
         sleepers.support_withdrawn(StoreId(2), 7);
         support.given.remove(&StoreId(2));
-        sleepers.look(NOW, &support);
-        assert_eq!(drain(&mut sleepers, mono), Vec::<u64>::new(), "store 3 has not left store 2 yet: they doze");
-        assert!(sleepers.is_restless(RangeId(0)) && !sleepers.is_restless(RangeId(1)));
-        support.free.insert((StoreId(3), StoreId(2)));
-        sleepers.look(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
+        assert_eq!(drain(&mut sleepers, mono), Vec::<u64>::new(), "store 3 still supports store 2");
+        assert!(sleepers.is_leaderless(RangeId(0)) && !sleepers.is_leaderless(RangeId(1)));
+        support.withdrawn.insert((StoreId(3), StoreId(2)));
+        sleepers.queue_affected(NOW, &support);
         let first = drain(&mut sleepers, mono);
-        assert_eq!(first.first(), Some(&500), "the system's range goes first");
+        assert_eq!(first.first(), Some(&500), "the system range wakes first");
         assert!((150..=250).contains(&first.len()), "a burst is bounded: {}", first.len());
         let rest = drain(&mut sleepers, mono + Duration::from_secs(1)).len()
             + drain(&mut sleepers, mono + Duration::from_secs(2)).len();
@@ -391,45 +394,45 @@ mod tests {
             later += Duration::from_millis(10);
             drain(&mut sleepers, later);
         }
-        assert_eq!(sleepers.len(), 500, "those that store 3 leads sleep on");
+        assert_eq!(sleepers.len(), 500, "ranges led by store 3 stay asleep");
     }
 
     #[test]
-    fn a_leader_sleeps_on_while_its_quorum_stands_and_wakes_when_it_falls() {
+    fn leader_wakes_only_when_quorum_is_lost() {
         let mut sleepers = Sleepers::new(StoreId(1));
-        (0..10).for_each(|range| sleepers.leads(RangeId(range), crew(false), true));
-        let mut support = all_well();
+        (0..10).for_each(|range| sleepers.add_leader(RangeId(range), supporters(false), true));
+        let mut support = all_supported();
         support.received.remove(&StoreId(3));
         support.given.remove(&StoreId(3));
-        sleepers.look(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
         assert_eq!(sleepers.next_wake(), None, "two of three are enough");
         support.received.remove(&StoreId(2));
-        sleepers.look(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
         assert_eq!(drain(&mut sleepers, Duration::from_secs(1)).len(), 10);
     }
 
     #[test]
-    fn a_store_that_is_back_gets_one_heartbeat_a_range_slowly_and_at_once_what_it_missed() {
+    fn returning_store_wakes_ranges_where_it_lags_first() {
         let mut sleepers = Sleepers::new(StoreId(1));
-        (0..10).for_each(|range| sleepers.leads(RangeId(range), crew(false), true));
-        (10..20).for_each(|range| sleepers.leads(RangeId(range), crew(true), true));
-        let mut support = all_well();
+        (0..10).for_each(|range| sleepers.add_leader(RangeId(range), supporters(false), true));
+        (10..20).for_each(|range| sleepers.add_leader(RangeId(range), supporters(true), true));
+        let mut support = all_supported();
         (support.given, support.received) = ([(StoreId(2), 7)].into(), [(StoreId(2), 7)].into());
-        sleepers.look(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
         assert_eq!(sleepers.next_wake(), None);
         support.given.insert(StoreId(3), 8);
         support.received.insert(StoreId(3), 8);
-        sleepers.look(NOW, &support);
-        sleepers.look(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
+        sleepers.queue_affected(NOW, &support);
         let woken = drain(&mut sleepers, Duration::from_secs(1));
         assert_eq!(woken[..10], [10, 11, 12, 13, 14, 15, 16, 17, 18, 19]);
         assert_eq!(woken.len(), 20);
     }
 
     #[test]
-    fn after_a_start_ten_thousand_ranges_wake_over_five_seconds() {
+    fn startup_wakes_are_spread_over_five_seconds() {
         let mut sleepers = Sleepers::new(StoreId(1));
-        (0..10_000).for_each(|range| sleepers.starts(RangeId(range), true));
+        (0..10_000).for_each(|range| sleepers.add_at_startup(RangeId(range), true));
         let mut woken = 0;
         for tick in 0..400u64 {
             woken += drain(&mut sleepers, Duration::from_millis(tick * 10)).len();

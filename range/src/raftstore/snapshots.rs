@@ -1,198 +1,194 @@
-//! Snapshots between fleets: see `snapshot` for the parts.
+//! Decides when a store sends and accepts Raft snapshots (docs/design/durability.md, "Snapshots").
+//!
+//! An incoming snapshot is validated against the local replicas, stepped into raft-rs, and ingested once the replica's
+//! term and vote are durable. `crate::snapshot` has the wire format and the state of individual transfers.
 
 use std::time::Duration;
 
-use flotilla_storage::engine::Reader;
-use flotilla_types::{RangeDescriptor, RangeId};
+use flotilla_types::{LogIndex, RangeId, ReplicaId, StoreId};
 
-use super::RaftStore;
+use super::table::ReplicaTable;
 use crate::event::{AppendSeq, Effect};
 use crate::iteration::IterationOutput;
 use crate::message::{SnapshotHeader, SnapshotId};
-use crate::raft::{Ctx, GroupReady, QuarantineReason};
-use crate::raftstore::boot;
+use crate::raft::Ctx;
 use crate::replica::Replica;
 use crate::snapshot::receiver::cleared;
-use crate::snapshot::{Stage, Transfer};
+use crate::snapshot::{IncomingSnapshots, LogSize, OutgoingSnapshots, Stage, Transfer};
 
-/// For so long a child that a split made here takes no snapshot: longer than a leader takes to try its log again.
-const CHILDHOOD: Duration = Duration::from_secs(5);
-/// For so long the leader of a child gives none: who is behind makes the child itself, once it has applied the same split. And the
-/// children of that child, over which a snapshot would leap, so that each of them would need one as well.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// A replica rejects snapshots for this long after a split created it. The delay is longer than the leader needs to
+/// retry replication from its log.
+const ACCEPT_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(5);
+/// A leader sends no snapshots for this long after a split created it.
+///
+/// A lagging store creates the child itself when it applies the split, and likewise the children of later splits. A
+/// snapshot would skip those later splits, and each of their children would then need a snapshot too.
+const SEND_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(10);
 
-impl RaftStore {
-    /// Begins what is due. Called when everything of the turn was applied: the effect shows exactly that.
-    pub(super) fn send_snapshots(&mut self, ctx: &Ctx<'_>, turn: &mut IterationOutput) {
+/// The snapshots that a store is sending and receiving.
+pub(super) struct Snapshots {
+    outgoing: OutgoingSnapshots,
+    incoming: IncomingSnapshots,
+}
+
+impl Snapshots {
+    pub(super) fn new(store: StoreId, boot: u32) -> Self {
+        Self { outgoing: OutgoingSnapshots::new(store, boot), incoming: IncomingSnapshots::default() }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.outgoing.next_wake()
+    }
+
+    /// Records that the replica `to` needs a snapshot.
+    pub(super) fn request(&mut self, range: RangeId, to: ReplicaId, mono: Duration) {
+        self.outgoing.request(range, to, mono);
+    }
+
+    /// Starts the transfers that are due. Call it after the iteration has applied all entries, so that the engine
+    /// snapshot matches the applied index in the header.
+    pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
         for (range, to) in self.outgoing.due(ctx.mono) {
-            let Some(replica) = self.replicas.get_mut(&range) else { continue };
-            if replica.born.is_some_and(|born| ctx.mono.saturating_sub(born) < PATIENCE) {
-                // The library goes on behind the snapshot, after its next heartbeat, and hears whether the log is there now. After a
-                // failure it would not even ask.
+            let Some(replica) = replicas.get_mut(range) else { continue };
+            if split_within(ctx, replica, SEND_DELAY_AFTER_SPLIT) {
+                // Report success without sending. After the next heartbeat raft-rs then probes the follower's log above
+                // the snapshot index, and finds out whether the child exists there by now. After a reported failure it
+                // would request another snapshot without probing.
                 replica.group.report_snapshot(ctx, to, true);
                 continue;
             }
-            // Not wanted any more: the library has said so to itself.
+            // Without an envelope raft-rs no longer waits for this snapshot, and needs no report.
             let Some((at, envelope)) = replica.group.snapshot_envelope(to) else { continue };
             let descriptor = replica.state.descriptor.clone();
             let Some(store) = descriptor.replica(to).map(|replica| replica.store) else { continue };
             let id = self.outgoing.begin(Transfer { range, to, at: at.index });
-            turn.look(Effect::SendSnapshot {
-                to: store,
-                header: Box::new(SnapshotHeader { id, descriptor, envelope }),
-            });
+            let header = Box::new(SnapshotHeader { id, descriptor, envelope });
+            out.push_engine_read(Effect::SendSnapshot { to: store, header });
         }
     }
 
-    /// A transfer ended; the library must hear of it, whatever happened.
-    pub(super) fn snapshot_sent(&mut self, ctx: &Ctx<'_>, id: SnapshotId, delivered: bool) {
-        let Some(open) = self.outgoing.finish(id, delivered, ctx.mono) else { return };
-        if let Some(group) = self.group(open.range) {
-            group.report_snapshot(ctx, open.to, delivered);
-        }
+    /// Ends an outgoing transfer and returns it. The caller must report the outcome to the Raft group.
+    pub(super) fn finish_send(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Transfer> {
+        self.outgoing.finish(id, delivered, mono)
     }
 
-    /// The frames of a snapshot are here, in files.
-    pub(super) fn snapshot_received(
-        &mut self,
+    /// Returns whether a snapshot of the range is being sent, or its receiver is still catching up.
+    pub(super) fn is_sending(&self, range: RangeId) -> bool {
+        self.outgoing.retained_index(range).is_some()
+    }
+
+    /// Updates the progress of the range's snapshot receivers, and returns the lowest log index that one of them needs.
+    pub(super) fn retained_index(&mut self, replica: &Replica, mono: Duration) -> Option<LogIndex> {
+        let range = replica.state.descriptor.range;
+        if self.outgoing.is_catching_up(range) {
+            let peers: Vec<_> = replica.group.peers().collect();
+            let log = LogSize { bytes: replica.keeping.bytes, is_small: replica.keeping.is_small() };
+            self.outgoing.track_catch_up(range, &peers, replica.group.last().index, log, mono);
+        }
+        self.outgoing.retained_index(range)
+    }
+
+    /// Checks whether a received snapshot may be installed, and returns the reason if not. In particular, the spans of a
+    /// store's replicas must never overlap.
+    pub(super) fn validate(
+        &self,
         ctx: &Ctx<'_>,
-        header: SnapshotHeader,
-        files: Vec<String>,
-        turn: &mut IterationOutput,
-    ) {
-        let range = header.descriptor.range;
-        if let Err(why) = self.may_install(ctx, &header) {
-            tracing::info!(%range, why, "a snapshot is refused");
-            self.ask_who_overlaps(ctx, &header, turn);
-            return turn.effects.push(Effect::Discard { files });
+        header: &SnapshotHeader,
+        replicas: &ReplicaTable,
+    ) -> Result<(), &'static str> {
+        let (descriptor, to) = (&header.descriptor, header.envelope.to);
+        let range = descriptor.range;
+        let replica = replicas.get(range);
+        let local = replica.map(Replica::id).or_else(|| replicas.uninit_id(range));
+        if local.ok_or("the store has no running replica of the range")? != to || header.envelope.range != range {
+            return Err("the snapshot is addressed to a different replica");
         }
-        let (from, envelope) = (header.id.from, header.envelope.clone());
-        self.incoming.begin(header, files);
-        if let Some(group) = self.group(range) {
-            group.receive_snapshot(ctx, from, &envelope);
-        }
-    }
-
-    /// Another replica here stands in the way of a snapshot: it may have been removed while it slept. It asks at once.
-    fn ask_who_overlaps(&mut self, ctx: &Ctx<'_>, header: &SnapshotHeader, turn: &mut IterationOutput) {
-        let Some(range) = self.overlapping(&header.descriptor) else { return };
-        self.wake(ctx, range, false);
-        if let Some(replica) = self.replicas.get_mut(&range) {
-            replica.asked = ctx.mono;
-            let key = replica.state.descriptor.span.start.clone();
-            turn.effects.push(Effect::LookupDescriptor { range, key });
-        } else if let Some(lost) = self.lost.get(&range) {
-            let key = lost.descriptor.span.start.clone();
-            turn.effects.push(Effect::LookupDescriptor { range, key });
-        }
-    }
-
-    /// Spans of live replicas never overlap (durability D9).
-    fn may_install(&self, ctx: &Ctx<'_>, header: &SnapshotHeader) -> Result<(), &'static str> {
-        let (range, to) = (header.descriptor.range, header.envelope.to);
-        let here = match (self.replicas.get(&range), self.uninit.get(&range)) {
-            (Some(replica), _) => replica.id(),
-            (None, Some(uninit)) => uninit.me,
-            (None, None) => return Err("its replica is not here"),
-        };
-        if here != to || header.envelope.range != range {
-            return Err("it is for another replica");
-        }
-        let own = header.descriptor.replica(to).is_some_and(|replica| replica.store == self.config.store);
-        if !own || header.descriptor.validate().is_err() {
-            return Err("its descriptor does not name this replica");
+        let is_member = descriptor.replica(to).is_some_and(|replica| replica.store == replicas.store());
+        if !is_member || descriptor.validate().is_err() {
+            return Err("the descriptor is invalid or does not contain this replica");
         }
         if self.incoming.is_receiving(range) {
-            return Err("another one is being installed");
+            return Err("another snapshot of the range is being installed");
         }
-        // It was sent to the replica that had no state yet. What comes by the log also makes the children of later splits
-        // here; a snapshot would leap over these, and who has no state does not vote.
-        let young = self.replicas.get(&range).and_then(|replica| replica.born);
-        if young.is_some_and(|born| ctx.mono.saturating_sub(born) < CHILDHOOD) {
-            return Err("it was born a moment ago, and may catch up by its log");
+        // The snapshot was meant for the uninitialized replica that preceded the split. Replaying the log also creates
+        // the children of later splits. The snapshot would skip those splits and leave their children without data.
+        if replica.is_some_and(|replica| split_within(ctx, replica, ACCEPT_DELAY_AFTER_SPLIT)) {
+            return Err("a split just created the replica, which can catch up from the log");
         }
-        if self.incoming.overlapping(&header.descriptor).is_some() || self.overlapping(&header.descriptor).is_some() {
-            return Err("another replica here holds some of its keys");
+        if self.incoming.overlapping(descriptor).is_some() || replicas.overlapping(descriptor).is_some() {
+            return Err("the span overlaps another replica on this store");
         }
         Ok(())
     }
 
-    /// Another live range here that holds keys of this descriptor.
-    pub(super) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let holds = |held: &RangeDescriptor| held.range != descriptor.range && held.span.overlaps(&descriptor.span);
-        let held = self.replicas.iter().find(|(_, replica)| holds(&replica.state.descriptor));
-        let lost = self.lost.iter().find(|(_, lost)| lost.descriptor.span.overlaps(&descriptor.span));
-        held.map(|(range, _)| *range).or_else(|| lost.map(|(range, _)| *range))
+    /// Registers a validated snapshot. The caller must then step it into the Raft group.
+    pub(super) fn accept(&mut self, header: SnapshotHeader, files: Vec<String>) {
+        let range = header.descriptor.range;
+        assert!(!self.is_receiving(range), "{range} accepts {:?} while it installs another snapshot", header.id);
+        self.incoming.begin(header, files);
     }
 
-    /// The library took the snapshot: term and vote go to the log first, with the old commit index.
-    pub(super) fn snapshot_ready(&mut self, range: RangeId, ready: &GroupReady, turn: &mut IterationOutput) {
-        if ready.snapshot.is_none() {
-            return;
-        }
-        // What was given to the log before counts too: a replica whose `Create` is not durable yet must not be in the engine.
-        let nothing_new = ready.log_ops.is_empty() && turn.log_ops.is_empty();
-        let awaited = if nothing_new { self.writing.keys().next_back().copied() } else { Some(self.next_ticket) };
-        match awaited {
-            Some(ticket) => {
-                if let Some(arrival) = self.incoming.get_mut(range) {
-                    arrival.stage = Stage::Logging(ticket);
-                }
-            }
-            None => self.install(range, turn),
+    /// Ingests a snapshot that raft-rs accepted as soon as the append `barrier` is durable, or immediately without one.
+    ///
+    /// The term and vote must be durable first, and so must the creation of the log: the engine must never hold a
+    /// replica that has no log.
+    pub(super) fn ingest_after(
+        &mut self,
+        range: RangeId,
+        barrier: Option<AppendSeq>,
+        replicas: &ReplicaTable,
+        out: &mut IterationOutput,
+    ) {
+        let Some(seq) = barrier else { return self.ingest(range, replicas, out) };
+        if let Some(snapshot) = self.incoming.get_mut(range) {
+            snapshot.stage = Stage::Logging(seq);
         }
     }
 
-    /// The log is durable up to here.
-    pub(super) fn snapshots_logged(&mut self, through: AppendSeq, turn: &mut IterationOutput) {
+    /// Ingests the snapshots that waited for appends up to `through`.
+    pub(super) fn log_persisted(&mut self, through: AppendSeq, replicas: &ReplicaTable, out: &mut IterationOutput) {
         for range in self.incoming.logged(through) {
-            self.install(range, turn);
+            self.ingest(range, replicas, out);
         }
     }
 
-    fn install(&mut self, range: RangeId, turn: &mut IterationOutput) {
-        let old = self.replicas.get(&range).map(|replica| &replica.state.descriptor);
-        let Some(arrival) = self.incoming.get_mut(range) else { return };
-        arrival.stage = Stage::Ingesting;
-        let cleared = old.map(|old| cleared(range, old, &arrival.header.descriptor)).unwrap_or_default();
-        let files = std::mem::take(&mut arrival.files);
-        turn.effects.push(Effect::Ingest { id: arrival.header.id, files, cleared });
+    fn ingest(&mut self, range: RangeId, replicas: &ReplicaTable, out: &mut IterationOutput) {
+        let Some(snapshot) = self.incoming.get_mut(range) else { return };
+        snapshot.stage = Stage::Ingesting;
+        let old = replicas.get(range).map(|replica| &replica.state.descriptor);
+        let cleared = old.map(|old| cleared(range, old, &snapshot.header.descriptor)).unwrap_or_default();
+        let files = std::mem::take(&mut snapshot.files);
+        out.effects.push(Effect::Ingest { id: snapshot.header.id, files, cleared });
     }
 
-    /// The library did not take what was stepped: it has it already, or follows another leader.
-    pub(super) fn discard_refused(&mut self, range: RangeId, turn: &mut IterationOutput) {
-        if let Some(refused) = self.incoming.take_rejected(range) {
-            turn.effects.push(Effect::Discard { files: refused.files });
-        }
+    /// Ends an incoming snapshot whose SSTs were ingested, and returns its range.
+    pub(super) fn finish_ingest(&mut self, id: SnapshotId) -> Option<RangeId> {
+        self.incoming.ingested(id).map(|snapshot| snapshot.header.descriptor.range)
     }
 
-    /// The files are part of the engine: the replica is what they say, and its log begins anew.
-    pub(super) fn ingested(&mut self, ctx: &Ctx<'_>, id: SnapshotId, engine: &dyn Reader, turn: &mut IterationOutput) {
-        let Some(arrival) = self.incoming.ingested(id) else { return };
-        let range = arrival.header.descriptor.range;
-        let state = boot::load_state(engine, range).map_err(|why| why.to_string());
-        let before = self.replicas.get(&range).map(|replica| replica.state.descriptor.replicas.clone());
-        let state = match state {
-            Ok(state) => state,
-            Err(why) => {
-                if let Some(group) = self.group(range) {
-                    group.quarantine(ctx, QuarantineReason::Damaged(why));
-                }
-                return;
-            }
-        };
-        let (descriptor, lease) = (state.descriptor.clone(), state.lease);
-        if let Some(replica) = self.replicas.get_mut(&range) {
-            replica.replace_state(state);
-        } else if let Some(uninit) = self.uninit.remove(&range) {
-            let replica = Replica::new(uninit.group, state);
-            self.replicas.insert(range, Box::new(replica));
-        }
-        if self.peers.count(&before.unwrap_or_default(), &descriptor.replicas) {
-            turn.effects.push(Effect::Peers(self.peers.stores()));
-        }
-        let Some(group) = self.group(range) else { return };
-        let mut ready = group.restored(ctx, &descriptor, &lease);
-        turn.log(range, &mut ready);
+    /// Discards the range's snapshot if raft-rs ignored it, because the replica already has that state or follows a
+    /// different leader. Call it after the group's readies have been handled.
+    pub(super) fn discard_if_rejected(&mut self, range: RangeId, out: &mut IterationOutput) {
+        out.effects
+            .extend(self.incoming.take_rejected(range).map(|snapshot| Effect::Discard { files: snapshot.files }));
     }
+
+    /// Discards the range's incoming snapshot, unless its ingestion has started.
+    pub(super) fn cancel(&mut self, range: RangeId, out: &mut IterationOutput) {
+        out.effects.extend(self.incoming.cancel(range).map(|snapshot| Effect::Discard { files: snapshot.files }));
+    }
+
+    /// Returns whether the range has an incoming snapshot at any stage.
+    pub(super) fn is_receiving(&self, range: RangeId) -> bool {
+        self.incoming.is_receiving(range)
+    }
+
+    pub(super) fn is_ingesting(&self, range: RangeId) -> bool {
+        self.incoming.is_ingesting(range)
+    }
+}
+
+/// Returns whether a split on this store created the replica less than `period` ago.
+fn split_within(ctx: &Ctx<'_>, replica: &Replica, period: Duration) -> bool {
+    replica.born.is_some_and(|created| ctx.mono.saturating_sub(created) < period)
 }

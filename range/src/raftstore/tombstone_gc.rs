@@ -1,10 +1,12 @@
-//! Delete markers of keys that nobody writes again (docs/design/durability.md, "Old versions").
+//! Removes MVCC tombstones of keys that are never written again (docs/design/durability.md, "Old versions").
 //!
-//! A compaction lets such a marker go only if it takes in everything, which on a large store hardly one does. So after a
-//! threshold for which the leader counted enough markers, each store walks over the range once, a page now and then, and
-//! deletes each marker at or below the threshold *together with* all older versions that are still there: one batch, so
-//! that a crash leaves both or neither. What is not there any more does not come back. The walk needs neither log nor
-//! lease, wakes nobody, and changes nothing that may be read or that a check hashes.
+//! A compaction may drop a tombstone only if it includes all SSTs, which rarely happens on a large store. When the
+//! leader has counted enough tombstones below a new GC threshold, each store therefore scans the range once, one page
+//! at a time. It deletes each tombstone at or below the threshold together with all older versions of the key. The
+//! deletes share one batch, so a crash cannot bring a deleted value back.
+//!
+//! The scan needs neither the Raft log nor a lease, and does not wake the range. It changes no data that a read can see
+//! or that a consistency check hashes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,129 +15,140 @@ use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{KeySpan, RangeId, Timestamp};
 
-use super::RaftStore;
+use super::snapshots::Snapshots;
+use super::table::ReplicaTable;
 use crate::event::Effect;
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 
-/// Versions that one page takes in, and the time between two. They may come from the disk, and the fleet waits for it.
-const PAGE: usize = 256;
-pub(super) const PAGE_EVERY: Duration = Duration::from_millis(20);
-/// A key with more old versions below its marker, or more bytes of them, is left to compactions, which take most of them first.
-const OLDER_MAX: usize = 4096;
-const OLDER_BYTES: usize = 32 << 20;
+/// The number of versions per page, and the pause between pages. Both bound how long disk reads block the raftstore.
+const PAGE_VERSIONS: usize = 256;
+pub(super) const PAGE_INTERVAL: Duration = Duration::from_millis(20);
+/// A key with more versions, or more bytes, below its tombstone is skipped. Compactions will remove most of them first.
+const SHADOWED_VERSIONS_MAX: usize = 4096;
+const SHADOWED_BYTES_MAX: usize = 32 << 20;
 
-/// Ranges to walk over, in turns of a page. At most one walk for each range of the store.
+/// The scans in progress, at most one per range. They are served round-robin, one page at a time.
 #[derive(Debug, Default)]
-pub(super) struct Sweeps {
-    waiting: VecDeque<(RangeId, Sweep)>,
-    look_at: Duration,
+pub(super) struct TombstoneGc {
+    queue: VecDeque<(RangeId, Scan)>,
+    next_page_at: Duration,
 }
 
 #[derive(Debug)]
-struct Sweep {
+struct Scan {
     threshold: Timestamp,
-    /// Where it goes on; nothing: at the start.
+    /// The key at which the next page starts, or `None` at the start of the range.
     cursor: Option<Vec<u8>>,
-    /// The threshold rose on the way: what was passed before has to be looked at once more.
-    again: bool,
+    /// Whether the threshold rose during the scan, so that the keys already passed need a second scan.
+    rescan: bool,
 }
 
-impl Sweeps {
-    /// Walks over a range below a threshold that is in force; a walk under way goes on below it, and then begins anew.
+impl TombstoneGc {
+    /// Schedules a scan of a range below a durable GC threshold. A scan in progress continues with the higher threshold
+    /// and then restarts.
     pub(super) fn add(&mut self, range: RangeId, threshold: Timestamp) {
-        match self.waiting.iter_mut().find(|(of, _)| *of == range) {
-            Some((_, sweep)) if sweep.threshold < threshold => {
-                sweep.threshold = threshold;
-                sweep.again = sweep.cursor.is_some();
+        match self.queue.iter_mut().find(|(of, _)| *of == range) {
+            Some((_, scan)) if scan.threshold < threshold => {
+                scan.threshold = threshold;
+                scan.rescan = scan.cursor.is_some();
             }
             Some(_) => {}
-            None => self.waiting.push_back((range, Sweep { threshold, cursor: None, again: false })),
+            None => self.queue.push_back((range, Scan { threshold, cursor: None, rescan: false })),
         }
     }
 
-    /// A page was looked at: the others have theirs before the next.
-    fn looked(&mut self, range: RangeId, mut sweep: Sweep) {
-        if sweep.cursor.is_some() || std::mem::take(&mut sweep.again) {
-            self.waiting.push_back((range, sweep));
+    /// Scans the next page if one is due, and adds its deletes to the iteration's batch.
+    pub(super) fn run(
+        &mut self,
+        ctx: &Ctx<'_>,
+        replicas: &ReplicaTable,
+        snapshots: &Snapshots,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        if self.next_wake().is_none_or(|at| at > ctx.mono) {
+            return;
+        }
+        self.next_page_at = ctx.mono + PAGE_INTERVAL;
+        let Some((range, mut scan)) = self.queue.pop_front() else { return };
+        let Some(replica) = replicas.get_healthy(range) else { return };
+        if snapshots.is_receiving(range) {
+            // The snapshot could be ingested between this read and the write, and add older versions that the deleted
+            // tombstones were hiding. Restart the scan instead.
+            return self.add(range, scan.threshold);
+        }
+        let deletes = match scan.next_page(engine, &replica.state.descriptor.span) {
+            Ok(deletes) => deletes,
+            // The next request or consistency check that reads this data will hit the error and quarantine the replica.
+            Err(error) => return tracing::warn!(%range, %error, "tombstone GC could not read the range"),
+        };
+        if !deletes.is_empty() {
+            out.effects.push(Effect::Count("flotilla_gc_versions_swept_total", deletes.len() as u64));
+        }
+        deletes.into_iter().for_each(|key| out.batch.delete(key));
+        self.requeue(range, scan);
+    }
+
+    /// Moves a scan to the back of the queue after a page, unless it is complete.
+    fn requeue(&mut self, range: RangeId, mut scan: Scan) {
+        if scan.cursor.is_some() || std::mem::take(&mut scan.rescan) {
+            self.queue.push_back((range, scan));
         }
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        (!self.waiting.is_empty()).then_some(self.look_at)
+        (!self.queue.is_empty()).then_some(self.next_page_at)
     }
 }
 
-impl Sweep {
-    /// What may go of a page, in order. The cursor is where the next page begins, if there is one.
-    fn page(&mut self, engine: &dyn Reader, span: &KeySpan) -> Result<Vec<Vec<u8>>, EngineError> {
+impl Scan {
+    /// Reads one page and returns the physical keys to delete, in order. Leaves `cursor` at the start of the next page,
+    /// or `None` at the end of the span.
+    fn next_page(&mut self, engine: &dyn Reader, span: &KeySpan) -> Result<Vec<Vec<u8>>, EngineError> {
         let (start, end) = keys::version_span(span);
         let mut cursor = engine.cursor(&start, &end);
         let from = self.cursor.take().filter(|from| *from > start).unwrap_or(start);
-        let mut there = cursor.seek(&from)?;
-        let (mut goes, mut current) = (Vec::new(), Vec::new());
-        // Where the key at hand began to go, if it does; whether its newest at or below the threshold was met.
-        let (mut since, mut settled) = (None, false);
-        let (mut seen, mut passed) = (0, 0);
-        while there {
+        let mut valid = cursor.seek(&from)?;
+        let (mut deletes, mut current) = (Vec::new(), Vec::new());
+        // For the current key: where its deletion began (index into `deletes`, bytes read), if it is being deleted, and
+        // whether its newest version at or below the threshold has been seen.
+        let (mut delete_start, mut newest_seen) = (None, false);
+        let (mut seen, mut bytes_read) = (0, 0);
+        while valid {
             let Some((prefix, at)) = keys::split_version(cursor.key()) else { break };
-            let full = seen >= PAGE || passed >= mvcc::SCAN_BUDGET_BYTES;
+            let full = seen >= PAGE_VERSIONS || bytes_read >= mvcc::SCAN_BUDGET_BYTES;
             if prefix != current {
                 if full {
                     self.cursor = Some(cursor.key().to_vec());
                     break;
                 }
-                (current, since, settled) = (prefix.to_vec(), None, false);
-            } else if full && since.is_none() {
-                // What is left of the key is hidden, or above: a marker that the next page takes for the newest may go, too.
+                (current, delete_start, newest_seen) = (prefix.to_vec(), None, false);
+            } else if full && delete_start.is_none() {
+                // The page may end in the middle of a key that is not being deleted. Its remaining versions are either
+                // above the threshold or shadowed, so the next page may safely treat a shadowed tombstone as the newest
+                // and delete it.
                 self.cursor = Some(cursor.key().to_vec());
                 break;
             }
             if at <= self.threshold {
-                if !settled && mvcc::is_deletion(cursor.value())? {
-                    since = Some((goes.len(), passed));
+                if !newest_seen && mvcc::is_deletion(cursor.value())? {
+                    delete_start = Some((deletes.len(), bytes_read));
                 }
-                settled = true;
-                if let Some((begin, before)) = since {
-                    goes.push(cursor.key().to_vec());
-                    if goes.len() - begin > OLDER_MAX || passed - before > OLDER_BYTES {
-                        goes.truncate(begin);
-                        since = None;
+                newest_seen = true;
+                if let Some((begin, before)) = delete_start {
+                    deletes.push(cursor.key().to_vec());
+                    if deletes.len() - begin > SHADOWED_VERSIONS_MAX || bytes_read - before > SHADOWED_BYTES_MAX {
+                        deletes.truncate(begin);
+                        delete_start = None;
                     }
                 }
             }
             seen += 1;
-            passed += cursor.key().len() + cursor.value().len();
-            there = cursor.next()?;
+            bytes_read += cursor.key().len() + cursor.value().len();
+            valid = cursor.next()?;
         }
-        Ok(goes)
-    }
-}
-
-impl RaftStore {
-    /// Looked at once a turn.
-    pub(super) fn sweep(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, turn: &mut IterationOutput) {
-        if self.sweeps.next_wake().is_none_or(|at| at > ctx.mono) {
-            return;
-        }
-        self.sweeps.look_at = ctx.mono + PAGE_EVERY;
-        let Some((range, mut sweep)) = self.sweeps.waiting.pop_front() else { return };
-        let replica = self.replicas.get(&range).filter(|replica| replica.group.quarantine_reason().is_none());
-        let Some(replica) = replica else { return };
-        if self.incoming.is_receiving(range) {
-            // It may enter the engine between the look and the write, and bring what the look did not see: the walk begins anew.
-            return self.sweeps.add(range, sweep.threshold);
-        }
-        let goes = match sweep.page(engine, &replica.state.descriptor.span) {
-            Ok(goes) => goes,
-            // Whoever reads it next for a caller or a check finds out more.
-            Err(error) => return tracing::warn!(%range, %error, "delete markers could not be read"),
-        };
-        if !goes.is_empty() {
-            turn.effects.push(Effect::Count("flotilla_gc_versions_swept_total", goes.len() as u64));
-        }
-        goes.into_iter().for_each(|key| turn.batch.delete(key));
-        self.sweeps.looked(range, sweep);
+        Ok(deletes)
     }
 }
 
@@ -163,7 +176,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
         #[test]
-        fn nothing_that_may_be_read_changes_and_no_marker_is_left_below(
+        fn scan_removes_all_tombstones_without_changing_reads(
             writes in prop::collection::vec((0..KEYS, prop::bool::weighted(0.4)), 0..1500),
             threshold in 0u64..1600,
         ) {
@@ -177,36 +190,36 @@ mod tests {
             let walls = [threshold + 1, threshold + 2, threshold + 40, u64::MAX];
             let reads = || (0..KEYS).flat_map(|n| walls.map(|wall| get(&engine, n, wall))).collect::<Vec<_>>();
             let before = reads();
-            let mut sweep = Sweep { threshold: Timestamp::from_wall(threshold), cursor: None, again: false };
+            let mut scan = Scan { threshold: Timestamp::from_wall(threshold), cursor: None, rescan: false };
             loop {
                 let mut batch = WriteBatch::default();
-                let goes = sweep.page(&engine, &KeySpan::ALL).unwrap();
-                goes.into_iter().for_each(|key| batch.delete(key));
+                let deletes = scan.next_page(&engine, &KeySpan::ALL).unwrap();
+                deletes.into_iter().for_each(|key| batch.delete(key));
                 engine.write(&batch).unwrap();
                 prop_assert_eq!(reads(), before.clone(), "after every page");
-                if sweep.cursor.is_none() {
+                if scan.cursor.is_none() {
                     break;
                 }
             }
             for n in 0..KEYS {
                 let newest = mvcc::newest_at(&engine, &key(n), Timestamp::from_wall(threshold)).unwrap();
-                prop_assert!(newest.is_none_or(|version| version.value.is_some()), "a marker is left");
+                prop_assert!(newest.is_none_or(|version| version.value.is_some()), "a tombstone remains");
             }
         }
     }
 
-    /// Looks at one page of the range whose turn it is, and deletes what may go.
-    fn look(sweeps: &mut Sweeps, engine: &MemoryEngine) -> Option<RangeId> {
-        let (range, mut sweep) = sweeps.waiting.pop_front()?;
+    /// Scans one page of the next range and applies the deletes.
+    fn scan_page(gc: &mut TombstoneGc, engine: &MemoryEngine) -> Option<RangeId> {
+        let (range, mut scan) = gc.queue.pop_front()?;
         let mut batch = WriteBatch::default();
-        sweep.page(engine, &KeySpan::ALL).unwrap().into_iter().for_each(|key| batch.delete(key));
+        scan.next_page(engine, &KeySpan::ALL).unwrap().into_iter().for_each(|key| batch.delete(key));
         engine.write(&batch).unwrap();
-        sweeps.looked(range, sweep);
+        gc.requeue(range, scan);
         Some(range)
     }
 
-    /// Delete markers of a thousand keys, every other one older than the others.
-    fn markers() -> MemoryEngine {
+    /// Returns an engine with tombstones for 1,000 keys, alternating between timestamps 1 and 2.
+    fn tombstones() -> MemoryEngine {
         let engine = MemoryEngine::new();
         let mut batch = WriteBatch::default();
         for n in 0..1000 {
@@ -217,33 +230,33 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_that_rises_during_a_walk_leaves_no_marker_behind_it() {
-        let (engine, mut sweeps) = (markers(), Sweeps::default());
-        sweeps.add(RangeId(1), Timestamp::from_wall(1));
-        look(&mut sweeps, &engine);
-        sweeps.add(RangeId(1), Timestamp::from_wall(2));
-        while look(&mut sweeps, &engine).is_some() {}
+    fn threshold_raised_during_scan_causes_rescan() {
+        let (engine, mut gc) = (tombstones(), TombstoneGc::default());
+        gc.add(RangeId(1), Timestamp::from_wall(1));
+        scan_page(&mut gc, &engine);
+        gc.add(RangeId(1), Timestamp::from_wall(2));
+        while scan_page(&mut gc, &engine).is_some() {}
         let (start, end) = keys::version_span(&KeySpan::ALL);
-        assert!(!engine.cursor(&start, &end).seek(&start).unwrap(), "a marker is left");
+        assert!(!engine.cursor(&start, &end).seek(&start).unwrap(), "a tombstone remains");
     }
 
     #[test]
-    fn a_page_takes_in_few_large_values() {
+    fn page_size_is_bounded_in_bytes() {
         let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::default());
         for n in 0..20 {
             mvcc::write(&mut batch, &key(n), Timestamp::from_wall(1), Some(&[7; 1 << 20]), None);
         }
         engine.write(&batch).unwrap();
-        let mut sweep = Sweep { threshold: Timestamp::from_wall(1), cursor: None, again: false };
-        assert_eq!(sweep.page(&engine, &KeySpan::ALL).unwrap(), Vec::<Vec<u8>>::new());
-        assert!(sweep.cursor.is_some(), "twenty mebibytes are several pages");
+        let mut scan = Scan { threshold: Timestamp::from_wall(1), cursor: None, rescan: false };
+        assert_eq!(scan.next_page(&engine, &KeySpan::ALL).unwrap(), Vec::<Vec<u8>>::new());
+        assert!(scan.cursor.is_some(), "20 MiB must take several pages");
     }
 
     #[test]
-    fn ranges_are_walked_over_in_turns() {
-        let (engine, mut sweeps) = (markers(), Sweeps::default());
-        [3, 1, 2].into_iter().for_each(|range| sweeps.add(RangeId(range), Timestamp::ZERO));
-        let looked: Vec<_> = (0..6).map(|_| look(&mut sweeps, &engine).unwrap().0).collect();
-        assert_eq!(looked, [3, 1, 2, 3, 1, 2]);
+    fn ranges_are_scanned_round_robin() {
+        let (engine, mut gc) = (tombstones(), TombstoneGc::default());
+        [3, 1, 2].into_iter().for_each(|range| gc.add(RangeId(range), Timestamp::ZERO));
+        let requeue: Vec<_> = (0..6).map(|_| scan_page(&mut gc, &engine).unwrap().0).collect();
+        assert_eq!(requeue, [3, 1, 2, 3, 1, 2]);
     }
 }

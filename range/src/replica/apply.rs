@@ -13,6 +13,7 @@ use raft::eraftpb::ConfChangeV2;
 use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::codec::entry::Payload;
+use crate::flush::RaisedThreshold;
 use crate::raftstore::boot::INITIAL;
 
 /// The replicated state of a range that application reads and moves.
@@ -32,14 +33,6 @@ pub(crate) struct SplitChild {
     pub(crate) state: State,
 }
 
-/// A threshold that was raised, and what the leader said of it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Raised {
-    pub(crate) threshold: Timestamp,
-    pub(crate) garbage: u64,
-    pub(crate) sweep: bool,
-}
-
 /// What an entry did, beside its changes.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Effects {
@@ -56,7 +49,7 @@ pub(crate) struct Effects {
     /// What happened to transactions.
     pub(crate) txns: TxnEffects,
     /// The threshold of old versions was raised.
-    pub(crate) gc: Option<Raised>,
+    pub(crate) gc: Option<RaisedThreshold>,
 }
 
 /// What an entry did to transactions.
@@ -241,7 +234,7 @@ impl State {
                 self.thresholds.gc = threshold;
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
-                effects.gc = Some(Raised { threshold, garbage, sweep });
+                effects.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc: sweep });
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }

@@ -19,9 +19,9 @@ use crate::codec::edit::Edit;
 use crate::eval::recent_writes::WriteHint;
 use crate::eval::{EvalError, ISSUE_TIME_SLACK};
 use crate::event::Effect;
+use crate::flush::RaisedThreshold;
 use crate::gc::{GarbageByAge, GcConfig, max_threshold};
 use crate::raft::Ctx;
-use crate::replica::apply::Raised;
 use crate::util::lazy_box::ConstDefault;
 
 /// Versions that one page takes in, pages of one pass, and the time between two of them. After a restart many ranges look
@@ -101,9 +101,9 @@ impl Garbage {
     }
 
     /// The threshold is in force: what it lets go is no matter of this leader any more.
-    pub(super) fn passed(&mut self, raised: Raised) {
+    pub(super) fn passed(&mut self, raised: RaisedThreshold) {
         self.ages.forget(raised.threshold);
-        if raised.sweep {
+        if raised.tombstone_gc {
             self.markers.forget(raised.threshold);
         }
     }

@@ -19,6 +19,7 @@ mod proposals;
 mod reads;
 mod sleep;
 mod split;
+mod supporter;
 #[cfg(test)]
 mod tests;
 mod transact;
@@ -27,6 +28,7 @@ mod waits;
 
 pub use abandoned_locks::LocksSeen;
 pub(crate) use split::write_records;
+pub(crate) use supporter::Supporter;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -48,9 +50,9 @@ use crate::eval::recent_writes::{RecentWrites, WriteHint};
 use crate::eval::txn::conflicts;
 use crate::eval::{self, EvalError, Evaluated};
 use crate::event::{CallerId, Effect};
+use crate::flush::PostFlushAction;
 use crate::iteration::IterationOutput;
 use crate::raft::{Ctx, Group, ProposeError, QuarantineReason, Role, RoleState};
-use crate::raftstore::flush::PostFlushAction;
 use crate::replica::apply::{SplitChild, State};
 use crate::replica::checksums::ApplyChecksums;
 use crate::replica::truncation::LogRetention;
@@ -191,8 +193,6 @@ pub(crate) struct Replica {
     loss_told: bool,
     /// Whether it sleeps, and what it knows about that.
     pub(crate) slumber: SleepState,
-    /// When its next turn is, if nothing happens before.
-    pub(crate) planned: Option<Duration>,
 }
 
 /// A store has very many, and the allocator hands out 2,048 bytes or 2,560. What only few replicas need is boxed (`seldom`).
@@ -228,7 +228,6 @@ impl Replica {
             diverged: false,
             loss_told: false,
             slumber: SleepState::default(),
-            planned: None,
         }
     }
 
@@ -448,7 +447,7 @@ impl Replica {
         let mut due = self.work.granted.len();
         while due > 0
             && filling.turn + looking.looked() < TURN_BYTES
-            && turn.has_time(engine)
+            && turn.has_read_budget(engine)
             && let Some(latch) = self.work.granted.pop_front()
         {
             due -= 1;
@@ -721,7 +720,7 @@ impl Replica {
         turn: &mut IterationOutput,
     ) -> Result<(usize, Option<Box<SplitChild>>), String> {
         // Its own until it ends with `A`: an entry that cannot be read leaves nothing behind (docs/durability.md, "Apply").
-        let mut own = std::mem::take(&mut turn.own);
+        let mut own = std::mem::take(&mut turn.scratch_batch);
         let (mut applied, mut born, closed) = (0, None, self.state.applied.closed);
         for entry in entries {
             let done = self.state.apply(entry, &mut own)?;
@@ -743,12 +742,12 @@ impl Replica {
                 if let Some(garbage) = self.garbage.allocated_mut() {
                     garbage.passed(raised);
                 }
-                turn.acts.push(PostFlushAction::PublishGc { range: self.state.descriptor.range, raised });
+                turn.post_flush.push(PostFlushAction::PublishGc { range: self.state.descriptor.range, raised });
             }
             if let Some(check) = done.check {
                 self.state.write_applied(&mut own);
                 turn.batch.append(&mut own);
-                turn.look(self.hash(check));
+                turn.push_engine_read(self.hash(check));
             }
             self.txns_applied(ctx, &done.txns, &mut turn.replies);
             self.reply_applied(ctx, entry, done.accepted, &mut turn.replies);
@@ -769,7 +768,7 @@ impl Replica {
         }
         self.state.write_applied(&mut own);
         turn.batch.append(&mut own);
-        turn.own = own;
+        turn.scratch_batch = own;
         self.group.advance_applied(ctx, self.state.applied.pos);
         Ok((applied, born))
     }

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use flotilla_types::{LogIndex, ReplicaId, StoreId, keys};
 
-use super::Replica;
-use crate::iteration::IterationOutput;
+use super::{Replica, Supporter};
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Role};
 
@@ -150,7 +149,7 @@ impl Replica {
     }
 
     /// The crew that a sleeping leader rests on, ascending by store.
-    pub(crate) fn crew(&self, ctx: &Ctx<'_>) -> Vec<Member> {
+    pub(crate) fn crew(&self, ctx: &Ctx<'_>) -> Vec<Supporter> {
         let last = self.group.last().index;
         let replicas = self.state.descriptor.replicas.iter();
         let mut crew: Vec<_> = replicas
@@ -159,7 +158,7 @@ impl Replica {
                 let behind = self.group.peers().any(|peer| peer.replica == id && peer.matched < last);
                 let boot = ctx.support.given(replica.store).map_or(0, |given| given.epoch >> 32);
                 let epoch = self.group.lead_epoch_of(id);
-                Member { store: replica.store, votes: replica.kind.votes_incoming(), epoch, boot, behind }
+                Supporter { store: replica.store, votes: replica.kind.votes_incoming(), epoch, boot, behind }
             })
             .collect();
         crew.sort_unstable();

@@ -1,0 +1,84 @@
+//! Store-wide conditions that the I/O layer reports, and their consequences for leadership.
+
+use std::time::Duration;
+
+/// A store that stays suspended for this long transfers its leaderships, so that its peers can serve the ranges.
+const TRANSFER_AFTER_SUSPENSION: Duration = Duration::from_secs(5);
+
+/// The latest reported condition of the store.
+#[derive(Debug, Default)]
+pub(super) struct StoreHealth {
+    suspension: Option<Suspension>,
+    draining: bool,
+    disk_full: bool,
+    /// The engine's backlog, in percent of the level at which it stalls writes.
+    backlog: u8,
+    /// Whether the node is CPU-bound.
+    busy: bool,
+}
+
+#[derive(Debug)]
+struct Suspension {
+    /// When the store starts to transfer its leaderships.
+    transfer_at: Duration,
+    /// Whether the sleeping leaders have been woken for the transfer.
+    leaders_woken: bool,
+}
+
+impl StoreHealth {
+    pub(super) fn set_suspended(&mut self, suspended: bool, mono: Duration) {
+        let transfer_at = mono + TRANSFER_AFTER_SUSPENSION;
+        self.suspension = suspended.then_some(Suspension { transfer_at, leaders_woken: false });
+    }
+
+    pub(super) const fn is_suspended(&self) -> bool {
+        self.suspension.is_some()
+    }
+
+    pub(super) fn start_draining(&mut self) {
+        self.draining = true;
+    }
+
+    pub(super) fn set_disk_full(&mut self, full: bool) {
+        self.disk_full = full;
+    }
+
+    pub(super) const fn is_disk_full(&self) -> bool {
+        self.disk_full
+    }
+
+    pub(super) fn set_backlog(&mut self, percent: u8) {
+        self.backlog = percent;
+    }
+
+    pub(super) const fn backlog(&self) -> u8 {
+        self.backlog
+    }
+
+    pub(super) fn set_busy(&mut self, busy: bool) {
+        self.busy = busy;
+    }
+
+    pub(super) const fn is_busy(&self) -> bool {
+        self.busy
+    }
+
+    pub(super) const fn may_campaign(&self) -> bool {
+        !self.is_suspended() && !self.draining
+    }
+
+    /// Returns whether the store's leaders must transfer leadership to other stores.
+    pub(super) fn must_transfer_leadership(&self, mono: Duration) -> bool {
+        self.draining || self.suspension.as_ref().is_some_and(|suspension| suspension.transfer_at <= mono)
+    }
+
+    /// Returns true once per suspension, when it has lasted so long that sleeping leaders must wake for the transfer.
+    pub(super) fn take_leader_wakeup(&mut self, mono: Duration) -> bool {
+        let expired = self.suspension.as_mut().filter(|suspension| suspension.transfer_at <= mono);
+        expired.is_some_and(|suspension| !std::mem::replace(&mut suspension.leaders_woken, true))
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.suspension.as_ref().filter(|suspension| !suspension.leaders_woken).map(|suspension| suspension.transfer_at)
+    }
+}

@@ -1,0 +1,438 @@
+//! The [`RaftStore`] operations that create and destroy replicas.
+//!
+//! ```text
+//!   message to an unknown replica ─► uninitialized ─ snapshot or split ─┐
+//!   startup, log only ─► pending split child ─ parent replays the split ─┼─► initialized ─ removal ─► destroying
+//!   startup, or a split ─────────────────────────────────────────────────┘
+//! ```
+//!
+//! A replica id is never reused, and a store holds at most one replica of a range. A higher id for the same range on
+//! this store therefore proves that the lower one was removed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
+use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos, SplitOrigin};
+use flotilla_types::{RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId};
+
+use super::appends::LogAppends;
+use super::boot::{self, BootError, Found, INITIAL};
+use super::cache_budget::CacheBudget;
+use super::destroy::{self, Destroyer};
+use super::health::StoreHealth;
+use super::mvcc_gc::{self, MvccGc};
+use super::scheduler::Scheduler;
+use super::sleep::SleepTracker;
+use super::snapshots::Snapshots;
+use super::splits::PendingSplits;
+use super::table::{ReplicaTable, Unstartable};
+use super::truncate::LogTruncator;
+use super::{RaftStore, RaftStoreConfig};
+use crate::event::Effect;
+use crate::flush::{FlushQueue, PostFlushAction};
+use crate::iteration::IterationOutput;
+use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
+use crate::raft::{Ctx, LogRead, QuarantineReason, Role};
+use crate::replica::apply::SplitChild;
+use crate::replica::{Replica, write_records};
+
+impl RaftStore {
+    /// Loads the store's replicas from the engine and from `heads`, the heads of all Raft logs. The returned effects
+    /// must be executed before the first [`step`](Self::step).
+    ///
+    /// A replica whose log does not match its state is quarantined, and does not prevent the start.
+    ///
+    /// # Errors
+    /// Fails if the engine cannot be read or is inconsistent. The store must not start then.
+    pub fn boot(
+        config: RaftStoreConfig,
+        engine: &dyn Reader,
+        log: Arc<dyn LogRead>,
+        heads: &[(RangeId, LogHead)],
+        mono: Duration,
+    ) -> Result<(Self, Vec<Effect>), BootError> {
+        let found = boot::find(engine, log.as_ref(), heads)?;
+        let mut store = Self {
+            sleep: SleepTracker::new(config.store, config.group.heartbeat_interval),
+            replicas: ReplicaTable::new(config.store, config.group, log),
+            scheduler: Scheduler::default(),
+            appends: LogAppends::default(),
+            flushes: FlushQueue::default(),
+            health: StoreHealth::default(),
+            snapshots: Snapshots::new(config.store, config.boot),
+            pending_splits: PendingSplits::default(),
+            destroyer: Destroyer::new(mono),
+            truncator: LogTruncator::default(),
+            cache_budget: CacheBudget::default(),
+            gc: MvccGc::new(config.gc, mono),
+        };
+        let (mut effects, mut repairs) = (Vec::new(), Vec::new());
+        for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
+            if destroy::is_tombstoned(engine, range, head.replica) {
+                repairs.push(LogOp::Remove { range });
+            } else if head.split_origin.is_some() {
+                store.pending_splits.insert(range, head);
+            } else {
+                store.replicas.start_uninit(range, head, mono);
+            }
+        }
+        for (range, found) in found {
+            store.start_found(range, found, mono, &mut repairs, &mut effects);
+        }
+        store.pending_splits.report_orphans(None, &store.replicas, &mut effects);
+        if !repairs.is_empty() {
+            // The repairs take the first sequence number, so they reach the log before anything that a group appends.
+            effects.insert(0, Effect::Append { seq: store.appends.allocate(), ops: repairs, acks: Vec::new() });
+        }
+        effects.push(Effect::Peers(store.replicas.peer_stores()));
+        Ok((store, effects))
+    }
+
+    /// Starts a replica that was found in the engine at startup, or quarantines it.
+    ///
+    /// Everything in the engine at startup is flushed, so the post-flush actions for this state run immediately.
+    fn start_found(
+        &mut self,
+        range: RangeId,
+        Found { me, state, head, repair }: Found,
+        mono: Duration,
+        repairs: &mut Vec<LogOp>,
+        effects: &mut Vec<Effect>,
+    ) {
+        repairs.extend(repair);
+        let group = head.map_err(str::to_owned).and_then(|head| {
+            if head.split_origin.is_some() {
+                repairs.push(LogOp::ClearSplitOrigin { range });
+            }
+            let committed = self.pending_splits.proven_commit(range, me);
+            self.replicas.start_group(&state, me, head, committed, mono).map_err(|reason| reason.to_string())
+        });
+        match group {
+            Ok(group) => {
+                effects.extend(mvcc_gc::publish(&state.descriptor, state.thresholds.gc, 0));
+                let mut replica = Replica::new(group, state);
+                replica.keeping.flushed = replica.state.applied.pos.index;
+                // `boot` reports the peers once, after all replicas have started.
+                let _ = self.replicas.insert(replica);
+                self.scheduler.enqueue(range);
+            }
+            Err(reason) => {
+                self.replicas.insert_unstartable(Unstartable { id: me, descriptor: state.descriptor });
+                effects.push(Effect::Quarantined { range, reason });
+            }
+        }
+    }
+
+    /// Prepares for a message addressed to the replica `to`. Creates it uninitialized if the store has no replica of the
+    /// range, and destroys the local replica if that is older.
+    pub(super) fn ensure_replica(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        to: ReplicaId,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        if self.replicas.with_data(range).is_some() || self.pending_splits.contains(range) {
+            // An unstartable replica or a pending split child must not start afresh under the same id: it would forget
+            // the votes and entries that it has acknowledged.
+            return self.destroy_if_older(ctx, range, to, out);
+        }
+        let vacant = self.replicas.uninit_id(range).is_none_or(|id| id < to && !self.snapshots.is_receiving(range));
+        if !vacant || to == ReplicaId(0) || self.destroyer.is_destroying(range) {
+            return;
+        }
+        // An unreadable tombstone also prevents creation. Dropping the message is always safe.
+        if destroy::tombstone_covers(engine, range, to) != Some(false) {
+            return;
+        }
+        self.appends.forget_range(range, out);
+        let (trunc, hard) = (LogPos::default(), HardState::default());
+        let head =
+            LogHead { replica: to, split_origin: None, hard, hard_last: trunc, lead_support: None, trunc, last: trunc };
+        if self.replicas.start_uninit(range, head, ctx.mono) {
+            // The replica's first response waits for its first term to be synced, which is logged after this operation.
+            out.log_ops.push(LogOp::Create { range, replica: to, split_origin: None, trunc, hard });
+        }
+    }
+
+    /// Creates the child of a split that `parent` has just applied. The child's records go into the same engine batch as
+    /// the parent's new descriptor.
+    pub(super) fn create_split_child(
+        &mut self,
+        ctx: &Ctx<'_>,
+        parent: RangeId,
+        SplitChild { at, state }: SplitChild,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        let Some(replica) = self.replicas.get(parent) else { return };
+        let origin = SplitOrigin { parent, parent_replica: replica.id(), at };
+        let parent_leads = replica.group.role().role == Role::Leader;
+        let (inconsistent, diverged) = (replica.wrong.clone(), replica.diverged);
+        let range = state.descriptor.range;
+        let Some(me) = state.descriptor.on_store(self.replicas.store()).map(|replica| replica.replica) else { return };
+        if self.is_superseded(range, me, engine) {
+            // This replica of the child was already removed, and any successor gets a snapshot. Nothing owns the data
+            // that the parent held for the child's span.
+            return destroy::delete_spans(&state.descriptor, out);
+        }
+        write_records(&state, me, &mut out.batch);
+        let head = self.pending_splits.take(range, me).unwrap_or_else(|| self.create_child_log(range, me, origin, out));
+        out.post_flush.push(PostFlushAction::ClearSplitOrigin { range });
+        match self.replicas.start_group(&state, me, head, self.pending_splits.proven_commit(range, me), ctx.mono) {
+            Ok(mut group) => {
+                if parent_leads {
+                    group.campaign_eagerly(ctx);
+                }
+                let mut child = Replica::new(group, state);
+                child.born = Some(ctx.mono);
+                // The result of the parent's last consistency check also covers the child's keys.
+                (child.wrong, child.diverged) = (inconsistent, diverged);
+                out.effects.extend(self.replicas.insert(child));
+                self.scheduler.enqueue(range);
+            }
+            Err(reason) => {
+                self.replicas.insert_unstartable(Unstartable { id: me, descriptor: state.descriptor });
+                out.effects.push(Effect::Quarantined { range, reason: reason.to_string() });
+            }
+        }
+    }
+
+    /// Returns whether the store has already held the split child `me` or a later replica of its range.
+    fn is_superseded(&self, range: RangeId, me: ReplicaId, engine: &dyn Reader) -> bool {
+        destroy::is_tombstoned(engine, range, me)
+            || self.replicas.uninit_id(range).is_some_and(|id| id > me)
+            || self.replicas.with_data(range).is_some()
+            || self.destroyer.is_destroying(range)
+    }
+
+    /// Creates the log of a split child. If the child already exists uninitialized, its term and vote are preserved.
+    fn create_child_log(
+        &mut self,
+        range: RangeId,
+        me: ReplicaId,
+        origin: SplitOrigin,
+        out: &mut IterationOutput,
+    ) -> LogHead {
+        self.snapshots.cancel(range, out);
+        let uninit = self.replicas.remove_uninit(range).filter(|group| group.me() == me);
+        let voted = uninit.map(|group| group.hard()).filter(|hard| hard.term >= INITIAL.term);
+        let (term, vote) = voted.map_or((INITIAL.term, ReplicaId(0)), |hard| (hard.term, hard.vote));
+        let (hard, split_origin) = (HardState { term, vote, commit: INITIAL.index }, Some(origin));
+        self.appends.forget_range(range, out);
+        out.log_ops.push(LogOp::Create { range, replica: me, split_origin, trunc: INITIAL, hard });
+        LogHead {
+            replica: me,
+            split_origin,
+            hard,
+            hard_last: INITIAL,
+            lead_support: None,
+            trunc: INITIAL,
+            last: INITIAL,
+        }
+    }
+
+    /// Makes the parents of pending split children replay their splits. This must precede the first message after a
+    /// restart, which could otherwise destroy a parent before it has recreated its child.
+    pub(super) fn replay_splits(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, out: &mut IterationOutput) {
+        // A recreated child may itself be the parent of a pending child, so repeat until no parent makes progress.
+        loop {
+            let parents = self.pending_splits.replaying_parents(&self.replicas);
+            let applied = |replicas: &ReplicaTable| -> Vec<_> {
+                parents.iter().map(|parent| replicas.get(*parent).map(|replica| replica.state.applied.pos)).collect()
+            };
+            let before = applied(&self.replicas);
+            for parent in &parents {
+                self.process_range(ctx, *parent, engine, out);
+            }
+            if applied(&self.replicas) == before {
+                return;
+            }
+        }
+    }
+
+    /// Validates a fully received snapshot and steps it into its Raft group, or discards it.
+    pub(super) fn snapshot_received(
+        &mut self,
+        ctx: &Ctx<'_>,
+        header: SnapshotHeader,
+        files: Vec<String>,
+        out: &mut IterationOutput,
+    ) {
+        let range = header.descriptor.range;
+        if let Err(reason) = self.snapshots.validate(ctx, &header, &self.replicas) {
+            tracing::info!(%range, reason, "rejected a snapshot");
+            if let Some(overlapping) = self.replicas.overlapping(&header.descriptor) {
+                self.look_up_now(ctx, overlapping, out);
+            }
+            return out.effects.push(Effect::Discard { files });
+        }
+        let (from, envelope) = (header.id.from, header.envelope.clone());
+        self.snapshots.accept(header, files);
+        if let Some(group) = self.schedule_group(range) {
+            group.receive_snapshot(ctx, from, &envelope);
+        }
+    }
+
+    /// Looks up the descriptor of a replica that blocks a snapshot. It may have been removed while it was asleep.
+    fn look_up_now(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
+        self.wake(ctx, range);
+        if let Some(replica) = self.replicas.get_mut(range) {
+            replica.asked = ctx.mono;
+        }
+        out.effects.extend(self.replicas.with_data(range).map(|(_, descriptor)| destroy::lookup(descriptor)));
+    }
+
+    /// Loads a replica's state from an ingested snapshot and resets its log.
+    pub(super) fn snapshot_ingested(
+        &mut self,
+        ctx: &Ctx<'_>,
+        id: SnapshotId,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        let Some(range) = self.snapshots.finish_ingest(id) else { return };
+        let state = match boot::load_state(engine, range) {
+            Ok(state) => state,
+            Err(error) => {
+                if let Some(group) = self.schedule_group(range) {
+                    group.quarantine(ctx, QuarantineReason::Damaged(error.to_string()));
+                }
+                return;
+            }
+        };
+        let (descriptor, lease) = (state.descriptor.clone(), state.lease);
+        out.effects.extend(self.replicas.restore(range, state));
+        if let Some(group) = self.schedule_group(range) {
+            out.append(range, &mut group.restored(ctx, &descriptor, &lease));
+        }
+    }
+
+    /// Acts on a descriptor that a replica has just applied. `before` lists the replicas of the previous descriptor.
+    pub(super) fn descriptor_applied(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        before: &[ReplicaDescriptor],
+        out: &mut IterationOutput,
+    ) {
+        out.effects.extend(self.replicas.descriptor_changed(range, before));
+        let Some(replica) = self.replicas.get(range) else { return };
+        let (me, after) = (replica.id(), &replica.state.descriptor);
+        if replica.group.role().role == Role::Leader {
+            out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(after.clone()) });
+            // Removed replicas no longer receive the log, so they may never apply their own removal.
+            for removed in before.iter().filter(|replica| after.replica(replica.replica).is_none()) {
+                out.messages.push((removed.store, PeerMessage::Removed { range, next: removed.replica.next() }));
+            }
+        }
+        if after.replica(me).is_none() {
+            self.destroy_initialized(ctx, range, me.next(), out);
+        }
+    }
+
+    /// Destroys the local replica if `current`, from a consistent read of the addressing records, proves its removal.
+    pub(super) fn descriptor_found(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        current: &RangeDescriptor,
+        out: &mut IterationOutput,
+    ) {
+        let Some((me, local)) = self.replicas.with_data(range) else { return };
+        if current.range == range && current.generation >= local.generation && current.replica(me).is_none() {
+            self.destroy_if_older(ctx, range, me.next(), out);
+        }
+    }
+
+    /// Destroys the local replica, in any form, if its id is below `next`. The caller has proof that all those ids were
+    /// removed from this store.
+    pub(super) fn destroy_if_older(
+        &mut self,
+        ctx: &Ctx<'_>,
+        range: RangeId,
+        next: ReplicaId,
+        out: &mut IterationOutput,
+    ) {
+        if self.replicas.get(range).is_some_and(|replica| replica.id() < next) {
+            self.destroy_initialized(ctx, range, next, out);
+        } else if let Some(replica) = self.replicas.remove_unstartable(range, next) {
+            self.destroyer.destroy_data(&replica.descriptor, next, true, out);
+        } else if self.replicas.uninit_id(range).is_some_and(|id| id < next) && !self.snapshots.is_receiving(range) {
+            self.replicas.remove_uninit(range);
+            self.destroyer.destroy_empty(range, next, out);
+        } else if self.pending_splits.remove_orphan(range, next, &self.replicas) {
+            self.destroyer.destroy_empty(range, next, out);
+        }
+    }
+
+    /// Destroys an initialized replica and fails its pending requests.
+    fn destroy_initialized(&mut self, ctx: &Ctx<'_>, range: RangeId, next: ReplicaId, out: &mut IterationOutput) {
+        if self.snapshots.is_ingesting(range) {
+            // The ingestion could bring the data back after the delete. The removal will be proven again later.
+            return;
+        }
+        self.snapshots.cancel(range, out);
+        let Some((mut replica, peers)) = self.replicas.remove(range) else { return };
+        self.sleep.remove(range);
+        self.scheduler.cancel_timer(range);
+        let damaged = replica.group.quarantine_reason().is_some();
+        replica.group.quarantine(ctx, QuarantineReason::Removed);
+        replica.role_changed(ctx, replica.group.role(), &mut out.effects);
+        replica.give_up_waits(&mut out.effects);
+        out.effects.extend(peers);
+        self.destroyer.destroy_data(&replica.state.descriptor, next, damaged, out);
+        self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use flotilla_storage::memory::MemoryEngine;
+    use flotilla_types::{StoreId, Timestamp};
+    use raft::eraftpb::{Message, MessageType};
+
+    use super::*;
+    use crate::event::{AppendSeq, Event, Now};
+    use crate::gc::GcConfig;
+    use crate::liveness::SupportView;
+    use crate::message::Envelope;
+    use crate::raft::{GroupConfig, wire};
+    use crate::raftstore::boot::tests::NoLog;
+
+    const RANGE: RangeId = RangeId(9);
+
+    /// Returns a vote request from replica 1 to replica `to`.
+    fn vote_request(to: u64, term: u64) -> Event {
+        let mut message = Message::default();
+        (message.from, message.to, message.term, message.index, message.log_term) = (1, to, term, 10, 5);
+        message.set_msg_type(MessageType::MsgRequestVote);
+        let (from, to) = (ReplicaId(1), ReplicaId(to));
+        let envelope = Envelope { range: RANGE, from, to, lead_epoch: 0, message: wire::write(message) };
+        Event::Message { from: StoreId(1), message: PeerMessage::Raft(envelope) }
+    }
+
+    #[test]
+    fn replacement_replica_votes_only_after_its_own_log_is_durable() {
+        let engine = MemoryEngine::new();
+        let group = Arc::new(GroupConfig::default());
+        let config = RaftStoreConfig { store: StoreId(3), boot: 1, group, gc: GcConfig::default() };
+        let (mut store, _) = RaftStore::boot(config, &engine, Arc::new(NoLog), &[], Duration::ZERO).unwrap();
+        let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::ZERO };
+        let mut step = |event| store.step(vec![event], now, &engine, &SupportView::default());
+        let votes = |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Send { .. }));
+        let mut logged = |event| {
+            let effects = step(event);
+            assert!(!votes(&effects), "voted before the vote was durable: {effects:?}");
+            let seq = |effect: &Effect| if let Effect::Append { seq, .. } = effect { Some(*seq) } else { None };
+            effects.iter().find_map(seq)
+        };
+        let (older, newer): (Option<AppendSeq>, Option<AppendSeq>) =
+            (logged(vote_request(7, 6)), logged(vote_request(8, 7)));
+        assert_eq!(logged(Event::Persisted(older.unwrap())), None);
+        assert!(votes(&step(Event::Persisted(newer.unwrap()))));
+    }
+}

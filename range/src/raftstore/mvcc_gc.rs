@@ -1,0 +1,136 @@
+//! The store-wide part of MVCC garbage collection (docs/design/durability.md, "Old versions").
+//!
+//! Leaders raise their GC thresholds (`replica::gc`) with the settings and protected timestamps held here. Once a
+//! threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a
+//! disk is nearly full, sleeping leaders also search for garbage, which they otherwise never do.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
+use flotilla_types::{Protections, RangeDescriptor, RangeId, Timestamp};
+
+use super::snapshots::Snapshots;
+use super::table::ReplicaTable;
+use super::tombstone_gc::{PAGE_INTERVAL, TombstoneGc};
+use crate::event::Effect;
+use crate::flush::RaisedThreshold;
+use crate::gc::GcConfig;
+use crate::iteration::IterationOutput;
+use crate::raft::Ctx;
+use crate::replica::Replica;
+
+/// The garbage collection state that all ranges of a store share.
+pub(super) struct MvccGc {
+    config: GcConfig,
+    /// The protected timestamps as this store last read them.
+    protections: Protections,
+    tombstones: TombstoneGc,
+    /// Whether the disk of this store or of a live peer is nearly full. A peer holds the same garbage, and depends on
+    /// the leaders here to raise the threshold.
+    low_on_space: bool,
+    /// The leaders that have yet to estimate their garbage while space is low, and when the next page is read.
+    estimate_queue: VecDeque<RangeId>,
+    next_estimate_at: Duration,
+}
+
+impl MvccGc {
+    pub(super) fn new(config: GcConfig, mono: Duration) -> Self {
+        Self {
+            config,
+            protections: Protections::default(),
+            tombstones: TombstoneGc::default(),
+            low_on_space: false,
+            estimate_queue: VecDeque::new(),
+            next_estimate_at: mono,
+        }
+    }
+
+    pub(super) fn set_protections(&mut self, protections: Protections) {
+        self.protections = protections;
+    }
+
+    /// Lets a leader propose a higher GC threshold if one is due and worthwhile.
+    pub(super) fn maybe_raise_threshold(
+        &self,
+        ctx: &Ctx<'_>,
+        replica: &mut Replica,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        replica.collect_garbage(ctx, &self.config, &self.protections, engine, &mut out.effects);
+    }
+
+    /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.
+    pub(super) fn threshold_flushed(
+        &mut self,
+        range: RangeId,
+        raised: RaisedThreshold,
+        replicas: &ReplicaTable,
+        out: &mut IterationOutput,
+    ) {
+        // A quarantined replica is skipped, because compacting a corrupt SST would stop the whole engine.
+        if let Some(replica) = replicas.get_healthy(range) {
+            // The threshold applies to the current span. Keys that were split off in the meantime wait for their own
+            // range's next threshold.
+            //
+            // HAZARD: range merges must not widen the span here, because the other half's threshold may not be flushed.
+            out.effects.extend(publish(&replica.state.descriptor, raised.threshold, raised.garbage));
+        }
+        if raised.tombstone_gc {
+            self.tombstones.add(range, raised.threshold);
+        }
+    }
+
+    /// Scans the next page of tombstone GC, if one is due.
+    pub(super) fn collect_tombstones(
+        &mut self,
+        ctx: &Ctx<'_>,
+        replicas: &ReplicaTable,
+        snapshots: &Snapshots,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        self.tombstones.run(ctx, replicas, snapshots, engine, out);
+    }
+
+    /// While space is low, lets one leader read one page to estimate its garbage, even if it is asleep. Leaders are
+    /// served round-robin. Returns the range if it has enough garbage and must be woken to collect it.
+    pub(super) fn estimate_if_low_on_space(
+        &mut self,
+        ctx: &Ctx<'_>,
+        disk_full: bool,
+        replicas: &mut ReplicaTable,
+        engine: &dyn Reader,
+    ) -> Option<RangeId> {
+        self.low_on_space = disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
+        if !self.low_on_space || self.next_estimate_at > ctx.mono {
+            return None;
+        }
+        self.next_estimate_at = ctx.mono + PAGE_INTERVAL;
+        let Some(range) = self.estimate_queue.pop_front() else {
+            self.estimate_queue.extend(replicas.leaders());
+            return None;
+        };
+        let replica = replicas.get_mut(range).filter(|replica| replica.lacks_room(ctx, disk_full))?;
+        if replica.looks_further(&self.config, engine) {
+            self.estimate_queue.push_back(range);
+        }
+        replica.ripens(&self.config).then_some(range)
+    }
+
+    /// Returns whether a leader must stay awake until its garbage is old enough to collect, because one of the range's
+    /// disks is nearly full.
+    pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, disk_full: bool, replica: &Replica) -> bool {
+        replica.lacks_room(ctx, disk_full) && replica.ripens(&self.config)
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.tombstones.next_wake().into_iter().chain(self.low_on_space.then_some(self.next_estimate_at)).min()
+    }
+}
+
+/// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet.
+pub(super) fn publish(descriptor: &RangeDescriptor, threshold: Timestamp, garbage: u64) -> Option<Effect> {
+    (threshold > Timestamp::ZERO).then(|| Effect::PublishGc { span: descriptor.span.clone(), threshold, garbage })
+}

@@ -1,0 +1,266 @@
+//! The table of a store's replicas.
+//!
+//! A store holds at most one replica of a range, in one of three forms:
+//!
+//! - **Initialized:** it has a span, data and a running Raft group.
+//! - **Uninitialized:** it has a log and a term, but no span or data. It can only vote. A message to an unknown replica
+//!   creates one, and a snapshot or the split of its parent initializes it.
+//! - **Unstartable:** it has data, but its Raft group could not be started. It is quarantined and ignores all messages
+//!   until its removal is proven. A replica that is quarantined while it runs stays initialized.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_storage::log::{LogHead, LogPos};
+use flotilla_storage::state::LeaseState;
+use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, StoreId};
+
+use super::peers::Peers;
+use crate::event::Effect;
+use crate::raft::{Group, GroupBoot, GroupConfig, LogRead, QuarantineReason, Role};
+use crate::replica::Replica;
+use crate::replica::apply::State;
+use crate::util::hash::{RangeMap, RangeSet};
+
+/// A replica whose Raft group could not be started.
+pub(super) struct Unstartable {
+    pub(super) id: ReplicaId,
+    pub(super) descriptor: RangeDescriptor,
+}
+
+/// All replicas of a store. Methods refer to initialized replicas unless their name or doc says otherwise.
+///
+/// The table also maintains the set of peer stores. A method that can change that set returns the [`Effect::Peers`] to
+/// emit, if it did.
+pub(super) struct ReplicaTable {
+    store: StoreId,
+    group_config: Arc<GroupConfig>,
+    log: Arc<dyn LogRead>,
+    initialized: RangeMap<Box<Replica>>,
+    uninit: BTreeMap<RangeId, Group>,
+    unstartable: BTreeMap<RangeId, Unstartable>,
+    /// The replicas that were Raft leaders when they were last processed.
+    leaders: RangeSet,
+    peers: Peers,
+    descriptor_changes: u64,
+}
+
+impl ReplicaTable {
+    pub(super) fn new(store: StoreId, group_config: Arc<GroupConfig>, log: Arc<dyn LogRead>) -> Self {
+        Self {
+            store,
+            group_config,
+            log,
+            initialized: RangeMap::default(),
+            uninit: BTreeMap::new(),
+            unstartable: BTreeMap::new(),
+            leaders: RangeSet::default(),
+            peers: Peers::new(store),
+            descriptor_changes: 0,
+        }
+    }
+
+    pub(super) const fn store(&self) -> StoreId {
+        self.store
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.initialized.len()
+    }
+
+    pub(super) fn get(&self, range: RangeId) -> Option<&Replica> {
+        self.initialized.get(&range).map(Box::as_ref)
+    }
+
+    pub(super) fn get_mut(&mut self, range: RangeId) -> Option<&mut Replica> {
+        self.initialized.get_mut(&range).map(Box::as_mut)
+    }
+
+    /// Returns the range's replica unless it is quarantined.
+    pub(super) fn get_healthy(&self, range: RangeId) -> Option<&Replica> {
+        self.get(range).filter(|replica| replica.group.quarantine_reason().is_none())
+    }
+
+    pub(super) fn ranges(&self) -> impl Iterator<Item = RangeId> {
+        self.initialized.keys().copied()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Replica> {
+        self.initialized.values().map(Box::as_ref)
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Replica> {
+        self.initialized.values_mut().map(Box::as_mut)
+    }
+
+    /// Returns the Raft group of the range's initialized or uninitialized replica.
+    pub(super) fn group_mut(&mut self, range: RangeId) -> Option<&mut Group> {
+        match self.initialized.get_mut(&range) {
+            Some(replica) => Some(&mut replica.group),
+            None => self.uninit.get_mut(&range),
+        }
+    }
+
+    /// Returns the id and descriptor of the range's initialized or unstartable replica. These are the forms that own a
+    /// span in the engine.
+    pub(super) fn with_data(&self, range: RangeId) -> Option<(ReplicaId, &RangeDescriptor)> {
+        let initialized = self.get(range).map(|replica| (replica.id(), &replica.state.descriptor));
+        initialized.or_else(|| self.unstartable.get(&range).map(|replica| (replica.id, &replica.descriptor)))
+    }
+
+    /// Returns a range whose local data overlaps the span of `descriptor`. The initialized replica of the descriptor's
+    /// own range does not count.
+    pub(super) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
+        let others = self.iter().map(|replica| &replica.state.descriptor).filter(|held| held.range != descriptor.range);
+        let mut held = others.chain(self.unstartable().map(|replica| &replica.descriptor));
+        held.find(|held| held.span.overlaps(&descriptor.span)).map(|held| held.range)
+    }
+
+    /// Starts the Raft group for a replica with the given applied state. The log is known to be committed through at
+    /// least `commit_at_least`.
+    pub(super) fn start_group(
+        &self,
+        state: &State,
+        me: ReplicaId,
+        head: LogHead,
+        commit_at_least: LogIndex,
+        mono: Duration,
+    ) -> Result<Group, QuarantineReason> {
+        let boot = GroupBoot {
+            range: state.descriptor.range,
+            me,
+            store: self.store,
+            descriptor: Some(&state.descriptor),
+            head,
+            applied: state.applied.pos,
+            lease: state.lease,
+            commit_at_least,
+            mono,
+        };
+        Group::start(&boot, &self.group_config, Arc::clone(&self.log))
+    }
+
+    /// Adds a replica of a range that has none on this store.
+    #[must_use]
+    pub(super) fn insert(&mut self, replica: Replica) -> Option<Effect> {
+        let range = replica.state.descriptor.range;
+        self.assert_vacant(range, replica.id());
+        let peers = self.peers.update(&[], &replica.state.descriptor.replicas);
+        self.initialized.insert(range, Box::new(replica));
+        peers
+    }
+
+    /// Removes and returns a replica.
+    pub(super) fn remove(&mut self, range: RangeId) -> Option<(Box<Replica>, Option<Effect>)> {
+        let replica = self.initialized.remove(&range)?;
+        self.leaders.remove(&range);
+        let peers = self.peers.update(&replica.state.descriptor.replicas, &[]);
+        Some((replica, peers))
+    }
+
+    /// Installs the state of an ingested snapshot. An uninitialized replica becomes initialized.
+    #[must_use]
+    pub(super) fn restore(&mut self, range: RangeId, state: State) -> Option<Effect> {
+        let Some(replica) = self.initialized.get_mut(&range) else {
+            let group = self.uninit.remove(&range)?;
+            return self.insert(Replica::new(group, state));
+        };
+        let peers = self.peers.update(&replica.state.descriptor.replicas, &state.descriptor.replicas);
+        replica.replace_state(state);
+        peers
+    }
+
+    /// Records that a replica applied a new descriptor. `before` lists the replicas of the previous one.
+    #[must_use]
+    pub(super) fn descriptor_changed(&mut self, range: RangeId, before: &[ReplicaDescriptor]) -> Option<Effect> {
+        let replica = self.initialized.get(&range)?;
+        self.descriptor_changes += 1;
+        self.peers.update(before, &replica.state.descriptor.replicas)
+    }
+
+    pub(super) const fn descriptor_changes(&self) -> u64 {
+        self.descriptor_changes
+    }
+
+    pub(super) fn peer_stores(&self) -> BTreeSet<StoreId> {
+        self.peers.stores()
+    }
+
+    /// Updates the set of leaders from the replica's current Raft role.
+    pub(super) fn refresh_role(&mut self, range: RangeId) {
+        if self.get(range).is_some_and(|replica| replica.group.role().role == Role::Leader) {
+            self.leaders.insert(range);
+        } else {
+            self.leaders.remove(&range);
+        }
+    }
+
+    pub(super) fn is_leader(&self, range: RangeId) -> bool {
+        self.leaders.contains(&range)
+    }
+
+    pub(super) fn leaders(&self) -> impl ExactSizeIterator<Item = RangeId> {
+        self.leaders.iter().copied()
+    }
+
+    pub(super) fn uninit_id(&self, range: RangeId) -> Option<ReplicaId> {
+        self.uninit.get(&range).map(Group::me)
+    }
+
+    pub(super) fn uninit_mut(&mut self, range: RangeId) -> Option<&mut Group> {
+        self.uninit.get_mut(&range)
+    }
+
+    /// Starts an uninitialized replica, replacing any previous uninitialized replica of the range. Returns whether it
+    /// started; a failure is logged.
+    pub(super) fn start_uninit(&mut self, range: RangeId, head: LogHead, mono: Duration) -> bool {
+        assert!(self.with_data(range).is_none(), "{range} has data and cannot start uninitialized as {}", head.replica);
+        let boot = GroupBoot {
+            range,
+            me: head.replica,
+            store: self.store,
+            descriptor: None,
+            head,
+            applied: LogPos::default(),
+            lease: LeaseState::default(),
+            commit_at_least: LogIndex(0),
+            mono,
+        };
+        match Group::start(&boot, &self.group_config, Arc::clone(&self.log)) {
+            Ok(group) => {
+                self.uninit.insert(range, group);
+                true
+            }
+            Err(reason) => {
+                tracing::error!(%range, %reason, "could not start an uninitialized replica");
+                false
+            }
+        }
+    }
+
+    pub(super) fn remove_uninit(&mut self, range: RangeId) -> Option<Group> {
+        self.uninit.remove(&range)
+    }
+
+    pub(super) fn insert_unstartable(&mut self, replica: Unstartable) {
+        self.assert_vacant(replica.descriptor.range, replica.id);
+        self.unstartable.insert(replica.descriptor.range, replica);
+    }
+
+    /// Removes and returns the range's unstartable replica if its id is below `next`.
+    pub(super) fn remove_unstartable(&mut self, range: RangeId, next: ReplicaId) -> Option<Unstartable> {
+        self.unstartable.get(&range).filter(|replica| replica.id < next)?;
+        self.unstartable.remove(&range)
+    }
+
+    /// Returns the unstartable replicas, ordered by range id.
+    pub(super) fn unstartable(&self) -> impl ExactSizeIterator<Item = &Unstartable> {
+        self.unstartable.values()
+    }
+
+    fn assert_vacant(&self, range: RangeId, new: ReplicaId) {
+        let existing = self.with_data(range).map(|(id, _)| id).or_else(|| self.uninit_id(range));
+        assert!(existing.is_none(), "cannot add {new} of {range}: the store already holds {existing:?}");
+    }
+}
