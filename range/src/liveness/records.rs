@@ -10,13 +10,13 @@ use super::state::SupportRecord;
 
 const VERSION: u8 = 1;
 
-/// Encodes the value of `MetaKey::Bound`.
+/// Encodes the value of `MetaKey::HlcUpperBound`.
 #[must_use]
 pub fn encode_bound(bound: &HlcUpperBound) -> Bytes {
     RecordWriter::new(VERSION).timestamp(bound.bound).u64(nanoseconds(bound.support_duration)).finish().into()
 }
 
-/// Decodes the value of `MetaKey::Bound`.
+/// Decodes the value of `MetaKey::HlcUpperBound`.
 ///
 /// # Errors
 /// The record is corrupt or has an unknown version.

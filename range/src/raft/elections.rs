@@ -1,21 +1,21 @@
-//! When a replica asks for votes (leases 4, "When"). The library's own random timeout plays no part.
+//! Election timing. The randomised election timeout of raft-rs is not used.
 //!
-//! ```text
-//!  support left, quorum hinted free ─► rank × delay + 0..50 ms
-//!  no promise, last leader message  ─► D + 0..D/2
-//!  failed try k                     ─► 500 ms × 2^k (≤ 4 s) × 0.5..1.5
-//!  the same, of a split's child     ─► 15 ms × 2^k × 0.5..1.5, while k < 6
-//! ```
+//! | situation | delay before campaigning |
+//! |---|---|
+//! | support withdrawn, and hints show a free quorum | rank × `rank_delay` + 0..50 ms |
+//! | no lead support, after the last leader message | `support_duration` × 1..1.5 |
+//! | after failed attempt k | 500 ms × 2^k (at most 4 s) × 0.5..1.5 |
+//! | the same for a split child, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
 
 use std::time::Duration;
 
 use flotilla_types::nanoseconds;
 
-/// A small generator (splitmix64): a hundred thousand groups should not each carry a cipher's state.
+/// A SplitMix64 generator. Its state is 8 bytes, which matters with a hundred thousand groups per store.
 #[derive(Debug, Clone)]
-pub(crate) struct Chance(u64);
+pub(crate) struct ElectionRng(u64);
 
-impl Chance {
+impl ElectionRng {
     pub(crate) const fn new(seed: u64, range: u64, replica: u64) -> Self {
         Self(seed ^ range.rotate_left(32) ^ replica.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
@@ -28,7 +28,7 @@ impl Chance {
         z ^ (z >> 31)
     }
 
-    /// A duration below `max`.
+    /// Returns a random duration below `max`.
     fn below(&mut self, max: Duration) -> Duration {
         Duration::from_nanos(self.next() % nanoseconds(max).max(1))
     }
@@ -36,79 +36,81 @@ impl Chance {
 
 const RANK_JITTER: Duration = Duration::from_millis(50);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
-/// A child asks before its siblings were born perhaps: they drop the first request, and hear of the cut a moment later.
+/// First retry delay of a split child. Other stores drop its vote requests until they have applied the split, which
+/// usually takes only a moment.
 const EAGER_FIRST: Duration = Duration::from_millis(15);
 const EAGER_TRIES: u32 = 6;
 /// 500 ms × 2^3 = 4 s.
 const RETRY_DOUBLINGS: u32 = 3;
-/// After so many failed tries a candidate no longer asks whether its own store is supported.
+/// After this many failed attempts, a replica campaigns even if a quorum does not support its store.
 pub(crate) const TRIES_WITH_SUPPORT: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct Elections {
     pub(crate) campaign_at: Option<Duration>,
-    /// Failed tries since a leader was last heard.
+    /// Attempts since a leader was last heard from.
     pub(crate) tries: u32,
-    /// The last accepted leader message.
-    pub(crate) heard: Duration,
-    /// How many more tries follow each other fast.
+    /// When the last leader message was accepted, in monotonic time.
+    pub(crate) last_leader_contact: Duration,
+    /// The number of fast retries that remain.
     eager: u32,
-    /// It was accepted without an active promise.
-    pub(crate) heard_unpromised: bool,
-    chance: Chance,
+    /// Whether the last leader message was accepted without active lead support.
+    pub(crate) heard_without_support: bool,
+    rng: ElectionRng,
 }
 
 impl Elections {
-    pub(crate) const fn new(chance: Chance, mono: Duration) -> Self {
-        Self { campaign_at: None, tries: 0, heard: mono, eager: 0, heard_unpromised: false, chance }
+    pub(crate) const fn new(rng: ElectionRng, mono: Duration) -> Self {
+        Self { campaign_at: None, tries: 0, last_leader_contact: mono, eager: 0, heard_without_support: false, rng }
     }
 
-    /// A leader spoke.
-    pub(crate) fn leader_spoke(&mut self, mono: Duration, support: Duration, promised: bool) {
-        self.heard = mono;
+    /// Resets the schedule after a leader's message. With active lead support, no election is scheduled.
+    pub(crate) fn on_leader_message(&mut self, mono: Duration, support: Duration, supported: bool) {
+        self.last_leader_contact = mono;
         self.eager = 0;
-        self.heard_unpromised = !promised;
+        self.heard_without_support = !supported;
         self.tries = 0;
         self.campaign_at = None;
-        if !promised {
-            self.after_silence(mono, support);
+        if !supported {
+            self.schedule_after_timeout(mono, support);
         }
     }
 
-    /// Without a promise: D and a bit after the last leader message.
-    pub(crate) fn after_silence(&mut self, mono: Duration, support: Duration) {
-        self.campaign_at = Some(mono + support + self.chance.below(support / 2));
+    /// Schedules an election after 1 to 1.5 support durations.
+    pub(crate) fn schedule_after_timeout(&mut self, mono: Duration, support: Duration) {
+        self.campaign_at = Some(mono + support + self.rng.below(support / 2));
     }
 
-    /// The leader's store is gone and an election can be won. Never later than what was planned.
-    pub(crate) fn ranked(&mut self, mono: Duration, rank: u32, delay: Duration) {
-        let at = mono + delay * rank + self.chance.below(RANK_JITTER);
+    /// Schedules an election by rank, once the leader has lost its support and an election can be won. Never postpones
+    /// a scheduled election.
+    pub(crate) fn schedule_ranked(&mut self, mono: Duration, rank: u32, delay: Duration) {
+        let at = mono + delay * rank + self.rng.below(RANK_JITTER);
         self.campaign_at = Some(self.campaign_at.map_or(at, |planned| planned.min(at)));
     }
 
-    /// Nobody else campaigns, and the others are about to come to be: try at once, and again soon.
-    pub(crate) fn eagerly(&mut self, mono: Duration) {
+    /// Schedules an immediate election with fast retries, for a split child.
+    pub(crate) fn schedule_eagerly(&mut self, mono: Duration) {
         self.eager = EAGER_TRIES;
         self.campaign_at = Some(mono);
     }
 
-    /// A try was begun; unless it succeeds there will be another.
-    pub(crate) fn tried(&mut self, mono: Duration) {
+    /// Records an attempt and schedules the next one with exponential backoff.
+    pub(crate) fn on_attempt(&mut self, mono: Duration) {
         if let Some(left) = self.eager.checked_sub(1) {
             let base = EAGER_FIRST * (1 << (EAGER_TRIES - self.eager));
             self.eager = left;
-            self.campaign_at = Some(mono + base / 2 + self.chance.below(base));
+            self.campaign_at = Some(mono + base / 2 + self.rng.below(base));
             return;
         }
         let base = RETRY_FIRST * (1 << self.tries.min(RETRY_DOUBLINGS));
         self.tries = self.tries.saturating_add(1);
-        self.campaign_at = Some(mono + base / 2 + self.chance.below(base));
+        self.campaign_at = Some(mono + base / 2 + self.rng.below(base));
     }
 
-    pub(crate) fn leads(&mut self) {
+    pub(crate) fn on_elected(&mut self) {
         self.campaign_at = None;
         self.tries = 0;
         self.eager = 0;
-        self.heard_unpromised = false;
+        self.heard_without_support = false;
     }
 }

@@ -1,98 +1,101 @@
-//! What may reach the library: the filter table of leases 4, as a pure function.
+//! The message filter in front of raft-rs, as a pure function. Rules F1 to F5 and exceptions X1 to X3 are defined in
+//! docs/design/leases.md, section 4.
 //!
-//! The library would vote for anybody with a good log, obey a `MsgTimeoutNow` from any peer of its term, and step down
-//! for any response of a higher term. The rows below keep the promise, the hold, and a leader's own lease.
+//! On its own, raft-rs would vote for any candidate with an up-to-date log, obey `MsgTimeoutNow` from any peer in its
+//! term, and step down on any response with a higher term. The filter drops such messages when they would violate lead
+//! support, a hold, or the leader's own lease.
 
 use flotilla_storage::log::LeadSupport;
 use flotilla_types::{LogIndex, Term, Timestamp};
 use raft::eraftpb::{Message, MessageType};
 use raft::{CAMPAIGN_TRANSFER, StateRole};
 
-/// What the filter knows of the replica.
-pub(crate) struct View {
+/// The replica state on which the filter decides.
+pub(crate) struct FilterState {
     pub(crate) initialised: bool,
     pub(crate) role: StateRole,
     pub(crate) term: u64,
     pub(crate) leader: u64,
-    /// The leader of this term, also after it was forgotten.
+    /// The leader of the current term, even if `leader` was cleared.
     pub(crate) term_leader: u64,
     pub(crate) last: u64,
     pub(crate) now: Timestamp,
-    /// P, whether or not it is active.
-    pub(crate) promise: Option<LeadSupport>,
-    pub(crate) promise_active: bool,
-    /// The hold, or a leader's own term and U.
+    /// The replica's lead support, whether or not it is active.
+    pub(crate) lead_support: Option<LeadSupport>,
+    pub(crate) lead_support_active: bool,
+    /// A former leader's hold, or a current leader's term and `lead_support_until`.
     pub(crate) hold: Option<(Term, Timestamp)>,
-    /// A leader message was accepted without an active promise, less than D ago.
+    /// Whether a leader's message was accepted without active lead support within the last support duration.
     pub(crate) leader_heard: bool,
-    /// Leads with a lease that still runs.
+    /// Whether this replica is the leader and its lease has not expired.
     pub(crate) leased_leader: bool,
 }
 
-/// What to do with a message.
+/// The filter's decision about a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Give it to the library, after forgetting the leader if so said.
-    Step { forget: bool },
-    /// Not for us, or not now.
+    /// Pass the message to raft-rs. If `forget_leader` is set, clear the known leader first.
+    Step { forget_leader: bool },
+    /// Drop the message. The string names the rule.
     Drop(&'static str),
-    /// A peer is stranded at a higher term: end the term by the log and take the next one.
+    /// A peer is stranded at a higher term. End the lease through the log and campaign for the next term.
     CatchUp,
-    /// The leader relies on entries that are gone.
+    /// The leader's commit index shows that this replica has lost entries that it acknowledged.
     LostTail { commit: LogIndex },
 }
 
-/// Whether a message passes whatever a view shows: entries of the present term, and the answers to them. Most messages are such, and
-/// need none.
+/// Returns whether the message passes the filter in any state. That holds for appends and append responses of the
+/// current term, which are most of the traffic.
 pub(crate) fn always_passes(m: &Message, term: u64) -> bool {
     m.term == term && term != 0 && matches!(m.get_msg_type(), MessageType::MsgAppend | MessageType::MsgAppendResponse)
 }
 
-impl View {
+impl FilterState {
     fn held(&self) -> Option<Term> {
         self.hold.and_then(|(term, until)| (self.now < until).then_some(term))
     }
 
     fn blocked(&self) -> bool {
-        self.promise_active || self.held().is_some()
+        self.lead_support_active || self.held().is_some()
     }
 
-    /// Rows X1 to X3: the promise's leader is provably over.
-    fn lifted(&self, promise: &LeadSupport, m: &Message) -> bool {
-        let leader_itself = m.from == promise.leader_replica.0 && m.term > promise.term.0;
-        let handed_over = m.context == CAMPAIGN_TRANSFER && m.term == promise.term.0 + 1;
-        // Strictly greater: equal would admit every follower of the leader itself.
-        leader_itself || handed_over || m.log_term > promise.term.0
+    /// Returns whether a vote request proves that the supported leader's lease has ended (exceptions X1 to X3).
+    fn is_overridden(&self, lead_support: &LeadSupport, m: &Message) -> bool {
+        let leader_itself = m.from == lead_support.leader_replica.0 && m.term > lead_support.term.0;
+        let handed_over = m.context == CAMPAIGN_TRANSFER && m.term == lead_support.term.0 + 1;
+        // The last comparison must be strict: every follower of the supported leader has entries of its term.
+        leader_itself || handed_over || m.log_term > lead_support.term.0
     }
 
     fn vote_request(&self, m: &Message) -> Verdict {
         if !self.initialised && m.log_term == 0 {
-            // The candidate knows no more than we do: no floor, no lease, no entry.
+            // Neither replica has any entries, so the candidate knows nothing about earlier leases and reads.
             return Verdict::Drop("F1: uninitialised");
         }
-        let mut forget = !self.promise_active && !self.leader_heard;
-        if let Some(promise) = self.promise.as_ref().filter(|_| self.promise_active) {
-            if !self.lifted(promise, m) {
-                return Verdict::Drop("F1: promised");
+        let mut forget = !self.lead_support_active && !self.leader_heard;
+        if let Some(lead_support) = self.lead_support.as_ref().filter(|_| self.lead_support_active) {
+            if !self.is_overridden(lead_support, m) {
+                return Verdict::Drop("F1: lead support");
             }
             forget = true;
         }
         if self.held().is_some_and(|led| m.log_term <= led.0) {
             return Verdict::Drop("F1: held");
         }
-        // A leader does not forget itself; the library refuses for it.
-        Verdict::Step { forget: forget && self.role != StateRole::Leader && self.leader != 0 }
+        // A leader is never cleared. raft-rs rejects the vote on its behalf.
+        Verdict::Step { forget_leader: forget && self.role != StateRole::Leader && self.leader != 0 }
     }
 
     fn timeout_now(&self, m: &Message) -> Verdict {
         let from_leader = m.term == self.term && m.from == self.term_leader;
-        let promise_allows =
-            !self.promise_active || self.promise.is_some_and(|promise| promise.leader_replica.0 == m.from);
-        // The hold is our addition to F2: a leader that may not campaign by itself is not made to by a message.
-        if !self.initialised || !from_leader || !promise_allows || self.held().is_some() {
+        let lead_support_allows = !self.lead_support_active
+            || self.lead_support.is_some_and(|lead_support| lead_support.leader_replica.0 == m.from);
+        // The hold is checked in addition to rule F2: a message must not make a former leader campaign when it may not
+        // do so on its own.
+        if !self.initialised || !from_leader || !lead_support_allows || self.held().is_some() {
             return Verdict::Drop("F2");
         }
-        Verdict::Step { forget: false }
+        Verdict::Step { forget_leader: false }
     }
 
     fn other(&self, m: &Message, kind: MessageType) -> Verdict {
@@ -102,17 +105,17 @@ impl View {
             return match self.role {
                 StateRole::Leader if self.leased_leader => Verdict::CatchUp,
                 StateRole::Follower if self.blocked() => Verdict::Drop("F3: blocked"),
-                _ => Verdict::Step { forget: false },
+                _ => Verdict::Step { forget_leader: false },
             };
         }
         if kind == MsgHeartbeat && m.term >= self.term && m.commit > self.last {
             return Verdict::LostTail { commit: LogIndex(m.commit) };
         }
-        Verdict::Step { forget: false }
+        Verdict::Step { forget_leader: false }
     }
 
-    /// The table. Range and replica ids were checked before.
-    pub(crate) fn judge(&self, m: &Message) -> Verdict {
+    /// Applies the rules to a message. The caller has checked the range and replica ids.
+    pub(crate) fn decide(&self, m: &Message) -> Verdict {
         use MessageType as T;
         let kind = m.get_msg_type();
         match kind {
@@ -133,14 +136,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_view_stops_what_always_passes() {
+    fn appends_of_the_current_term_pass_in_every_state() {
         let mut message = Message { term: 6, ..Message::default() };
         for kind in [MessageType::MsgAppend, MessageType::MsgAppendResponse] {
             message.set_msg_type(kind);
             assert!(always_passes(&message, 6) && !always_passes(&message, 5) && !always_passes(&message, 7));
             for role in [StateRole::Follower, StateRole::PreCandidate, StateRole::Candidate, StateRole::Leader] {
                 for yes in [false, true] {
-                    let view = View {
+                    let view = FilterState {
                         initialised: yes,
                         role,
                         term: 6,
@@ -148,13 +151,13 @@ mod tests {
                         term_leader: 0,
                         last: 9,
                         now: Timestamp::ZERO,
-                        promise: None,
-                        promise_active: yes,
+                        lead_support: None,
+                        lead_support_active: yes,
                         hold: yes.then_some((Term(6), Timestamp::MAX)),
                         leader_heard: yes,
                         leased_leader: yes,
                     };
-                    assert_eq!(view.judge(&message), Verdict::Step { forget: false });
+                    assert_eq!(view.decide(&message), Verdict::Step { forget_leader: false });
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! The group: its state, its start, and what it shows. `receive`, `ready`, `propose`, `tick` and `lease` hold its deeds.
+//! The state of a Raft group, its startup and its accessors. The `receive`, `ready`, `propose`, `tick` and `lease`
+//! modules implement its operations.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -11,21 +12,22 @@ use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, ReplicaKind,
 use raft::eraftpb::{ConfState, Message};
 use raft::{ProgressState, RawNode, StateRole};
 
-use super::elections::{Chance, Elections};
+use super::elections::{ElectionRng, Elections};
 use super::log::LogView;
 use super::support::Ctx;
 use super::types::{AfterEnd, GroupBoot, GroupConfig, Peer, QuarantineReason, Reader, Role, RoleState, SnapshotIn};
 use crate::util::lazy_box::{ConstDefault, LazyBox};
 use crate::util::max_by_replica::MaxByReplica;
 
-/// Ticks of H: check-quorum deposes a leader after five to ten of them.
+/// The raft-rs election timeout, in heartbeat intervals. Check-quorum deposes an isolated leader after five to ten of
+/// them.
 const ELECTION_TICKS: usize = 5;
 const HEARTBEAT_TICKS: usize = 1;
 
-/// The library says nothing that the group does not tell better.
+/// Discards the log output of raft-rs. Role changes and errors are logged by the group's callers.
 static NO_LOG: LazyLock<slog::Logger> = LazyLock::new(|| slog::Logger::root(slog::Discard, slog::o!()));
 
-/// Where replicas live: a few, and looked at all the time.
+/// The store of each replica. This is a slice because a range has few replicas and lookups are frequent.
 #[derive(Debug, Default)]
 pub(super) struct Stores(Box<[(ReplicaId, StoreId)]>);
 
@@ -35,14 +37,14 @@ impl Stores {
     }
 
     pub(super) fn get(&self, replica: ReplicaId) -> Option<StoreId> {
-        self.iter().find(|(there, _)| *there == replica).map(|(_, store)| store)
+        self.iter().find(|(id, _)| *id == replica).map(|(_, store)| store)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (ReplicaId, StoreId)> {
         self.0.iter().copied()
     }
 
-    /// A replica that no descriptor has named yet.
+    /// Adds a replica that is not in the applied descriptor yet.
     pub(super) fn learn(&mut self, replica: ReplicaId, store: StoreId) {
         if self.get(replica).is_none() {
             self.0 = self.iter().chain([(replica, store)]).collect();
@@ -50,31 +52,33 @@ impl Stores {
     }
 }
 
-/// What a leader keeps for one term.
+/// State that only a leader has. It is created when the replica wins an election, and dropped when it stops leading.
 #[derive(Debug)]
 pub(super) struct LeaderTerm {
     pub(super) term: Term,
-    /// U (leases 3.4). Invariant: never decreases within the term.
+    /// The lease covers timestamps below this one (docs/design/leases.md, 3.4). It never decreases within the term.
     pub(super) until: Timestamp,
-    /// U stands still: the term is ending, or stuck.
+    /// Whether `lead_support_until` has stopped advancing, because the term is ending or the leader is stuck.
     pub(super) frozen: bool,
-    /// EndLease was appended: this term serves nothing more (leases I11).
+    /// Whether `EndLease` was appended. The leader then serves nothing more in this term (docs/design/leases.md, 3.5).
     pub(super) ending: bool,
     pub(super) start_proposed: bool,
-    /// The epoch that each replica durably promised in this term.
+    /// The support epoch of each follower's durable lead support in this term.
     pub(super) fortified: MaxByReplica<u64>,
     pub(super) after_end: Option<AfterEnd>,
-    /// When the target of a transfer has had its chance.
-    pub(super) take_over_at: Option<Duration>,
-    /// The next heartbeat. The first one comes after half an interval: followers hear soon of what was committed meanwhile.
+    /// When to stop waiting for the transferee and campaign for the next term, in monotonic time.
+    pub(super) transfer_deadline: Option<Duration>,
+    /// When the next heartbeat is due. The first is sent after half an interval, so that followers soon learn the
+    /// commit index.
     pub(super) tick_at: Duration,
-    /// The oldest entry seen uncommitted, and since when.
+    /// The index of the oldest uncommitted entry, and when it was first seen uncommitted.
     pub(super) oldest: Option<(u64, Duration)>,
-    /// Commits nothing: it waits for U and steps down (leases 5.8).
+    /// Whether the leader has failed to commit for too long. It then steps down once its lease expires
+    /// (docs/design/leases.md, 5.8).
     pub(super) stuck: bool,
-    /// The commit index that appends tell, and whether they tell each at once.
-    pub(super) told: LogIndex,
-    pub(super) tells_at_once: bool,
+    /// The commit index that appends currently announce. See `Group::commit_to_announce`.
+    pub(super) announced_commit: LogIndex,
+    pub(super) eager_commit: bool,
 }
 
 impl ConstDefault for LeaderTerm {
@@ -86,26 +90,28 @@ impl ConstDefault for LeaderTerm {
         start_proposed: false,
         fortified: MaxByReplica::NEW,
         after_end: None,
-        take_over_at: None,
+        transfer_deadline: None,
         tick_at: Duration::ZERO,
         oldest: None,
         stuck: false,
-        told: LogIndex(0),
-        tells_at_once: false,
+        announced_commit: LogIndex(0),
+        eager_commit: false,
     };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
-/// What is left of a leadership that ended without having said so in the log.
+/// The obligations that outlast a leadership which ended without an applied `EndLease`.
 #[derive(Debug)]
 pub(super) struct FormerLeader {
-    /// Its term, and until when it binds this replica (leases 3.7).
+    /// The former term and its `lead_support_until`. Until then the replica neither votes nor campaigns
+    /// (docs/design/leases.md, 3.7).
     pub(super) hold: Option<(Term, Timestamp)>,
-    /// Its followers may have to be released: its term, from when on, and when next.
+    /// Set while the followers may need a `Release`: the former term, the timestamp from which it may be sent, and the
+    /// monotonic time of the next check.
     pub(super) release: Option<(Term, Timestamp, Duration)>,
-    /// Whom to tell that it is over.
+    /// `Release` messages for the next ready.
     pub(super) releases: Vec<(StoreId, Term)>,
-    /// When it last committed nothing.
+    /// When this replica last became stuck as a leader, in monotonic time.
     pub(super) stuck: Option<Duration>,
 }
 
@@ -114,7 +120,7 @@ impl ConstDefault for FormerLeader {
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
-/// What a group has to know of the applied lease.
+/// The fields of the applied lease that the group needs.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LeaseSeen {
     pub(super) term: Term,
@@ -132,62 +138,63 @@ impl LeaseSeen {
     }
 }
 
-/// A ready that is not durable yet.
+/// A ready that raft-rs has not yet been told is durable.
 pub(super) struct Pending {
     pub(super) number: u64,
-    /// It has log ops of its own that are not known to be durable; else it waits for those before it.
+    /// Whether the ready has log ops that are not known to be durable. If not, it waits only for earlier readies.
     pub(super) writes: bool,
     pub(super) messages: Vec<Message>,
-    /// It holds a vote.
+    /// Whether the ready changes the term or vote.
     pub(super) elects: bool,
-    /// Something follows once it is durable, whatever others say.
+    /// Whether the group must act as soon as the ready is durable, for example by sending its messages.
     pub(super) awaited: bool,
-    pub(super) promise: Option<LeadSupport>,
-    /// It restores a snapshot: the library may know it as applied once it is durable, and not before.
+    pub(super) lead_support: Option<LeadSupport>,
+    /// The index of the snapshot that the ready restores. It is reported to raft-rs as applied only once the ready is
+    /// durable.
     pub(super) restores: Option<u64>,
 }
 
-/// A snapshot between `ready` and `restored`.
+/// A snapshot that was returned by `ready` and for which `restored` has not been called yet.
 pub(super) struct Restoring {
     pub(super) number: u64,
     pub(super) ops: Vec<LogOp>,
     pub(super) snapshot: SnapshotIn,
 }
 
-/// One replica's Raft group.
+/// The Raft group of one replica: a raft-rs node together with its lease and election state.
 pub struct Group {
     pub(super) range: RangeId,
     pub(super) me: ReplicaId,
     pub(super) store: StoreId,
     pub(super) config: Arc<GroupConfig>,
     pub(super) node: RawNode<LogView>,
-    pub(super) lost: Option<Box<QuarantineReason>>,
+    pub(super) quarantined: Option<Box<QuarantineReason>>,
     pub(super) initialised: bool,
-    /// Where replicas live: from the descriptor, and for an uninitialised replica from whoever wrote to it.
+    /// The store of each replica, from the descriptor and from the senders of received messages.
     pub(super) stores: Stores,
-    pub(super) promise: Option<LeadSupport>,
-    pub(super) promise_dirty: bool,
-    /// The log holds the promise durably.
-    pub(super) promise_durable: bool,
+    pub(super) lead_support: Option<LeadSupport>,
+    pub(super) lead_support_dirty: bool,
+    /// Whether `lead_support` is durable in the log.
+    pub(super) lead_support_durable: bool,
     pub(super) lease: LeaseSeen,
     pub(super) tenure: LazyBox<LeaderTerm>,
     pub(super) former: LazyBox<FormerLeader>,
     pub(super) elections: Elections,
-    /// The promise whose support was left, until a new leader speaks.
-    pub(super) suspect: Option<Box<LeadSupport>>,
-    /// The leader of a term, also after it was forgotten.
+    /// The lead support whose epoch was withdrawn. Kept until an election is scheduled or a leader is heard from.
+    pub(super) withdrawn_support: Option<Box<LeadSupport>>,
+    /// The last known (term, leader). Unlike the leader in raft-rs, it is not cleared by `forget_leader`.
     pub(super) term_leader: (u64, u64),
-    /// Term and vote as last given to the log.
+    /// The hard state that was last submitted to the log.
     pub(super) written: HardState,
     pub(super) pending: VecDeque<Pending>,
     pub(super) restoring: Option<Box<Restoring>>,
-    /// Role, term, leader and vote as last observed.
+    /// Role, term, leader and vote at the last call to `observe`.
     pub(super) seen: (StateRole, u64, u64, u64),
     pub(super) reported: RoleState,
     pub(super) wants_catch_up: bool,
 }
 
-/// The library's configuration of a descriptor.
+/// Converts a descriptor to a raft-rs configuration.
 fn conf_of(descriptor: Option<&RangeDescriptor>) -> ConfState {
     let mut conf = ConfState::default();
     let Some(descriptor) = descriptor else { return conf };
@@ -209,7 +216,7 @@ fn conf_of(descriptor: Option<&RangeDescriptor>) -> ConfState {
     conf
 }
 
-fn library_config(config: &GroupConfig, me: ReplicaId, applied: LogIndex) -> raft::Config {
+fn raft_config(config: &GroupConfig, me: ReplicaId, applied: LogIndex) -> raft::Config {
     raft::Config {
         id: me.0,
         election_tick: ELECTION_TICKS,
@@ -220,8 +227,8 @@ fn library_config(config: &GroupConfig, me: ReplicaId, applied: LogIndex) -> raf
         check_quorum: true,
         pre_vote: true,
         skip_bcast_commit: true,
-        // Never on: the library (0.7.0, `try_batching`) puts entries into a waiting append that holds none without looking
-        // at where that one begins, and a follower then acknowledges one entry more than it has.
+        // Must stay off. In raft-rs 0.7.0, `try_batching` adds entries to a queued empty append without checking its
+        // index, and the follower then acknowledges one more entry than it has.
         batch_append: false,
         max_uncommitted_size: config.uncommitted_bytes_max,
         max_committed_size_per_ready: config.committed_bytes_max,
@@ -236,78 +243,88 @@ pub(super) fn panic_text(payload: &(dyn std::any::Any + Send)) -> String {
 
 fn check_boot(boot: &GroupBoot<'_>) -> Result<(), QuarantineReason> {
     let head = &boot.head;
-    let fail = |why: String| Err(QuarantineReason::Contradiction(why));
+    let fail = |reason: String| Err(QuarantineReason::Contradiction(reason));
     if head.replica != boot.me {
-        return fail(format!("the log is of {}, the state of {}", head.replica, boot.me));
+        return fail(format!("the log belongs to {}, but the state to {}", head.replica, boot.me));
     }
     if head.trunc.index > boot.applied.index {
-        return fail(format!("log begins at {:?}, state ends at {:?}", head.trunc, boot.applied));
+        return fail(format!(
+            "the log is truncated at {:?}, after the applied position {:?}",
+            head.trunc, boot.applied
+        ));
     }
     if boot.applied.index > head.last.index {
-        return fail(format!("state is at {:?}, log ends at {:?}", boot.applied, head.last));
+        return fail(format!("the applied position {:?} is after the end of the log at {:?}", boot.applied, head.last));
     }
     let commit = head.hard.commit.max(boot.commit_at_least);
     if commit > head.last.index || head.last.index < head.hard_last.index {
-        return fail(format!("commit {commit}, written with {:?}, log ends at {:?}", head.hard_last, head.last));
+        return fail(format!(
+            "the hard state has commit index {commit} and was written at {:?}, but the log ends at {:?}",
+            head.hard_last, head.last
+        ));
     }
     if head.hard.term < head.last.term && head.last != head.trunc {
-        return fail(format!("term {} is below the last entry's {}", head.hard.term, head.last.term));
+        return fail(format!("the stored term {} is below the last entry's term {}", head.hard.term, head.last.term));
     }
     Ok(())
 }
 
 impl Group {
-    /// Starts the group from durable state (docs/design/durability.md, "The directory, and a start").
+    /// Starts the group from its durable state (docs/design/durability.md, "The directory, and a start").
     ///
     /// # Errors
-    /// Log and state contradict each other: the replica is lost.
+    /// The log and the applied state contradict each other, or raft-rs panicked. The replica must be quarantined.
     pub fn start(boot: &GroupBoot<'_>, config: &Arc<GroupConfig>, reader: Reader) -> Result<Self, QuarantineReason> {
         check_boot(boot)?;
         let head = &boot.head;
-        // The library panics if applied lies above commit, and commit need not have been written.
+        // raft-rs panics if the applied index is above the commit index, and the commit index is not always written.
         let commit = head.hard.commit.max(boot.applied.index).max(boot.commit_at_least);
-        // A child's log starts at INIT without any HardState: its term is that of INIT (docs/design/durability.md, "Splits").
+        // A split child's log starts at the initial position without a hard state, so take the term from that position
+        // (docs/design/durability.md, "Splits").
         let mut hard = HardState { commit, ..head.hard };
         if hard.term < head.last.term {
             hard = HardState { term: head.last.term, vote: ReplicaId(0), commit };
         }
         let conf = conf_of(boot.descriptor);
         let view = LogView::new(boot.range, reader, hard, conf, head.trunc, head.last, boot.applied);
-        let library = library_config(config, boot.me, boot.applied.index);
+        let raft_settings = raft_config(config, boot.me, boot.applied.index);
         let started = catch_unwind(AssertUnwindSafe(|| {
             if boot.applied.index > head.trunc.index {
                 let found = boot.applied.term.0;
                 let logged = view.logged_term(boot.applied.index.0).map_err(|e| e.to_string())?;
                 if logged != found {
-                    return Err(format!("entry {} has term {logged}, applied was {found}", boot.applied.index));
+                    return Err(format!(
+                        "entry {} has term {logged} in the log, but was applied with term {found}",
+                        boot.applied.index
+                    ));
                 }
             }
-            RawNode::new(&library, view, &NO_LOG).map_err(|e| e.to_string())
+            RawNode::new(&raft_settings, view, &NO_LOG).map_err(|e| e.to_string())
         }));
         let mut node = match started {
             Ok(Ok(node)) => node,
-            Ok(Err(why)) => return Err(QuarantineReason::Contradiction(why)),
+            Ok(Err(reason)) => return Err(QuarantineReason::Contradiction(reason)),
             Err(payload) => return Err(QuarantineReason::Panic(panic_text(payload.as_ref()))),
         };
         node.raft.raft_log.store.started();
-        let chance = Chance::new(config.seed, boot.range.0, boot.me.0);
+        let rng = ElectionRng::new(config.seed, boot.range.0, boot.me.0);
         let mut group = Self {
             range: boot.range,
             me: boot.me,
             store: boot.store,
             config: Arc::clone(config),
             node,
-            lost: None,
+            quarantined: None,
             initialised: boot.descriptor.is_some(),
             stores: Stores::default(),
-            promise: head.lead_support,
-            promise_dirty: false,
-            promise_durable: true,
+            lead_support: head.lead_support,
+            lead_support_dirty: false,
+            lead_support_durable: true,
             lease: LeaseSeen::of(&boot.lease),
             tenure: LazyBox::default(),
             former: LazyBox::default(),
-            elections: Elections::new(chance, boot.mono),
-            suspect: None,
+            elections: Elections::new(rng, boot.mono),
+            withdrawn_support: None,
             term_leader: (0, 0),
             written: head.hard,
             pending: VecDeque::new(),
@@ -320,36 +337,36 @@ impl Group {
         if let Some(descriptor) = boot.descriptor {
             group.set_descriptor(descriptor);
         }
-        group.plan_first_election(boot.mono);
+        group.schedule_first_election(boot.mono);
         group.shrink();
         Ok(group)
     }
 
-    /// Runs `f`; a panic inside loses the replica and not the node.
+    /// Runs `f`, and quarantines the replica if it panics. Returns the default value if the replica is quarantined.
     pub(super) fn guard<R: Default>(&mut self, ctx: &Ctx<'_>, f: impl FnOnce(&mut Self) -> R) -> R {
-        if self.lost.is_some() {
+        if self.quarantined.is_some() {
             return R::default();
         }
         let call = || {
-            // `try_defer_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds messages
-            // is left to `persisted`, whose caller sends them.
+            // `try_defer_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds
+            // messages is left to `persisted`, whose caller sends them.
             self.release_while(|ready| !ready.writes && !ready.awaited);
             f(self)
         };
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(result) => result,
             Err(payload) => {
-                let why = QuarantineReason::Panic(panic_text(payload.as_ref()));
-                self.quarantine(ctx, why);
+                let reason = QuarantineReason::Panic(panic_text(payload.as_ref()));
+                self.quarantine(ctx, reason);
                 R::default()
             }
         }
     }
 
-    /// Declares the replica lost. If it may have led, it counts as a former leader with U at the store's bound
-    /// (leases 5.11), since its memory is not trusted.
-    pub fn quarantine(&mut self, ctx: &Ctx<'_>, why: QuarantineReason) {
-        if self.lost.is_some() {
+    /// Quarantines the replica. Its memory is no longer trusted, so if it may hold a lease, it assumes that the lease
+    /// lasts until the store's HLC upper bound (docs/design/leases.md, 5.11).
+    pub fn quarantine(&mut self, ctx: &Ctx<'_>, reason: QuarantineReason) {
+        if self.quarantined.is_some() {
             return;
         }
         let led = if self.seen.0 == StateRole::Leader {
@@ -365,30 +382,31 @@ impl Group {
         self.reported = RoleState { role: Role::Follower, leader: None, ..self.reported };
         self.pending.clear();
         self.restoring = None;
-        self.lost = Some(Box::new(why));
+        self.quarantined = Some(Box::new(reason));
     }
 
-    /// Why it is lost, if it is. A lost group answers nothing more and proposes nothing; it only sends `Release`.
+    /// Returns why the replica is quarantined, if it is. A quarantined group ignores messages, rejects proposals and
+    /// sends only `Release`.
     #[must_use]
     pub fn quarantine_reason(&self) -> Option<&QuarantineReason> {
-        self.lost.as_deref()
+        self.quarantined.as_deref()
     }
 
-    /// The applied descriptor is new: who lives where.
+    /// Updates the replicas' stores from a newly applied descriptor, and marks the replica as initialised.
     pub fn set_descriptor(&mut self, descriptor: &RangeDescriptor) {
         self.initialised = true;
         self.stores = Stores::of(descriptor);
     }
 
     pub(super) fn is_leader(&self) -> bool {
-        self.lost.is_none() && self.node.raft.state == StateRole::Leader
+        self.quarantined.is_none() && self.node.raft.state == StateRole::Leader
     }
 
     pub(super) fn term_now(&self) -> Term {
         Term(self.node.raft.term)
     }
 
-    /// Term and vote, durable or not.
+    /// Returns the current term, vote and commit index, which may not be durable yet.
     #[must_use]
     pub fn hard(&self) -> HardState {
         let raft = &self.node.raft;
@@ -399,22 +417,22 @@ impl Group {
         &self.node.raft.raft_log.store
     }
 
-    /// This replica.
+    /// Returns the id of this replica.
     #[must_use]
     pub const fn me(&self) -> ReplicaId {
         self.me
     }
 
-    /// This store.
+    /// Returns the id of this replica's store.
     #[must_use]
     pub const fn store(&self) -> StoreId {
         self.store
     }
 
-    /// Role, term, leader.
+    /// Returns the current role, term and leader.
     #[must_use]
     pub fn role(&self) -> RoleState {
-        if self.lost.is_some() {
+        if self.quarantined.is_some() {
             return self.reported;
         }
         let raft = &self.node.raft;
@@ -427,7 +445,7 @@ impl Group {
         RoleState { role, term: Term(raft.term), leader }
     }
 
-    /// Last entry, durable or not.
+    /// Returns the position of the last entry, which may not be durable yet.
     #[must_use]
     pub fn last(&self) -> LogPos {
         let log = &self.node.raft.raft_log;
@@ -437,68 +455,68 @@ impl Group {
         }
     }
 
-    /// Committed index.
+    /// Returns the commit index.
     #[must_use]
     pub fn committed(&self) -> LogIndex {
         LogIndex(self.node.raft.raft_log.committed)
     }
 
-    /// Durable index.
+    /// Returns the last index that raft-rs knows to be durable.
     #[must_use]
     pub fn persisted_index(&self) -> LogIndex {
         LogIndex(self.node.raft.raft_log.persisted)
     }
 
-    /// Applied position.
+    /// Returns the position of the last applied entry.
     #[must_use]
     pub fn applied(&self) -> LogPos {
         self.view().applied
     }
 
-    /// Truncated position.
+    /// Returns the position of the last truncated entry.
     #[must_use]
     pub fn truncated(&self) -> LogPos {
         self.view().trunc
     }
 
-    /// The applied configuration.
+    /// Returns the applied configuration.
     #[must_use]
     pub fn conf(&self) -> ConfState {
         self.node.raft.prs().conf().to_conf_state()
     }
 
-    /// All voters of both configurations, ascending.
+    /// Returns all voters, including the outgoing voters of a joint configuration.
     pub(super) fn voters(&self) -> BTreeSet<ReplicaId> {
         self.node.raft.prs().conf().voters().ids().iter().map(ReplicaId).collect()
     }
 
-    /// ε.
+    /// Returns the maximum clock offset between stores.
     pub(crate) fn max_offset(&self) -> Duration {
         self.config.max_offset
     }
 
-    /// H.
+    /// Returns the interval between Raft heartbeats.
     pub(crate) fn heartbeat_interval(&self) -> Duration {
         self.config.heartbeat_interval
     }
 
-    /// Followers take no larger message.
+    /// Returns the size of the largest message that followers accept, in bytes.
     pub(crate) fn message_bytes_max(&self) -> usize {
         self.config.message_bytes_max
     }
 
-    /// Bytes of entries in memory.
+    /// Returns the size of the entry cache in bytes.
     pub(crate) fn cached_bytes(&self) -> usize {
         self.view().cached_bytes()
     }
 
-    /// When it last heard its leader, in monotonic time; `None` if it leads.
+    /// Returns when the replica last heard from a leader, in monotonic time, or `None` if it is the leader.
     #[must_use]
     pub(crate) fn last_leader_contact(&self) -> Option<Duration> {
-        (!self.is_leader()).then_some(self.elections.heard)
+        (!self.is_leader()).then_some(self.elections.last_leader_contact)
     }
 
-    /// Whether the applied configuration is the one that a descriptor stands for.
+    /// Returns whether the applied configuration equals that of `descriptor`.
     #[must_use]
     pub(crate) fn conf_matches(&self, descriptor: &RangeDescriptor) -> bool {
         let sorted = |conf: &ConfState| {
@@ -509,9 +527,10 @@ impl Group {
         sorted(&conf_of(Some(descriptor))) == sorted(&self.conf())
     }
 
-    /// Gives up entries at or below `through`, or as many as are applied. Only as an after-flush act.
+    /// Truncates the log through `through`, but not beyond the applied index. Returns the log op to write, or `None` if
+    /// nothing was truncated. Call this only once the engine has flushed the effects of those entries.
     pub fn truncate(&mut self, through: LogIndex) -> Option<LogOp> {
-        if self.lost.is_some() || self.restoring.is_some() {
+        if self.quarantined.is_some() || self.restoring.is_some() {
             return None;
         }
         let range = self.range;
@@ -519,19 +538,19 @@ impl Group {
         Some(LogOp::Truncate { range, through })
     }
 
-    /// It has state, votes, and may lead: not a learner, not uninitialised, not lost.
+    /// Returns whether the replica may become leader: it is an initialised voter and is not quarantined.
     #[must_use]
     pub fn promotable(&self) -> bool {
-        self.lost.is_none() && self.initialised && self.node.raft.promotable()
+        self.quarantined.is_none() && self.initialised && self.node.raft.promotable()
     }
 
-    /// A configuration change is appended and not applied.
+    /// Returns whether a configuration change may be appended but not yet applied.
     #[must_use]
     pub fn has_pending_conf(&self) -> bool {
         self.node.raft.has_pending_conf()
     }
 
-    /// What the leader knows of the others, in no order. Nothing if it does not lead.
+    /// Returns the replication progress of the other replicas, in no particular order. Empty unless this is the leader.
     pub fn peers(&self) -> impl Iterator<Item = Peer> {
         let (leads, me) = (self.is_leader(), self.me.0);
         let others = self.node.raft.prs().iter().filter(move |(id, _)| leads && **id != me);
@@ -542,15 +561,15 @@ impl Group {
         })
     }
 
-    /// Nothing is under way in the library or the log: last = persisted = committed = applied, no pending change, no
-    /// ready waiting (leases 7.2).
+    /// Returns whether the group has no work in flight: all entries are durable, committed and applied, and no
+    /// configuration change, ready or ReadIndex is pending. A range may sleep only then (docs/design/leases.md, 7.2).
     #[must_use]
     pub fn is_quiescent(&self) -> bool {
         let last = self.last().index;
-        self.lost.is_none()
+        self.quarantined.is_none()
             && self.pending.is_empty()
             && self.restoring.is_none()
-            && !self.promise_dirty
+            && !self.lead_support_dirty
             && !self.node.has_ready()
             && self.persisted_index() == last
             && self.committed() == last

@@ -1,4 +1,5 @@
-//! Promises, fortification, U, hold, and the lease they add up to (leases 3).
+//! Leader leases: the lead support that followers give, the lease that a leader derives from it, and the hold that
+//! binds a former leader (docs/design/leases.md, section 3).
 
 use std::time::Duration;
 
@@ -12,37 +13,40 @@ use super::support::Ctx;
 use super::types::AfterEnd;
 use crate::util::lazy_box::ConstDefault;
 
-/// How long the target of a transfer has before the old leader takes the next term itself (leases 5.4).
-const TAKE_OVER: Duration = Duration::from_millis(500);
+/// How long the transferee has to take over before the old leader campaigns for the next term (docs/design/leases.md,
+/// 5.4).
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The largest x such that a majority of the values is at or above it.
+/// Returns the highest timestamp that a majority of `values` has reached, or `Timestamp::MAX` if there are no values.
 pub(crate) fn majority_value(mut values: Vec<Timestamp>) -> Timestamp {
     values.sort_unstable_by(|a, b| b.cmp(a));
     values.get(values.len() / 2).copied().unwrap_or(Timestamp::MAX)
 }
 
 impl Group {
-    /// Whether the promise, durable or not, binds still.
+    /// Returns whether this replica's lead support, durable or not, still binds it: its store still supports the
+    /// leader's store in the same epoch.
     #[must_use]
     pub fn lead_support_is_active(&self, ctx: &Ctx<'_>) -> bool {
-        self.promise.is_some_and(|promise| {
-            let given = ctx.support.given(promise.leader_store);
-            given.is_some_and(|given| given.active && given.epoch == promise.epoch)
+        self.lead_support.is_some_and(|lead_support| {
+            let given = ctx.support.given(lead_support.leader_store);
+            given.is_some_and(|given| given.active && given.epoch == lead_support.epoch)
         })
     }
 
-    pub(super) fn set_promise(&mut self, promise: Option<LeadSupport>) {
-        if self.promise == promise {
+    pub(super) fn set_lead_support(&mut self, lead_support: Option<LeadSupport>) {
+        if self.lead_support == lead_support {
             return;
         }
-        self.promise = promise;
-        self.promise_dirty = true;
-        // What is durable is superseded already: it must not be told any more.
-        self.promise_durable = false;
+        self.lead_support = lead_support;
+        self.lead_support_dirty = true;
+        // The durable value is now outdated and must no longer be reported to the leader.
+        self.lead_support_durable = false;
     }
 
-    /// Leases 3.2: after a leader's message was accepted.
-    pub(super) fn promise_to_leader(&mut self, ctx: &Ctx<'_>, from_store: StoreId) {
+    /// Gives lead support to the leader whose message was just accepted, if this store supports the leader's store
+    /// (docs/design/leases.md, 3.2).
+    pub(super) fn support_leader(&mut self, ctx: &Ctx<'_>, from_store: StoreId) {
         let raft = &self.node.raft;
         let (term, leader) = (Term(raft.term), ReplicaId(raft.leader_id));
         if !self.initialised {
@@ -51,30 +55,33 @@ impl Group {
         let ended = self.lease.ended_in(term);
         let given = ctx.support.given(from_store).filter(|given| given.active && !ended);
         if let Some(given) = given {
-            self.suspect = None;
+            self.withdrawn_support = None;
             let epoch = given.epoch;
-            self.set_promise(Some(LeadSupport { term, leader_replica: leader, leader_store: from_store, epoch }));
-        } else if self.promise.is_some_and(|promise| promise.term < term) {
-            // Its election proves the older lease dead.
-            self.set_promise(None);
+            self.set_lead_support(Some(LeadSupport { term, leader_replica: leader, leader_store: from_store, epoch }));
+        } else if self.lead_support.is_some_and(|lead_support| lead_support.term < term) {
+            // The election of the new leader proves that the older lease has ended.
+            self.set_lead_support(None);
         }
     }
 
-    /// The epoch that may be told to `to` in a response of `term`: durable, and of this very leader (leases 3.3, I4).
-    pub(super) fn promised_to(&self, to: ReplicaId, term: u64) -> u64 {
-        let durable = self.promise.filter(|p| self.promise_durable && p.leader_replica == to && p.term.0 == term);
-        durable.map_or(0, |promise| promise.epoch)
+    /// Returns the epoch to report to `to` in a response of `term`, or 0. Only durable lead support for that leader and
+    /// term is reported (docs/design/leases.md, 3.3 and I4).
+    pub(super) fn lead_epoch_for(&self, to: ReplicaId, term: u64) -> u64 {
+        let durable =
+            self.lead_support.filter(|p| self.lead_support_durable && p.leader_replica == to && p.term.0 == term);
+        durable.map_or(0, |lead_support| lead_support.epoch)
     }
 
-    /// A response of the leader's own term told a promise.
+    /// Records the lead support that a follower reported in a response. Responses from other terms are ignored.
     pub(super) fn fortify(&mut self, replica: ReplicaId, term: u64, epoch: u64) {
         if epoch != 0 && self.is_leader() && term == self.node.raft.term {
             self.tenure.fortified.record(replica, epoch);
         }
     }
 
-    /// Until when a quorum of the applied configuration keeps its promise to this leader (leases 3.4). Learners do not
-    /// count. Raises nothing.
+    /// Returns until when a quorum of the applied configuration supports this leader (docs/design/leases.md, 3.4), or
+    /// zero if this replica is not the leader. Learners do not count. Unlike `lead_support_until`, this does not extend
+    /// the lease.
     #[must_use]
     pub fn quorum_support_until(&self, ctx: &Ctx<'_>) -> Timestamp {
         if !self.is_leader() {
@@ -93,31 +100,33 @@ impl Group {
         let conf = self.conf();
         let incoming = majority_value(conf.voters.iter().map(value).collect());
         let outgoing = majority_value(conf.voters_outgoing.iter().map(value).collect());
-        // After both supporters restarted they may echo more than was asked: the own bound caps U, because only it is
-        // covered by the boot wait.
+        // After a restart, supporters may confirm more than was requested. Cap the result at this store's HLC upper
+        // bound, because the wait after a restart of this store covers only that.
         incoming.min(outgoing).min(ctx.support.own_bound())
     }
 
-    /// U: a usable leader may serve below it (leases 3.4). Zero if it does not lead.
+    /// Extends the lease as far as current support allows and returns its end, or zero if this replica is not the
+    /// leader. A usable leader may serve timestamps below the result (docs/design/leases.md, 3.4).
     ///
-    /// It rises only when asked for. Whoever serves under the lease asks each time, so that the hold of a former leader covers all that
-    /// was served.
+    /// The lease is extended only here. Every request served under the lease must be checked against this value, so
+    /// that the hold of a former leader covers everything that it served.
     pub fn lead_support_until(&mut self, ctx: &Ctx<'_>) -> Timestamp {
         if !self.is_leader() {
             return Timestamp::ZERO;
         }
         if !self.tenure.frozen {
-            self.tenure.until = self.tenure.until.max(self.quorum_support_until(ctx));
+            self.tenure.lead_support_until = self.tenure.lead_support_until.max(self.quorum_support_until(ctx));
         }
-        self.tenure.until
+        self.tenure.lead_support_until
     }
 
-    /// Whether a timestamp lies below U. Mostly it lies below what is known of U, which then need not rise.
+    /// Returns whether `timestamp` is below `lead_support_until`. The lease is extended only if that is necessary.
     pub(crate) fn lease_covers(&mut self, ctx: &Ctx<'_>, timestamp: Timestamp) -> bool {
-        (self.is_leader() && timestamp < self.tenure.until) || timestamp < self.lead_support_until(ctx)
+        (self.is_leader() && timestamp < self.tenure.lead_support_until) || timestamp < self.lead_support_until(ctx)
     }
 
-    /// Leads, and its LeaseStart is applied here, and it is not ending (leases 3.6).
+    /// Returns whether this replica is the leader, has applied its `LeaseStart`, and is not ending its term
+    /// (docs/design/leases.md, 3.6).
     #[must_use]
     pub fn usable(&self) -> bool {
         self.is_leader()
@@ -127,56 +136,58 @@ impl Group {
             && !self.tenure.ending
     }
 
-    /// The hold of a former leader: its term, and U (leases 3.7).
+    /// Returns the hold of a former leader: its term and its last `lead_support_until` (docs/design/leases.md, 3.7).
     #[must_use]
     pub fn hold(&self) -> Option<(Term, Timestamp)> {
         self.former.hold
     }
 
-    /// The promise, durable or on its way to the log.
+    /// Returns this replica's lead support, which may not be durable yet.
     #[must_use]
     pub const fn lead_support(&self) -> Option<LeadSupport> {
-        self.promise
+        self.lead_support
     }
 
-    /// Whether the durable promise is active and binds to the present leader in the present term (leases 7.2).
+    /// Returns whether this replica has durable, active lead support for the current leader and term. A follower may
+    /// sleep only then (docs/design/leases.md, 7.2).
     #[must_use]
     pub fn supports_current_leader(&self, ctx: &Ctx<'_>) -> bool {
         let raft = &self.node.raft;
         let leader = ReplicaId(raft.leader_id);
-        self.lost.is_none()
+        self.quarantined.is_none()
             && raft.state == StateRole::Follower
             && leader.0 != INVALID_ID
-            && self.promised_to(leader, raft.term) != 0
+            && self.lead_epoch_for(leader, raft.term) != 0
             && self.lead_support_is_active(ctx)
     }
 
-    /// The epoch that a replica's promise of this term names (leases 3.3); 0 without one.
+    /// Returns the epoch of the lead support that `replica` reported in this term, or 0 if it reported none or this
+    /// replica is not the leader (docs/design/leases.md, 3.3).
     #[must_use]
     pub fn lead_epoch_of(&self, replica: ReplicaId) -> u64 {
         let known = self.tenure.fortified.get(replica).filter(|_| self.is_leader());
         known.unwrap_or_default()
     }
 
-    /// Whether a replica's promise counts in this term.
+    /// Returns whether `replica` has reported lead support to this leader in this term.
     #[must_use]
     pub fn is_fortified(&self, replica: ReplicaId) -> bool {
         self.lead_epoch_of(replica) != 0
     }
 
-    /// Keeps term and vote, and clears the library's own vote refusal, which on an unticked follower would last for
-    /// ever (leases 4, forget).
-    pub(super) fn forget(&mut self, ctx: &Ctx<'_>) {
+    /// Clears the known leader but keeps term and vote. raft-rs rejects votes until an election timeout has passed
+    /// since the last leader message, and that would never happen here, because followers are not ticked.
+    pub(super) fn forget_leader(&mut self, ctx: &Ctx<'_>) {
         if self.node.raft.state == StateRole::Leader || self.node.raft.leader_id == INVALID_ID {
             return;
         }
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, INVALID_ID);
-        self.elections.heard_unpromised = false;
+        self.elections.heard_without_support = false;
         self.observe(ctx);
     }
 
-    /// Compares with what was last seen, after every call into the library, and acts on changes.
+    /// Reacts to changes of role, term, leader or vote. Must follow every call into raft-rs that can change them.
     pub(super) fn observe(&mut self, ctx: &Ctx<'_>) {
         let raft = &mut self.node.raft;
         let now = (raft.state, raft.term, raft.leader_id, raft.vote);
@@ -184,104 +195,105 @@ impl Group {
             return;
         }
         let before = std::mem::replace(&mut self.seen, now);
-        // The library drew from the thread's generator; nothing may depend on that.
+        // raft-rs has drawn a new timeout from the thread's random generator. Override it to stay deterministic.
         raft.set_randomized_election_timeout(Self::fixed_timeout());
         if now.2 != INVALID_ID {
             self.term_leader = (now.1, now.2);
         }
         let voted = now.3 != INVALID_ID && (before.1, before.3) != (now.1, now.3);
         if voted {
-            // A real vote, the self-vote included, clears the promise in its own batch.
-            self.set_promise(None);
+            // A vote, including one for itself, clears the replica's lead support in the same log batch.
+            self.set_lead_support(None);
         }
         if now.0 == StateRole::Candidate && self.elections.campaign_at.is_none() {
-            // The target of a hand-over was told to campaign; if nobody answers there is another try.
-            self.elections.tried(ctx.mono);
+            // A transferee campaigns without a schedule. Schedule a retry in case the election fails.
+            self.elections.on_attempt(ctx.mono);
         }
         if voted && self.elections.campaign_at.is_none() {
-            // Whom it voted for may die before it speaks, and no promise is left whose end would tell.
-            self.elections.after_silence(ctx.mono, self.config.support_duration);
+            // The candidate may die before it sends anything, and no lead support remains whose withdrawal would
+            // trigger an election.
+            self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
         }
         let (led, leads) = (before.0 == StateRole::Leader, now.0 == StateRole::Leader);
         if led && (!leads || before.1 != now.1) {
-            self.left_leadership(ctx, now.1);
+            self.on_stepped_down(ctx, now.1);
         }
         if leads && (!led || before.1 != now.1) {
-            self.took_leadership(ctx);
+            self.on_became_leader(ctx);
         }
     }
 
-    fn took_leadership(&mut self, ctx: &Ctx<'_>) {
+    fn on_became_leader(&mut self, ctx: &Ctx<'_>) {
         let tick_at = ctx.mono + self.config.heartbeat_interval / 2;
-        // Whoever is given two changes of the membership has to learn with them that the first is committed: else it may win an election
-        // by the votes of replicas that are gone.
-        let told = self.committed();
-        *self.tenure = LeaderTerm { term: self.term_now(), tick_at, told, ..LeaderTerm::NEW };
-        // An earlier term may have ended between a cut and its application, while it told each commit at once.
+        // A follower that receives two membership changes must learn with them that the first is committed. Otherwise
+        // it could win an election with the votes of removed replicas.
+        let announced_commit = self.committed();
+        *self.tenure = LeaderTerm { term: self.term_now(), tick_at, announced_commit, ..LeaderTerm::NEW };
+        // An earlier term may have ended during a split, with eager commit broadcasts still enabled.
         self.node.skip_bcast_commit(true);
-        self.former_is_over();
-        self.suspect = None;
+        self.clear_former_leader();
+        self.withdrawn_support = None;
         self.wants_catch_up = false;
-        self.elections.leads();
+        self.elections.on_elected();
     }
 
-    /// Nothing is held or released any more for a leadership of before.
-    fn former_is_over(&mut self) {
+    /// Clears the hold and the pending release of an earlier leadership.
+    fn clear_former_leader(&mut self) {
         if let Some(former) = self.former.allocated_mut() {
             (former.hold, former.release) = (None, None);
         }
     }
 
-    fn left_leadership(&mut self, ctx: &Ctx<'_>, term: u64) {
+    fn on_stepped_down(&mut self, ctx: &Ctx<'_>, term: u64) {
         let tenure = self.tenure.take();
         let ended = self.lease.ended_in(tenure.term);
-        if !ended && tenure.until > Timestamp::ZERO {
-            self.former.hold = Some((tenure.term, tenure.until));
+        if !ended && tenure.lead_support_until > Timestamp::ZERO {
+            self.former.hold = Some((tenure.term, tenure.lead_support_until));
         }
         if !ended && term == tenure.term.0 {
-            self.former.release = Some((tenure.term, tenure.until, ctx.mono));
+            self.former.release = Some((tenure.term, tenure.lead_support_until, ctx.mono));
         }
-        self.elections.after_silence(ctx.mono, self.config.support_duration);
+        self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
     }
 
-    /// A LeaseStart or EndLease was applied. An applied end clears the hold and every promise of its term and below,
-    /// and starts the transfer it was proposed for.
+    /// Handles an applied `LeaseStart` or `EndLease`. An `EndLease` clears the hold and the lead support of its term
+    /// and earlier terms, and starts the transfer for which it was proposed.
     pub fn note_applied_lease(&mut self, ctx: &Ctx<'_>, lease: &LeaseState) {
         self.guard(ctx, |group| {
             group.lease = LeaseSeen::of(lease);
             if lease.ended {
-                group.ended(ctx, lease.term);
+                group.on_lease_ended(ctx, lease.term);
             }
         });
     }
 
-    fn ended(&mut self, ctx: &Ctx<'_>, term: Term) {
+    fn on_lease_ended(&mut self, ctx: &Ctx<'_>, term: Term) {
         if self.former.hold.is_some_and(|(held, _)| held <= term) {
-            self.former_is_over();
+            self.clear_former_leader();
         }
-        if self.promise.is_some_and(|promise| promise.term <= term) {
-            self.set_promise(None);
+        if self.lead_support.is_some_and(|lead_support| lead_support.term <= term) {
+            self.set_lead_support(None);
         }
         if self.term_now() != term {
             return;
         }
         if !self.is_leader() {
-            self.forget(ctx);
-            self.elections.after_silence(ctx.mono, self.config.support_duration);
+            self.forget_leader(ctx);
+            self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
             return;
         }
         self.tenure.ending = true;
         self.tenure.frozen = true;
         match self.tenure.after_end.take() {
             Some(AfterEnd::Transfer(to)) => {
-                self.tenure.take_over_at = Some(ctx.mono + TAKE_OVER);
+                self.tenure.transfer_deadline = Some(ctx.mono + TRANSFER_TIMEOUT);
                 self.node.transfer_leader(to.0);
             }
-            Some(AfterEnd::SelfTransfer) | None => self.tenure.take_over_at = Some(ctx.mono),
+            Some(AfterEnd::SelfTransfer) | None => self.tenure.transfer_deadline = Some(ctx.mono),
         }
     }
 
-    /// Leases 5.4: with EndLease applied, the leader takes the next term itself.
+    /// Campaigns for the next term after this leader's `EndLease` was applied (docs/design/leases.md, 5.4).
     pub(super) fn self_transfer(&mut self, ctx: &Ctx<'_>) {
         if self.persisted_index() != self.last().index || !self.promotable() || self.has_unapplied_conf() {
             return;
@@ -290,11 +302,12 @@ impl Group {
         self.node.raft.become_follower(term, INVALID_ID);
         self.observe(ctx);
         self.node.raft.campaign(raft::CAMPAIGN_TRANSFER);
-        self.elections.tried(ctx.mono);
+        self.elections.on_attempt(ctx.mono);
         self.observe(ctx);
     }
 
-    /// Conservative: the library knows only an upper bound of pending changes.
+    /// Returns whether a configuration change may be unapplied. raft-rs tracks only an upper bound, so this can be a
+    /// false positive.
     pub(super) fn has_unapplied_conf(&self) -> bool {
         self.node.raft.has_pending_conf()
     }

@@ -1,9 +1,8 @@
-//! The library's view of one replica's log: a cache of recent entries before the durable log.
+//! The raft-rs `Storage` of one replica: an entry cache in front of the durable log.
 //!
-//! Promises: every entry that is not yet durable, and every durable one that is not yet applied, unless it was there at
-//! the start, is in the cache; so a read that the library may not see fail touches the disk only for entries that were
-//! durable before. A leader keeps applied entries for its followers within a byte budget. Positions below the cache are
-//! read in the call. The snapshot position is that of the applied state.
+//! An entry appended since startup stays cached until it is both durable and applied, so only durable entries are ever
+//! read from the disk. A leader also caches applied entries for lagging followers, within a byte budget. Entries below
+//! the cache are read synchronously. The snapshot position is that of the applied state.
 
 use std::collections::VecDeque;
 
@@ -14,21 +13,22 @@ use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
 use super::types::Reader;
 
-/// Bytes that an entry weighs beyond its proposal.
+/// Estimated size of a cached entry without its payload, in bytes.
 const ENTRY_OVERHEAD: usize = 96;
 
 pub(crate) struct LogView {
     range: RangeId,
     reader: Reader,
-    /// What the library starts with, until it has started.
+    /// The initial state for raft-rs. Dropped once the node has started.
     start: Option<Box<RaftState>>,
-    /// Everything at or below was given up.
+    /// The last truncated entry.
     pub(crate) trunc: LogPos,
-    /// Last entry, durable or not.
+    /// The last entry, which may not be durable yet.
     pub(crate) last: LogPos,
-    /// Invariant: trunc.index <= applied.index <= last.index.
+    /// The last applied entry. Invariant: `trunc.index <= applied.index`, and `applied.index <= last.index`, except
+    /// while a snapshot is being restored.
     pub(crate) applied: LogPos,
-    /// Invariant: without gaps; ends at `last`, or is empty.
+    /// Invariant: the entries are contiguous and end at `last`, or the cache is empty.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
 }
@@ -41,7 +41,7 @@ pub(crate) fn position(entry: &Entry) -> LogPos {
     LogPos { index: LogIndex(entry.index), term: Term(entry.term) }
 }
 
-/// The library's entry as the log keeps it.
+/// Converts a raft-rs entry to the log's entry type.
 pub(crate) fn to_log(entry: Entry) -> LogEntry {
     let kind = match entry.get_entry_type() {
         EntryType::EntryNormal => 0,
@@ -81,15 +81,19 @@ impl LogView {
         Self { range, reader, start, trunc, last, applied, cache: VecDeque::new(), cache_bytes: 0 }
     }
 
-    /// The library has started, and knows the rest itself.
+    /// Frees the initial state, which raft-rs reads only at startup.
     pub(crate) fn started(&mut self) {
         self.start = None;
     }
 
-    /// Takes entries of a ready; a conflicting tail is cut first.
+    /// Caches the entries of a ready, replacing a conflicting tail.
     pub(crate) fn append(&mut self, entries: Vec<Entry>) {
         let Some(first) = entries.first().map(|entry| entry.index) else { return };
-        assert!(first > self.trunc.index.0 && first <= self.last.index.0 + 1, "append leaves a gap");
+        let (trunc, last) = (self.trunc.index.0, self.last.index.0);
+        assert!(
+            first > trunc && first <= last + 1,
+            "append at {first} is not contiguous with the log ({trunc}, {last}]"
+        );
         while self.cache.back().is_some_and(|entry| entry.index >= first) {
             self.cache_bytes -= self.cache.pop_back().map_or(0, |entry| weight(&entry));
         }
@@ -104,10 +108,11 @@ impl LogView {
         }
     }
 
-    /// Drops entries at or below `keep_from` from memory, and more, up to `at_most`, until the budget is kept.
-    pub(crate) fn evict(&mut self, keep_from: u64, at_most: u64, budget: usize) {
+    /// Evicts entries at or below `needed_above`, and then further entries until the cache fits `budget` bytes. Never
+    /// evicts entries above `at_most`.
+    pub(crate) fn evict(&mut self, needed_above: u64, at_most: u64, budget: usize) {
         while let Some(front) = self.cache.front() {
-            let needless = front.index <= keep_from;
+            let needless = front.index <= needed_above;
             if front.index > at_most || !(needless || self.cache_bytes > budget) {
                 break;
             }
@@ -115,17 +120,17 @@ impl LogView {
         }
     }
 
-    /// Bytes of entries in memory.
+    /// Returns the size of the cache in bytes.
     pub(crate) const fn cached_bytes(&self) -> usize {
         self.cache_bytes
     }
 
-    /// Gives back room that no entry takes.
+    /// Frees the cache's unused capacity.
     pub(crate) fn shrink(&mut self) {
         self.cache.shrink_to_fit();
     }
 
-    /// The log begins anew after a snapshot.
+    /// Empties the log and restarts it at the position of a snapshot.
     pub(crate) fn reset(&mut self, at: LogPos) {
         self.cache.clear();
         self.cache_bytes = 0;
@@ -133,7 +138,8 @@ impl LogView {
         self.last = at;
     }
 
-    /// Gives up entries; returns the position if anything was left to give up.
+    /// Truncates through `through`, but not beyond the applied index. Returns the new truncated position, if it
+    /// advanced.
     pub(crate) fn truncate(&mut self, through: LogIndex) -> Option<LogPos> {
         let through = through.min(self.applied.index);
         if through <= self.trunc.index {
@@ -161,7 +167,7 @@ impl LogView {
         self.cache.get(usize::try_from(index.checked_sub(first)?).ok()?)
     }
 
-    /// The term that the log itself holds at `index`, whatever the applied state says.
+    /// Returns the term that the log holds at `index`, without consulting the applied state.
     pub(crate) fn logged_term(&self, index: u64) -> Result<u64> {
         if index == self.last.index.0 {
             return Ok(self.last.term.0);
@@ -188,7 +194,6 @@ impl Storage for LogView {
         let bytes_max = max_size.into().map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
         let first = self.cache.front().map_or(u64::MAX, |entry| entry.index);
         if low < first {
-            // The rest follows in the caller's next request: fewer entries than asked for are allowed.
             return self.read(low, high.min(first), bytes_max);
         }
         let mut out = Vec::new();
@@ -215,7 +220,7 @@ impl Storage for LogView {
         if let Some(known) = known.iter().find(|known| known.index.0 == index) {
             return Ok(known.term.0);
         }
-        // Terms never fall along a log.
+        // Terms never decrease along the log, so all entries between two positions of one term have that term.
         if let Some(around) = known.windows(2).find(|pair| (pair[0].index.0..pair[1].index.0).contains(&index))
             && around[0].term == around[1].term
         {
@@ -235,8 +240,8 @@ impl Storage for LogView {
         Ok(self.last.index.0)
     }
 
-    /// Names the applied position, and nothing else: the library only wants a snapshot sent, and `Group::snapshot_envelope` writes what
-    /// leaves.
+    /// Returns a snapshot that holds only the applied position. raft-rs uses it to request a transfer, and
+    /// `Group::snapshot_envelope` builds the message that is actually sent.
     fn snapshot(&self, request_index: u64, _to: u64) -> Result<Snapshot> {
         if self.applied.index.0 < request_index.max(1) {
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));

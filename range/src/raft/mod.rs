@@ -1,18 +1,29 @@
-//! One replica's Raft group: the library's `RawNode`, unchanged, and everything that stands before and behind it.
+//! The Raft group of one replica: an unmodified raft-rs `RawNode`, plus leader leases, election timing and the handling
+//! of durability.
 //!
-//! Promises: nothing reaches the library that the filter of leases 4 forbids; no promise, vote or acknowledgement leaves
-//! before it is durable; a panic of the library loses this replica and not the node; the same inputs give the same
-//! outputs. How: `Group` is a passive machine. The fleet calls it with messages, time and persisted numbers, then takes
-//! one `GroupReady` and carries it out in order.
+//! Guarantees:
+//! - No message that could break a lease reaches raft-rs (docs/design/leases.md, section 4).
+//! - No vote, acknowledgement or lead support is sent before it is durable.
+//! - A panic in raft-rs quarantines the replica and does not stop the node.
+//! - The same inputs give the same outputs.
+//!
+//! [`Group`] is passive. The raftstore passes in messages, the time and completed log writes, then takes a
+//! [`GroupReady`] and carries it out in order.
 //!
 //! ```text
-//!  receive ─► filter ─► RawNode ─► ready ─► log ops ─► persisted ─► messages that waited
+//!  receive ─► filter ─► RawNode ─► ready ─► log ops ─► persisted ─► held messages
 //!              ▲  ▲                  └────► committed ─► advance_applied
-//!        promise  hold, U (lease)
+//!   lead support  hold, own lease
 //! ```
 //!
-//! Left out: applying entries after a commit that is not durable here (raft 0.7 cannot), and asynchronous reads of the
-//! log for slow followers: an entry that fell out of the cache is read in the call.
+//! Terms used in this module:
+//! - *Lead support*: a follower's durable commitment to vote for no other candidate while its store supports the
+//!   leader's store in a given epoch. A follower that has reported it to the leader is *fortified*.
+//! - *`lead_support_until`*: the time until which a quorum's lead support is guaranteed. The lease ends there.
+//! - *Hold*: a deposed leader neither votes nor campaigns until its own `lead_support_until` has passed.
+//!
+//! Not implemented: applying committed entries that are not yet durable locally (raft-rs 0.7 cannot), and asynchronous
+//! log reads for slow followers. An entry that is not cached is read synchronously.
 
 mod elections;
 mod filter;

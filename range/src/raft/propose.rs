@@ -1,4 +1,4 @@
-//! What only a leader does: proposals, membership changes, the end of its term, reads by index, snapshots for others.
+//! Leader operations: proposals, membership changes, ending the lease, ReadIndex, and snapshots for followers.
 
 use bytes::Bytes;
 use flotilla_storage::log::LogPos;
@@ -13,12 +13,13 @@ use super::types::{AfterEnd, ProposeError};
 use super::wire;
 use crate::message::Envelope;
 
-/// Who lacks no more entries is near the end of the log, and may soon lead (leases 5.3) or vote: more than many writers keep on their
-/// way to a replica that is some milliseconds away. Nothing is added behind EndLease, so that the next leader soon has all.
+/// A replica that lags by at most this many entries counts as caught up, and may become leader or voter
+/// (docs/design/leases.md, 5.3). The value exceeds the entries that many concurrent writers keep in flight over a few
+/// milliseconds. Nothing is appended after `EndLease`, so a transferee closes the gap quickly.
 pub(crate) const CAUGHT_UP_LAG: u64 = 1024;
 
 impl Group {
-    /// Appends one entry; its position is known at once, because nothing else runs in between.
+    /// Appends one entry and returns its position.
     fn append(&mut self, ctx: &Ctx<'_>, kind: EntryType, data: Bytes, context: Bytes) -> Result<LogPos, ProposeError> {
         let appended = self.guard(ctx, |group| {
             let before = group.node.raft.raft_log.last_index();
@@ -29,19 +30,19 @@ impl Group {
             message.set_msg_type(MessageType::MsgPropose);
             message.from = group.me.0;
             message.set_entries(vec![entry].into());
-            // Refused while a transfer runs, or above the bound on uncommitted bytes.
+            // raft-rs drops the proposal during a leadership transfer, or above the limit on uncommitted bytes.
             let result = group.node.raft.step(message);
             group.observe(ctx);
             let after = group.node.raft.raft_log.last_index();
             (result.is_ok() && after == before + 1).then(|| LogPos { index: LogIndex(after), term: group.term_now() })
         });
-        appended.ok_or(if self.lost.is_some() { ProposeError::Quarantined } else { ProposeError::Full })
+        appended.ok_or(if self.quarantined.is_some() { ProposeError::Quarantined } else { ProposeError::Full })
     }
 
     fn check_leads(&self) -> Result<(), ProposeError> {
-        match (&self.lost, self.node.raft.state) {
+        match (&self.quarantined, self.node.raft.state) {
             (Some(_), _) => Err(ProposeError::Quarantined),
-            // The library would forward to the leader.
+            // raft-rs would forward the proposal to the leader.
             (None, role) if role != StateRole::Leader => Err(ProposeError::NotLeader),
             _ => Ok(()),
         }
@@ -52,16 +53,17 @@ impl Group {
         if self.usable() { Ok(()) } else { Err(ProposeError::NotUsable) }
     }
 
-    /// The leader observed its election and has not proposed LeaseStart in this term: do it before anything else.
+    /// Returns whether this replica is a leader that has not yet proposed `LeaseStart`, which must be its first
+    /// proposal.
     #[must_use]
     pub fn needs_lease_start(&self) -> bool {
         self.is_leader() && !self.tenure.start_proposed
     }
 
-    /// Proposes the LeaseStart of this term, once (leases I8).
+    /// Proposes the `LeaseStart` of this term. There is only one per term (docs/design/leases.md, I8).
     ///
     /// # Errors
-    /// Nothing was appended.
+    /// This replica is not the leader, has already proposed it, or raft-rs dropped the proposal.
     pub fn propose_lease_start(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
         self.check_leads()?;
         if self.tenure.start_proposed {
@@ -72,29 +74,29 @@ impl Group {
         Ok(at)
     }
 
-    /// Tells followers of a commit when it happens, instead of with the next heartbeat.
-    pub fn set_eager_commit_broadcast(&mut self, at_once: bool) {
-        self.node.skip_bcast_commit(!at_once);
-        // Followers come by here, too, and have no tenure: writing the same again would make one.
-        if self.tenure.tells_at_once != at_once {
-            self.tenure.tells_at_once = at_once;
+    /// Sets whether followers learn of each commit immediately, instead of with the next heartbeat.
+    pub fn set_eager_commit_broadcast(&mut self, eager: bool) {
+        self.node.skip_bcast_commit(!eager);
+        if self.tenure.eager_commit != eager {
+            self.tenure.eager_commit = eager;
         }
     }
 
-    /// Proposes an ordinary command. Needs a usable lease.
+    /// Proposes an ordinary command and returns its log position.
     ///
     /// # Errors
-    /// Nothing was appended.
+    /// This replica has no usable lease, or raft-rs dropped the proposal.
     pub fn propose(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
         self.check_usable()?;
         self.append(ctx, EntryType::EntryNormal, data, Bytes::new())
     }
 
-    /// Whether a replica holds this leader's log, or what it lacks is on its way.
+    /// Returns whether `replica` has all of this leader's log, or lacks only entries that are probably in flight.
     #[must_use]
     pub fn is_nearly_caught_up(&self, replica: ReplicaId) -> bool {
         let (last, truncated) = (self.last().index.0, self.truncated().index.0);
-        // After a lost message, or a snapshot, it is probed until it confirms something new, although it may have everything.
+        // After a lost message or a snapshot, a replica stays in `Probe` until it acknowledges a new entry, even if it
+        // has the whole log.
         self.node.raft.prs().get(replica.0).is_some_and(|progress| match progress.state {
             ProgressState::Replicate => progress.matched + CAUGHT_UP_LAG >= last && progress.matched >= truncated,
             ProgressState::Probe => progress.matched == last,
@@ -102,31 +104,34 @@ impl Group {
         })
     }
 
-    /// Whether a replica is fit to take over, as this leader knows (leases 5.3). How far it has applied, the fleet
-    /// knows from its beat replies.
+    /// Checks that leadership can be transferred to `to` (docs/design/leases.md, 5.3). The caller checks the
+    /// transferee's applied index, which it knows from heartbeat responses.
     ///
     /// # Errors
-    /// It is not.
+    /// The lease is not usable, a configuration change is pending, or `to` is not a live, caught-up voter.
     pub fn can_transfer(&self, ctx: &Ctx<'_>, to: ReplicaId) -> Result<(), ProposeError> {
         self.check_usable()?;
         if self.has_pending_conf() {
             return Err(ProposeError::PendingConf);
         }
         let conf = self.conf();
-        // Half-way through a change only a leader that is itself demoted hands over: another one finishes it first.
+        // In a joint configuration, only a leader that is being demoted transfers. Any other leader completes the
+        // change first.
         let due = conf.voters_outgoing.is_empty() || !conf.voters.contains(&self.me.0);
         let voter = conf.voters.contains(&to.0) && due && to != self.me;
         let alive = |store| ctx.support.is_supported_by(store) && ctx.support.supports(store);
-        let fit = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(alive);
-        if fit { Ok(()) } else { Err(ProposeError::IneligibleTransferee) }
+        let eligible = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(alive);
+        if eligible { Ok(()) } else { Err(ProposeError::IneligibleTransferee) }
     }
 
-    /// Proposes EndLease: from its success on the term serves nothing more, and U stands still. When it was applied
-    /// here (`note_applied_lease`) the group does what `then` says (leases 5.3, 5.4). Fail pending read-index reads, and
-    /// put U's floor into the command, before this call: `lead_support_until` no longer moves after it.
+    /// Proposes `EndLease`. On success the leader serves nothing more in this term, and `lead_support_until` stops
+    /// advancing. Once the entry is applied (`note_applied_lease`), the group carries out `then`
+    /// (docs/design/leases.md, 5.3 and 5.4).
+    ///
+    /// Before this call, fail the pending ReadIndex reads and put the highest served timestamp into the command.
     ///
     /// # Errors
-    /// Nothing was appended, the term goes on.
+    /// The lease is not usable, the transferee is ineligible, or raft-rs dropped the proposal. The term continues.
     pub fn propose_end(&mut self, ctx: &Ctx<'_>, data: Bytes, then: AfterEnd) -> Result<LogPos, ProposeError> {
         self.check_usable()?;
         if let AfterEnd::Transfer(to) = then {
@@ -140,13 +145,13 @@ impl Group {
         Ok(at)
     }
 
-    /// The configuration that a change leads to, if it fits and keeps this leader a voter.
+    /// Checks that `change` is valid for the current configuration and keeps this leader a voter.
     fn check_change(&self, change: &ConfChangeV2) -> Result<(), ProposeError> {
         let mut changer = Changer::new(self.node.raft.prs());
         let next = if change.leave_joint() {
             changer.leave_joint()
         } else if let Some(auto_leave) = change.enter_joint() {
-            // An automatic leave may be missed when leadership moves (etcd#12136).
+            // An automatic leave can be missed when leadership changes (etcd#12136).
             if auto_leave {
                 return Err(ProposeError::BadConf);
             }
@@ -155,16 +160,19 @@ impl Group {
             changer.simple(&change.changes)
         };
         let (next, _) = next.map_err(|_| ProposeError::BadConf)?;
-        // A removed leader would not step down (raft-rs#584): it hands over first (leases 5.6).
+        // A removed leader would not step down (raft-rs#584), so it must transfer leadership first
+        // (docs/design/leases.md, 5.6).
         if next.to_conf_state().voters.contains(&self.me.0) { Ok(()) } else { Err(ProposeError::BadConf) }
     }
 
-    /// Proposes a membership change; `data` goes into the entry's context. The library replaces a change it does not
-    /// like by an empty entry and says Ok, so the checks stand here; if the entry committed at the returned position is
-    /// not this change all the same, it was not taken.
+    /// Proposes a membership change, with `data` as the entry's context.
+    ///
+    /// raft-rs silently replaces an unacceptable change with an empty entry, so the change is validated here first. The
+    /// caller must still check that the entry committed at the returned position is this change.
     ///
     /// # Errors
-    /// Nothing was appended.
+    /// The lease is not usable or not fully supported, another change is pending, the change is invalid, or raft-rs
+    /// dropped the proposal.
     pub fn propose_conf_change(
         &mut self,
         ctx: &Ctx<'_>,
@@ -176,7 +184,8 @@ impl Group {
             return Err(ProposeError::PendingConf);
         }
         self.check_change(change)?;
-        // Configurations two steps apart need not share a quorum (leases 5.5).
+        // Configurations that are two steps apart need not share a quorum, so the current one must support the whole
+        // lease (docs/design/leases.md, 5.5).
         if self.quorum_support_until(ctx) < self.lead_support_until(ctx) {
             return Err(ProposeError::Unsupported);
         }
@@ -184,31 +193,34 @@ impl Group {
         self.append(ctx, EntryType::EntryConfChangeV2, bytes.into(), data)
     }
 
-    /// Applies a committed change to the library. Call in order with the other entries, before `advance_applied`.
+    /// Applies a committed configuration change to raft-rs. Call this in log order, before `advance_applied`.
     ///
     /// # Errors
-    /// It does not fit the configuration: the same on every replica, a no-op.
+    /// The replica is quarantined, or the change is invalid for the current configuration. An invalid change is a no-op
+    /// on every replica.
     pub fn apply_conf_change(&mut self, ctx: &Ctx<'_>, change: &ConfChangeV2) -> Result<ConfState, String> {
         let applied = self.guard(ctx, |group| {
             let result = group.node.apply_conf_change(change).map_err(|e| e.to_string());
             if group.is_leader() && !group.node.raft.promotable() {
-                // raft-rs#584: it would lead for ever and commit nothing (leases 5.6).
+                // raft-rs would let a removed leader lead forever without committing (raft-rs#584;
+                // docs/design/leases.md, 5.6).
                 let term = group.node.raft.term;
                 group.node.raft.become_follower(term, INVALID_ID);
             }
             group.observe(ctx);
             Some(result)
         });
-        applied.unwrap_or_else(|| Err("the replica is lost".to_owned()))
+        applied.unwrap_or_else(|| Err("the replica is quarantined".to_owned()))
     }
 
-    /// Starts a read-index round (leases 6.3). `id` must be fresh. Forgotten silently when the term ends.
+    /// Starts a ReadIndex round (docs/design/leases.md, 6.3). `id` must be unique. The round is dropped without notice
+    /// if the term ends.
     ///
     /// # Errors
-    /// Not a usable leader.
+    /// This replica is not a leader with a usable lease.
     pub fn read_index(&mut self, ctx: &Ctx<'_>, id: u64) -> Result<(), ProposeError> {
         self.check_usable()?;
-        // The library drops a read silently before its term has committed (raft-rs#569).
+        // raft-rs silently drops a ReadIndex until the leader has committed an entry in its term (raft-rs#569).
         if !self.node.raft.commit_to_current_term() {
             return Err(ProposeError::NotUsable);
         }
@@ -219,8 +231,8 @@ impl Group {
         Ok(())
     }
 
-    /// The envelope that goes ahead of a snapshot of the present applied state, and its position; `None` if it is not
-    /// wanted any more. The engine snapshot must show exactly that applied position.
+    /// Returns the applied position and the `MsgSnapshot` for a snapshot at that position, or `None` if `to` no longer
+    /// needs one. The engine snapshot must be taken at exactly that position.
     #[must_use]
     pub fn snapshot_envelope(&self, to: ReplicaId) -> Option<(LogPos, Envelope)> {
         if !self.is_leader() || self.node.raft.prs().get(to.0)?.state != ProgressState::Snapshot {
@@ -237,7 +249,7 @@ impl Group {
         Some((at, Envelope { range: self.range, from: self.me, to, lead_epoch: 0, message }))
     }
 
-    /// A wanted snapshot was sent or given up. Must follow every entry of `wants_snapshot`.
+    /// Reports the outcome of a snapshot transfer. Must be called for every element of `Outbox::wants_snapshot`.
     pub fn report_snapshot(&mut self, ctx: &Ctx<'_>, to: ReplicaId, delivered: bool) {
         let status = if delivered { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.guard(ctx, |group| {
@@ -246,18 +258,19 @@ impl Group {
         });
     }
 
-    /// Messages to a store were lost.
+    /// Reports to raft-rs that messages to `store` were lost.
     pub fn unreachable(&mut self, ctx: &Ctx<'_>, store: StoreId) {
         self.guard(ctx, |group| {
-            let there = group.stores.iter().filter(|(_, at)| *at == store).map(|(replica, _)| replica.0);
-            for replica in there.collect::<Vec<_>>() {
+            let on_store = group.stores.iter().filter(|(_, at)| *at == store).map(|(replica, _)| replica.0);
+            for replica in on_store.collect::<Vec<_>>() {
                 group.node.report_unreachable(replica);
             }
             group.observe(ctx);
         });
     }
 
-    /// The term of a replica's lease start, for commands: evaluated in this term (leases 3.5).
+    /// Returns the current term. A command is valid only in the term in which it was evaluated (docs/design/leases.md,
+    /// 3.5).
     #[must_use]
     pub fn term(&self) -> Term {
         self.role().term

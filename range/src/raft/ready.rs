@@ -1,4 +1,5 @@
-//! From the library's Ready to what the fleet carries out, and back when it is durable (docs/design/durability.md, "Log").
+//! Converts a raft-rs `Ready` into a `GroupReady`, and holds back messages until their log writes are durable
+//! (docs/design/durability.md, "Log").
 
 use flotilla_storage::log::{HardState, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
@@ -13,23 +14,24 @@ use super::types::{GroupReady, Outbox, SnapshotIn};
 use super::wire;
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
-/// An append tells followers of new commits if there are so many, or if it is so large itself: what they have not applied they keep in
-/// memory, and that should be some two MiB of a range at most.
-const UNTOLD_MAX: u64 = 128;
+/// An append announces the commit index once this many commits are unannounced, or if it has at least `LARGE_APPEND`
+/// bytes. Followers keep unapplied entries in memory, and these limits bound that to about 2 MiB per range.
+const UNANNOUNCED_MAX: u64 = 128;
 const LARGE_APPEND: usize = 16 << 10;
 
 impl Group {
     fn has_ready(&self) -> bool {
-        self.lost.is_none() && self.restoring.is_none() && (self.node.has_ready() || self.promise_dirty)
+        self.quarantined.is_none() && self.restoring.is_none() && (self.node.has_ready() || self.lead_support_dirty)
     }
 
-    /// Whether `ready` has something to tell.
+    /// Returns whether `ready` may have output.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.has_ready() || !self.former.releases.is_empty() || self.wants_catch_up || self.role() != self.reported
     }
 
-    /// What is to be done now; `None` if nothing. Carry it out before the next call, and ask again until `None`.
+    /// Returns the next output, or `None` if there is none. Carry it out before the next call, and repeat until the
+    /// result is `None`.
     pub fn ready(&mut self, ctx: &Ctx<'_>) -> Option<GroupReady> {
         if !self.has_output() {
             return None;
@@ -38,7 +40,7 @@ impl Group {
         out.releases =
             self.former.allocated_mut().map(|former| std::mem::take(&mut former.releases)).unwrap_or_default();
         out.wants_catch_up = std::mem::take(&mut self.wants_catch_up);
-        // It may just have been lost.
+        // Read the role last, because `take_ready` may have quarantined the replica.
         let role = self.role();
         if role != self.reported {
             self.reported = role;
@@ -60,13 +62,13 @@ impl Group {
         let committed = ready.take_committed_entries().into_iter().map(to_log).collect();
         let mut out = GroupReady { reads: reads(&mut ready), committed, ..GroupReady::default() };
         let mut waiting = ready.take_persisted_messages();
-        let at_once = ready.take_messages();
+        let immediate = ready.take_messages();
         if self.node.raft.state == StateRole::Leader && (elected || self.pending.iter().any(|earlier| earlier.elects)) {
-            // A single voter leads before its own vote is durable. The library would let its appends to learners
-            // go first; after a crash the same term could then be led again with other entries.
-            waiting.extend(at_once);
+            // A single voter becomes leader before its own vote is durable, and raft-rs would send appends to learners
+            // immediately. After a crash, it could then lead the same term again with different entries.
+            waiting.extend(immediate);
         } else {
-            out.sends = self.sends(at_once);
+            out.sends = self.outbox(immediate);
         }
         let range = self.range;
         let snapshot = Some(ready.snapshot()).filter(|snapshot| snapshot.get_metadata().index > 0).map(|snapshot| {
@@ -78,10 +80,11 @@ impl Group {
         if let Some(snapshot) = &snapshot {
             after.push(LogOp::Reset { range, at: snapshot.pos, hard });
             self.node.raft.raft_log.store.reset(snapshot.pos);
-            // Until the ingest is durable the log must not know a commit index above its end (docs/design/durability.md, "Snapshots").
+            // Until the ingest is durable, the stored commit index must not exceed the end of the log
+            // (docs/design/durability.md, "Snapshots").
             hard.commit = self.written.commit;
         }
-        if self.hard_is_due(&entries, elected, snapshot.is_some()) {
+        if self.must_write_hard_state(&entries, elected, snapshot.is_some()) {
             out.log_ops.push(LogOp::Hard { range, hard });
         }
         if !entries.is_empty() {
@@ -92,19 +95,19 @@ impl Group {
         if !out.log_ops.is_empty() {
             self.written = hard;
         }
-        if std::mem::take(&mut self.promise_dirty) {
-            out.log_ops.push(LogOp::LeadSupport { range, lead_support: self.promise });
+        if std::mem::take(&mut self.lead_support_dirty) {
+            out.log_ops.push(LogOp::LeadSupport { range, lead_support: self.lead_support });
         }
-        if self.acks_itself(&out.log_ops, &waiting) {
-            out.acks = self.sends(std::mem::take(&mut waiting)).messages;
+        if self.can_ack_from_log_writer(&out.log_ops, &waiting) {
+            out.acks = self.outbox(std::mem::take(&mut waiting)).messages;
         }
         let number = ready.number();
         self.node.advance_append_async(ready);
         let writes = !out.log_ops.is_empty() || snapshot.is_some();
         let restores = snapshot.as_ref().map(|snapshot| snapshot.pos.index.0);
-        let promise = self.promise;
+        let lead_support = self.lead_support;
         let awaited = !waiting.is_empty() || (writes && !only_entries(&out.log_ops));
-        let pending = Pending { number, writes, messages: waiting, elects: elected, awaited, promise, restores };
+        let pending = Pending { number, writes, messages: waiting, elects: elected, awaited, lead_support, restores };
         self.pending.push_back(pending);
         if let Some(snapshot) = snapshot {
             out.snapshot = Some(snapshot.clone());
@@ -117,18 +120,21 @@ impl Group {
         out
     }
 
-    /// Whether what waits for the log says no more than that it holds these entries, or refuses some: then it may leave as soon as it is
-    /// true, whatever else happens meanwhile, just as if it had been under way for longer. A promise that is not durable yet would be
-    /// missing in it. A replica without state may be born again, and its log with it.
-    fn acks_itself(&self, log_ops: &[LogOp], waiting: &[Message]) -> bool {
+    /// Returns whether the held messages can be sent directly after the log sync, without another call into the group.
+    ///
+    /// That is safe for append responses to plain entries: whatever happens in between, the result is the same as a
+    /// network delay. It does not apply while lead support is not yet durable, because the responses would omit it, nor
+    /// to an uninitialised replica, whose log a split may replace.
+    fn can_ack_from_log_writer(&self, log_ops: &[LogOp], waiting: &[Message]) -> bool {
         self.initialised
             && only_entries(log_ops)
-            && (self.promise_durable || self.promise.is_none())
+            && (self.lead_support_durable || self.lead_support.is_none())
             && waiting.iter().all(|message| message.get_msg_type() == MessageType::MsgAppendResponse)
     }
 
-    /// Whether something follows as soon as the log holds what it was given: messages that wait, entries that can be committed or
-    /// applied. A leader's own entries need other logs besides, and it looks at its own when it hears of those.
+    /// Returns whether the group can make progress as soon as its pending log writes are durable: it can send held
+    /// messages, or commit or apply entries. A leader's own write usually does not suffice to commit, so it is taken
+    /// into account when a follower's response arrives.
     pub(crate) fn awaits_log(&self) -> bool {
         let (raft, persisted) = (&self.node.raft, self.node.raft.raft_log.persisted);
         let others = || raft.prs().iter().any(|(id, progress)| *id != self.me.0 && progress.matched > persisted);
@@ -137,14 +143,15 @@ impl Group {
             && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || confirmed())
     }
 
-    /// Whether the hard state is written with these entries (docs/design/durability.md, "Log").
-    fn hard_is_due(&self, entries: &[Entry], elected: bool, snapshot: bool) -> bool {
+    /// Returns whether the hard state must be written together with these entries (docs/design/durability.md, "Log").
+    fn must_write_hard_state(&self, entries: &[Entry], elected: bool, snapshot: bool) -> bool {
         let conf = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let rewrites = entries.first().is_some_and(|first| first.index <= self.view().last.index.0);
         elected || (!snapshot && (conf || rewrites))
     }
 
-    /// The log ops of this ready, and of all before, are durable. Returns what waited for it; then ask `ready` again.
+    /// Reports that the log ops of ready `number` and all earlier ones are durable. Returns the messages that were held
+    /// for them. Call `ready` afterwards.
     pub fn persisted(&mut self, ctx: &Ctx<'_>, number: u64) -> Outbox {
         self.guard(ctx, |group| {
             let sends = group.release_pending(number);
@@ -153,8 +160,9 @@ impl Group {
         })
     }
 
-    /// The same, if nothing follows from it: it is noted, and the library hears of it before the next call, when the group's memory is at
-    /// hand anyway. Says whether that was so.
+    /// Marks ready `number` as durable without calling raft-rs, if nothing is waiting for it. raft-rs is then informed
+    /// during the next call into the group, when its state is in the CPU cache anyway. If this returns false, the
+    /// caller must call `persisted`.
     pub(crate) fn try_defer_persisted(&mut self, number: u64) -> bool {
         let quiet = !self.awaits_log();
         if quiet {
@@ -167,7 +175,8 @@ impl Group {
         self.release_while(|ready| !ready.writes || ready.number <= number)
     }
 
-    /// Reports the oldest readies to raft-rs as durable, for as long as `due` accepts them. Returns their held messages.
+    /// Reports the oldest readies to raft-rs as durable, for as long as `due` accepts them. Returns their held
+    /// messages.
     pub(super) fn release_while(&mut self, due: impl Fn(&Pending) -> bool) -> Outbox {
         let mut sends = Outbox::default();
         let (mut reached, mut restored) = (None, None);
@@ -178,8 +187,8 @@ impl Group {
             let Some(done) = self.pending.pop_front() else { break };
             reached = Some(done.number);
             restored = done.restores.or(restored);
-            self.promise_durable |= !self.promise_dirty && done.promise == self.promise;
-            sends.append(self.sends(done.messages));
+            self.lead_support_durable |= !self.lead_support_dirty && done.lead_support == self.lead_support;
+            sends.append(self.outbox(done.messages));
         }
         if let Some(number) = reached {
             self.node.on_persist_ready(number);
@@ -191,8 +200,8 @@ impl Group {
         sends
     }
 
-    /// The snapshot of the last ready was ingested, with this descriptor and lease in it. Returns the log ops that
-    /// follow; tell them durable by `persisted`.
+    /// Reports that the snapshot of the last ready was ingested, and passes the descriptor and lease that it contained.
+    /// Returns the log ops that reset the log. Call `persisted` once they are durable.
     pub fn restored(&mut self, ctx: &Ctx<'_>, descriptor: &RangeDescriptor, lease: &LeaseState) -> GroupReady {
         let out = self.guard(ctx, |group| {
             let Some(restoring) = group.restoring.take() else { return GroupReady::default() };
@@ -211,7 +220,7 @@ impl Group {
         out
     }
 
-    /// Entries up to here are in the engine's memory.
+    /// Reports that the entries through `to` are applied to the engine. They need not be flushed.
     pub fn advance_applied(&mut self, ctx: &Ctx<'_>, to: LogPos) {
         self.guard(ctx, |group| {
             if to.index <= group.applied().index {
@@ -224,7 +233,8 @@ impl Group {
         });
     }
 
-    /// Frees memory: what is durable, applied, and needed by no follower; a leader keeps the rest within its budget.
+    /// Evicts cached entries that are durable and applied. A leader keeps those that followers still need, within its
+    /// budget.
     fn evict(&mut self) {
         let raft = &mut self.node.raft;
         let settled = raft.raft_log.persisted.min(raft.raft_log.store.applied.index.0);
@@ -236,58 +246,65 @@ impl Group {
         raft.raft_log.store.evict(needed_above.min(settled), settled, budget);
     }
 
-    /// Frees all that is durable and applied: followers that lack it are served from the log.
+    /// Evicts all cached entries that are durable and applied. Lagging followers are then served from the disk.
     pub(crate) fn evict_cache(&mut self) {
         let log = &mut self.node.raft.raft_log;
         let settled = log.persisted.min(log.store.applied.index.0);
         log.store.evict(settled, settled, 0);
     }
 
-    /// Gives back the room of what passes through while the group is in use: it sleeps from now on.
+    /// Frees unused buffer capacity. Called at startup and when the replica goes to sleep.
     pub(crate) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
         let raft = &mut self.node.raft;
-        // The library has room for all messages in flight to each replica, also where it does not lead.
+        // raft-rs allocates an in-flight buffer for every replica, even on a follower.
         raft.maybe_free_inflight_buffers();
         raft.msgs.shrink_to_fit();
         raft.raft_log.unstable.entries.shrink_to_fit();
         raft.raft_log.store.shrink();
     }
 
-    /// The commit index that an append tells. Followers hear of commits with each heartbeat, and apply together what came meanwhile, which
-    /// costs less. An append tells them of very much before that; at the end of a term, since whoever leads next has to apply it first; and
-    /// of a change of the membership: until they have applied it they need votes of replicas that may be gone.
-    fn told(&mut self, append: &Message) -> LogIndex {
+    /// Returns the commit index to announce in `append`.
+    ///
+    /// Followers normally learn of commits from heartbeats, which lets them apply entries in larger, cheaper batches.
+    /// An append announces the current commit index only in these cases:
+    /// - Many entries or bytes would otherwise stay unapplied.
+    /// - Eager commit broadcasts are enabled.
+    /// - The term is ending, because the next leader must apply all committed entries first.
+    /// - A membership change is pending, because until followers apply it they need the votes of replicas that may be
+    ///   gone.
+    fn commit_to_announce(&mut self, append: &Message) -> LogIndex {
         let committed = self.committed();
         let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
-        let much = bytes >= LARGE_APPEND || committed.0 >= self.tenure.told.0 + UNTOLD_MAX;
-        if much || self.tenure.tells_at_once || self.tenure.ending || self.node.raft.has_pending_conf() {
-            self.tenure.told = committed;
+        let much = bytes >= LARGE_APPEND || committed.0 >= self.tenure.announced_commit.0 + UNANNOUNCED_MAX;
+        if much || self.tenure.eager_commit || self.tenure.ending || self.node.raft.has_pending_conf() {
+            self.tenure.announced_commit = committed;
         }
-        self.tenure.told
+        self.tenure.announced_commit
     }
 
-    /// Puts the library's messages into envelopes, beats and snapshot requests.
-    fn sends(&mut self, messages: Vec<Message>) -> Outbox {
+    /// Converts raft-rs messages into envelopes, heartbeats and snapshot requests.
+    fn outbox(&mut self, messages: Vec<Message>) -> Outbox {
         let mut sends = Outbox::default();
         for mut message in messages {
             if message.get_msg_type() == MessageType::MsgAppend {
-                message.commit = message.commit.min(self.told(&message).0);
+                message.commit = message.commit.min(self.commit_to_announce(&message).0);
             }
             let to = ReplicaId(message.to);
             let Some(store) = self.stores.get(to) else { continue };
             let plain = message.context.is_empty();
             match message.get_msg_type() {
-                // The library forwards what a follower was asked; we never ask a follower.
+                // These types only occur when a follower forwards a request, and requests are never given to a
+                // follower.
                 MessageType::MsgPropose | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => {}
-                MessageType::MsgHeartbeat if plain => sends.heartbeats.push((store, self.beat(&message))),
+                MessageType::MsgHeartbeat if plain => sends.heartbeats.push((store, self.heartbeat(&message))),
                 MessageType::MsgHeartbeatResponse if plain => {
-                    sends.heartbeat_responses.push((store, self.beat_reply(&message)));
+                    sends.heartbeat_responses.push((store, self.heartbeat_response(&message)));
                 }
                 MessageType::MsgSnapshot => sends.wants_snapshot.push((to, store)),
                 kind => {
                     let responds = matches!(kind, MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse);
-                    let lead_epoch = if responds { self.promised_to(to, message.term) } else { 0 };
+                    let lead_epoch = if responds { self.lead_epoch_for(to, message.term) } else { 0 };
                     let message = wire::write(message);
                     sends
                         .messages
@@ -298,7 +315,7 @@ impl Group {
         sends
     }
 
-    fn beat(&self, message: &Message) -> RaftHeartbeat {
+    fn heartbeat(&self, message: &Message) -> RaftHeartbeat {
         RaftHeartbeat {
             range: self.range,
             from: self.me,
@@ -310,7 +327,7 @@ impl Group {
         }
     }
 
-    fn beat_reply(&self, message: &Message) -> RaftHeartbeatResponse {
+    fn heartbeat_response(&self, message: &Message) -> RaftHeartbeatResponse {
         RaftHeartbeatResponse {
             range: self.range,
             from: self.me,
@@ -319,7 +336,7 @@ impl Group {
             commit: LogIndex(message.commit),
             applied: self.applied().index,
             checksum: 0,
-            lead_epoch: self.promised_to(ReplicaId(message.to), message.term),
+            lead_epoch: self.lead_epoch_for(ReplicaId(message.to), message.term),
             asleep: false,
         }
     }

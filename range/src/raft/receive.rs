@@ -1,11 +1,11 @@
-//! What comes from other stores: checked, filtered, stepped.
+//! Handles messages from other stores: validates them, filters them, and steps raft-rs.
 
 use bytes::Bytes;
 use flotilla_types::{RangeId, ReplicaId, StoreId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
-use super::filter::{Verdict, View, always_passes};
+use super::filter::{FilterState, Verdict, always_passes};
 use super::group::Group;
 use super::support::Ctx;
 use super::types::QuarantineReason;
@@ -13,29 +13,29 @@ use super::wire;
 use crate::codec::entry::verify;
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
-/// Whether an entry is what its proposer made. A new leader's own entry carries nothing.
-fn is_whole(range: RangeId, entry: &Entry) -> bool {
+/// Returns whether an entry's checksum is valid. The empty entry of a new leader has no checksum.
+fn has_valid_checksum(range: RangeId, entry: &Entry) -> bool {
     match entry.get_entry_type() {
         EntryType::EntryNormal => entry.data.is_empty() || verify(range, &entry.data).is_ok(),
-        // What the range makes of a membership change travels beside the library's own part.
+        // A configuration change carries its command in the context, because raft-rs owns the data field.
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => verify(range, &entry.context).is_ok(),
     }
 }
 
-/// Whether an append's entries follow the position that it names, without a gap. The library does not look, and would
-/// acknowledge entries that it was never given.
-fn is_continuous(message: &Message) -> bool {
+/// Returns whether an append's entries follow its previous index without a gap. raft-rs does not check this, and would
+/// acknowledge entries that it never received.
+fn is_contiguous(message: &Message) -> bool {
     message.get_msg_type() != MessageType::MsgAppend
         || message.entries.iter().zip(message.index + 1..).all(|(entry, index)| entry.index == index)
 }
 
 impl Group {
-    /// Takes a message of the raft lane. Snapshots come by `receive_snapshot` alone.
+    /// Handles a Raft message. `MsgSnapshot` is ignored here and must go through `receive_snapshot`.
     pub fn receive(&mut self, ctx: &Ctx<'_>, from: StoreId, envelope: &Envelope) {
         self.receive_kind(ctx, from, envelope, false);
     }
 
-    /// Takes MsgSnapshot, once all its frames were verified.
+    /// Handles a `MsgSnapshot` whose frames have all been verified.
     pub fn receive_snapshot(&mut self, ctx: &Ctx<'_>, from: StoreId, envelope: &Envelope) {
         self.receive_kind(ctx, from, envelope, true);
     }
@@ -47,64 +47,67 @@ impl Group {
         self.guard(ctx, |group| {
             let Some(message) = wire::parse(&envelope.message, group.config.message_bytes_max) else { return };
             let expected = (message.get_msg_type() == MessageType::MsgSnapshot) == snapshot;
-            if group.config.verify_entries && !message.entries.iter().all(|entry| is_whole(group.range, entry)) {
-                // The sender sends it again; what was damaged on its way does not reach the log.
-                tracing::warn!(range = %group.range, %from, "an entry's checksum does not match: its message is dropped");
+            if group.config.verify_entries
+                && !message.entries.iter().all(|entry| has_valid_checksum(group.range, entry))
+            {
+                // Keep entries that were corrupted in transit out of the log. The leader resends them.
+                tracing::warn!(range = %group.range, %from, "dropping a Raft message with an entry checksum mismatch");
                 return;
             }
-            if expected && is_continuous(&message) && message.from == envelope.from.0 && message.to == envelope.to.0 {
-                group.take(ctx, from, message, envelope.lead_epoch);
+            if expected && is_contiguous(&message) && message.from == envelope.from.0 && message.to == envelope.to.0 {
+                group.filter_and_step(ctx, from, message, envelope.lead_epoch);
             }
         });
     }
 
-    /// Takes a leader's heartbeat.
-    pub fn receive_heartbeat(&mut self, ctx: &Ctx<'_>, from: StoreId, beat: &RaftHeartbeat) {
-        if beat.range != self.range || beat.to != self.me {
+    /// Handles a coalesced heartbeat from a leader.
+    pub fn receive_heartbeat(&mut self, ctx: &Ctx<'_>, from: StoreId, heartbeat: &RaftHeartbeat) {
+        if heartbeat.range != self.range || heartbeat.to != self.me {
             return;
         }
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgHeartbeat);
-        (message.from, message.to, message.term) = (beat.from.0, beat.to.0, beat.term.0);
-        message.commit = beat.commit.0;
-        self.guard(ctx, |group| group.take(ctx, from, message, 0));
+        (message.from, message.to, message.term) = (heartbeat.from.0, heartbeat.to.0, heartbeat.term.0);
+        message.commit = heartbeat.commit.0;
+        self.guard(ctx, |group| group.filter_and_step(ctx, from, message, 0));
     }
 
-    /// Takes a follower's answer.
-    pub fn receive_heartbeat_response(&mut self, ctx: &Ctx<'_>, from: StoreId, reply: &RaftHeartbeatResponse) {
-        if reply.range != self.range || reply.to != self.me {
+    /// Handles a coalesced heartbeat response from a follower.
+    pub fn receive_heartbeat_response(&mut self, ctx: &Ctx<'_>, from: StoreId, response: &RaftHeartbeatResponse) {
+        if response.range != self.range || response.to != self.me {
             return;
         }
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgHeartbeatResponse);
-        (message.from, message.to, message.term) = (reply.from.0, reply.to.0, reply.term.0);
-        (message.commit, message.context) = (reply.commit.0, Bytes::new());
-        self.guard(ctx, |group| group.take(ctx, from, message, reply.lead_epoch));
+        (message.from, message.to, message.term) = (response.from.0, response.to.0, response.term.0);
+        (message.commit, message.context) = (response.commit.0, Bytes::new());
+        self.guard(ctx, |group| group.filter_and_step(ctx, from, message, response.lead_epoch));
     }
 
-    /// Takes a former leader's word that it is over (leases 5.2): the promise to it falls.
+    /// Handles a `Release` from the former leader `replica`, which ends the lead support given to it
+    /// (docs/design/leases.md, 5.2).
     pub fn receive_release(&mut self, ctx: &Ctx<'_>, replica: ReplicaId, term: Term) {
         self.guard(ctx, |group| {
-            let named = group.promise.is_some_and(|p| p.leader_replica == replica && p.term <= term);
-            if named {
-                group.set_promise(None);
+            let supported = group.lead_support.is_some_and(|p| p.leader_replica == replica && p.term <= term);
+            if supported {
+                group.set_lead_support(None);
             }
-            let led_by_it = group.node.raft.leader_id == replica.0 && group.term_now() <= term;
-            if named || led_by_it {
-                group.forget(ctx);
-                group.plan_ranked(ctx, replica);
+            let followed = group.node.raft.leader_id == replica.0 && group.term_now() <= term;
+            if supported || followed {
+                group.forget_leader(ctx);
+                group.schedule_ranked_election(ctx, replica);
             }
         });
     }
 
-    fn filter_view(&mut self, ctx: &Ctx<'_>) -> View {
+    fn filter_view(&mut self, ctx: &Ctx<'_>) -> FilterState {
         let leads = self.is_leader();
         let until = self.lead_support_until(ctx);
-        // An applied end binds the one that led as little as its followers (leases 3.7).
+        // An applied `EndLease` frees the leader as well as its followers (docs/design/leases.md, 3.7).
         let ended = self.lease.ended_in(self.term_now());
         let raft = &self.node.raft;
-        let silent = ctx.mono.saturating_sub(self.elections.heard) >= self.config.support_duration;
-        View {
+        let silent = ctx.mono.saturating_sub(self.elections.last_leader_contact) >= self.config.support_duration;
+        FilterState {
             initialised: self.initialised,
             role: raft.state,
             term: raft.term,
@@ -112,51 +115,51 @@ impl Group {
             term_leader: if self.term_leader.0 == raft.term { self.term_leader.1 } else { INVALID_ID },
             last: raft.raft_log.last_index(),
             now: ctx.now,
-            promise: self.promise,
-            promise_active: self.lead_support_is_active(ctx),
+            lead_support: self.lead_support,
+            lead_support_active: self.lead_support_is_active(ctx),
             hold: if leads { (!ended).then_some((self.tenure.term, until)) } else { self.former.hold },
-            leader_heard: self.elections.heard_unpromised && !silent,
+            leader_heard: self.elections.heard_without_support && !silent,
             leased_leader: leads && !ended && ctx.now < until,
         }
     }
 
-    pub(super) fn take(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, promised: u64) {
+    pub(super) fn filter_and_step(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, lead_epoch: u64) {
         if always_passes(&message, self.node.raft.term) {
-            return self.step(ctx, from, message, promised);
+            return self.step(ctx, from, message, lead_epoch);
         }
-        match self.filter_view(ctx).judge(&message) {
+        match self.filter_view(ctx).decide(&message) {
             Verdict::Drop(_) => {}
             Verdict::CatchUp => self.wants_catch_up |= !self.tenure.ending,
             Verdict::LostTail { commit } => {
                 let last = self.last().index;
                 self.quarantine(ctx, QuarantineReason::LostTail { commit, last });
             }
-            Verdict::Step { forget } => {
-                if forget {
-                    self.forget(ctx);
+            Verdict::Step { forget_leader } => {
+                if forget_leader {
+                    self.forget_leader(ctx);
                 }
-                self.step(ctx, from, message, promised);
+                self.step(ctx, from, message, lead_epoch);
             }
         }
     }
 
-    fn step(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, promised: u64) {
+    fn step(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, lead_epoch: u64) {
         use MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgSnapshot};
         let (kind, sender, term) = (message.get_msg_type(), message.from, message.term);
-        // An uninitialised replica has no descriptor; whoever writes to it can be answered.
+        // Record the sender's store, so that a replica without a current descriptor can respond.
         self.stores.learn(ReplicaId(sender), from);
         if matches!(kind, MsgAppendResponse | MsgHeartbeatResponse) {
-            self.fortify(ReplicaId(sender), term, promised);
+            self.fortify(ReplicaId(sender), term, lead_epoch);
         }
-        // Errors are dropped messages: from a peer outside the configuration.
+        // An error means that raft-rs dropped the message, for example because the sender is not in the configuration.
         let _ = self.node.step(message);
         self.observe(ctx);
         let raft = &self.node.raft;
         let accepted = raft.state == StateRole::Follower && raft.leader_id == sender && raft.term == term;
         if matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot) && accepted {
-            self.promise_to_leader(ctx, from);
-            let promised = self.lead_support_is_active(ctx);
-            self.elections.leader_spoke(ctx.mono, self.config.support_duration, promised);
+            self.support_leader(ctx, from);
+            let supported = self.lead_support_is_active(ctx);
+            self.elections.on_leader_message(ctx.mono, self.config.support_duration, supported);
         }
     }
 }
@@ -167,36 +170,36 @@ mod tests {
     use crate::codec::entry::Payload;
 
     #[test]
-    fn an_entry_that_was_damaged_or_is_of_another_range_is_noticed() {
+    fn corrupt_or_foreign_entry_is_detected() {
         let data = Payload { term: Term(6), commands: Vec::new() }.encode(RangeId(7));
         let mut entry = Entry { data: data.clone(), ..Entry::default() };
-        assert!(is_whole(RangeId(7), &entry));
-        assert!(!is_whole(RangeId(8), &entry));
+        assert!(has_valid_checksum(RangeId(7), &entry));
+        assert!(!has_valid_checksum(RangeId(8), &entry));
         let mut flipped = data.to_vec();
         flipped[9] ^= 4;
         entry.data = flipped.into();
-        assert!(!is_whole(RangeId(7), &entry));
-        assert!(is_whole(RangeId(7), &Entry::default()), "a new leader's own");
+        assert!(!has_valid_checksum(RangeId(7), &entry));
+        assert!(has_valid_checksum(RangeId(7), &Entry::default()), "a new leader's empty entry");
         entry.set_entry_type(EntryType::EntryConfChangeV2);
         entry.context = data;
-        assert!(is_whole(RangeId(7), &entry));
+        assert!(has_valid_checksum(RangeId(7), &entry));
         entry.context = Bytes::new();
-        assert!(!is_whole(RangeId(7), &entry));
+        assert!(!has_valid_checksum(RangeId(7), &entry));
     }
 
-    /// What the library's batching of appends made of an empty append and an entry below it: the simulation saw a
-    /// follower acknowledge index 128 with a log that ended at 127, and the leader commit by it.
+    /// Regression test: append batching in raft-rs merged an earlier entry into an empty append. In the simulator, a
+    /// follower whose log ended at 127 acknowledged index 128, and the leader committed it.
     #[test]
-    fn an_append_whose_entries_do_not_follow_its_position_is_not_taken() {
+    fn append_with_non_contiguous_entries_is_rejected() {
         let append = |index: u64, entries: &[u64]| {
             let entries = entries.iter().map(|index| Entry { index: *index, ..Entry::default() });
             let mut message = Message { index, entries: entries.collect(), ..Message::default() };
             message.set_msg_type(MessageType::MsgAppend);
             message
         };
-        assert!(is_continuous(&append(127, &[])) && is_continuous(&append(126, &[127, 128])));
-        assert!(!is_continuous(&append(127, &[127])), "begins below");
-        assert!(!is_continuous(&append(126, &[128])), "begins above");
-        assert!(!is_continuous(&append(126, &[127, 129])), "a gap");
+        assert!(is_contiguous(&append(127, &[])) && is_contiguous(&append(126, &[127, 128])));
+        assert!(!is_contiguous(&append(127, &[127])), "begins below");
+        assert!(!is_contiguous(&append(126, &[128])), "begins above");
+        assert!(!is_contiguous(&append(126, &[127, 129])), "a gap");
     }
 }

@@ -1,56 +1,59 @@
-//! What a Raft group asks of store liveness, and the time of one step.
+//! The interface through which a Raft group reads store liveness, and the context of a call into the group.
 //!
-//! The group never sees liveness messages. It reads an immutable view (the protocol pages, leases 2.8): an old view is
-//! safe, because it shows less received and more given support than there is.
+//! The group never sees liveness messages. It reads an immutable view (docs/design/leases.md, 2.8). A stale view is
+//! safe, because it can only understate the support received and show support as given after it was withdrawn.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use flotilla_types::{StoreId, Timestamp};
 
-/// Support that this store gives a peer.
+/// The support that this store gives to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GivenSupport {
-    /// In which epoch.
+    /// The support epoch.
     pub epoch: u64,
-    /// Whether it still stands. Invariant: shown `false` only after leaving was durable (leases 2.5).
+    /// Whether the support is in force. It becomes `false` only after the withdrawal is durable (docs/design/leases.md,
+    /// 2.5).
     pub active: bool,
-    /// The peer counts as alive until then; zero if not active.
+    /// Support is not withdrawn before this timestamp. Zero if it is not active.
     pub until: Timestamp,
 }
 
-/// Store liveness as a group reads it.
+/// A read-only view of store liveness.
 pub trait Support {
-    /// What this store gives `peer`; `None` if it never gave anything.
+    /// Returns the support that this store gives to `peer`, or `None` if `peer` has never requested any.
     fn given(&self, peer: StoreId) -> Option<GivenSupport>;
-    /// Whether this store supports `peer` at this moment.
+    /// Returns whether this store currently supports `peer`.
     fn supports(&self, peer: StoreId) -> bool {
         self.given(peer).is_some_and(|given| given.active)
     }
-    /// Until when `peer` supports this store in `epoch`; zero if its present epoch is another one (leases 3.4).
+    /// Returns until when `peer` supports this store in `epoch`, or zero if its current epoch differs
+    /// (docs/design/leases.md, 3.4).
     fn received_until(&self, peer: StoreId, epoch: u64) -> Timestamp;
-    /// Whether `peer` supports this store at all at this moment, in whatever epoch.
+    /// Returns whether `peer` currently supports this store, in any epoch.
     fn is_supported_by(&self, peer: StoreId) -> bool;
-    /// The durable bound of this store's clock.
+    /// Returns the durable upper bound of this store's HLC.
     fn own_bound(&self) -> Timestamp;
-    /// Whether `witness` says that it gives `of` nothing in `epoch` any more (leases 2.9). A hint paces elections and
-    /// decides nothing.
+    /// Returns whether `witness` reports that it no longer supports store `of` in `epoch`. This hint only paces
+    /// elections and never affects safety (docs/design/leases.md, 2.9).
     fn hinted_withdrawn(&self, witness: StoreId, of: StoreId, epoch: u64) -> bool;
-    /// Peers whose disks are nearly full, as they said last.
+    /// Returns the peers that last reported a nearly full disk.
     fn full_disks(&self) -> &BTreeSet<StoreId>;
 }
 
-/// The world of one call into a group, as values.
+/// The time and the store's condition during one call into a group.
 #[derive(Clone, Copy)]
 pub struct Ctx<'a> {
     /// A fresh reading of the store's HLC.
     pub now: Timestamp,
-    /// Monotonic time; paces, decides nothing about safety (leases 1.5).
+    /// Monotonic time. It is used for pacing only, never for safety (docs/design/leases.md, 1.5).
     pub mono: Duration,
-    /// Store liveness.
+    /// The current view of store liveness.
     pub support: &'a dyn Support,
-    /// The store may campaign: serving, past its boot wait, log disk healthy (leases 4, campaigning).
+    /// Whether replicas on this store may campaign: the store is serving, its wait after boot is over, and its log disk
+    /// is healthy.
     pub may_campaign: bool,
-    /// The processor is what the store has too little of: what costs less is worth some milliseconds.
+    /// Whether the store is short of CPU, so that batching is worth a few milliseconds of latency.
     pub busy: bool,
 }

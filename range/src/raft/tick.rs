@@ -1,4 +1,4 @@
-//! What time brings: leader ticks, elections, holds that end, transfers that were not taken, a stuck leader.
+//! Time-driven behaviour: leader heartbeats, elections, expiring holds, transfer timeouts, and stuck leaders.
 
 use std::time::Duration;
 
@@ -10,24 +10,24 @@ use super::elections::TRIES_WITH_SUPPORT;
 use super::group::Group;
 use super::support::Ctx;
 
-/// A leader that commits nothing gives up at most so often (leases 5.8).
+/// Minimum time between two step-downs of a leader that cannot commit (docs/design/leases.md, 5.8).
 const STUCK_PAUSE: Duration = Duration::from_secs(60);
 
 impl Group {
-    /// At the start: a replica without an active promise waits as if it had just heard a leader; a single voter waits
-    /// for nobody.
-    pub(super) fn plan_first_election(&mut self, mono: Duration) {
+    /// Schedules the first election after startup. A single voter campaigns immediately, and other voters wait as if
+    /// they had just heard from a leader.
+    pub(super) fn schedule_first_election(&mut self, mono: Duration) {
         if !self.promotable() {
             return;
         }
         if self.voters().len() == 1 {
             self.elections.campaign_at = Some(mono);
         } else {
-            self.elections.after_silence(mono, self.config.support_duration);
+            self.elections.schedule_after_timeout(mono, self.config.support_duration);
         }
     }
 
-    /// Does what is due. Call at `next_wake`; calling early is harmless.
+    /// Runs the timers that are due. Call this at `next_wake`; an early call is harmless.
     pub fn tick(&mut self, ctx: &Ctx<'_>) {
         self.release_if_due(ctx);
         self.guard(ctx, |group| {
@@ -39,16 +39,17 @@ impl Group {
         });
     }
 
-    /// When to call `tick` next, in monotonic time. A sleeping replica need not be ticked.
+    /// Returns the monotonic time of the next `tick`, or `None` if no timer is set. A sleeping replica need not be
+    /// ticked.
     #[must_use]
     pub fn next_wake(&self) -> Option<Duration> {
         let release = self.former.release.map(|release| release.2);
-        if self.lost.is_some() {
+        if self.quarantined.is_some() {
             return release;
         }
         let own = if self.is_leader() {
-            let take_over = self.tenure.take_over_at.unwrap_or(Duration::MAX);
-            Some(self.tenure.tick_at.min(take_over))
+            let transfer_deadline = self.tenure.transfer_deadline.unwrap_or(Duration::MAX);
+            Some(self.tenure.tick_at.min(transfer_deadline))
         } else {
             self.elections.campaign_at
         };
@@ -65,24 +66,26 @@ impl Group {
             self.observe(ctx);
             self.watch_progress(ctx);
         }
-        if self.is_leader() && self.tenure.take_over_at.is_some_and(|at| ctx.mono >= at) {
-            // A transfer in the library blocks proposals only; the next term is taken beside it.
-            self.tenure.take_over_at = Some(ctx.mono + self.config.heartbeat_interval / 2);
+        if self.is_leader() && self.tenure.transfer_deadline.is_some_and(|at| ctx.mono >= at) {
+            // A pending transfer in raft-rs blocks only proposals, so it need not be aborted first.
+            self.tenure.transfer_deadline = Some(ctx.mono + self.config.heartbeat_interval / 2);
             self.self_transfer(ctx);
         }
     }
 
-    /// Leases 5.8: a leader whose oldest proposal does not commit for 2D freezes U, waits for it, and steps down.
+    /// Detects a stuck leader. If its oldest entry does not commit for two support durations, it stops extending its
+    /// lease, waits for the lease to expire, and steps down (docs/design/leases.md, 5.8).
     fn watch_progress(&mut self, ctx: &Ctx<'_>) {
         if !self.is_leader() {
             return;
         }
         if self.tenure.stuck {
-            if ctx.now >= self.tenure.until {
+            if ctx.now >= self.tenure.lead_support_until {
                 let term = self.node.raft.term;
                 self.node.raft.become_follower(term, INVALID_ID);
                 self.observe(ctx);
-                // It could campaign, but it has shown that it cannot commit: the others may go first.
+                // This replica could campaign again, but it has shown that it cannot commit. Let the followers go
+                // first.
                 self.release_followers(Term(term));
             }
             return;
@@ -93,10 +96,10 @@ impl Group {
             _ if last > committed => Some((committed + 1, ctx.mono)),
             _ => None,
         };
-        let patience = self.config.support_duration * 2;
-        let late = self.tenure.oldest.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= patience);
-        let rested = self.former.stuck.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
-        if late && rested {
+        let timeout = self.config.support_duration * 2;
+        let late = self.tenure.oldest.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
+        let paused_enough = self.former.stuck.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
+        if late && paused_enough {
             self.former.stuck = Some(ctx.mono);
             self.tenure.stuck = true;
             self.tenure.frozen = true;
@@ -113,7 +116,7 @@ impl Group {
         self.lead_support_is_active(ctx) || self.former.hold.is_some_and(|(_, until)| ctx.now < until)
     }
 
-    /// Whether the chosen voters are a majority of each configuration.
+    /// Returns whether the chosen voters form a majority, in both halves of a joint configuration.
     fn is_quorum(&self, chosen: impl Fn(ReplicaId) -> bool) -> bool {
         let majority = |voters: &[u64]| {
             let yes = voters.iter().filter(|id| chosen(ReplicaId(**id))).count();
@@ -131,94 +134,97 @@ impl Group {
         self.elections.tries >= TRIES_WITH_SUPPORT || self.is_quorum(supported)
     }
 
-    /// Leases 4, campaigning. The library checks pending configuration changes itself.
+    /// Starts an election if this replica may, and schedules the next attempt. raft-rs itself declines to campaign
+    /// while a committed configuration change is unapplied.
     fn campaign(&mut self, ctx: &Ctx<'_>) {
         if !self.promotable() || self.lead_support_is_active(ctx) {
             self.elections.campaign_at = None;
             return;
         }
         if let Some((_, until)) = self.former.hold.filter(|(_, until)| ctx.now < *until) {
-            // As soon as the hold ends.
+            // Retry as soon as the hold ends.
             self.elections.campaign_at = Some(ctx.mono + until.since(ctx.now) + Duration::from_nanos(1));
             return;
         }
-        // The library asserts that everything is durable when it wins; a single voter would panic.
+        // raft-rs asserts that the whole log is durable when it becomes leader, which a single voter does immediately.
         let durable = self.persisted_index() == self.last().index && self.restoring.is_none();
         let allowed = ctx.may_campaign && durable && self.is_supported(ctx);
-        self.elections.tried(ctx.mono);
+        self.elections.on_attempt(ctx.mono);
         if allowed {
-            // Errors do not happen for a local campaign message.
+            // Stepping a local `MsgHup` cannot fail.
             let _ = self.node.campaign();
             self.observe(ctx);
         }
     }
 
-    /// Campaign at the next `tick` if it is allowed, and soon again: a split's child on the store of its parent's leader
-    /// (leases 5.7).
+    /// Campaigns at the next `tick`, if allowed, and retries quickly. Used by a split child on the store of its
+    /// parent's leader (docs/design/leases.md, 5.7).
     pub fn campaign_eagerly(&mut self, ctx: &Ctx<'_>) {
         if self.promotable() && !self.is_leader() {
-            self.elections.eagerly(ctx.mono);
+            self.elections.schedule_eagerly(ctx.mono);
         }
     }
 
-    /// Campaign at the next `tick` if it is allowed.
+    /// Campaigns at the next `tick`, if allowed.
     pub fn campaign_soon(&mut self, ctx: &Ctx<'_>) {
         if self.promotable() && !self.is_leader() {
             self.elections.campaign_at = Some(ctx.mono);
         }
     }
 
-    /// This store durably left its support of a peer's epoch: a promise that rests on it is void.
+    /// Handles this store's durable withdrawal of support for `peer` in `epoch`. Lead support that depends on that
+    /// epoch no longer binds, so an election is scheduled.
     pub fn support_withdrawn(&mut self, ctx: &Ctx<'_>, peer: StoreId, epoch: u64) {
         self.guard(ctx, |group| {
-            let Some(promise) = group.promise else { return };
-            if promise.leader_store != peer || promise.epoch > epoch {
+            let Some(lead_support) = group.lead_support else { return };
+            if lead_support.leader_store != peer || lead_support.epoch > epoch {
                 return;
             }
-            group.suspect = Some(Box::new(promise));
-            group.forget(ctx);
-            group.elections.after_silence(ctx.mono, group.config.support_duration);
-            group.plan_if_winnable(ctx, &promise);
+            group.withdrawn_support = Some(Box::new(lead_support));
+            group.forget_leader(ctx);
+            group.elections.schedule_after_timeout(ctx.mono, group.config.support_duration);
+            group.schedule_if_winnable(ctx, &lead_support);
         });
     }
 
-    /// Epochs or hints changed: an election may have become possible.
+    /// Handles a change of support epochs or hints, which may have made an election winnable.
     pub fn support_changed(&mut self, ctx: &Ctx<'_>) {
         self.guard(ctx, |group| {
-            if let Some(promise) = group.suspect.as_deref().copied() {
-                group.plan_if_winnable(ctx, &promise);
+            if let Some(lead_support) = group.withdrawn_support.as_deref().copied() {
+                group.schedule_if_winnable(ctx, &lead_support);
             }
         });
     }
 
-    /// Once the own store and those hinted free are a quorum (leases 2.9), so that a flapping link starts no election
-    /// that cannot win.
-    fn plan_if_winnable(&mut self, ctx: &Ctx<'_>, left: &LeadSupport) {
+    /// Schedules an early election once a quorum has withdrawn its support for the leader, judging by hints
+    /// (docs/design/leases.md, 2.9). A flapping link therefore starts no election that cannot be won.
+    fn schedule_if_winnable(&mut self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) {
         let free = |id| {
             let store = self.stores.get(id);
-            let hinted = |store| ctx.support.hinted_withdrawn(store, left.leader_store, left.epoch);
+            let hinted = |store| ctx.support.hinted_withdrawn(store, withdrawn.leader_store, withdrawn.epoch);
             id == self.me || store.is_some_and(hinted)
         };
         if self.is_quorum(free) {
-            self.suspect = None;
-            self.plan_ranked(ctx, left.leader_replica);
+            self.withdrawn_support = None;
+            self.schedule_ranked_election(ctx, withdrawn.leader_replica);
         }
     }
 
-    /// Rank: the position among the live voters, by replica id, without the leader that is over.
-    pub(super) fn plan_ranked(&mut self, ctx: &Ctx<'_>, over: ReplicaId) {
+    /// Schedules an election with a delay by rank: this replica's position among the live voters, ordered by id and
+    /// excluding `old_leader`.
+    pub(super) fn schedule_ranked_election(&mut self, ctx: &Ctx<'_>, old_leader: ReplicaId) {
         if !self.promotable() || self.is_leader() || self.is_blocked(ctx) {
             return;
         }
         let live = |id: &ReplicaId| self.stores.get(*id).is_some_and(|store| ctx.support.supports(store));
         let voters = self.voters();
-        let before = voters.range(..self.me).filter(|id| **id != over && live(id)).count();
+        let before = voters.range(..self.me).filter(|id| **id != old_leader && live(id)).count();
         let rank = u32::try_from(before).unwrap_or(u32::MAX);
-        self.elections.ranked(ctx.mono, rank, self.config.rank_delay);
+        self.elections.schedule_ranked(ctx.mono, rank, self.config.rank_delay);
     }
 
-    /// The replica is waking from sleep (leases 7.3): a stale check-quorum must not depose the leader, and a follower
-    /// without an active promise forgets its leader before any message is stepped.
+    /// Prepares a replica that wakes from sleep (docs/design/leases.md, 7.3). A leader restarts its timers. A follower
+    /// without active lead support clears its known leader before any message is stepped.
     pub fn wake(&mut self, ctx: &Ctx<'_>) {
         self.guard(ctx, |group| {
             group.node.raft.election_elapsed = 0;
@@ -228,23 +234,25 @@ impl Group {
                 return;
             }
             if !group.lead_support_is_active(ctx) {
-                group.forget(ctx);
-                // Also if it has no vote: after a start its log may give it one in this very turn.
+                group.forget_leader(ctx);
+                // Schedule an election even for a non-voter: after a restart, applying its log may promote it in this
+                // same iteration.
                 if group.elections.campaign_at.is_none() {
-                    group.elections.after_silence(ctx.mono, group.config.support_duration);
+                    group.elections.schedule_after_timeout(ctx.mono, group.config.support_duration);
                 }
             }
         });
     }
 
-    /// Leases 5.2: a former leader that cannot campaign itself frees its followers, each H from HLC ≥ U, until a higher
-    /// term is known.
+    /// Releases the followers of a former leader that cannot campaign itself. `Release` is sent every heartbeat
+    /// interval, from the end of the lease until a higher term is known (docs/design/leases.md, 5.2).
     fn release_if_due(&mut self, ctx: &Ctx<'_>) {
         let Some((term, until, at)) = self.former.release else { return };
-        let over = self.lost.is_none() && self.term_now() > term;
-        // Its followers' promises stand as long as the store lives, also while that is suspended and may not campaign.
+        let superseded = self.quarantined.is_none() && self.term_now() > term;
+        // The followers' lead support lasts as long as this store is live, even while it is suspended and may not
+        // campaign.
         let campaigns = self.promotable() && ctx.may_campaign;
-        if over || (campaigns && ctx.now >= until && self.former.hold.is_none()) {
+        if superseded || (campaigns && ctx.now >= until && self.former.hold.is_none()) {
             self.former.release = None;
             return;
         }
@@ -255,7 +263,7 @@ impl Group {
         if ctx.now >= until && !campaigns {
             self.release_followers(term);
         }
-        if ctx.now >= until && self.lost.is_none() && self.node.raft.state != StateRole::Leader {
+        if ctx.now >= until && self.quarantined.is_none() && self.node.raft.state != StateRole::Leader {
             self.former.hold = None;
         }
     }

@@ -1,4 +1,4 @@
-//! The values that cross a group's boundary: how it starts, what it wants, why it refuses.
+//! The inputs, outputs and errors of a Raft group.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,12 +12,13 @@ use thiserror::Error;
 
 use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 
-/// Reads entries that are not in the group's cache.
+/// Reads log entries that are not in the group's entry cache.
 pub trait LogRead: Send + Sync {
-    /// Entries in [from, to), at most `bytes_max` bytes but at least one. Asked only for durable entries.
+    /// Returns the entries in `[from, to)`, all of which are durable. Returns fewer only to stay within `bytes_max`,
+    /// and always at least one.
     ///
     /// # Errors
-    /// See `ReadLogError`.
+    /// The entries were truncated or cannot be read.
     fn entries(
         &self,
         range: RangeId,
@@ -27,32 +28,32 @@ pub trait LogRead: Send + Sync {
     ) -> Result<Vec<LogEntry>, ReadLogError>;
 }
 
-/// Settings of a group; the same for all groups of a store.
+/// Settings that are shared by all Raft groups of a store.
 #[derive(Debug, Clone)]
 pub struct GroupConfig {
-    /// H: how often a leader ticks raft, and sends heartbeats.
+    /// How often a leader ticks raft-rs and sends heartbeats.
     pub heartbeat_interval: Duration,
-    /// D.
+    /// The support duration of store liveness. It is also the base election timeout of a replica without lead support.
     pub support_duration: Duration,
-    /// ε: by how much the clocks of two stores may differ.
+    /// The maximum offset between the clocks of two stores.
     pub max_offset: Duration,
-    /// How long the second-ranked voter waits for the first (leases 8).
+    /// How much later each voter campaigns than the voter ranked before it.
     pub rank_delay: Duration,
-    /// Seeds the chance in election delays, together with range and replica.
+    /// Seeds the jitter of election delays, together with the range and replica ids.
     pub seed: u64,
-    /// Whether the checksums of entries are checked before they are appended. Off only in tests of the group alone.
+    /// Whether entry checksums are verified before an append. Only the group's unit tests turn this off.
     pub verify_entries: bool,
-    /// Largest serialized message that is parsed. Larger than any append that a leader sends.
+    /// Size in bytes of the largest message that is accepted. Must exceed any append that a leader sends.
     pub message_bytes_max: usize,
-    /// Bytes of entries in one append.
+    /// Maximum bytes of entries in one append, unless it has a single entry.
     pub append_bytes_max: u64,
-    /// Appends under way to one follower.
+    /// Maximum number of appends in flight to one follower.
     pub inflight_max: usize,
-    /// Bytes of committed entries in one ready.
+    /// Maximum bytes of committed entries in one ready.
     pub committed_bytes_max: u64,
-    /// Bytes of proposals that wait for commit at a leader.
+    /// Maximum bytes of uncommitted proposals on a leader.
     pub uncommitted_bytes_max: u64,
-    /// Bytes of applied entries that a leader keeps in memory for its followers.
+    /// Maximum bytes of entries that a leader caches for lagging followers.
     pub cache_bytes_max: usize,
 }
 
@@ -65,7 +66,7 @@ impl Default for GroupConfig {
             rank_delay: Duration::from_millis(100),
             seed: 0,
             verify_entries: true,
-            // The largest command (16 MiB of request) in one entry, with as much again for its envelope and batch.
+            // Fits the largest command (a 16 MiB request) in one entry, with a margin for its batch and envelope.
             message_bytes_max: 48 << 20,
             append_bytes_max: 512 << 10,
             inflight_max: 128,
@@ -76,141 +77,145 @@ impl Default for GroupConfig {
     }
 }
 
-/// What a group starts from.
+/// The durable state from which a group starts.
 pub struct GroupBoot<'a> {
-    /// Range.
+    /// The range.
     pub range: RangeId,
     /// This replica.
     pub me: ReplicaId,
-    /// This store.
+    /// This replica's store.
     pub store: StoreId,
-    /// The applied descriptor; `None` for an uninitialised replica, which votes and does nothing else.
+    /// The applied descriptor, or `None` for an uninitialised replica, which can only vote and receive a snapshot.
     pub descriptor: Option<&'a RangeDescriptor>,
-    /// What the log knows.
+    /// The metadata of the replica's Raft log.
     pub head: LogHead,
-    /// What KV holds; the zero position if uninitialised.
+    /// The last entry applied to the engine, or the zero position if the replica is uninitialised.
     pub applied: LogPos,
     /// The applied lease.
     pub lease: LeaseState,
-    /// Proven committed by other means: the index of every open birth whose parent this is (docs/design/durability.md, "Splits").
+    /// An index that is known to be committed: that of the latest split of this range for which a child's log still has
+    /// a `SplitOrigin` (docs/design/durability.md, "Splits").
     pub commit_at_least: LogIndex,
-    /// Monotonic time of the start.
+    /// The monotonic time of the start.
     pub mono: Duration,
 }
 
-/// Why a replica is out of order. It then helps nobody and waits to be replaced under a new id.
+/// The reason why a replica is quarantined. It then neither votes nor serves, and waits to be replaced by a replica
+/// with a new id.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum QuarantineReason {
-    /// The log and the state contradict each other.
-    #[error("log and state do not fit: {0}")]
+    /// The Raft log and the applied state contradict each other.
+    #[error("the Raft log contradicts the applied state: {0}")]
     Contradiction(String),
-    /// The leader relies on entries that this log does not hold any more.
-    #[error("the leader knows {commit} as committed and held here, the log ends at {last}")]
+    /// The log has lost entries that this replica acknowledged.
+    #[error("acknowledged entries were lost: the leader's commit index is {commit}, but the log ends at {last}")]
     LostTail {
         /// The heartbeat's commit index.
         commit: LogIndex,
-        /// Our last index.
+        /// The last index of the local log.
         last: LogIndex,
     },
-    /// Its content cannot be read, or is not that of its range.
-    #[error("its content is damaged: {0}")]
+    /// The replica's data cannot be read or is inconsistent.
+    #[error("the replica's data is damaged: {0}")]
     Damaged(String),
-    /// It was removed from the range.
-    #[error("it was removed from its range")]
+    /// The replica was removed from the range.
+    #[error("the replica was removed from its range")]
     Removed,
-    /// The library panicked; its memory is not to be trusted.
-    #[error("the raft library panicked: {0}")]
+    /// raft-rs panicked, so its in-memory state cannot be trusted.
+    #[error("raft-rs panicked: {0}")]
     Panic(String),
 }
 
-/// Why a group did not take a proposal. Nothing was appended.
+/// The reason why a group rejected a proposal. Nothing was appended to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ProposeError {
-    /// Not the leader.
-    #[error("this replica does not lead")]
+    /// This replica is not the leader.
+    #[error("this replica is not the leader")]
     NotLeader,
     /// The leader has not applied its `LeaseStart`, or is ending its term.
     #[error("the lease is not usable")]
     NotUsable,
-    /// Too many bytes wait for commit.
-    #[error("too much is in flight")]
+    /// The limit on uncommitted bytes is reached, or a leadership transfer is in progress.
+    #[error("too many proposals are in flight")]
     Full,
-    /// A configuration change is under way.
+    /// Another configuration change is in progress.
     #[error("a configuration change is pending")]
     PendingConf,
-    /// The change would remove or demote the leader, or does not fit the configuration.
-    #[error("the configuration change does not fit")]
+    /// The change would remove or demote the leader, or is invalid for the current configuration.
+    #[error("the configuration change is invalid or would remove the leader")]
     BadConf,
-    /// The promises that back the lease do not reach a quorum of the configuration (leases 5.5).
-    #[error("support does not cover the lease")]
+    /// A quorum of the current configuration does not yet support the whole lease (docs/design/leases.md, 5.5).
+    #[error("a quorum does not yet support the whole lease")]
     Unsupported,
-    /// The target of a transfer is not fit (leases 5.3).
-    #[error("the target is not fit to lead")]
+    /// The transferee is not a live voter with a nearly complete log (docs/design/leases.md, 5.3).
+    #[error("the transferee is not a live, caught-up voter")]
     IneligibleTransferee,
-    /// The replica is lost.
-    #[error("the replica is lost")]
+    /// The replica is quarantined.
+    #[error("the replica is quarantined")]
     Quarantined,
 }
 
-/// What to do when an `EndLease` was applied here.
+/// The leader's next step once its `EndLease` is applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterEnd {
-    /// Hand leadership to this replica; take the next term itself if it does not take over (leases 5.3).
+    /// Transfer leadership to this replica. If it does not take over in time, campaign for the next term
+    /// (docs/design/leases.md, 5.3).
     Transfer(ReplicaId),
-    /// Take the next term itself (leases 5.4).
+    /// Campaign for the next term (docs/design/leases.md, 5.4).
     SelfTransfer,
 }
 
-/// Role in the group.
+/// A replica's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Role {
-    /// Follows, or knows no leader.
+    /// A follower, which may not know a leader.
     #[default]
     Follower,
-    /// Asks for votes or pre-votes.
+    /// A candidate or pre-candidate.
     Candidate,
-    /// Leads.
+    /// The leader.
     Leader,
 }
 
-/// Role, term and leader, as the fleet last saw them change.
+/// A replica's role, term and leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RoleState {
-    /// What it is.
+    /// The role.
     pub role: Role,
-    /// In which term.
+    /// The current term.
     pub term: Term,
     /// The leader, if one is known.
     pub leader: Option<ReplicaId>,
 }
 
-/// A snapshot to install. See `GroupReady::snapshot`.
+/// A snapshot that raft-rs has accepted and that must be installed. See [`GroupReady::snapshot`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct SnapshotIn {
-    /// The position it shows.
+    /// The position of the last entry that the snapshot includes.
     pub pos: LogPos,
     /// The configuration at that position.
     pub conf: ConfState,
-    /// What the sender put in.
+    /// The data field of the raft-rs snapshot. The range's data travels separately, in frames.
     pub data: Bytes,
 }
 
-/// What may leave the store now.
+/// Messages that may be sent now, each with its destination store.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct Outbox {
-    /// On the raft lane.
+    /// Messages for the Raft connection.
     pub messages: Vec<(StoreId, Envelope)>,
-    /// To pack, one message per store (leases 7.1). `sleep_at` and `keep_from` are zero: the fleet fills them in.
+    /// Heartbeats, to be coalesced per store (docs/design/leases.md, 7.1). The raftstore fills in `sleep_at` and
+    /// `keep_from`.
     pub heartbeats: Vec<(StoreId, RaftHeartbeat)>,
-    /// To pack likewise. `sum` and `asleep` are the fleet's to fill in.
+    /// Heartbeat responses, to be coalesced per store. The raftstore fills in `checksum` and `asleep`.
     pub heartbeat_responses: Vec<(StoreId, RaftHeartbeatResponse)>,
-    /// These replicas need a snapshot: build one from applied state, its envelope by `Group::snapshot_envelope`, and
-    /// call `Group::report_snapshot` whatever happens.
+    /// Replicas that need a snapshot. Build it from the applied state with `Group::snapshot_envelope`, and call
+    /// `Group::report_snapshot` whatever the outcome.
     pub wants_snapshot: Vec<(ReplicaId, StoreId)>,
 }
 
 impl Outbox {
-    /// Nothing to send.
+    /// Returns whether there is nothing to send.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.messages.is_empty()
@@ -227,35 +232,37 @@ impl Outbox {
     }
 }
 
-/// What a group wants done after a turn. Ordered as the fleet has to carry it out.
+/// The output of a group. The raftstore must carry it out in the order of the fields.
 #[derive(Debug, Default)]
 pub struct GroupReady {
-    /// `Some` if `log_ops` must be told durable by `Group::persisted` with this number. `None`: nothing waits.
+    /// The number to pass to `Group::persisted` once `log_ops` are durable, or `None` if no such call is needed.
     pub number: Option<u64>,
-    /// What to write to the log, in one batch.
+    /// The operations to write to the log, in one batch.
     pub log_ops: Vec<LogOp>,
-    /// To send at once.
+    /// Messages to send immediately.
     pub sends: Outbox,
-    /// To send as soon as `log_ops` are durable, without asking the group again.
+    /// Append responses to send as soon as `log_ops` are durable, without another call into the group.
     pub acks: Vec<(StoreId, Envelope)>,
-    /// `PeerMessage::Release` of the named term to these stores (leases 5.2).
+    /// Stores to which a `PeerMessage::Release` for the given term must be sent (docs/design/leases.md, 5.2).
     pub releases: Vec<(StoreId, Term)>,
-    /// To apply, in order. After each configuration change call `Group::apply_conf_change`, at the end
-    /// `Group::advance_applied`.
+    /// Entries to apply, in order. Call `Group::apply_conf_change` for each configuration change, and
+    /// `Group::advance_applied` at the end.
     pub committed: Vec<LogEntry>,
-    /// To install, after `log_ops` were given to the log writer. Until `Group::restored` was called the group gives no
-    /// further ready. Never together with `committed`.
+    /// A snapshot to install after `log_ops` are submitted. The group produces no further ready until `Group::restored`
+    /// is called. Never set together with `committed`.
     pub snapshot: Option<SnapshotIn>,
-    /// Read-index rounds that were confirmed: serve when `applied` has reached the index (leases 6.3).
+    /// Confirmed ReadIndex rounds, as (id, index). Their reads may be served once that index is applied
+    /// (docs/design/leases.md, 6.3).
     pub reads: Vec<(u64, LogIndex)>,
-    /// Role, term or leader changed.
+    /// The new role, term and leader, if any of them changed.
     pub role: Option<RoleState>,
-    /// The fleet should end the lease with `AfterEnd::SelfTransfer`: a peer is stranded at a higher term (leases 5.4).
+    /// Whether a peer is stranded at a higher term. The caller should then end the lease with `AfterEnd::SelfTransfer`
+    /// (docs/design/leases.md, 5.4).
     pub wants_catch_up: bool,
 }
 
 impl GroupReady {
-    /// Nothing to do.
+    /// Returns whether there is nothing to do.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.number.is_none()
@@ -270,16 +277,16 @@ impl GroupReady {
     }
 }
 
-/// What a leader knows of one replica.
+/// The leader's view of another replica's replication progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Peer {
-    /// Which.
+    /// The replica.
     pub replica: ReplicaId,
-    /// Known to hold the log up to here.
+    /// The last index that the replica is known to have.
     pub matched: LogIndex,
-    /// Waits for a snapshot.
+    /// Whether the replica is waiting for a snapshot.
     pub in_snapshot: bool,
 }
 
-/// Shared handle of the entries reader.
+/// A shared handle for reading the Raft log.
 pub type Reader = Arc<dyn LogRead>;

@@ -1,7 +1,8 @@
-//! Raft's messages as they travel between stores.
+//! The wire encoding of raft-rs messages.
 //!
-//! Not in the library's own format: fields of known places cost a fraction of its time, and of a put's time messages take much. Nor is
-//! there anything nested in them for which the library's parser would recurse without bound (RUSTSEC-2024-0437).
+//! This is a flat binary format instead of protobuf, for two reasons. Encoding messages is a large part of the cost of
+//! a write, and fixed-size fields are several times cheaper. The format also has no nesting, so it avoids the unbounded
+//! recursion in the protobuf parser (RUSTSEC-2024-0437).
 
 use bytes::Bytes;
 use flotilla_types::{RecordError, RecordReader, RecordWriter};
@@ -9,12 +10,13 @@ use protobuf::ProtobufEnum as _;
 use raft::eraftpb::{Entry, EntryType, Message, MessageType, Snapshot};
 
 const VERSION: u8 = 1;
-/// What a message takes beyond its numbers, context, entries and snapshot.
-const HEAD: usize = 15;
-/// What an entry takes beyond its data and context.
-const ENTRY: usize = 25;
+/// Encoded size of a message without its integer fields, context, entries and snapshot, in bytes.
+const HEADER_BYTES: usize = 15;
+/// Encoded size of an entry without its data and context, in bytes.
+const ENTRY_BYTES: usize = 25;
 
-/// The fields that most messages lack some of. Priorities are not among them: all replicas have the same.
+/// Returns the integer fields, which are encoded only if they are not zero. The priority is never encoded, because all
+/// replicas have the same one.
 fn numbers(message: &mut Message) -> [&mut u64; 9] {
     [
         &mut message.to,
@@ -29,15 +31,15 @@ fn numbers(message: &mut Message) -> [&mut u64; 9] {
     ]
 }
 
-/// Serializes a raft message.
+/// Encodes a Raft message.
 pub(crate) fn write(mut message: Message) -> Bytes {
-    let entries: usize = message.entries.iter().map(|entry| ENTRY + entry.data.len() + entry.context.len()).sum();
+    let entries: usize = message.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len() + entry.context.len()).sum();
     let numbers = numbers(&mut message).map(|number| *number);
-    let there = numbers.iter().enumerate().filter(|(_, number)| **number != 0);
-    let there: u32 = there.fold(0, |there, (at, _)| there | (1 << at));
-    let room = HEAD + 8 * there.count_ones() as usize + message.context.len() + entries;
-    let record = RecordWriter::with_capacity(VERSION, room);
-    let mut record = record.u8(message.get_msg_type() as u8).u8(u8::from(message.reject)).u32(there);
+    let present = numbers.iter().enumerate().filter(|(_, number)| **number != 0);
+    let present: u32 = present.fold(0, |present, (at, _)| present | (1 << at));
+    let size = HEADER_BYTES + 8 * present.count_ones() as usize + message.context.len() + entries;
+    let record = RecordWriter::with_capacity(VERSION, size);
+    let mut record = record.u8(message.get_msg_type() as u8).u8(u8::from(message.reject)).u32(present);
     for number in numbers.into_iter().filter(|number| *number != 0) {
         record = record.u64(number);
     }
@@ -62,7 +64,8 @@ fn write_snapshot(snapshot: &Snapshot, record: RecordWriter) -> RecordWriter {
         .fold(record, |record, ids| ids.iter().fold(record.u32(ids.len() as u32), |record, id| record.u64(*id)))
 }
 
-/// Reads a raft message, whose data are slices of `bytes`; `None` if it is too large, torn, or not one.
+/// Decodes a Raft message, whose payloads are slices of `bytes`. Returns `None` if it is too large, truncated or
+/// invalid.
 pub(crate) fn parse(bytes: &Bytes, bytes_max: usize) -> Option<Message> {
     if bytes.len() > bytes_max { None } else { read(bytes).ok() }
 }
@@ -71,13 +74,13 @@ fn read(bytes: &Bytes) -> Result<Message, RecordError> {
     let mut record = RecordReader::new("raft message", VERSION, bytes)?;
     let mut message = Message::default();
     let Some(kind) = MessageType::from_i32(i32::from(record.u8()?)) else {
-        return record.reject("it is of an unknown kind");
+        return record.reject("unknown message type");
     };
     message.set_msg_type(kind);
     message.reject = record.flag()?;
-    let there = record.u32()?;
+    let present = record.u32()?;
     for (at, number) in numbers(&mut message).into_iter().enumerate() {
-        if there & (1 << at) != 0 {
+        if present & (1 << at) != 0 {
             *number = record.u64()?;
         }
     }
@@ -85,7 +88,7 @@ fn read(bytes: &Bytes) -> Result<Message, RecordError> {
     let mut entries = Vec::new();
     for _ in 0..record.u32()? {
         let Some(kind) = EntryType::from_i32(i32::from(record.u8()?)) else {
-            return record.reject("an entry is of an unknown kind");
+            return record.reject("unknown entry type");
         };
         let mut entry = Entry { term: record.u64()?, index: record.u64()?, ..Entry::default() };
         entry.set_entry_type(kind);
@@ -160,15 +163,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_message_survives_the_wire_whole_or_not_at_all(message in any_message(), cut in any::<prop::sample::Index>()) {
+        fn message_round_trips_and_truncated_ones_are_rejected(message in any_message(), cut in any::<prop::sample::Index>()) {
             let bytes = write(message.clone());
             prop_assert_eq!(parse(&bytes, bytes.len()), Some(message));
             prop_assert_eq!(parse(&bytes, bytes.len() - 1), None, "too large");
-            prop_assert_eq!(parse(&bytes.slice(..cut.index(bytes.len())), 1 << 20), None, "torn");
+            prop_assert_eq!(parse(&bytes.slice(..cut.index(bytes.len())), 1 << 20), None, "truncated");
         }
 
         #[test]
-        fn what_is_no_message_is_refused_and_does_no_harm(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn parsing_random_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let bytes = Bytes::from([&[VERSION, 3, 0][..], &bytes].concat());
             parse(&bytes, 1 << 20);
         }

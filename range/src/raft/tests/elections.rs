@@ -1,31 +1,31 @@
-//! Who asks for votes, and when.
+//! Tests of which replica campaigns, and when.
 
 use super::*;
 
 #[test]
-fn t10_after_a_crash_of_the_leader_the_next_one_starts_above_u() {
+fn new_lease_starts_after_the_crashed_leaders_lease() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
     let until = net.until(1);
-    net.cut = [1].into();
-    assert!(!net.pass(Duration::from_secs(6), |net| net.usable().is_some()), "promises stand");
-    net.leave(2, 1);
-    assert!(!net.pass(Duration::from_secs(1), |net| net.usable().is_some()), "one free store is no quorum");
-    net.leave(3, 1);
+    net.partitioned = [1].into();
+    assert!(!net.pass(Duration::from_secs(6), |net| net.usable().is_some()), "lead support still binds the followers");
+    net.withdraw(2, 1);
+    assert!(!net.pass(Duration::from_secs(1), |net| net.usable().is_some()), "one free store is not a quorum");
+    net.withdraw(3, 1);
     assert!(net.pass(Duration::from_secs(1), |net| net.usable().is_some()));
     let leader = net.usable().unwrap();
     assert!(net.nodes[&leader].lease.start.wall >= until);
 }
 
 #[test]
-fn the_first_ranked_follower_goes_first() {
+fn first_ranked_follower_campaigns_first() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
-    net.cut = [1].into();
-    net.leave(2, 1);
-    net.leave(3, 1);
+    net.partitioned = [1].into();
+    net.withdraw(2, 1);
+    net.withdraw(3, 1);
     let (two, three) = (net.group(2).next_wake().unwrap(), net.group(3).next_wake().unwrap());
     assert!(two < net.mono + Duration::from_millis(50));
     assert!(three >= net.mono + Duration::from_millis(100));
@@ -49,37 +49,37 @@ fn a_learner_and_an_unsupported_store_do_not_campaign() {
     net.with(1, |group, ctx| group.campaign_soon(ctx));
     net.with(1, |group, ctx| group.tick(ctx));
     assert_eq!(net.group(1).role().role, Role::Follower);
-    assert!(net.group(1).next_wake().is_some(), "it tries again");
+    assert!(net.group(1).next_wake().is_some(), "a retry is scheduled");
 }
 
 #[test]
-fn who_voted_for_a_leader_that_dies_before_it_speaks_elects_another() {
+fn voters_elect_another_leader_if_their_candidate_dies() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
     net.end(1, AfterEnd::SelfTransfer).unwrap();
     net.settle();
     net.with(1, |group, ctx| group.tick(ctx));
-    net.turn(1);
+    net.drain(1);
     for (from, to, post) in std::mem::take(&mut net.post) {
         net.deliver(from, to, &post);
-        net.turn(to);
+        net.drain(to);
     }
-    net.cut = [1].into();
+    net.partitioned = [1].into();
     let voted = |store| (net.group(store).hard().term, net.group(store).lead_support());
     assert_eq!([2, 3].map(voted), [(Term(7), None); 2]);
-    net.leave(2, 1);
-    net.leave(3, 1);
+    net.withdraw(2, 1);
+    net.withdraw(3, 1);
     assert!(net.pass(Duration::from_secs(10), |net| net.usable().is_some()));
 }
 
 #[test]
-fn waking_forgets_a_leader_that_nothing_promises_to() {
+fn waking_follower_forgets_its_leader_without_active_lead_support() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
     net.with(2, |group, ctx| group.wake(ctx));
-    assert_eq!(net.group(2).role().leader, Some(ReplicaId(1)), "a promise stands");
+    assert_eq!(net.group(2).role().leader, Some(ReplicaId(1)), "lead support is still active");
     net.world.borrow_mut().given.insert((2, 1), (2 << 32, false, 0));
     net.with(2, |group, ctx| group.wake(ctx));
     assert_eq!(net.group(2).role().leader, None);

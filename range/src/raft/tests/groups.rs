@@ -1,4 +1,4 @@
-//! Groups that replicate, restart, and change their members.
+//! Tests of replication, restarts and membership changes.
 
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType};
 
@@ -24,7 +24,7 @@ fn a_single_voter_elects_itself_and_commits() {
     net.settle();
     assert_eq!(net.nodes[&1].done, ["x"]);
     assert!(net.group(1).is_quiescent());
-    assert_eq!(net.until(1), 60_000 * MS, "its own bound is its lease");
+    assert_eq!(net.until(1), 60_000 * MS, "a single voter's lease ends at its HLC upper bound");
 }
 
 #[test]
@@ -57,13 +57,13 @@ fn three_groups_elect_replicate_and_apply_everywhere() {
 }
 
 #[test]
-fn nothing_leaves_a_follower_before_it_is_durable() {
+fn follower_acknowledges_only_durable_entries() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.stalled = [2, 3].into();
     net.put(1, "x").unwrap();
     net.settle();
-    assert!(net.nodes[&1].done.is_empty(), "no quorum is durable");
+    assert!(net.nodes[&1].done.is_empty(), "the entry is not durable on a quorum");
     net.stalled = [3].into();
     net.sync(2);
     net.settle();
@@ -71,13 +71,13 @@ fn nothing_leaves_a_follower_before_it_is_durable() {
 }
 
 #[test]
-fn a_log_that_was_durable_before_anybody_waited_for_it_counts_for_the_next_commit() {
+fn deferred_log_sync_counts_towards_the_next_commit() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.stalled = [2, 3].into();
     let at = net.put(1, "x").unwrap();
     net.settle();
-    assert!(net.group(1).persisted_index() < at.index, "the library hears of it with the next call");
+    assert!(net.group(1).persisted_index() < at.index, "raft-rs learns of the sync only with the next call");
     net.stalled = [3].into();
     net.sync(2);
     net.settle();
@@ -85,7 +85,7 @@ fn a_log_that_was_durable_before_anybody_waited_for_it_counts_for_the_next_commi
 }
 
 #[test]
-fn followers_hear_of_commits_with_heartbeats_and_sooner_if_there_are_many() {
+fn followers_learn_commits_from_heartbeats_or_after_many_entries() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
@@ -95,34 +95,34 @@ fn followers_hear_of_commits_with_heartbeats_and_sooner_if_there_are_many() {
         net.settle();
         assert!(behind(&net) <= 129, "{}", behind(&net));
     }
-    assert!(behind(&net) > 1, "they apply many together");
+    assert!(behind(&net) > 1, "followers apply entries in batches");
     net.pass(Duration::from_millis(500), |_| false);
     assert_eq!(behind(&net), 0);
 }
 
 #[test]
-fn a_new_leader_tells_with_old_entries_that_they_are_committed() {
+fn new_leader_announces_the_commit_index_with_old_entries() {
     let mut net = Net::voters(3);
     net.lead(1);
-    net.cut = [3].into();
+    net.partitioned = [3].into();
     net.put(1, "x").unwrap();
     net.settle();
     net.end(1, AfterEnd::SelfTransfer).unwrap();
     assert!(net.pass(Duration::from_secs(3), |net| net.usable() == Some(1)));
-    net.cut.clear();
-    // One heartbeat: it finds out what is missing.
+    net.partitioned.clear();
+    // One heartbeat is enough for the leader to find out which entries are missing.
     net.pass(Duration::from_millis(300), |_| false);
     assert_eq!(net.nodes[&3].done, ["x"]);
 }
 
 #[test]
-fn who_is_to_lead_next_hears_with_the_end_of_the_term_what_is_committed() {
+fn transferee_learns_the_commit_index_with_end_lease() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.put(1, "x").unwrap();
     net.settle();
     assert!(net.nodes[&2].done.is_empty());
-    // The end itself has no quorum.
+    // The `EndLease` itself cannot commit.
     net.stalled = [1, 3].into();
     net.end(1, AfterEnd::Transfer(ReplicaId(2))).unwrap();
     net.settle();
@@ -130,16 +130,19 @@ fn who_is_to_lead_next_hears_with_the_end_of_the_term_what_is_committed() {
 }
 
 #[test]
-fn the_log_is_awaited_only_if_something_follows_from_it() {
+fn group_awaits_the_log_only_if_a_sync_enables_progress() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.stalled = [1, 2, 3].into();
     net.put(1, "x").unwrap();
     net.settle();
     for store in 1..=3 {
-        assert!(!net.group(store).awaits_log(), "{store}: the others' logs count, and its own tells the leader itself");
+        assert!(
+            !net.group(store).awaits_log(),
+            "{store}: the leader needs a follower's sync, and followers acknowledge from the log writer"
+        );
     }
-    // Any other response of a follower waits in its group.
+    // Any other response of a follower is held in the group until the log is durable.
     net.with(1, |group, ctx| group.read_index(ctx, 42)).unwrap();
     net.settle();
     assert!(net.group(2).awaits_log());
@@ -153,14 +156,14 @@ fn the_log_is_awaited_only_if_something_follows_from_it() {
     assert_eq!(net.nodes[&1].done, ["x"]);
     assert!(!net.group(1).awaits_log());
     let waits = net.pass(Duration::from_secs(1), |net| net.group(3).awaits_log());
-    assert!(waits, "a follower answers heartbeats behind what it was sent before");
+    assert!(waits, "a heartbeat response waits for the follower's earlier appends");
     net.stalled.clear();
     assert!(net.pass(Duration::from_secs(1), |net| net.nodes[&3].done == ["x"]));
     assert!(!net.group(3).awaits_log());
 }
 
 #[test]
-fn what_a_follower_has_not_synced_it_does_not_confirm_either_when_it_is_sent_again() {
+fn follower_does_not_acknowledge_a_resent_entry_before_it_is_durable() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.stalled = [2, 3].into();
@@ -176,11 +179,11 @@ fn what_a_follower_has_not_synced_it_does_not_confirm_either_when_it_is_sent_aga
 }
 
 #[test]
-fn an_answer_that_waited_for_the_log_is_sent_although_what_waited_before_it_has_nothing_to_say() {
+fn held_response_is_sent_after_earlier_readies_without_messages() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.stalled = [3].into();
-    // A large append tells of commits.
+    // A large append announces the commit index.
     for text in ["x", "y".repeat(16 << 10).leak(), "z"] {
         net.put(1, text).unwrap();
         net.settle();
@@ -189,9 +192,9 @@ fn an_answer_that_waited_for_the_log_is_sent_although_what_waited_before_it_has_
     net.sync_next(3);
     net.settle();
     assert_eq!(net.nodes[&3].done, ["x"]);
-    assert!(net.pass(Duration::from_secs(1), |net| net.group(3).awaits_log()), "a heartbeat comes");
+    assert!(net.pass(Duration::from_secs(1), |net| net.group(3).awaits_log()), "a heartbeat arrives");
     net.sync_next(3);
-    assert!(net.post.iter().any(|(from, _, post)| *from == 3 && matches!(post, Post::Reply(_))), "{:?}", net.post);
+    assert!(net.post.iter().any(|(from, _, post)| *from == 3 && matches!(post, Packet::Reply(_))), "{:?}", net.post);
 }
 
 #[test]
@@ -208,9 +211,9 @@ fn a_restarted_follower_catches_up_from_its_log() {
 }
 
 #[test]
-fn log_and_state_that_contradict_each_other_are_a_loss() {
+fn start_fails_if_log_and_state_contradict_each_other() {
     let disk = SharedDisk::default();
-    disk.born(ReplicaId(1), INIT);
+    disk.create(ReplicaId(1), INIT);
     let good = disk.0.lock().unwrap().head.unwrap();
     let d = descriptor(&[ReplicaKind::Voter]);
     let start = |head: LogHead, applied: LogPos, commit: u64| {
@@ -229,13 +232,13 @@ fn log_and_state_that_contradict_each_other_are_a_loss() {
     };
     let at = |index| LogPos { index: LogIndex(index), term: Term(5) };
     assert_eq!(start(good, INIT, 0), Ok(()));
-    assert!(start(LogHead { replica: ReplicaId(2), ..good }, INIT, 0).is_err(), "another incarnation");
+    assert!(start(LogHead { replica: ReplicaId(2), ..good }, INIT, 0).is_err(), "the log of another replica");
     assert!(start(LogHead { trunc: at(12), last: at(12), ..good }, INIT, 0).is_err(), "a gap");
     assert!(start(good, at(11), 0).is_err(), "state ahead of the log");
-    assert!(start(good, INIT, 12).is_err(), "a birth beyond the log");
-    assert!(start(LogHead { hard_last: at(14), ..good }, INIT, 0).is_err(), "a tail is gone");
-    let unborn = HardState::default();
-    assert_eq!(start(LogHead { hard: unborn, ..good }, INIT, 0), Ok(()), "a child has no HardState yet");
+    assert!(start(good, INIT, 12).is_err(), "a split beyond the end of the log");
+    assert!(start(LogHead { hard_last: at(14), ..good }, INIT, 0).is_err(), "the log has lost its tail");
+    let empty = HardState::default();
+    assert_eq!(start(LogHead { hard: empty, ..good }, INIT, 0), Ok(()), "a child has no HardState yet");
 }
 
 #[test]
@@ -250,7 +253,7 @@ fn a_learner_gets_a_snapshot_and_is_promoted() {
     d.replicas.push(ReplicaDescriptor { replica: ReplicaId(4), store: StoreId(4), kind: ReplicaKind::Learner });
     net.world.borrow_mut().bound.insert(4, 60_000 * MS);
     let disk = SharedDisk::default();
-    disk.born(ReplicaId(4), LogPos::default());
+    disk.create(ReplicaId(4), LogPos::default());
     net.boot(4, &d, disk, LogPos::default(), LeaseState::default());
     for store in 1..=3 {
         net.with(store, |group, _| group.set_descriptor(&d));
@@ -261,7 +264,7 @@ fn a_learner_gets_a_snapshot_and_is_promoted() {
     let (at, envelope) = net.with(1, |group, _| group.snapshot_envelope(ReplicaId(4))).unwrap();
     let lease = net.nodes[&1].lease;
     net.nodes.get_mut(&4).unwrap().lease = lease;
-    net.post.push_back((1, 4, Post::Raft(envelope)));
+    net.post.push_back((1, 4, Packet::Raft(envelope)));
     net.settle();
     net.with(1, |group, ctx| group.report_snapshot(ctx, ReplicaId(4), true));
     net.pass(Duration::from_secs(1), |_| false);
@@ -279,25 +282,25 @@ fn a_learner_gets_a_snapshot_and_is_promoted() {
 fn membership_changes_are_checked_before_they_are_proposed() {
     let mut net = Net::voters(3);
     net.lead(1);
-    let ask =
+    let propose =
         |net: &mut Net, cc: &ConfChangeV2| net.with(1, |group, ctx| group.propose_conf_change(ctx, cc, Bytes::new()));
     let remove_self = change(&[(ConfChangeType::RemoveNode, 1)]);
-    assert_eq!(ask(&mut net, &remove_self), Err(ProposeError::BadConf));
-    assert_eq!(ask(&mut net, &change(&[])), Err(ProposeError::BadConf), "not joint: nothing to leave");
+    assert_eq!(propose(&mut net, &remove_self), Err(ProposeError::BadConf));
+    assert_eq!(propose(&mut net, &change(&[])), Err(ProposeError::BadConf), "not joint: nothing to leave");
     let swap = change(&[(ConfChangeType::AddNode, 4), (ConfChangeType::RemoveNode, 3)]);
-    ask(&mut net, &swap).unwrap();
-    assert_eq!(ask(&mut net, &swap), Err(ProposeError::PendingConf));
+    propose(&mut net, &swap).unwrap();
+    assert_eq!(propose(&mut net, &swap), Err(ProposeError::PendingConf));
     net.settle();
     assert_eq!(net.group(1).conf().voters_outgoing.len(), 3);
-    assert_eq!(ask(&mut net, &swap), Err(ProposeError::BadConf), "leave first");
-    ask(&mut net, &change(&[])).unwrap();
+    assert_eq!(propose(&mut net, &swap), Err(ProposeError::BadConf), "the joint configuration must be left first");
+    propose(&mut net, &change(&[])).unwrap();
     net.settle();
     assert!(net.group(1).conf().voters_outgoing.is_empty());
     assert!(!net.group(1).conf().voters.contains(&3));
 }
 
 #[test]
-fn t19_a_change_needs_support_that_covers_the_lease() {
+fn membership_change_needs_support_that_covers_the_lease() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
@@ -306,8 +309,8 @@ fn t19_a_change_needs_support_that_covers_the_lease() {
         net.world.borrow_mut().given.insert((giver, 1), (2 << 32, false, 0));
     }
     let remove = change(&[(ConfChangeType::RemoveNode, 3)]);
-    let asked = net.with(1, |group, ctx| group.propose_conf_change(ctx, &remove, Bytes::new()));
-    assert_eq!(asked, Err(ProposeError::Unsupported));
+    let result = net.with(1, |group, ctx| group.propose_conf_change(ctx, &remove, Bytes::new()));
+    assert_eq!(result, Err(ProposeError::Unsupported));
 }
 
 #[test]
@@ -321,7 +324,7 @@ fn a_removed_leader_steps_down() {
 }
 
 #[test]
-fn reads_by_index_are_confirmed_by_a_quorum() {
+fn read_index_is_confirmed_by_a_quorum() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.with(1, |group, ctx| group.read_index(ctx, 42)).unwrap();
@@ -330,31 +333,31 @@ fn reads_by_index_are_confirmed_by_a_quorum() {
 }
 
 #[test]
-fn a_proposal_that_lost_its_place_is_told_by_the_entry_that_took_it() {
+fn overwritten_proposal_is_detected_when_its_index_is_applied() {
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
-    net.cut = [2, 3].into();
+    net.partitioned = [2, 3].into();
     let lost = net.put(1, "x").unwrap();
     net.settle();
-    net.cut = [1].into();
-    net.leave(2, 1);
-    net.leave(3, 1);
+    net.partitioned = [1].into();
+    net.withdraw(2, 1);
+    net.withdraw(3, 1);
     assert!(net.pass(Duration::from_secs(2), |net| net.usable().is_some()));
-    net.cut.clear();
+    net.partitioned.clear();
     net.pass(Duration::from_secs(1), |_| false);
     assert_eq!(net.nodes[&1].rejected, [lost.index]);
     assert!(net.nodes.values().all(|node| node.done.is_empty() && node.applied == net.nodes[&1].applied));
 }
 
 #[test]
-fn t17_a_snapshot_leaves_the_promise_alone() {
+fn snapshot_preserves_lead_support() {
     use raft::eraftpb::{Message, MessageType};
     let mut net = Net::voters(3);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
-    let promise = net.group(2).lead_support();
-    assert!(promise.is_some());
+    let lead_support = net.group(2).lead_support();
+    assert!(lead_support.is_some());
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgSnapshot);
     (message.from, message.to, message.term) = (1, 2, 6);
@@ -363,12 +366,12 @@ fn t17_a_snapshot_leaves_the_promise_alone() {
     metadata.set_conf_state(net.group(1).conf().clone());
     let message = wire::write(message);
     let envelope = Envelope { range: RANGE, from: ReplicaId(1), to: ReplicaId(2), lead_epoch: 0, message };
-    net.post.push_back((1, 2, Post::Raft(envelope)));
-    net.cut = [3].into();
+    net.post.push_back((1, 2, Packet::Raft(envelope)));
+    net.partitioned = [3].into();
     let post = net.post.pop_front().unwrap();
     net.deliver(post.0, post.1, &post.2);
-    net.turn(2);
+    net.drain(2);
     assert_eq!(net.group(2).applied().index, LogIndex(40));
     net.restart(2);
-    assert_eq!(net.group(2).lead_support(), promise, "durable, and not part of the snapshot");
+    assert_eq!(net.group(2).lead_support(), lead_support, "lead support is durable and is not part of the snapshot");
 }

@@ -1,4 +1,4 @@
-//! Promises, U, hold, transfers.
+//! Tests of lead support, lease expiry, holds and leadership transfers.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn led() -> Net {
 }
 
 #[test]
-fn promises_of_a_quorum_make_the_lease_usable_until_their_support_ends() {
+fn lease_lasts_as_long_as_a_quorum_supports_it() {
     let mut net = led();
     assert!(net.group(1).usable());
     assert_eq!(net.until(1), 10_000 * MS);
@@ -18,13 +18,13 @@ fn promises_of_a_quorum_make_the_lease_usable_until_their_support_ends() {
     net.world.borrow_mut().given.insert((2, 1), (1 << 32, true, 12_000 * MS));
     assert_eq!(net.until(1), 12_000 * MS, "one supporter and the leader are a quorum");
     net.world.borrow_mut().given.insert((2, 1), (1 << 32, true, 99_000 * MS));
-    assert_eq!(net.until(1), 60_000 * MS, "never above the own bound");
+    assert_eq!(net.until(1), 60_000 * MS, "the lease never exceeds the leader's HLC upper bound");
     net.world.borrow_mut().given.insert((2, 1), (2 << 32, true, 0));
-    assert_eq!(net.until(1), 60_000 * MS, "never decreases");
+    assert_eq!(net.until(1), 60_000 * MS, "the lease never shrinks");
 }
 
 #[test]
-fn a_promise_is_not_told_before_it_is_durable() {
+fn lead_support_is_not_reported_before_it_is_durable() {
     let mut net = Net::voters(3);
     net.stalled = [2, 3].into();
     net.with(1, |group, ctx| group.campaign_soon(ctx));
@@ -35,17 +35,17 @@ fn a_promise_is_not_told_before_it_is_durable() {
 }
 
 #[test]
-fn t16_a_durable_promise_outlives_a_crash() {
+fn lead_support_survives_a_crash() {
     let mut net = led();
     let before = net.group(2).lead_support();
     net.restart(2);
     assert_eq!(net.group(2).lead_support(), before);
     let blocked = net.pass(Duration::from_secs(8), |net| net.group(2).role().role != Role::Follower);
-    assert!(!blocked, "it does not campaign against its promise");
+    assert!(!blocked, "a follower must not campaign while its lead support is active");
 }
 
 #[test]
-fn t18_a_grant_of_an_older_term_does_not_count() {
+fn lead_support_from_an_older_term_does_not_count() {
     let mut net = led();
     let term = net.group(1).role().term;
     let reply = RaftHeartbeatResponse {
@@ -60,9 +60,9 @@ fn t18_a_grant_of_an_older_term_does_not_count() {
         asleep: false,
     };
     net.end(1, AfterEnd::SelfTransfer).unwrap();
-    net.cut = [2, 3].into();
+    net.partitioned = [2, 3].into();
     net.settle();
-    net.cut.clear();
+    net.partitioned.clear();
     net.pass(Duration::from_secs(5), |net| net.usable() == Some(1));
     net.nodes.get_mut(&1).unwrap().group.tenure.fortified.clear();
     net.with(1, |group, ctx| group.receive_heartbeat_response(ctx, StoreId(2), &reply));
@@ -70,23 +70,23 @@ fn t18_a_grant_of_an_older_term_does_not_count() {
 }
 
 #[test]
-fn t11_t14_a_deposed_leader_holds_until_u() {
+fn deposed_leader_does_not_campaign_until_its_lease_expires() {
     let mut net = led();
     let until = net.until(1);
-    net.cut = [2, 3].into();
-    assert!(net.pass(Duration::from_secs(6), |net| !net.group(1).usable()), "check-quorum");
+    net.partitioned = [2, 3].into();
+    assert!(net.pass(Duration::from_secs(6), |net| !net.group(1).usable()), "check-quorum must depose the leader");
     assert_eq!(net.group(1).hold().unwrap().1.wall, until);
     assert!(net.nodes[&1].clock < until);
-    net.cut.clear();
+    net.partitioned.clear();
     let early = net.pass(Duration::from_millis(500), |net| net.group(1).role().role == Role::Candidate);
     assert!(!early && net.nodes[&1].clock < until);
-    // Its own hold ends, X1 opens its followers.
+    // The hold ends, and exception X1 lets the followers vote for their former leader.
     assert!(net.pass(Duration::from_secs(15), |net| net.usable() == Some(1)));
     assert!(net.nodes[&1].lease.start.wall >= until);
 }
 
 #[test]
-fn t13_a_transfer_hands_over_by_the_log() {
+fn transfer_ends_the_lease_through_the_log() {
     let mut net = led();
     let floor = net.until(1);
     net.end(1, AfterEnd::Transfer(ReplicaId(2))).unwrap();
@@ -99,16 +99,16 @@ fn t13_a_transfer_hands_over_by_the_log() {
 }
 
 #[test]
-fn t13_a_dead_target_and_the_old_leader_takes_the_next_term() {
+fn old_leader_takes_the_next_term_if_the_transferee_is_dead() {
     let mut net = led();
     net.end(1, AfterEnd::Transfer(ReplicaId(2))).unwrap();
-    net.cut = [2].into();
+    net.partitioned = [2].into();
     assert!(net.pass(Duration::from_secs(3), |net| net.usable() == Some(1)));
     assert_eq!(net.group(1).role().term, Term(7));
 }
 
 #[test]
-fn t13_a_timeout_now_delayed_past_the_next_term_does_nothing() {
+fn timeout_now_from_an_earlier_term_is_ignored() {
     use raft::eraftpb::{Message, MessageType};
     let mut net = led();
     net.end(1, AfterEnd::SelfTransfer).unwrap();
@@ -125,7 +125,7 @@ fn t13_a_timeout_now_delayed_past_the_next_term_does_nothing() {
 }
 
 #[test]
-fn t13_an_unfit_target_is_refused_and_the_term_goes_on() {
+fn ineligible_transferee_is_rejected_and_the_term_continues() {
     let mut net = led();
     let gone = ReplicaId(9);
     assert_eq!(net.end(1, AfterEnd::Transfer(gone)), Err(ProposeError::IneligibleTransferee));
@@ -135,7 +135,7 @@ fn t13_an_unfit_target_is_refused_and_the_term_goes_on() {
 }
 
 #[test]
-fn a_leader_with_many_writes_on_their_way_hands_over_to_who_has_not_confirmed_them_yet() {
+fn transfer_succeeds_with_many_unacknowledged_writes() {
     let mut net = led();
     net.stalled = [2].into();
     for _ in 0..500 {
@@ -149,7 +149,7 @@ fn a_leader_with_many_writes_on_their_way_hands_over_to_who_has_not_confirmed_th
 }
 
 #[test]
-fn who_has_everything_may_lead_although_messages_to_it_were_lost_once() {
+fn caught_up_replica_in_probe_state_is_an_eligible_transferee() {
     let mut net = led();
     net.with(1, |group, ctx| group.unreachable(ctx, StoreId(2)));
     net.pass(Duration::from_secs(1), |_| false);
@@ -159,10 +159,10 @@ fn who_has_everything_may_lead_although_messages_to_it_were_lost_once() {
 }
 
 #[test]
-fn a_stuck_leader_gives_up_after_its_lease_ran_out() {
+fn stuck_leader_steps_down_after_its_lease_expires() {
     let mut net = Net::voters(2);
     net.lead(1);
-    // Heartbeats flow, the leader's own log does not: with two voters nothing commits.
+    // Heartbeats still flow, but the leader's log is stalled. With two voters, nothing can commit.
     net.stalled = [1].into();
     net.put(1, "x").unwrap();
     let until = net.until(1);
@@ -171,10 +171,10 @@ fn a_stuck_leader_gives_up_after_its_lease_ran_out() {
 }
 
 #[test]
-fn a_lost_leader_releases_its_followers() {
+fn quarantined_leader_releases_its_followers() {
     let mut net = led();
     net.with(1, |group, ctx| group.quarantine(ctx, QuarantineReason::Contradiction("test".to_owned())));
-    assert_eq!(net.group(1).hold().unwrap().1.wall, 60_000 * MS, "U is the bound of the store at that moment");
+    assert_eq!(net.group(1).hold().unwrap().1.wall, 60_000 * MS, "the hold lasts until the store's HLC upper bound");
     net.nodes.get_mut(&1).unwrap().clock = 60_000 * MS;
     assert!(net.pass(Duration::from_secs(8), |net| net.usable().is_some_and(|leader| leader != 1)));
 }

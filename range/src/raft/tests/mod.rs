@@ -1,6 +1,7 @@
-//! Real groups on a fake liveness and an in-test network.
+//! Test harness: real Raft groups with fake store liveness and an in-memory network.
 //!
-//! Each store's clock is its own; every delivery forwards the receiver's clock, as the transport does (leases 1.2).
+//! Each store has its own clock. Every delivery forwards the receiver's clock, as the real transport does
+//! (docs/design/leases.md, 1.2).
 
 mod elections;
 mod filter;
@@ -28,7 +29,7 @@ use crate::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 const RANGE: RangeId = RangeId(7);
 const INIT: LogPos = LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
 
-/// Who gives whom what, as all stores see it. `(giver, receiver) → (epoch, active, until)`.
+/// Fake store liveness, shared by all stores. `given` maps (supporter, supported store) to (epoch, active, until).
 #[derive(Default)]
 struct World {
     given: BTreeMap<(u64, u64), (u64, bool, u64)>,
@@ -69,7 +70,7 @@ impl Support for View<'_> {
     }
 }
 
-/// A durable log in memory. What is not in here is lost in a crash.
+/// The durable part of a Raft log. Only this survives a crash.
 #[derive(Default)]
 struct Disk {
     head: Option<LogHead>,
@@ -87,7 +88,7 @@ impl LogRead for SharedDisk {
 }
 
 impl SharedDisk {
-    fn born(&self, replica: ReplicaId, at: LogPos) {
+    fn create(&self, replica: ReplicaId, at: LogPos) {
         let hard = HardState { term: at.term, vote: ReplicaId(0), commit: at.index };
         let split_origin: Option<SplitOrigin> = None;
         let head = LogHead { replica, split_origin, hard, hard_last: at, lead_support: None, trunc: at, last: at };
@@ -111,7 +112,7 @@ impl SharedDisk {
                     disk.entries.clear();
                     (head.trunc, head.last, head.hard, head.hard_last) = (*at, *at, *hard, *at);
                 }
-                other => panic!("not expected: {other:?}"),
+                other => panic!("unexpected log op: {other:?}"),
             }
         }
         disk.head = Some(head);
@@ -119,7 +120,7 @@ impl SharedDisk {
 }
 
 #[derive(Debug, Clone)]
-enum Post {
+enum Packet {
     Raft(Envelope),
     RaftHeartbeat(RaftHeartbeat),
     Reply(RaftHeartbeatResponse),
@@ -129,7 +130,7 @@ enum Post {
 struct Node {
     group: Group,
     disk: SharedDisk,
-    /// What was given to the log writer and is not synced.
+    /// Log writes that were submitted and are not yet synced.
     writing: VecDeque<GroupReady>,
     descriptor: RangeDescriptor,
     applied: LogPos,
@@ -146,8 +147,8 @@ struct Node {
 struct Net {
     world: RefCell<World>,
     nodes: BTreeMap<u64, Node>,
-    post: VecDeque<(u64, u64, Post)>,
-    cut: BTreeSet<u64>,
+    post: VecDeque<(u64, u64, Packet)>,
+    partitioned: BTreeSet<u64>,
     /// Stores whose log writer does not sync.
     stalled: BTreeSet<u64>,
     mono: Duration,
@@ -173,7 +174,7 @@ impl Net {
             world: RefCell::default(),
             nodes: BTreeMap::new(),
             post: VecDeque::new(),
-            cut: BTreeSet::new(),
+            partitioned: BTreeSet::new(),
             stalled: BTreeSet::new(),
             mono: Duration::ZERO,
         };
@@ -186,7 +187,7 @@ impl Net {
         }
         for store in 1..=all {
             let disk = SharedDisk::default();
-            disk.born(ReplicaId(store), INIT);
+            disk.create(ReplicaId(store), INIT);
             net.boot(store, &descriptor(kinds), disk, INIT, LeaseState::default());
         }
         net
@@ -209,7 +210,7 @@ impl Net {
             commit_at_least: LogIndex(0),
             mono: self.mono,
         };
-        // The entries of these tests are bare words.
+        // The entries in these tests are plain text without checksums.
         let config = GroupConfig { verify_entries: false, ..GroupConfig::default() };
         let group = Group::start(&boot, &Arc::new(config), Arc::new(disk.clone())).unwrap();
         let node = Node {
@@ -230,7 +231,7 @@ impl Net {
         self.nodes.insert(store, node);
     }
 
-    /// Crash and restart from what is durable.
+    /// Crashes a store and restarts it from its durable state.
     fn restart(&mut self, store: u64) {
         let node = &self.nodes[&store];
         let (disk, d, applied, lease) = (node.disk.clone(), node.descriptor.clone(), node.applied, node.lease);
@@ -258,20 +259,20 @@ impl Net {
     fn send(&mut self, from: u64, sends: Outbox) {
         let node = self.nodes.get_mut(&from).unwrap();
         node.snapshots_wanted.extend(sends.wants_snapshot.iter().map(|(replica, _)| *replica));
-        let raft = sends.messages.into_iter().map(|(to, m)| (to, Post::Raft(m)));
-        let beats = sends.heartbeats.into_iter().map(|(to, m)| (to, Post::RaftHeartbeat(m)));
-        let replies = sends.heartbeat_responses.into_iter().map(|(to, m)| (to, Post::Reply(m)));
-        for (to, post) in raft.chain(beats).chain(replies) {
+        let raft = sends.messages.into_iter().map(|(to, m)| (to, Packet::Raft(m)));
+        let heartbeats = sends.heartbeats.into_iter().map(|(to, m)| (to, Packet::RaftHeartbeat(m)));
+        let responses = sends.heartbeat_responses.into_iter().map(|(to, m)| (to, Packet::Reply(m)));
+        for (to, post) in raft.chain(heartbeats).chain(responses) {
             self.post.push_back((from, to.0, post));
         }
     }
 
-    /// Carries out readies of a store until there are none.
-    fn turn(&mut self, store: u64) {
+    /// Carries out a store's readies until there are none left.
+    fn drain(&mut self, store: u64) {
         while let Some(ready) = self.with(store, |group, ctx| group.ready(ctx)) {
             self.send(store, ready.sends);
             for (to, term) in ready.releases {
-                self.post.push_back((store, to.0, Post::Release(ReplicaId(store), term)));
+                self.post.push_back((store, to.0, Packet::Release(ReplicaId(store), term)));
             }
             let node = self.nodes.get_mut(&store).unwrap();
             node.catch_up |= ready.wants_catch_up;
@@ -301,7 +302,7 @@ impl Net {
         }
         self.sync(store);
         if self.group(store).has_output() {
-            self.turn(store);
+            self.drain(store);
         }
     }
 
@@ -364,41 +365,41 @@ impl Net {
         self.with(store, |group, ctx| group.note_applied_lease(ctx, &lease));
     }
 
-    /// Delivers everything until nothing is under way.
+    /// Delivers messages until none are in flight.
     fn settle(&mut self) {
         for store in self.nodes.keys().copied().collect::<Vec<_>>() {
-            if !self.cut.contains(&store) {
-                self.turn(store);
+            if !self.partitioned.contains(&store) {
+                self.drain(store);
             }
         }
         while let Some((from, to, post)) = self.post.pop_front() {
             self.deliver(from, to, &post);
-            if self.nodes.contains_key(&to) && !self.cut.contains(&to) {
-                self.turn(to);
+            if self.nodes.contains_key(&to) && !self.partitioned.contains(&to) {
+                self.drain(to);
             }
         }
     }
 
-    fn deliver(&mut self, from: u64, to: u64, post: &Post) {
-        if self.cut.contains(&from) || self.cut.contains(&to) || !self.nodes.contains_key(&to) {
+    fn deliver(&mut self, from: u64, to: u64, post: &Packet) {
+        if self.partitioned.contains(&from) || self.partitioned.contains(&to) || !self.nodes.contains_key(&to) {
             return;
         }
         let heard = self.nodes[&from].clock;
         let node = self.nodes.get_mut(&to).unwrap();
         node.clock = node.clock.max(heard);
         self.with(to, |group, ctx| match post {
-            // What the fleet does: snapshots are told apart by where their frames came from.
-            Post::Raft(m) => {
+            // Each of the two calls ignores the message types that are meant for the other.
+            Packet::Raft(m) => {
                 group.receive(ctx, StoreId(from), m);
                 group.receive_snapshot(ctx, StoreId(from), m);
             }
-            Post::RaftHeartbeat(m) => group.receive_heartbeat(ctx, StoreId(from), m),
-            Post::Reply(m) => group.receive_heartbeat_response(ctx, StoreId(from), m),
-            Post::Release(replica, term) => group.receive_release(ctx, *replica, *term),
+            Packet::RaftHeartbeat(m) => group.receive_heartbeat(ctx, StoreId(from), m),
+            Packet::Reply(m) => group.receive_heartbeat_response(ctx, StoreId(from), m),
+            Packet::Release(replica, term) => group.receive_release(ctx, *replica, *term),
         });
     }
 
-    /// Lets time pass in steps of 50 ms; stops as soon as `until` holds, and says whether it did.
+    /// Advances time in steps of 50 ms until `until` holds or `most` has passed. Returns whether `until` holds.
     fn pass(&mut self, most: Duration, until: impl Fn(&Self) -> bool) -> bool {
         let end = self.mono + most;
         while self.mono < end {
@@ -407,7 +408,7 @@ impl Net {
             }
             self.mono += Duration::from_millis(50);
             for store in self.nodes.keys().copied().collect::<Vec<_>>() {
-                if !self.cut.contains(&store) {
+                if !self.partitioned.contains(&store) {
                     self.nodes.get_mut(&store).unwrap().clock += 50 * MS;
                     self.with(store, |group, ctx| group.tick(ctx));
                 }
@@ -418,29 +419,32 @@ impl Net {
     }
 
     fn usable(&self) -> Option<u64> {
-        self.nodes.iter().find(|(store, n)| !self.cut.contains(store) && n.group.usable()).map(|(store, _)| *store)
+        self.nodes
+            .iter()
+            .find(|(store, n)| !self.partitioned.contains(store) && n.group.usable())
+            .map(|(store, _)| *store)
     }
 
-    /// Makes `store` the leader with a lease.
+    /// Makes `store` the leader, with a usable lease.
     fn lead(&mut self, store: u64) {
         self.with(store, |group, ctx| group.campaign_soon(ctx));
         self.with(store, |group, ctx| group.tick(ctx));
         self.settle();
-        assert!(self.group(store).usable(), "{store} leads: {:?}", self.group(store).role());
+        assert!(self.group(store).usable(), "{store} must become a usable leader: {:?}", self.group(store).role());
     }
 
     fn until(&mut self, store: u64) -> u64 {
         self.with(store, |group, ctx| group.lead_support_until(ctx)).wall
     }
 
-    /// `giver` durably leaves its support of `of`.
-    fn leave(&mut self, giver: u64, of: u64) {
+    /// Makes `giver` durably withdraw its support for `of`.
+    fn withdraw(&mut self, giver: u64, of: u64) {
         let (epoch, _, until) = self.world.borrow().given[&(giver, of)];
         let node = self.nodes.get_mut(&giver).unwrap();
         node.clock = node.clock.max(until);
         self.world.borrow_mut().given.insert((giver, of), (epoch + 1, false, 0));
         self.world.borrow_mut().free.insert((giver, of));
-        // The others go on supporting each other while this time passes.
+        // The other stores keep supporting each other while this time passes.
         for (pair, row) in &mut self.world.borrow_mut().given {
             if pair.0 != of && pair.1 != of {
                 row.2 = row.2.max(until + 20_000 * MS);
