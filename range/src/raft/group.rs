@@ -57,14 +57,16 @@ impl Stores {
 pub(super) struct LeaderTerm {
     pub(super) term: Term,
     /// The lease covers timestamps below this one (docs/design/leases.md, 3.4). It never decreases within the term.
-    pub(super) until: Timestamp,
+    pub(super) lead_support_until: Timestamp,
     /// Whether `lead_support_until` has stopped advancing, because the term is ending or the leader is stuck.
     pub(super) frozen: bool,
     /// Whether `EndLease` was appended. The leader then serves nothing more in this term (docs/design/leases.md, 3.5).
     pub(super) ending: bool,
+    /// Whether `LeaseStart` was proposed.
     pub(super) start_proposed: bool,
     /// The support epoch of each follower's durable lead support in this term.
     pub(super) fortified: MaxByReplica<u64>,
+    /// The next step once `EndLease` is applied.
     pub(super) after_end: Option<AfterEnd>,
     /// When to stop waiting for the transferee and campaign for the next term, in monotonic time.
     pub(super) transfer_deadline: Option<Duration>,
@@ -78,26 +80,38 @@ pub(super) struct LeaderTerm {
     pub(super) stuck: bool,
     /// The commit index that appends currently announce. See `Group::commit_to_announce`.
     pub(super) announced_commit: LogIndex,
+    /// Whether followers learn of each commit immediately.
     pub(super) eager_commit: bool,
+    /// Whether the next ready must report that a peer is stranded at a higher term.
+    pub(super) wants_catch_up: bool,
 }
 
-impl ConstDefault for LeaderTerm {
-    const NEW: Self = Self {
-        term: Term(0),
-        until: Timestamp::ZERO,
-        frozen: false,
-        ending: false,
-        start_proposed: false,
-        fortified: MaxByReplica::NEW,
-        after_end: None,
-        transfer_deadline: None,
-        tick_at: Duration::ZERO,
-        oldest: None,
-        stuck: false,
-        announced_commit: LogIndex(0),
-        eager_commit: false,
-    };
-    const NEW_REF: &'static Self = &Self::NEW;
+impl LeaderTerm {
+    /// Creates the state of a leader that was just elected in `term`.
+    pub(super) const fn new(term: Term, tick_at: Duration, announced_commit: LogIndex) -> Self {
+        Self {
+            term,
+            lead_support_until: Timestamp::ZERO,
+            frozen: false,
+            ending: false,
+            start_proposed: false,
+            fortified: MaxByReplica::NEW,
+            after_end: None,
+            transfer_deadline: None,
+            tick_at,
+            oldest: None,
+            stuck: false,
+            announced_commit,
+            eager_commit: false,
+            wants_catch_up: false,
+        }
+    }
+
+    /// Stops serving and stops extending the lease, because `EndLease` is in the log.
+    pub(super) const fn end(&mut self) {
+        self.ending = true;
+        self.frozen = true;
+    }
 }
 
 /// The obligations that outlast a leadership which ended without an applied `EndLease`.
@@ -173,11 +187,13 @@ pub struct Group {
     /// The store of each replica, from the descriptor and from the senders of received messages.
     pub(super) stores: Stores,
     pub(super) lead_support: Option<LeadSupport>,
+    /// Whether `lead_support` has changed since it was last submitted to the log.
     pub(super) lead_support_dirty: bool,
     /// Whether `lead_support` is durable in the log.
     pub(super) lead_support_durable: bool,
     pub(super) lease: LeaseSeen,
-    pub(super) tenure: LazyBox<LeaderTerm>,
+    /// Set exactly while this replica is the leader and is not quarantined. `observe` creates and drops it.
+    pub(super) leader: Option<Box<LeaderTerm>>,
     pub(super) former: LazyBox<FormerLeader>,
     pub(super) elections: Elections,
     /// The lead support whose epoch was withdrawn. Kept until an election is scheduled or a leader is heard from.
@@ -190,8 +206,8 @@ pub struct Group {
     pub(super) restoring: Option<Box<Restoring>>,
     /// Role, term, leader and vote at the last call to `observe`.
     pub(super) seen: (StateRole, u64, u64, u64),
+    /// The role that was last returned in a ready.
     pub(super) reported: RoleState,
-    pub(super) wants_catch_up: bool,
 }
 
 /// Converts a descriptor to a raft-rs configuration.
@@ -306,7 +322,7 @@ impl Group {
             Ok(Err(reason)) => return Err(QuarantineReason::Contradiction(reason)),
             Err(payload) => return Err(QuarantineReason::Panic(panic_text(payload.as_ref()))),
         };
-        node.raft.raft_log.store.started();
+        node.mut_store().started();
         let rng = ElectionRng::new(config.seed, boot.range.0, boot.me.0);
         let mut group = Self {
             range: boot.range,
@@ -321,7 +337,7 @@ impl Group {
             lead_support_dirty: false,
             lead_support_durable: true,
             lease: LeaseSeen::of(&boot.lease),
-            tenure: LazyBox::default(),
+            leader: None,
             former: LazyBox::default(),
             elections: Elections::new(rng, boot.mono),
             withdrawn_support: None,
@@ -331,7 +347,6 @@ impl Group {
             restoring: None,
             seen: (StateRole::Follower, hard.term.0, 0, hard.vote.0),
             reported: RoleState { term: hard.term, ..RoleState::default() },
-            wants_catch_up: false,
         };
         group.node.raft.set_randomized_election_timeout(Self::fixed_timeout());
         if let Some(descriptor) = boot.descriptor {
@@ -351,7 +366,10 @@ impl Group {
             // `try_defer_persisted` only marks readies as durable, so raft-rs learns of them here. A ready that holds
             // messages is left to `persisted`, whose caller sends them.
             self.release_while(|ready| !ready.writes && !ready.awaited);
-            f(self)
+            let result = f(self);
+            let (leads, has_state) = (self.is_leader(), self.leader.is_some());
+            assert!(leads == has_state, "role and leader state disagree: is leader {leads}, has state {has_state}");
+            result
         };
         match catch_unwind(AssertUnwindSafe(call)) {
             Ok(result) => result,
@@ -369,11 +387,7 @@ impl Group {
         if self.quarantined.is_some() {
             return;
         }
-        let led = if self.seen.0 == StateRole::Leader {
-            Some(self.tenure.term)
-        } else {
-            self.former.hold.map(|(term, _)| term)
-        };
+        let led = self.leader.take().map(|leader| leader.term).or(self.former.hold.map(|(term, _)| term));
         if let Some(term) = led {
             let until = ctx.support.own_bound();
             self.former.hold = Some((term, until));
@@ -414,7 +428,7 @@ impl Group {
     }
 
     pub(super) fn view(&self) -> &LogView {
-        &self.node.raft.raft_log.store
+        self.node.store()
     }
 
     /// Returns the id of this replica.
@@ -534,7 +548,7 @@ impl Group {
             return None;
         }
         let range = self.range;
-        let through = self.node.raft.raft_log.store.truncate(through)?;
+        let through = self.node.mut_store().truncate(through)?;
         Some(LogOp::Truncate { range, through })
     }
 
@@ -579,6 +593,17 @@ impl Group {
             && self.node.raft.pending_read_count() == 0
     }
 
+    /// Restarts the check-quorum period of a leader that wakes from sleep.
+    ///
+    /// HAZARD: this is the only place that writes a field of raft-rs directly. Its public methods reset
+    /// `election_elapsed` only together with a change of role or a leadership transfer. Without the reset, the first
+    /// tick after a sleep could run check-quorum before any follower has had a chance to respond, and depose a healthy
+    /// leader. The field only paces check-quorum; lease safety does not depend on it.
+    pub(super) fn restart_check_quorum(&mut self) {
+        self.node.raft.election_elapsed = 0;
+    }
+
+    /// Returns the value that replaces the randomised election timeout of raft-rs, to keep the group deterministic.
     pub(super) const fn fixed_timeout() -> usize {
         2 * ELECTION_TICKS - 1
     }

@@ -11,7 +11,6 @@ use raft::{INVALID_ID, StateRole};
 use super::group::{Group, LeaderTerm, LeaseSeen};
 use super::support::Ctx;
 use super::types::AfterEnd;
-use crate::util::lazy_box::ConstDefault;
 
 /// How long the transferee has to take over before the old leader campaigns for the next term (docs/design/leases.md,
 /// 5.4).
@@ -74,8 +73,11 @@ impl Group {
 
     /// Records the lead support that a follower reported in a response. Responses from other terms are ignored.
     pub(super) fn fortify(&mut self, replica: ReplicaId, term: u64, epoch: u64) {
-        if epoch != 0 && self.is_leader() && term == self.node.raft.term {
-            self.tenure.fortified.record(replica, epoch);
+        if let Some(leader) = &mut self.leader
+            && epoch != 0
+            && term == leader.term.0
+        {
+            leader.fortified.record(replica, epoch);
         }
     }
 
@@ -84,15 +86,13 @@ impl Group {
     /// the lease.
     #[must_use]
     pub fn quorum_support_until(&self, ctx: &Ctx<'_>) -> Timestamp {
-        if !self.is_leader() {
-            return Timestamp::ZERO;
-        }
+        let Some(leader) = &self.leader else { return Timestamp::ZERO };
         let value = |id: &u64| {
             let replica = ReplicaId(*id);
             if replica == self.me {
                 return ctx.support.own_bound();
             }
-            match (self.stores.get(replica), self.tenure.fortified.get(replica)) {
+            match (self.stores.get(replica), leader.fortified.get(replica)) {
                 (Some(store), Some(epoch)) => ctx.support.received_until(store, epoch),
                 _ => Timestamp::ZERO,
             }
@@ -111,29 +111,28 @@ impl Group {
     /// The lease is extended only here. Every request served under the lease must be checked against this value, so
     /// that the hold of a former leader covers everything that it served.
     pub fn lead_support_until(&mut self, ctx: &Ctx<'_>) -> Timestamp {
-        if !self.is_leader() {
-            return Timestamp::ZERO;
+        let supported = self.quorum_support_until(ctx);
+        let Some(leader) = &mut self.leader else { return Timestamp::ZERO };
+        if !leader.frozen {
+            leader.lead_support_until = leader.lead_support_until.max(supported);
         }
-        if !self.tenure.frozen {
-            self.tenure.lead_support_until = self.tenure.lead_support_until.max(self.quorum_support_until(ctx));
-        }
-        self.tenure.lead_support_until
+        leader.lead_support_until
     }
 
     /// Returns whether `timestamp` is below `lead_support_until`. The lease is extended only if that is necessary.
     pub(crate) fn lease_covers(&mut self, ctx: &Ctx<'_>, timestamp: Timestamp) -> bool {
-        (self.is_leader() && timestamp < self.tenure.lead_support_until) || timestamp < self.lead_support_until(ctx)
+        self.leader.as_ref().is_some_and(|leader| timestamp < leader.lead_support_until)
+            || timestamp < self.lead_support_until(ctx)
     }
 
     /// Returns whether this replica is the leader, has applied its `LeaseStart`, and is not ending its term
     /// (docs/design/leases.md, 3.6).
     #[must_use]
     pub fn usable(&self) -> bool {
-        self.is_leader()
+        self.leader.as_ref().is_some_and(|leader| !leader.ending)
             && self.lease.term == self.term_now()
             && self.lease.replica == self.me
             && !self.lease.ended
-            && !self.tenure.ending
     }
 
     /// Returns the hold of a former leader: its term and its last `lead_support_until` (docs/design/leases.md, 3.7).
@@ -165,8 +164,7 @@ impl Group {
     /// replica is not the leader (docs/design/leases.md, 3.3).
     #[must_use]
     pub fn lead_epoch_of(&self, replica: ReplicaId) -> u64 {
-        let known = self.tenure.fortified.get(replica).filter(|_| self.is_leader());
-        known.unwrap_or_default()
+        self.leader.as_ref().and_then(|leader| leader.fortified.get(replica)).unwrap_or_default()
     }
 
     /// Returns whether `replica` has reported lead support to this leader in this term.
@@ -228,12 +226,11 @@ impl Group {
         // A follower that receives two membership changes must learn with them that the first is committed. Otherwise
         // it could win an election with the votes of removed replicas.
         let announced_commit = self.committed();
-        *self.tenure = LeaderTerm { term: self.term_now(), tick_at, announced_commit, ..LeaderTerm::NEW };
+        self.leader = Some(Box::new(LeaderTerm::new(self.term_now(), tick_at, announced_commit)));
         // An earlier term may have ended during a split, with eager commit broadcasts still enabled.
         self.node.skip_bcast_commit(true);
         self.clear_former_leader();
         self.withdrawn_support = None;
-        self.wants_catch_up = false;
         self.elections.on_elected();
     }
 
@@ -245,13 +242,13 @@ impl Group {
     }
 
     fn on_stepped_down(&mut self, ctx: &Ctx<'_>, term: u64) {
-        let tenure = self.tenure.take();
-        let ended = self.lease.ended_in(tenure.term);
-        if !ended && tenure.lead_support_until > Timestamp::ZERO {
-            self.former.hold = Some((tenure.term, tenure.lead_support_until));
+        let Some(leader) = self.leader.take() else { return };
+        let ended = self.lease.ended_in(leader.term);
+        if !ended && leader.lead_support_until > Timestamp::ZERO {
+            self.former.hold = Some((leader.term, leader.lead_support_until));
         }
-        if !ended && term == tenure.term.0 {
-            self.former.release = Some((tenure.term, tenure.lead_support_until, ctx.mono));
+        if !ended && term == leader.term.0 {
+            self.former.release = Some((leader.term, leader.lead_support_until, ctx.mono));
         }
         self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
     }
@@ -277,25 +274,24 @@ impl Group {
         if self.term_now() != term {
             return;
         }
-        if !self.is_leader() {
+        let Some(leader) = &mut self.leader else {
             self.forget_leader(ctx);
             self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
             return;
-        }
-        self.tenure.ending = true;
-        self.tenure.frozen = true;
-        match self.tenure.after_end.take() {
+        };
+        leader.end();
+        match leader.after_end.take() {
             Some(AfterEnd::Transfer(to)) => {
-                self.tenure.transfer_deadline = Some(ctx.mono + TRANSFER_TIMEOUT);
+                leader.transfer_deadline = Some(ctx.mono + TRANSFER_TIMEOUT);
                 self.node.transfer_leader(to.0);
             }
-            Some(AfterEnd::SelfTransfer) | None => self.tenure.transfer_deadline = Some(ctx.mono),
+            Some(AfterEnd::SelfTransfer) | None => leader.transfer_deadline = Some(ctx.mono),
         }
     }
 
     /// Campaigns for the next term after this leader's `EndLease` was applied (docs/design/leases.md, 5.4).
     pub(super) fn self_transfer(&mut self, ctx: &Ctx<'_>) {
-        if self.persisted_index() != self.last().index || !self.promotable() || self.has_unapplied_conf() {
+        if self.persisted_index() != self.last().index || !self.promotable() || self.has_pending_conf() {
             return;
         }
         let term = self.node.raft.term;
@@ -304,11 +300,5 @@ impl Group {
         self.node.raft.campaign(raft::CAMPAIGN_TRANSFER);
         self.elections.on_attempt(ctx.mono);
         self.observe(ctx);
-    }
-
-    /// Returns whether a configuration change may be unapplied. raft-rs tracks only an upper bound, so this can be a
-    /// false positive.
-    pub(super) fn has_unapplied_conf(&self) -> bool {
-        self.node.raft.has_pending_conf()
     }
 }

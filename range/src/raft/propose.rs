@@ -57,7 +57,7 @@ impl Group {
     /// proposal.
     #[must_use]
     pub fn needs_lease_start(&self) -> bool {
-        self.is_leader() && !self.tenure.start_proposed
+        self.leader.as_ref().is_some_and(|leader| !leader.start_proposed)
     }
 
     /// Proposes the `LeaseStart` of this term. There is only one per term (docs/design/leases.md, I8).
@@ -66,19 +66,21 @@ impl Group {
     /// This replica is not the leader, has already proposed it, or raft-rs dropped the proposal.
     pub fn propose_lease_start(&mut self, ctx: &Ctx<'_>, data: Bytes) -> Result<LogPos, ProposeError> {
         self.check_leads()?;
-        if self.tenure.start_proposed {
+        if !self.needs_lease_start() {
             return Err(ProposeError::NotUsable);
         }
         let at = self.append(ctx, EntryType::EntryNormal, data, Bytes::new())?;
-        self.tenure.start_proposed = true;
+        if let Some(leader) = &mut self.leader {
+            leader.start_proposed = true;
+        }
         Ok(at)
     }
 
     /// Sets whether followers learn of each commit immediately, instead of with the next heartbeat.
     pub fn set_eager_commit_broadcast(&mut self, eager: bool) {
         self.node.skip_bcast_commit(!eager);
-        if self.tenure.eager_commit != eager {
-            self.tenure.eager_commit = eager;
+        if let Some(leader) = &mut self.leader {
+            leader.eager_commit = eager;
         }
     }
 
@@ -138,10 +140,11 @@ impl Group {
             self.can_transfer(ctx, to)?;
         }
         let at = self.append(ctx, EntryType::EntryNormal, data, Bytes::new())?;
-        self.tenure.ending = true;
-        self.tenure.frozen = true;
-        self.tenure.after_end = Some(then);
-        self.wants_catch_up = false;
+        if let Some(leader) = &mut self.leader {
+            leader.end();
+            leader.after_end = Some(then);
+            leader.wants_catch_up = false;
+        }
         Ok(at)
     }
 

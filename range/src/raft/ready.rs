@@ -27,7 +27,8 @@ impl Group {
     /// Returns whether `ready` may have output.
     #[must_use]
     pub fn has_output(&self) -> bool {
-        self.has_ready() || !self.former.releases.is_empty() || self.wants_catch_up || self.role() != self.reported
+        let wants_catch_up = self.leader.as_ref().is_some_and(|leader| leader.wants_catch_up);
+        self.has_ready() || !self.former.releases.is_empty() || wants_catch_up || self.role() != self.reported
     }
 
     /// Returns the next output, or `None` if there is none. Carry it out before the next call, and repeat until the
@@ -39,7 +40,7 @@ impl Group {
         let mut out = if self.has_ready() { self.guard(ctx, Self::take_ready) } else { GroupReady::default() };
         out.releases =
             self.former.allocated_mut().map(|former| std::mem::take(&mut former.releases)).unwrap_or_default();
-        out.wants_catch_up = std::mem::take(&mut self.wants_catch_up);
+        out.wants_catch_up = self.leader.as_mut().is_some_and(|leader| std::mem::take(&mut leader.wants_catch_up));
         // Read the role last, because `take_ready` may have quarantined the replica.
         let role = self.role();
         if role != self.reported {
@@ -79,7 +80,7 @@ impl Group {
         let mut after = Vec::new();
         if let Some(snapshot) = &snapshot {
             after.push(LogOp::Reset { range, at: snapshot.pos, hard });
-            self.node.raft.raft_log.store.reset(snapshot.pos);
+            self.node.mut_store().reset(snapshot.pos);
             // Until the ingest is durable, the stored commit index must not exceed the end of the log
             // (docs/design/durability.md, "Snapshots").
             hard.commit = self.written.commit;
@@ -89,7 +90,7 @@ impl Group {
         }
         if !entries.is_empty() {
             let append = LogOp::Append { range, entries: entries.iter().cloned().map(to_log).collect() };
-            self.node.raft.raft_log.store.append(entries);
+            self.node.mut_store().append(entries);
             if snapshot.is_some() { after.push(append) } else { out.log_ops.insert(0, append) }
         }
         if !out.log_ops.is_empty() {
@@ -207,7 +208,7 @@ impl Group {
             let Some(restoring) = group.restoring.take() else { return GroupReady::default() };
             group.set_descriptor(descriptor);
             let at = restoring.snapshot.pos;
-            group.node.raft.raft_log.store.applied = at;
+            group.node.mut_store().applied = at;
             for op in &restoring.ops {
                 if let LogOp::Reset { hard, .. } = op {
                     group.written = *hard;
@@ -226,7 +227,7 @@ impl Group {
             if to.index <= group.applied().index {
                 return;
             }
-            group.node.raft.raft_log.store.applied = to;
+            group.node.mut_store().applied = to;
             group.node.advance_apply_to(to.index.0);
             group.evict();
             group.observe(ctx);
@@ -236,32 +237,32 @@ impl Group {
     /// Evicts cached entries that are durable and applied. A leader keeps those that followers still need, within its
     /// budget.
     fn evict(&mut self) {
-        let raft = &mut self.node.raft;
-        let settled = raft.raft_log.persisted.min(raft.raft_log.store.applied.index.0);
+        let (raft, settled) = (&self.node.raft, self.settled());
         let needed_above = match raft.state {
             StateRole::Leader => raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(settled),
             _ => settled,
         };
         let budget = self.config.cache_bytes_max;
-        raft.raft_log.store.evict(needed_above.min(settled), settled, budget);
+        self.node.mut_store().evict(needed_above.min(settled), settled, budget);
     }
 
     /// Evicts all cached entries that are durable and applied. Lagging followers are then served from the disk.
     pub(crate) fn evict_cache(&mut self) {
-        let log = &mut self.node.raft.raft_log;
-        let settled = log.persisted.min(log.store.applied.index.0);
-        log.store.evict(settled, settled, 0);
+        let settled = self.settled();
+        self.node.mut_store().evict(settled, settled, 0);
+    }
+
+    /// Returns the last index that is both durable and applied.
+    fn settled(&self) -> u64 {
+        self.persisted_index().min(self.applied().index).0
     }
 
     /// Frees unused buffer capacity. Called at startup and when the replica goes to sleep.
     pub(crate) fn shrink(&mut self) {
         self.pending.shrink_to_fit();
-        let raft = &mut self.node.raft;
         // raft-rs allocates an in-flight buffer for every replica, even on a follower.
-        raft.maybe_free_inflight_buffers();
-        raft.msgs.shrink_to_fit();
-        raft.raft_log.unstable.entries.shrink_to_fit();
-        raft.raft_log.store.shrink();
+        self.node.raft.maybe_free_inflight_buffers();
+        self.node.mut_store().shrink();
     }
 
     /// Returns the commit index to announce in `append`.
@@ -275,12 +276,14 @@ impl Group {
     ///   gone.
     fn commit_to_announce(&mut self, append: &Message) -> LogIndex {
         let committed = self.committed();
+        // An append that was queued before the leader stepped down keeps the commit index that raft-rs gave it.
+        let Some(leader) = &mut self.leader else { return committed };
         let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
-        let much = bytes >= LARGE_APPEND || committed.0 >= self.tenure.announced_commit.0 + UNANNOUNCED_MAX;
-        if much || self.tenure.eager_commit || self.tenure.ending || self.node.raft.has_pending_conf() {
-            self.tenure.announced_commit = committed;
+        let much = bytes >= LARGE_APPEND || committed.0 >= leader.announced_commit.0 + UNANNOUNCED_MAX;
+        if much || leader.eager_commit || leader.ending || self.node.raft.has_pending_conf() {
+            leader.announced_commit = committed;
         }
-        self.tenure.announced_commit
+        leader.announced_commit
     }
 
     /// Converts raft-rs messages into envelopes, heartbeats and snapshot requests.

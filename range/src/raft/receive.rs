@@ -101,7 +101,6 @@ impl Group {
     }
 
     fn filter_view(&mut self, ctx: &Ctx<'_>) -> FilterState {
-        let leads = self.is_leader();
         let until = self.lead_support_until(ctx);
         // An applied `EndLease` frees the leader as well as its followers (docs/design/leases.md, 3.7).
         let ended = self.lease.ended_in(self.term_now());
@@ -117,9 +116,12 @@ impl Group {
             now: ctx.now,
             lead_support: self.lead_support,
             lead_support_active: self.lead_support_is_active(ctx),
-            hold: if leads { (!ended).then_some((self.tenure.term, until)) } else { self.former.hold },
+            hold: match &self.leader {
+                Some(leader) => (!ended).then_some((leader.term, until)),
+                None => self.former.hold,
+            },
             leader_heard: self.elections.heard_without_support && !silent,
-            leased_leader: leads && !ended && ctx.now < until,
+            leased_leader: self.is_leader() && !ended && ctx.now < until,
         }
     }
 
@@ -129,7 +131,11 @@ impl Group {
         }
         match self.filter_view(ctx).decide(&message) {
             Verdict::Drop(_) => {}
-            Verdict::CatchUp => self.wants_catch_up |= !self.tenure.ending,
+            Verdict::CatchUp => {
+                if let Some(leader) = &mut self.leader {
+                    leader.wants_catch_up |= !leader.ending;
+                }
+            }
             Verdict::LostTail { commit } => {
                 let last = self.last().index;
                 self.quarantine(ctx, QuarantineReason::LostTail { commit, last });

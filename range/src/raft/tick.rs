@@ -47,11 +47,9 @@ impl Group {
         if self.quarantined.is_some() {
             return release;
         }
-        let own = if self.is_leader() {
-            let transfer_deadline = self.tenure.transfer_deadline.unwrap_or(Duration::MAX);
-            Some(self.tenure.tick_at.min(transfer_deadline))
-        } else {
-            self.elections.campaign_at
+        let own = match &self.leader {
+            Some(leader) => Some(leader.tick_at.min(leader.transfer_deadline.unwrap_or(Duration::MAX))),
+            None => self.elections.campaign_at,
         };
         match (own, release) {
             (Some(a), Some(b)) => Some(a.min(b)),
@@ -60,15 +58,19 @@ impl Group {
     }
 
     fn tick_leader(&mut self, ctx: &Ctx<'_>) {
-        if ctx.mono >= self.tenure.tick_at {
-            self.tenure.tick_at = ctx.mono + self.config.heartbeat_interval;
+        if let Some(leader) = &mut self.leader
+            && ctx.mono >= leader.tick_at
+        {
+            leader.tick_at = ctx.mono + self.config.heartbeat_interval;
             self.node.tick();
             self.observe(ctx);
             self.watch_progress(ctx);
         }
-        if self.is_leader() && self.tenure.transfer_deadline.is_some_and(|at| ctx.mono >= at) {
+        if let Some(leader) = &mut self.leader
+            && leader.transfer_deadline.is_some_and(|at| ctx.mono >= at)
+        {
             // A pending transfer in raft-rs blocks only proposals, so it need not be aborted first.
-            self.tenure.transfer_deadline = Some(ctx.mono + self.config.heartbeat_interval / 2);
+            leader.transfer_deadline = Some(ctx.mono + self.config.heartbeat_interval / 2);
             self.self_transfer(ctx);
         }
     }
@@ -76,11 +78,10 @@ impl Group {
     /// Detects a stuck leader. If its oldest entry does not commit for two support durations, it stops extending its
     /// lease, waits for the lease to expire, and steps down (docs/design/leases.md, 5.8).
     fn watch_progress(&mut self, ctx: &Ctx<'_>) {
-        if !self.is_leader() {
-            return;
-        }
-        if self.tenure.stuck {
-            if ctx.now >= self.tenure.lead_support_until {
+        let (committed, last) = (self.committed().0, self.last().index.0);
+        let Some(leader) = &mut self.leader else { return };
+        if leader.stuck {
+            if ctx.now >= leader.lead_support_until {
                 let term = self.node.raft.term;
                 self.node.raft.become_follower(term, INVALID_ID);
                 self.observe(ctx);
@@ -90,19 +91,18 @@ impl Group {
             }
             return;
         }
-        let (committed, last) = (self.committed().0, self.last().index.0);
-        self.tenure.oldest = match self.tenure.oldest {
+        leader.oldest = match leader.oldest {
             Some((index, since)) if index > committed => Some((index, since)),
             _ if last > committed => Some((committed + 1, ctx.mono)),
             _ => None,
         };
         let timeout = self.config.support_duration * 2;
-        let late = self.tenure.oldest.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
+        let late = leader.oldest.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
         let paused_enough = self.former.stuck.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
         if late && paused_enough {
             self.former.stuck = Some(ctx.mono);
-            self.tenure.stuck = true;
-            self.tenure.frozen = true;
+            leader.stuck = true;
+            leader.frozen = true;
         }
     }
 
@@ -227,10 +227,10 @@ impl Group {
     /// without active lead support clears its known leader before any message is stepped.
     pub fn wake(&mut self, ctx: &Ctx<'_>) {
         self.guard(ctx, |group| {
-            group.node.raft.election_elapsed = 0;
-            if group.is_leader() {
-                group.tenure.tick_at = ctx.mono + group.config.heartbeat_interval / 2;
-                group.tenure.oldest = None;
+            if let Some(leader) = &mut group.leader {
+                leader.tick_at = ctx.mono + group.config.heartbeat_interval / 2;
+                leader.oldest = None;
+                group.restart_check_quorum();
                 return;
             }
             if !group.lead_support_is_active(ctx) {

@@ -7,7 +7,7 @@ use super::*;
 use crate::raft::wire;
 
 /// Delivers a hand-made raft-rs message, as a peer would send it.
-fn post(net: &mut Net, from: u64, to: u64, kind: MessageType, term: u64, set: impl FnOnce(&mut Message)) {
+pub(super) fn post(net: &mut Net, from: u64, to: u64, kind: MessageType, term: u64, set: impl FnOnce(&mut Message)) {
     let mut message = Message::default();
     message.set_msg_type(kind);
     (message.from, message.to, message.term) = (from, to, term);

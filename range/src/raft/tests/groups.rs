@@ -4,7 +4,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType};
 
 use super::*;
 
-fn change(changes: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
+pub(super) fn change(changes: &[(ConfChangeType, u64)]) -> ConfChangeV2 {
     let mut out = ConfChangeV2::default();
     out.set_transition(if changes.len() > 1 { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto });
     for (kind, id) in changes {

@@ -1,6 +1,7 @@
 //! Tests of lead support, lease expiry, holds and leadership transfers.
 
 use super::*;
+use crate::util::max_by_replica::MaxByReplica;
 
 fn led() -> Net {
     let mut net = Net::voters(3);
@@ -64,7 +65,7 @@ fn lead_support_from_an_older_term_does_not_count() {
     net.settle();
     net.partitioned.clear();
     net.pass(Duration::from_secs(5), |net| net.usable() == Some(1));
-    net.nodes.get_mut(&1).unwrap().group.tenure.fortified.clear();
+    net.nodes.get_mut(&1).unwrap().group.leader.as_mut().unwrap().fortified = MaxByReplica::NEW;
     net.with(1, |group, ctx| group.receive_heartbeat_response(ctx, StoreId(2), &reply));
     assert!(!net.group(1).is_fortified(ReplicaId(2)));
 }
