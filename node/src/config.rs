@@ -341,7 +341,10 @@ impl TryFrom<StartArgs> for NodeConfig {
             locality: args.locality,
             cache_bytes: args.cache.map_or_else(default_cache, |size| size.as_u64()),
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
-            liveness: LivenessConfig { support: args.support_duration, interval: args.heartbeat_interval },
+            liveness: LivenessConfig {
+                support_duration: args.support_duration,
+                heartbeat_interval: args.heartbeat_interval,
+            },
             max_offset: args.max_offset,
             dead_after: args.dead_after,
             consistency_check_interval: args.consistency_check_interval,
@@ -405,7 +408,7 @@ impl NodeConfig {
     /// # Errors
     /// Returns the first violated constraint.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let LivenessConfig { support, interval } = self.liveness;
+        let LivenessConfig { support_duration: support, heartbeat_interval: interval } = self.liveness;
         if interval.is_zero() {
             return Err(ConfigError::Zero("heartbeat-interval"));
         }

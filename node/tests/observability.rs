@@ -76,7 +76,7 @@ async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     // Transaction steps are not retried, so the clock must stay readable even if the Raft log stalls for several
     // seconds.
-    config.liveness.support = Duration::from_secs(10);
+    config.liveness.support_duration = Duration::from_secs(10);
     Node::start(config, Some(metrics)).await.unwrap()
 }
 

@@ -116,7 +116,7 @@ fn without_support_a_leader_proves_its_leadership_and_serves() {
 fn a_proof_of_leadership_may_take_longer_than_a_heartbeat_interval() {
     // A question and its answer take two turns of the world, which are 10 ms.
     let (support, interval) = (Duration::from_millis(2500), Duration::from_millis(5));
-    let mut world = World::with_times(LivenessConfig { support, interval });
+    let mut world = World::with_times(LivenessConfig { support_duration: support, heartbeat_interval: interval });
     world.write(1, put("k", "v")).unwrap();
     world.end_support();
     assert_eq!(text(world.get("k")), Some("v".to_owned()));

@@ -41,7 +41,8 @@ fn idle_ranges_fall_asleep_and_send_nothing_while_their_lease_stands() {
 
 #[test]
 fn ranges_fall_asleep_however_seldom_their_leaders_say_that_they_live() {
-    let times = LivenessConfig { support: Duration::from_secs(5), interval: Duration::from_millis(1500) };
+    let times =
+        LivenessConfig { support_duration: Duration::from_secs(5), heartbeat_interval: Duration::from_millis(1500) };
     let mut world = World::with_times(times);
     world.write(1, put("k", "1")).unwrap();
     world.run_until("all ranges sleep", all_asleep);

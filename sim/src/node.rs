@@ -36,7 +36,7 @@ use crate::transport::{Outbox, SimTransport};
 
 /// The times of store liveness. Shorter than a node's, so that more happens in a minute.
 pub(crate) const TIMES: LivenessConfig =
-    LivenessConfig { support: Duration::from_millis(2500), interval: Duration::from_millis(500) };
+    LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
 /// A fleet turns at least so often, to say that it does not hang.
 const IDLE_TURN: Duration = Duration::from_millis(200);
 /// Steps of one turn before the fleet is said to spin.

@@ -15,7 +15,7 @@ use crate::time::lock;
 use crate::world::World;
 
 /// Every range is led again so soon after healing.
-const LEASED_WITHIN: Duration = TIMES.support.saturating_mul(3).saturating_add(Duration::from_secs(5));
+const LEASED_WITHIN: Duration = TIMES.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
 /// An abandoned transaction is taken for dead after five seconds; it is looked for every five, when it is ten seconds old.
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(60);

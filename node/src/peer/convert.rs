@@ -83,17 +83,17 @@ pub(super) fn raft_heartbeat_response_from_wire(reply: wire::RaftHeartbeatRespon
 }
 
 pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
-    let given = heartbeat.given.iter();
+    let given = heartbeat.support_hints.iter();
     wire::LivenessHeartbeat {
         epoch: heartbeat.epoch,
         until: Some(heartbeat.until.into()),
-        support_ns: nanoseconds(heartbeat.support),
-        observed_clock: Some(heartbeat.heard.into()),
+        support_ns: nanoseconds(heartbeat.support_duration),
+        observed_clock: Some(heartbeat.observed_clock.into()),
         support_hints: given
             .map(|g| wire::SupportHint { store_id: g.store.0, boot: g.boot, active: g.active })
             .collect(),
-        request_sent_ns: nanoseconds(heartbeat.asked),
-        disk_full: heartbeat.full,
+        request_sent_ns: nanoseconds(heartbeat.request_sent_at),
+        disk_full: heartbeat.disk_full,
     }
 }
 
@@ -102,16 +102,18 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
     Ok(Heartbeat {
         epoch: heartbeat.epoch,
         until: required(heartbeat.until, "a heartbeat's expiration")?.into(),
-        support: Duration::from_nanos(heartbeat.support_ns),
-        heard: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
-        given: given.map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active }).collect(),
-        asked: Duration::from_nanos(heartbeat.request_sent_ns),
-        full: heartbeat.disk_full,
+        support_duration: Duration::from_nanos(heartbeat.support_ns),
+        observed_clock: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
+        support_hints: given
+            .map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active })
+            .collect(),
+        request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),
+        disk_full: heartbeat.disk_full,
     })
 }
 
 pub(super) fn liveness_response_to_wire(reply: HeartbeatResponse) -> wire::LivenessReply {
-    let (wall_ns, request_sent_ns) = (nanoseconds(reply.wall), nanoseconds(reply.asked));
+    let (wall_ns, request_sent_ns) = (nanoseconds(reply.wall), nanoseconds(reply.request_sent_at));
     wire::LivenessReply { epoch: reply.epoch, until: Some(reply.until.into()), wall_ns, request_sent_ns }
 }
 
@@ -120,7 +122,7 @@ pub(super) fn liveness_response_from_wire(reply: wire::LivenessReply) -> Heartbe
         epoch: reply.epoch,
         until: reply.until.map_or(Timestamp::ZERO, Into::into),
         wall: Duration::from_nanos(reply.wall_ns),
-        asked: Duration::from_nanos(reply.request_sent_ns),
+        request_sent_at: Duration::from_nanos(reply.request_sent_ns),
     }
 }
 

@@ -239,7 +239,7 @@ impl LivenessLoop {
         // Check for a clock step first, so that peers' readings are compared with the clock after the step.
         let mut verdict = self.watch.check(wall, mono);
         for (peer, response) in ahead {
-            self.watch.on_response(*peer, response.asked, response.wall, (wall, mono));
+            self.watch.on_response(*peer, response.request_sent_at, response.wall, (wall, mono));
             verdict = self.watch.check(wall, mono);
         }
         for event in events {
@@ -248,7 +248,7 @@ impl LivenessLoop {
                 LivenessEvent::Message { from, message: LivenessMessage::Response(reply), .. }
                     if reply.has_clock_sample() =>
                 {
-                    self.watch.on_response(*from, reply.asked, reply.wall, (wall, mono));
+                    self.watch.on_response(*from, reply.request_sent_at, reply.wall, (wall, mono));
                     verdict = self.watch.check(wall, mono);
                 }
                 _ => {}
@@ -347,7 +347,7 @@ impl LivenessLoop {
         for (to, mut message) in sends {
             let Readings { wall, mono } = self.clock.readings();
             match &mut message {
-                LivenessMessage::Heartbeat(heartbeat) => heartbeat.asked = mono,
+                LivenessMessage::Heartbeat(heartbeat) => heartbeat.request_sent_at = mono,
                 LivenessMessage::Response(reply) => reply.wall = wall,
             }
             self.network.send_liveness(to, message);

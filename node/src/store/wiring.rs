@@ -65,7 +65,7 @@ impl Wiring {
         ports: Ports,
     ) -> Result<(Self, Liveness), StartError> {
         let now = LivenessNow { hlc: ports.clock.peek(), mono: ports.clock.mono() };
-        let phase = config.liveness.interval.mul_f64(rand::random::<f64>());
+        let phase = config.liveness.heartbeat_interval.mul_f64(rand::random::<f64>());
         let liveness = Liveness::restore(config.liveness, booted.boot, phase, &booted.log.metas(), now)?;
         ports.clock.start_at(liveness.bound());
         let wiring = Self {
@@ -92,8 +92,8 @@ impl Wiring {
     /// Recovers the raftstore from the engine and the log. Returns it with its initial effects.
     pub(crate) fn raftstore(&self) -> Result<(RaftStore, Vec<flotilla_range::event::Effect>), StartError> {
         let group = Arc::new(GroupConfig {
-            heartbeat_interval: self.config.liveness.interval,
-            support_duration: self.config.liveness.support,
+            heartbeat_interval: self.config.liveness.heartbeat_interval,
+            support_duration: self.config.liveness.support_duration,
             max_offset: self.ports.clock.max_offset(),
             seed: if self.config.group.seed == 0 { rand::random() } else { self.config.group.seed },
             ..self.config.group.clone()

@@ -28,7 +28,7 @@ pub struct TestNode {
 /// stalls for several seconds. For tests that do not retry requests.
 pub fn stall_tolerant_config(store: PathBuf) -> NodeConfig {
     let mut config = NodeConfig::local(store);
-    config.liveness.support = Duration::from_secs(10);
+    config.liveness.support_duration = Duration::from_secs(10);
     config
 }
 

@@ -29,7 +29,10 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub fn config() -> StoreConfig {
     StoreConfig {
         engine: RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 },
-        liveness: LivenessConfig { support: Duration::from_millis(1200), interval: Duration::from_millis(200) },
+        liveness: LivenessConfig {
+            support_duration: Duration::from_millis(1200),
+            heartbeat_interval: Duration::from_millis(200),
+        },
         log_priority: LogPriority::Normal,
         reserve_bytes: Some(1 << 20),
         ..StoreConfig::default()

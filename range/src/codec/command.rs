@@ -92,7 +92,7 @@ pub enum Command {
         /// The leader's estimate of the reclaimable bytes, used to decide whether a compaction is worthwhile.
         garbage: u64,
         /// Whether enough keys were deleted for each replica to run tombstone GC.
-        sweep: bool,
+        tombstone_gc: bool,
     },
 }
 
@@ -157,8 +157,8 @@ impl Command {
                 }
                 record.finish().into()
             }
-            Self::Gc { threshold, garbage, sweep } => {
-                record.u8(GC).timestamp(*threshold).u64(*garbage).u8(u8::from(*sweep)).finish().into()
+            Self::Gc { threshold, garbage, tombstone_gc } => {
+                record.u8(GC).timestamp(*threshold).u64(*garbage).u8(u8::from(*tombstone_gc)).finish().into()
             }
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
             Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
@@ -190,7 +190,7 @@ impl Command {
             },
             CHECK => Self::Check { check: CheckId(record.u64()?) },
             DEDUP_GC => decode_dedup_gc(&mut record)?,
-            GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, sweep: record.flag()? },
+            GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, tombstone_gc: record.flag()? },
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
             _ => return record.reject("unknown command type"),
@@ -272,7 +272,7 @@ mod tests {
             Command::Check { check: CheckId(9) },
             Command::EndLease { floor: timestamp },
             Command::DedupGc { floor_ms: 7, records: vec![(keys::user(b"a"), RequestId([7; 16]))] },
-            Command::Gc { threshold: timestamp, garbage: 7, sweep: true },
+            Command::Gc { threshold: timestamp, garbage: 7, tombstone_gc: true },
         ] {
             let bytes = command.encode();
             assert_eq!(Command::decode(&bytes), Ok(command));

@@ -133,7 +133,11 @@ mod tests {
         }
 
         #[test]
-        fn bit_flip_or_truncation_is_detected(payload in any_payload(), at in any::<prop::sample::Index>(), bit in 0u8..8) {
+        fn bit_flip_or_truncation_is_detected(
+            payload in any_payload(),
+            at in any::<prop::sample::Index>(),
+            bit in 0u8..8,
+        ) {
             let bytes = payload.encode(RangeId(7));
             let mut flipped = bytes.to_vec();
             flipped[at.index(bytes.len())] ^= 1 << bit;

@@ -265,11 +265,14 @@ mod tests {
                 for reads in &mut model[usize::from(start)..usize::from(start + length.max(1))] {
                     reads.push((at(wall), owner));
                 }
-                for (key, writer) in (0..39u8).zip([None, Some(TxnId([1; 16])), Some(TxnId([2; 16]))].into_iter().cycle()) {
-                    let newest = model[usize::from(key)].iter().map(|(at, _)| *at).max().unwrap();
-                    let mut owners = model[usize::from(key)].iter().filter(|(at, _)| *at == newest).map(|(_, owner)| *owner);
+                let writers = [None, Some(TxnId([1; 16])), Some(TxnId([2; 16]))];
+                for (key, writer) in (0..39u8).zip(writers.into_iter().cycle()) {
+                    let reads = &model[usize::from(key)];
+                    let newest = reads.iter().map(|(at, _)| *at).max().unwrap();
+                    let mut owners = reads.iter().filter(|(at, _)| *at == newest).map(|(_, owner)| *owner);
                     let alone = writer.is_some() && owners.all(|owner| owner == writer);
-                    let (actual, expected) = (cache.floor(&point(key), writer), if alone { newest } else { newest.next() });
+                    let actual = cache.floor(&point(key), writer);
+                    let expected = if alone { newest } else { newest.next() };
                     prop_assert!(actual >= expected);
                     prop_assert!(capacity < 1000 || actual == expected);
                     prop_assert!(cache.floor(&span(key, key + 1), writer) >= expected);

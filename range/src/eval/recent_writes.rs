@@ -175,7 +175,8 @@ mod tests {
                 }
                 for (key, (newest, writer)) in (0u8..).zip(&model) {
                     let above = wall.saturating_sub(u64::from(key) % 7);
-                    if let WriteHint::SkipRead(highest) = recent.hint(request(n), [keys::user(&[key])].iter(), at(above)) {
+                    let hint = recent.hint(request(n), [keys::user(&[key])].iter(), at(above));
+                    if let WriteHint::SkipRead(highest) = hint {
                         skipped += 1;
                         prop_assert!(*newest < above || at(*newest) <= highest);
                     }

@@ -31,7 +31,7 @@ pub fn decode_bound(bytes: &[u8]) -> Result<HlcUpperBound, RecordError> {
 #[must_use]
 pub fn encode_support(support: &SupportRecord) -> Bytes {
     let record = RecordWriter::new(VERSION).u64(support.epoch).u8(u8::from(support.active));
-    record.u64(nanoseconds(support.support)).finish().into()
+    record.u64(nanoseconds(support.support_duration)).finish().into()
 }
 
 /// Decodes the value of `MetaKey::Support`.
@@ -40,8 +40,11 @@ pub fn encode_support(support: &SupportRecord) -> Bytes {
 /// The record is corrupt or has an unknown version.
 pub fn decode_support(bytes: &[u8]) -> Result<SupportRecord, RecordError> {
     let mut record = RecordReader::new("support record", VERSION, bytes)?;
-    let support =
-        SupportRecord { epoch: record.u64()?, active: record.flag()?, support: Duration::from_nanos(record.u64()?) };
+    let support = SupportRecord {
+        epoch: record.u64()?,
+        active: record.flag()?,
+        support_duration: Duration::from_nanos(record.u64()?),
+    };
     record.end()?;
     Ok(support)
 }

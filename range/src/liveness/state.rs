@@ -21,16 +21,16 @@ const REQUESTED_AHEAD_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LivenessConfig {
     /// How far into the future a heartbeat requests support.
-    pub support: Duration,
+    pub support_duration: Duration,
     /// The time between heartbeats.
-    pub interval: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 impl Default for LivenessConfig {
     /// The support duration covers three heartbeats plus the maximum clock offset and a margin, so it tolerates a disk
     /// stall of two seconds. More frequent heartbeats would dominate the CPU use of an idle node.
     fn default() -> Self {
-        Self { support: Duration::from_secs(3), interval: Duration::from_millis(800) }
+        Self { support_duration: Duration::from_secs(3), heartbeat_interval: Duration::from_millis(800) }
     }
 }
 
@@ -69,16 +69,16 @@ pub struct Heartbeat {
     /// The requested end of support. Never above the sender's durable HLC upper bound.
     pub until: Timestamp,
     /// The sender's configured support duration.
-    pub support: Duration,
+    pub support_duration: Duration,
     /// The newest HLC reading that the sender has received from the receiver. It shows that the link works in both
     /// directions.
-    pub heard: Timestamp,
+    pub observed_clock: Timestamp,
     /// The support that the sender gives to other stores.
-    pub given: Vec<SupportHint>,
+    pub support_hints: Vec<SupportHint>,
     /// The sender's monotonic time of sending, echoed in the response. The I/O layer fills it in.
-    pub asked: Duration,
+    pub request_sent_at: Duration,
     /// Whether the sender's disk is nearly full.
-    pub full: bool,
+    pub disk_full: bool,
 }
 
 /// The response to a [`Heartbeat`]: the support that the responder gives.
@@ -94,14 +94,14 @@ pub struct HeartbeatResponse {
     pub wall: Duration,
     /// The heartbeat's time of sending. Zero if the response waited for a log write, which makes it useless as a clock
     /// sample.
-    pub asked: Duration,
+    pub request_sent_at: Duration,
 }
 
 impl HeartbeatResponse {
     /// Returns whether the response can be used to measure the offset between the two stores' clocks.
     #[must_use]
     pub const fn has_clock_sample(&self) -> bool {
-        !self.wall.is_zero() && !self.asked.is_zero()
+        !self.wall.is_zero() && !self.request_sent_at.is_zero()
     }
 }
 
@@ -161,7 +161,7 @@ pub struct SupportRecord {
     /// Whether support in that epoch is in force.
     pub active: bool,
     /// The longest support duration that the peer has used.
-    pub support: Duration,
+    pub support_duration: Duration,
 }
 
 /// A liveness record in the log cannot be decoded.
@@ -258,7 +258,7 @@ impl Liveness {
             // The end of support is not stored, so assume the latest possible one (docs/design/leases.md, 2.7). The
             // peer requested at most its own clock plus its support duration, and that clock reading was at or below
             // our bound.
-            given.until = bound.plus(given.record.support);
+            given.until = bound.plus(given.record.support_duration);
         }
         Ok(Self {
             config,
@@ -299,7 +299,8 @@ impl Liveness {
         let ends = self.giving.values().filter(|given| given.record.active && given.change.is_none());
         let ends = ends.filter(|given| given.until <= self.bound);
         let soonest = ends.map(|given| now.mono + given.until.since(now.hlc)).min();
-        let bound_at = if self.bound_write.is_none() { self.next_bound_at } else { now.mono + self.config.interval };
+        let bound_at =
+            if self.bound_write.is_none() { self.next_bound_at } else { now.mono + self.config.heartbeat_interval };
         soonest.map_or(bound_at, |soonest| soonest.min(bound_at))
     }
 
@@ -316,7 +317,7 @@ impl Liveness {
             given: given.collect(),
             received: self.receiving.iter().map(|(peer, got)| (*peer, (got.epoch, got.until))).collect(),
             hints: self.hints.clone(),
-            hint_age_max: self.config.support,
+            hint_age_max: self.config.support_duration,
             full: self.full_peers.clone(),
         })
     }
@@ -377,11 +378,11 @@ impl Liveness {
         if self.bound_write.is_some() || now.mono < self.next_bound_at {
             return;
         }
-        let bound = now.hlc.plus(self.config.support).max(self.bound);
-        let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.support });
+        let bound = now.hlc.plus(self.config.support_duration).max(self.bound);
+        let record = encode_bound(&HlcUpperBound { bound, support_duration: self.config.support_duration });
         let seq = self.write(MetaKey::HlcUpperBound, record, effects);
         self.bound_write = Some((seq, bound));
-        self.next_bound_at = now.mono + self.config.interval;
+        self.next_bound_at = now.mono + self.config.heartbeat_interval;
     }
 
     fn durable(&mut self, through: LogWriteSeq, now: LivenessNow, effects: &mut Vec<LivenessEffect>) {
@@ -394,6 +395,7 @@ impl Liveness {
             && seq <= through
         {
             self.bound_write = None;
+            assert!(bound >= self.bound, "the HLC upper bound must not decrease: {} to {bound}", self.bound);
             self.bound = bound;
             effects.push(LivenessEffect::RaiseBound(bound));
             effects.push(LivenessEffect::ViewChanged);
@@ -419,7 +421,7 @@ impl Liveness {
                     epoch,
                     until,
                     wall: Duration::ZERO,
-                    asked: Duration::ZERO,
+                    request_sent_at: Duration::ZERO,
                 }),
             ));
         }
@@ -434,12 +436,18 @@ impl Liveness {
     /// Builds a heartbeat for `peer`. Returns `None` if the raftstore or the Raft connection to the peer is stuck: a
     /// store must not keep its leases when it cannot commit writes.
     fn heartbeat_for(&self, peer: StoreId, now: LivenessNow) -> Option<LivenessEffect> {
-        if now.mono.saturating_sub(self.raftstore_progressed_at) > 2 * self.config.interval || self.bound < now.hlc {
+        if now.mono.saturating_sub(self.raftstore_progressed_at) > 2 * self.config.heartbeat_interval
+            || self.bound < now.hlc
+        {
             return None;
         }
         let unknown = Receiving::default();
         let receiving = self.receiving.get(&peer).unwrap_or(&unknown);
-        if self.unacknowledged.get(&peer).is_some_and(|since| now.mono.saturating_sub(*since) >= self.config.support) {
+        if self
+            .unacknowledged
+            .get(&peer)
+            .is_some_and(|since| now.mono.saturating_sub(*since) >= self.config.support_duration)
+        {
             return None;
         }
         let given = self.giving.iter().map(|(store, given)| SupportHint {
@@ -450,11 +458,11 @@ impl Liveness {
         let heartbeat = Heartbeat {
             epoch: receiving.epoch.max(u64::from(self.boot) << 32),
             until: self.bound,
-            support: self.config.support,
-            heard: receiving.last_seen,
-            given: given.collect(),
-            asked: Duration::ZERO,
-            full: self.is_full,
+            support_duration: self.config.support_duration,
+            observed_clock: receiving.last_seen,
+            support_hints: given.collect(),
+            request_sent_at: Duration::ZERO,
+            disk_full: self.is_full,
         };
         Some(LivenessEffect::Send(peer, LivenessMessage::Heartbeat(heartbeat)))
     }
@@ -470,35 +478,44 @@ impl Liveness {
         if heartbeat.until > now.hlc.plus(REQUESTED_AHEAD_MAX) {
             return;
         }
-        let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.given);
-        self.hints.insert(from, (now.hlc, heartbeat.given));
-        let full_changed = if heartbeat.full { self.full_peers.insert(from) } else { self.full_peers.remove(&from) };
+        let hint_changed = self.hints.get(&from).is_none_or(|(_, given)| *given != heartbeat.support_hints);
+        self.hints.insert(from, (now.hlc, heartbeat.support_hints));
+        let full_changed =
+            if heartbeat.disk_full { self.full_peers.insert(from) } else { self.full_peers.remove(&from) };
         if hint_changed || full_changed {
             effects.push(LivenessEffect::ViewChanged);
         }
-        let fresh = SupportRecord { epoch: 0, active: false, support: heartbeat.support };
+        let fresh = SupportRecord { epoch: 0, active: false, support_duration: heartbeat.support_duration };
         let given = self.giving.entry(from).or_insert(Giving { record: fresh, until: Timestamp::ZERO, change: None });
         if given.change.is_some() {
             // A change to the record is waiting for the disk. The peer's next heartbeat will see the result.
             return;
         }
         let until = if given.record.active { given.until } else { Timestamp::ZERO };
-        let response =
-            HeartbeatResponse { epoch: given.record.epoch, until, wall: Duration::ZERO, asked: heartbeat.asked };
+        let response = HeartbeatResponse {
+            epoch: given.record.epoch,
+            until,
+            wall: Duration::ZERO,
+            request_sent_at: heartbeat.request_sent_at,
+        };
         let current = LivenessEffect::Send(from, LivenessMessage::Response(response));
+        // A withdrawn epoch is never granted again. The response gives the peer the current one.
         if heartbeat.epoch < given.record.epoch {
             effects.push(current);
             return;
         }
-        if now.mono.saturating_sub(self.synced_at) > self.config.support / 2 {
+        // A store whose log disk is stalled cannot acknowledge writes, so it extends no support.
+        if now.mono.saturating_sub(self.synced_at) > self.config.support_duration / 2 {
             return;
         }
-        if now.hlc.since(heartbeat.heard) > self.config.support / 2 {
+        // The peer has not heard from this store recently, so the link may work in only one direction.
+        if now.hlc.since(heartbeat.observed_clock) > self.config.support_duration / 2 {
             effects.push(current);
             return;
         }
-        let renewed =
-            heartbeat.epoch == given.record.epoch && given.record.active && heartbeat.support <= given.record.support;
+        let renewed = heartbeat.epoch == given.record.epoch
+            && given.record.active
+            && heartbeat.support_duration <= given.record.support_duration;
         if renewed {
             given.until = given.until.max(heartbeat.until);
             let response = HeartbeatResponse { until: given.until, ..response };
@@ -506,10 +523,11 @@ impl Liveness {
             effects.push(LivenessEffect::ViewChanged);
             return;
         }
+        // A new epoch or a longer duration must be durable first. `record_durable` sends the response.
         let record = SupportRecord {
             epoch: heartbeat.epoch,
             active: true,
-            support: heartbeat.support.max(given.record.support),
+            support_duration: heartbeat.support_duration.max(given.record.support_duration),
         };
         self.change_record(from, record, heartbeat.until, effects);
     }

@@ -16,7 +16,7 @@ use crate::raft::Support;
 const SUPPORT: Duration = Duration::from_millis(2500);
 const INTERVAL: Duration = Duration::from_millis(500);
 const OFFSET: Duration = Duration::from_millis(250);
-const CONFIG: LivenessConfig = LivenessConfig { support: SUPPORT, interval: INTERVAL };
+const CONFIG: LivenessConfig = LivenessConfig { support_duration: SUPPORT, heartbeat_interval: INTERVAL };
 /// The simulated time at the start. It is large so that clocks can be set back.
 const EPOCH: Duration = Duration::from_secs(1_000_000);
 
@@ -323,7 +323,7 @@ fn hints_report_withdrawn_support_to_other_stores() {
 
 #[test]
 fn records_round_trip() {
-    let record = SupportRecord { epoch: 3 << 32 | 7, active: true, support: SUPPORT };
+    let record = SupportRecord { epoch: 3 << 32 | 7, active: true, support_duration: SUPPORT };
     assert_eq!(decode_support(&encode_support(&record)), Ok(record));
     assert!(decode_support(b"").is_err() && decode_bound(b"\x07").is_err());
 }

@@ -163,7 +163,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn message_round_trips_and_truncated_ones_are_rejected(message in any_message(), cut in any::<prop::sample::Index>()) {
+        fn message_round_trips_and_truncated_ones_are_rejected(
+            message in any_message(),
+            cut in any::<prop::sample::Index>(),
+        ) {
             let bytes = write(message.clone());
             prop_assert_eq!(parse(&bytes, bytes.len()), Some(message));
             prop_assert_eq!(parse(&bytes, bytes.len() - 1), None, "too large");

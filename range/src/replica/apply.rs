@@ -230,7 +230,7 @@ impl State {
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
             }
-            Command::Gc { threshold, garbage, sweep } if threshold > self.thresholds.gc => {
+            Command::Gc { threshold, garbage, tombstone_gc: sweep } if threshold > self.thresholds.gc => {
                 self.thresholds.gc = threshold;
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());

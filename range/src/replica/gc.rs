@@ -358,7 +358,7 @@ impl Replica {
             return;
         }
         // If it is lost, the next look proposes it again.
-        match self.group.propose(ctx, self.alone(&Command::Gc { threshold, garbage, sweep })) {
+        match self.group.propose(ctx, self.alone(&Command::Gc { threshold, garbage, tombstone_gc: sweep })) {
             Ok(_) => {
                 self.garbage.proposed = self.garbage.proposed.max(threshold);
                 effects.push(Effect::Count("flotilla_gc_thresholds_raised_total", 1));

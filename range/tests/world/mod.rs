@@ -38,7 +38,7 @@ pub const USER: RangeId = RangeId(5);
 pub const START: Duration = Duration::from_secs(1_000_000);
 const TICK: Duration = Duration::from_millis(5);
 const TIMES: LivenessConfig =
-    LivenessConfig { support: Duration::from_millis(2500), interval: Duration::from_millis(500) };
+    LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
 
 struct SharedLog(Arc<MemoryLog>);
 
@@ -249,7 +249,7 @@ impl World {
 
     fn boot(&mut self, store: StoreId, boot: u32) {
         let (engine, log) = &self.disks[&store];
-        let LivenessConfig { support: support_duration, interval: heartbeat_interval } = self.times;
+        let LivenessConfig { support_duration, heartbeat_interval } = self.times;
         let group = GroupConfig { seed: store.0, heartbeat_interval, support_duration, ..GroupConfig::default() };
         let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
         let reader = Arc::new(SharedLog(Arc::clone(log)));

@@ -54,8 +54,8 @@ struct KeyLocks {
     blockers: Vec<Blocker>,
 }
 
-fn reject<T>(refusal: TxnRejection) -> Result<T, EvalError> {
-    Err(EvalError::Rejected(RangeError::Txn(refusal)))
+fn reject<T>(rejection: TxnRejection) -> Result<T, EvalError> {
+    Err(EvalError::Rejected(RangeError::Txn(rejection)))
 }
 
 fn from_mvcc(error: MvccError, read: Timestamp) -> EvalError {
@@ -93,8 +93,8 @@ impl Evaluation<'_> {
         Seq(self.header.seq.0.saturating_sub(1))
     }
 
-    fn reply(&self, answer: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
-        RangeReply { timestamp: self.read, reply: Reply::Txn { result: answer, locked } }
+    fn reply(&self, result: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
+        RangeReply { timestamp: self.read, reply: Reply::Txn { result, locked } }
     }
 
     fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
@@ -214,18 +214,18 @@ impl Evaluation<'_> {
         }
         let newest = self.newest_within(key)?;
         let row = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest));
-        let answer = TxnOpResult::Row(row);
+        let result = TxnOpResult::Row(row);
         match existing.own {
-            Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(answer, Some(own.ts)))),
+            Some(own) if own.strength >= strength => Ok(Evaluated::Respond(self.reply(result, Some(own.ts)))),
             _ if self.header.is_serializable() && !self.header.durable && !self.locks.unreplicated.is_full() => {
                 let (ts, seq, history) = (self.read, self.header.seq, Vec::new());
-                let (txn, laid) = (self.header.meta.clone(), self.now);
-                let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value: None, history };
-                Ok(Evaluated::UnreplicatedLock(Box::new((key.clone(), lock)), self.reply(answer, Some(ts))))
+                let (txn, acquired_at) = (self.header.meta.clone(), self.now);
+                let lock = LockRecord { txn, ts, acquired_at, seq, strength, value: None, history };
+                Ok(Evaluated::UnreplicatedLock(Box::new((key.clone(), lock)), self.reply(result, Some(ts))))
             }
             own => {
                 let (edits, ts) = self.acquire(key, own, strength, None, self.read)?;
-                Ok(Evaluated::edit(edits, self.reply(answer, Some(ts))))
+                Ok(Evaluated::edit(edits, self.reply(result, Some(ts))))
             }
         }
     }
@@ -258,8 +258,8 @@ impl Evaluation<'_> {
                 return Err(EvalError::Rejected(RangeError::Invalid { message }));
             }
         }
-        let (txn, laid, seq) = (self.header.meta.clone(), self.now, self.header.seq);
-        let lock = LockRecord { txn, ts, acquired_at: laid, seq, strength, value, history };
+        let (txn, acquired_at, seq) = (self.header.meta.clone(), self.now, self.header.seq);
+        let lock = LockRecord { txn, ts, acquired_at, seq, strength, value, history };
         edits.push(Edit::put_lock(key, &lock));
         Ok((edits, ts))
     }
@@ -366,8 +366,8 @@ impl Evaluation<'_> {
         let actual = self.own_row(key, existing.own.as_ref()).unwrap_or_else(|| visible(key, newest.clone()));
         let actual = actual.map(|row| row.value);
         if actual.as_ref() != expected {
-            let answer = TxnOpResult::Compared { swapped: false, actual };
-            return Ok(Evaluated::Respond(self.reply(answer, existing.own.map(|own| own.ts))));
+            let result = TxnOpResult::Compared { swapped: false, actual };
+            return Ok(Evaluated::Respond(self.reply(result, existing.own.map(|own| own.ts))));
         }
         let (edits, ts) = self.write_intent(key, existing.own, newest.as_ref(), new)?;
         Ok(Evaluated::edit(edits, self.reply(swapped, Some(ts))))

@@ -196,8 +196,8 @@ impl RecordContext {
                 return self.propose(edits, Reply::Ended(Outcome::Aborted));
             }
         };
-        if let Some(refusal) = Self::committed_by_another(meta, &records) {
-            return Err(EvalError::Rejected(RangeError::Txn(refusal)));
+        if let Some(rejection) = Self::committed_by_another(meta, &records) {
+            return Err(EvalError::Rejected(RangeError::Txn(rejection)));
         }
         let request_tracked = !meta.is_one_shot() || meta.commit_id.issued_ms() > self.floor_ms;
         if !creatable || !request_tracked {

@@ -345,12 +345,12 @@ impl Net {
         let words: Vec<&str> = text.split(' ').collect();
         let mut lease = node.lease;
         match words[..] {
-            ["start", term, at, who] if term.parse() == Ok(entry.pos.term.0) => {
+            ["start", term, at, replica] if term.parse() == Ok(entry.pos.term.0) => {
                 lease.term = entry.pos.term;
                 lease.ended = false;
                 lease.seq += 1;
                 lease.start = Timestamp::from_wall(at.parse().unwrap()).max(lease.read_floor.next());
-                lease.replica = ReplicaId(who.parse().unwrap());
+                lease.replica = ReplicaId(replica.parse().unwrap());
             }
             ["end", term, floor] if term.parse() == Ok(lease.term.0) => {
                 lease.ended = true;
