@@ -3,20 +3,20 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
-mod attacks;
-mod cost;
-mod finished;
-mod fleets;
-mod followers;
+mod basic;
+mod consistency_checks;
+mod dedup;
+mod follower_reads;
 mod gc;
-mod handover;
-mod histories;
-mod lines;
+mod instruction_count;
+mod leader_transfer;
+mod linearizability;
+mod lock_wait_queue;
 mod membership;
 mod reads;
-mod rules;
 mod sleep;
 mod snapshots_on_disk;
 mod splits;
-mod verdicts;
+mod txn_edge_cases;
+mod txn_protocol;
 mod world;

@@ -1,4 +1,5 @@
-//! Old versions go, and nobody reads what went (docs/design/durability.md, "Old versions").
+//! MVCC garbage collection: old versions are removed, and reads that would need them are rejected
+//! (docs/design/durability.md, "Old versions").
 
 use std::time::Duration;
 
@@ -27,14 +28,14 @@ fn stores() -> impl Iterator<Item = StoreId> {
     (1..=3).map(StoreId)
 }
 
-/// Versions of a key in a store's engine.
+/// Counts the versions of a key in a store's engine.
 fn versions(world: &World, store: StoreId, key: &str) -> usize {
     let (start, end) = physical::version_span(&KeySpan::point(user(key)));
     let mut cursor = world.disk(store).0.cursor(&start, &end);
-    let (mut there, mut count) = (cursor.seek(&start).unwrap(), 0);
-    while there {
+    let (mut valid, mut count) = (cursor.seek(&start).unwrap(), 0);
+    while valid {
         count += 1;
-        there = cursor.next().unwrap();
+        valid = cursor.next().unwrap();
     }
     count
 }
@@ -48,7 +49,7 @@ fn collect(world: &World) {
 }
 
 fn threshold(world: &World, store: StoreId) -> Timestamp {
-    world.nodes[&store].fleet.status_of(USER).unwrap().gc_threshold
+    world.nodes[&store].raftstore.status_of(USER).unwrap().gc_threshold
 }
 
 fn flush(world: &mut World) {
@@ -56,32 +57,32 @@ fn flush(world: &mut World) {
     world.tick();
 }
 
-/// A read at a time, as the leader answers it.
+/// Reads a key at the given timestamp from the range's leader.
 fn read_at(world: &mut World, range: RangeId, key: &str, at: Timestamp) -> Result<Option<String>, RangeError> {
     world.run_until("a leader", |world| world.leader(range).is_some());
     let leader = world.leader(range).unwrap();
     let at = ReadAt::Timestamp { timestamp: at, limit: at };
-    match world.answer_of(leader, range, Command::Read { at, read: Read::Get { key: user(key) } })?.reply {
+    match world.request_to(leader, range, Command::Read { at, read: Read::Get { key: user(key) } })?.reply {
         Reply::Get(row) => Ok(text(row.map(|row| row.value))),
-        other => panic!("a get was answered with {other:?}"),
+        other => panic!("a get returned {other:?}"),
     }
 }
 
 #[test]
-fn what_was_overwritten_is_read_for_a_while_then_refused_and_then_gone_everywhere() {
+fn overwritten_version_is_readable_then_rejected_then_collected() {
     let mut world = world();
     world.write(1, put("k", "1")).unwrap();
     let first = now(&world);
-    world.pass_busy(Duration::from_secs(1));
+    world.run_busy_for(Duration::from_secs(1));
     world.write(2, put("k", "2")).unwrap();
     let second = now(&world);
     world.write(3, put("gone", "1")).unwrap();
     world.write(4, Write::Delete { key: user("gone") }).unwrap();
-    world.pass_busy(Duration::from_secs(6));
+    world.run_busy_for(Duration::from_secs(6));
     flush(&mut world);
     collect(&world);
     assert_eq!(read_at(&mut world, USER, "k", first), Ok(Some("1".to_owned())), "younger than the TTL");
-    world.pass_busy(Duration::from_secs(14));
+    world.run_busy_for(Duration::from_secs(14));
     let leader = world.leader(USER).unwrap();
     let limit = threshold(&world, leader);
     assert!(limit > second && limit < now(&world).minus(TTL), "{limit}");
@@ -91,7 +92,7 @@ fn what_was_overwritten_is_read_for_a_while_then_refused_and_then_gone_everywher
     }
     assert_eq!(read_at(&mut world, USER, "k", limit.next()), Ok(Some("2".to_owned())));
     assert_eq!(read_at(&mut world, USER, "gone", limit.next()), Ok(None));
-    assert_eq!(everywhere(&world, "k"), [2, 2, 2], "refused at once, gone in time");
+    assert_eq!(everywhere(&world, "k"), [2, 2, 2], "versions are only removed by a later compaction");
     flush(&mut world);
     collect(&world);
     assert_eq!((everywhere(&world, "k"), everywhere(&world, "gone")), (vec![1; 3], vec![0; 3]));
@@ -101,13 +102,13 @@ fn what_was_overwritten_is_read_for_a_while_then_refused_and_then_gone_everywher
 }
 
 #[test]
-fn a_threshold_that_a_crash_takes_back_has_removed_nothing() {
+fn unflushed_threshold_collects_nothing() {
     let mut world = world();
     world.write(1, put("k", "1")).unwrap();
     world.write(2, put("k", "2")).unwrap();
     world.run_until("all have both", |world| everywhere(world, "k") == [2, 2, 2]);
     flush(&mut world);
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     let follower = world.follower();
     assert!(threshold(&world, follower) > Timestamp::ZERO, "applied, not flushed");
     world.disk(follower).0.compact_all();
@@ -115,25 +116,25 @@ fn a_threshold_that_a_crash_takes_back_has_removed_nothing() {
     world.kill(follower);
     world.restart(follower);
     assert_eq!(versions(&world, follower, "k"), 2);
-    world.run_until("it applied it again", |world| threshold(world, follower) > Timestamp::ZERO);
+    world.run_until("the follower reapplies the threshold", |world| threshold(world, follower) > Timestamp::ZERO);
     world.flush(follower);
     world.tick();
     world.disk(follower).0.compact_all();
     assert_eq!(versions(&world, follower, "k"), 1);
-    // A start publishes what it finds.
+    // A restart publishes the threshold that it finds in the engine.
     world.kill(follower);
     world.restart(follower);
     assert!(world.disk(follower).0.gc().active_for(&user("k")).is_some());
 }
 
 #[test]
-fn replicas_that_collected_and_those_that_did_not_hash_alike() {
+fn replicas_hash_equal_regardless_of_gc_progress() {
     let mut world = world();
     for n in 0..40 {
         world.write(n, put(&format!("k{}", n % 4), &n.to_string())).unwrap();
     }
     world.write(90, Write::Delete { key: user("k3") }).unwrap();
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     flush(&mut world);
     world.disk(StoreId(1)).0.compact_all();
     world.disk(StoreId(2)).0.compact_part(&mut |key| key.len() % 2 == 0 || key.ends_with(&[0xff]));
@@ -145,11 +146,11 @@ fn replicas_that_collected_and_those_that_did_not_hash_alike() {
 }
 
 #[test]
-fn both_halves_of_a_cut_range_refuse_what_it_refused() {
+fn split_child_inherits_gc_threshold() {
     let mut world = world();
     world.write(1, put("m", "1")).unwrap();
     world.write(2, put("m", "2")).unwrap();
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     let leader = world.leader(USER).unwrap();
     let limit = threshold(&world, leader);
     let split = Admin::Split { generation: Generation(1), key: user("c"), right: RangeId(77) };
@@ -161,56 +162,56 @@ fn both_halves_of_a_cut_range_refuse_what_it_refused() {
 }
 
 #[test]
-fn a_write_that_could_have_been_collected_is_not_done_again() {
+fn retry_of_possibly_collected_write_is_rejected() {
     let mut world = world();
     let id = RequestId::new(world.time.as_millis() as u64, 1, 1);
     let old = Command::Write { id, write: put("k", "old") };
     assert!(world.call(&old).is_ok());
     world.write(2, put("k", "new")).unwrap();
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     flush(&mut world);
     collect(&world);
     let leader = world.leader(USER).unwrap();
-    let again = world.answer(leader, old);
+    let again = world.request(leader, old);
     assert!(matches!(again, Err(RangeError::TooOld { .. })), "{again:?}");
     assert_eq!(text(world.get("k")), Some("new".to_owned()));
 }
 
 #[test]
-fn garbage_of_a_former_term_is_found_and_none_is_not_worth_a_command() {
+fn leader_finds_garbage_of_earlier_terms_and_skips_gc_without_garbage() {
     let mut world = world();
     for n in 0..40 {
         let key = |at: u32| user(&format!("{:04}", n / 2 * 50 + at));
         let ops = (0..50).map(|at| BatchOp::Put { key: key(at), value: Bytes::from(n.to_string()) });
         world.write(n, Write::Batch { ops: ops.collect() }).unwrap();
     }
-    let heir = world.follower();
-    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: heir })).is_ok());
-    world.run_until("it leads", |world| world.leader(USER) == Some(heir));
-    assert_eq!(threshold(&world, heir), Timestamp::ZERO);
-    world.pass_busy(Duration::from_secs(45));
-    assert!(threshold(&world, heir) > Timestamp::ZERO, "it looked at 2000 versions, page by page");
-    let (limit, raised) = (threshold(&world, heir), world.counts["flotilla_gc_thresholds_raised_total"]);
-    world.pass_busy(Duration::from_secs(30));
-    assert_eq!(threshold(&world, heir), limit, "new keys hide nothing");
+    let transferee = world.follower();
+    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
+    assert_eq!(threshold(&world, transferee), Timestamp::ZERO);
+    world.run_busy_for(Duration::from_secs(45));
+    assert!(threshold(&world, transferee) > Timestamp::ZERO, "the new leader scanned all 2,000 versions");
+    let (limit, raised) = (threshold(&world, transferee), world.counts["flotilla_gc_thresholds_raised_total"]);
+    world.run_busy_for(Duration::from_secs(30));
+    assert_eq!(threshold(&world, transferee), limit, "new keys create no garbage");
     assert_eq!(world.counts["flotilla_gc_thresholds_raised_total"], raised);
 }
 
 fn asleep(world: &World) -> bool {
-    world.nodes.values().all(|node| node.fleet.status_of(USER).is_some_and(|status| status.asleep))
+    world.nodes.values().all(|node| node.raftstore.status_of(USER).is_some_and(|status| status.asleep))
 }
 
-/// A range that hides an old version, and sleeps.
+/// Returns a cluster whose user range is asleep and holds one overwritten version.
 fn asleep_on_garbage(gc: GcConfig) -> World {
     let mut world = World::with_gc(gc);
     world.write(1, put("k", "1")).unwrap();
     world.write(2, put("k", "2")).unwrap();
-    world.run_until("it sleeps", asleep);
+    world.run_until("the range sleeps", asleep);
     world
 }
 
 #[test]
-fn a_sleeping_range_is_not_woken_for_its_garbage() {
+fn sleeping_range_is_not_woken_for_gc() {
     let mut world = asleep_on_garbage(SHORT);
     let until = world.time + Duration::from_secs(40);
     while world.time < until {
@@ -218,48 +219,48 @@ fn a_sleeping_range_is_not_woken_for_its_garbage() {
         assert!(asleep(&world));
     }
     assert_eq!(threshold(&world, StoreId(1)), Timestamp::ZERO);
-    // Awake again, it thinks of it.
-    world.pass_busy(Duration::from_secs(5));
+    // Once awake, the leader raises the threshold.
+    world.run_busy_for(Duration::from_secs(5));
     assert!(threshold(&world, StoreId(1)) > Timestamp::ZERO);
 }
 
 #[test]
-fn on_a_full_disk_a_range_with_garbage_sleeps_only_once_that_may_go() {
-    // They may go later than it would fall asleep again.
+fn full_disk_keeps_range_awake_until_garbage_is_collectable() {
+    // With this TTL, the garbage becomes collectable only after the range would normally fall asleep again.
     let mut world = asleep_on_garbage(GcConfig { ttl: TTL * 2, ..SHORT });
     world.nodes.values_mut().for_each(|node| node.push(Event::DiskFull(true)));
-    world.run_until("it wakes", |world| !asleep(world));
-    world.run_until("it sleeps again", asleep);
-    assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "its old versions may go");
+    world.run_until("the range wakes", |world| !asleep(world));
+    world.run_until("the range sleeps again", asleep);
+    assert!(stores().all(|store| threshold(&world, store) > Timestamp::ZERO), "the threshold is raised");
 }
 
 #[test]
-fn a_leader_with_room_lets_old_versions_go_for_a_followers_full_disk() {
+fn leader_raises_threshold_for_follower_with_full_disk() {
     let mut world = asleep_on_garbage(SHORT);
     let follower = world.follower();
     world.fill(follower, true);
-    world.run_until("they may go there", |world| threshold(world, follower) > Timestamp::ZERO);
+    world.run_until("the follower's threshold is raised", |world| threshold(world, follower) > Timestamp::ZERO);
 }
 
 #[test]
-fn on_a_full_disk_a_leader_that_fell_asleep_too_soon_finds_what_the_terms_before_left() {
+fn full_disk_makes_sleeping_leader_find_garbage_of_earlier_terms() {
     let mut world = World::with_gc(GcConfig { interval: Duration::from_secs(20), ..SHORT });
     world.write(1, put("k", "1")).unwrap();
     world.write(2, put("k", "2")).unwrap();
-    let heir = world.follower();
-    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: heir })).is_ok());
-    world.run_until("it leads", |world| world.leader(USER) == Some(heir));
-    world.run_until("it sleeps", asleep);
+    let transferee = world.follower();
+    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
+    world.run_until("the range sleeps", asleep);
     world.nodes.values_mut().for_each(|node| node.push(Event::DiskFull(true)));
-    world.run_until("its old versions may go", |world| threshold(world, heir) > Timestamp::ZERO);
+    world.run_until("the threshold is raised", |world| threshold(world, transferee) > Timestamp::ZERO);
 }
 
 #[test]
-fn a_replica_that_comes_by_a_snapshot_has_the_threshold() {
+fn snapshot_carries_gc_threshold() {
     let mut world = World::build_with(&[1, 2, 3], 4, SHORT);
     world.write(1, put("k", "1")).unwrap();
     world.write(2, put("k", "2")).unwrap();
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     flush(&mut world);
     collect(&world);
     world.move_to(&[2, 3, 4]);
@@ -267,38 +268,38 @@ fn a_replica_that_comes_by_a_snapshot_has_the_threshold() {
     let limit = threshold(&world, StoreId(4));
     assert!(limit > Timestamp::ZERO);
     assert!(world.call(&Command::Admin(Admin::TransferLeader { to: StoreId(4) })).is_ok());
-    world.run_until("it leads", |world| world.leader(USER) == Some(StoreId(4)));
-    let refused = read_at(&mut world, USER, "k", limit);
-    assert!(matches!(refused, Err(RangeError::BelowGcThreshold { .. })), "{refused:?}");
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(StoreId(4)));
+    let rejected = read_at(&mut world, USER, "k", limit);
+    assert!(matches!(rejected, Err(RangeError::BelowGcThreshold { .. })), "{rejected:?}");
 }
 
 #[test]
-fn delete_markers_go_with_what_they_hide_without_a_compaction() {
+fn tombstone_gc_removes_deleted_keys_without_compaction() {
     let mut world = World::with_gc(GcConfig { min_tombstones: 2, ..SHORT });
     world.write(1, put("a", "1")).unwrap();
     world.write(2, put("b", "1")).unwrap();
     world.write(3, put("b", "2")).unwrap();
     world.write(4, Write::Delete { key: user("a") }).unwrap();
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     flush(&mut world);
-    world.pass_busy(Duration::from_secs(2));
-    assert_eq!(everywhere(&world, "a"), [2; 3], "one marker is not worth a walk");
+    world.run_busy_for(Duration::from_secs(2));
+    assert_eq!(everywhere(&world, "a"), [2; 3], "one tombstone does not trigger tombstone GC");
     world.write(5, Write::Delete { key: user("b") }).unwrap();
     let deleted = now(&world);
-    world.pass_busy(Duration::from_secs(20));
-    // Two stores hear that their threshold is durable, and walk.
+    world.run_busy_for(Duration::from_secs(20));
+    // Two stores flush their threshold and run tombstone GC.
     world.flush(StoreId(1));
     world.flush(StoreId(2));
-    world.run_until("they walked", |world| everywhere(world, "b")[..2] == [0, 0]);
+    world.run_until("tombstone GC completes", |world| everywhere(world, "b")[..2] == [0, 0]);
     assert_eq!((everywhere(&world, "a"), everywhere(&world, "b")), (vec![0, 0, 2], vec![0, 0, 3]));
     assert!(world.call(&Command::Admin(Admin::Check { check: CheckId(7) })).is_ok());
     world.run_until("all hashed", |world| world.hashes.len() == 3);
     let found: Vec<_> = world.hashes.values().map(|hash| (hash.applied, hash.hash, hash.pairs)).collect();
     assert!(found.windows(2).all(|pair| pair[0] == pair[1]), "{found:?}");
-    // What was deleted is flushed later than the threshold: a crash brings back all of it or nothing.
+    // The deletes are flushed later than the threshold. A crash must bring back all versions of a key or none.
     world.kill(StoreId(1));
     world.restart(StoreId(1));
-    world.run_until("it serves again", |world| world.leader(USER).is_some());
+    world.run_until("a leader", |world| world.leader(USER).is_some());
     assert_eq!(versions(&world, StoreId(1), "b"), 3);
     for key in ["a", "b"] {
         assert_eq!(world.get(key), None);
@@ -308,97 +309,98 @@ fn delete_markers_go_with_what_they_hide_without_a_compaction() {
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Enters it into the record; from then on stores read it.
+/// Adds a protected timestamp to the record that the stores read.
 fn record(world: &mut World, timestamp: Timestamp, expires: Timestamp) {
     let spans = vec![KeySpan { start: user("a"), end: user("z") }];
     world.protections.push(Protection { id: RequestId([7; 16]), spans, timestamp, expires, owner: String::new() });
 }
 
-/// Asks a range to keep what is there at a timestamp, which was entered into the record just now.
+/// Asks a range to acknowledge the protection of `timestamp`, which was recorded just now.
 fn protect(world: &mut World, range: RangeId, timestamp: Timestamp) -> Result<Reply, RangeError> {
     let leader = world.leader(range).unwrap();
     let recorded = now(world);
     let at = ReadAt::Timestamp { timestamp: recorded, limit: recorded };
-    let span = world.nodes[&leader].fleet.status_of(range).unwrap().descriptor.span;
-    let answer = world.answer_of(leader, range, Command::Read { at, read: Read::Protect { span, timestamp } });
-    answer.map(|reply| reply.reply)
+    let span = world.nodes[&leader].raftstore.status_of(range).unwrap().descriptor.span;
+    let response = world.request_to(leader, range, Command::Read { at, read: Read::Protect { span, timestamp } });
+    response.map(|reply| reply.reply)
 }
 
-/// A key with garbage, and a time at which it had another value.
+/// Overwrites the key `k` and returns a timestamp at which it had its first value.
 fn overwritten(world: &mut World) -> Timestamp {
     world.write(1, put("k", "1")).unwrap();
-    world.pass_busy(Duration::from_secs(1));
+    world.run_busy_for(Duration::from_secs(1));
     let first = now(world);
     world.write(2, put("k", "2")).unwrap();
     first
 }
 
 #[test]
-fn a_protected_timestamp_is_read_long_past_the_ttl_until_it_expires() {
+fn protected_timestamp_stays_readable_until_it_expires() {
     let mut world = world();
     let first = overwritten(&mut world);
     let expires = now(&world).plus(Duration::from_secs(60));
     record(&mut world, first, expires);
     assert_eq!(protect(&mut world, USER, first), Ok(Reply::Protected));
-    world.pass_busy(Duration::from_secs(50));
+    world.run_busy_for(Duration::from_secs(50));
     flush(&mut world);
     collect(&world);
     assert_eq!(read_at(&mut world, USER, "k", first), Ok(Some("1".to_owned())));
     let leader = world.leader(USER).unwrap();
     assert!(threshold(&world, leader) < first);
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     assert!(matches!(read_at(&mut world, USER, "k", first), Err(RangeError::BelowGcThreshold { .. })));
     assert!(matches!(protect(&mut world, USER, first), Err(RangeError::BelowGcThreshold { .. })), "too late");
 }
 
 #[test]
-fn a_store_that_cannot_read_what_is_protected_raises_no_threshold() {
+fn store_without_protections_raises_no_threshold() {
     let mut world = world();
-    world.blind = stores().collect();
+    world.without_protections = stores().collect();
     let first = overwritten(&mut world);
-    world.pass_busy(Duration::from_secs(40));
+    world.run_busy_for(Duration::from_secs(40));
     assert_eq!(read_at(&mut world, USER, "k", first), Ok(Some("1".to_owned())));
-    world.blind.clear();
-    world.pass_busy(Duration::from_secs(5));
+    world.without_protections.clear();
+    world.run_busy_for(Duration::from_secs(5));
     assert!(read_at(&mut world, USER, "k", first).is_err());
 }
 
-/// The leader knows of no protection but its own pledge, and the heir has read the record just before this one was
-/// entered. The timestamp is older than the TTL, as after a start with a shorter one.
+/// The leader knows of the protection only through its own acknowledgement. The transferee last read the record just
+/// before the protection was added. The protected timestamp is older than the TTL, as it would be after a restart with
+/// a shorter TTL.
 #[test]
-fn a_later_leader_keeps_the_pledge_of_the_one_that_gave_it() {
+fn next_leader_honours_acknowledged_protection() {
     let mut world = world();
-    world.blind = stores().collect();
+    world.without_protections = stores().collect();
     let first = overwritten(&mut world);
-    let heir = world.follower();
-    world.pass_busy(TTL * 2);
-    world.blind.remove(&heir);
-    world.pass_busy(Duration::from_secs(2));
-    world.blind.insert(heir);
+    let transferee = world.follower();
+    world.run_busy_for(TTL * 2);
+    world.without_protections.remove(&transferee);
+    world.run_busy_for(Duration::from_secs(2));
+    world.without_protections.insert(transferee);
     let expires = now(&world).plus(HOUR);
     record(&mut world, first, expires);
     assert_eq!(protect(&mut world, USER, first), Ok(Reply::Protected));
-    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: heir })).is_ok());
-    world.run_until("it leads", |world| world.leader(USER) == Some(heir));
-    world.pass_busy(Duration::from_secs(20));
-    assert_eq!(threshold(&world, heir), Timestamp::ZERO, "it has not read what its predecessor pledged");
-    world.blind.clear();
-    world.pass_busy(Duration::from_secs(20));
-    assert!(threshold(&world, heir) < first);
+    assert!(world.call(&Command::Admin(Admin::TransferLeader { to: transferee })).is_ok());
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
+    world.run_busy_for(Duration::from_secs(20));
+    assert_eq!(threshold(&world, transferee), Timestamp::ZERO, "the new leader has not read the protection yet");
+    world.without_protections.clear();
+    world.run_busy_for(Duration::from_secs(20));
+    assert!(threshold(&world, transferee) < first);
     assert_eq!(read_at(&mut world, USER, "k", first), Ok(Some("1".to_owned())));
     world.protections.clear();
-    world.pass_busy(Duration::from_secs(5));
-    assert!(threshold(&world, heir) > first, "there was something to collect all the time");
+    world.run_busy_for(Duration::from_secs(5));
+    assert!(threshold(&world, transferee) > first, "only the protection held the threshold back");
 }
 
 #[test]
-fn both_halves_of_a_cut_range_keep_what_it_pledged() {
+fn both_halves_of_split_honour_acknowledged_protection() {
     let mut world = world();
-    world.blind = stores().collect();
+    world.without_protections = stores().collect();
     let first = overwritten(&mut world);
-    world.pass_busy(TTL * 2);
+    world.run_busy_for(TTL * 2);
     let leader = world.leader(USER).unwrap();
-    // It has read the record just before this protection was entered.
+    // The leader last read the record just before this protection was added.
     let read = Protections { as_of: now(&world), list: Vec::new() };
     world.tick();
     assert_eq!(protect(&mut world, USER, first), Ok(Reply::Protected));
@@ -409,41 +411,41 @@ fn both_halves_of_a_cut_range_keep_what_it_pledged() {
     for n in 0..20 {
         let id = RequestId::new(world.time.as_millis() as u64, 3, n);
         world.call_of(RangeId(77), &Command::Write { id, write: put("k", "3") }).unwrap();
-        world.pass_busy(Duration::from_secs(1));
+        world.run_busy_for(Duration::from_secs(1));
     }
     assert_eq!(read_at(&mut world, RangeId(77), "k", first), Ok(Some("1".to_owned())));
     assert_eq!(threshold(&world, leader), Timestamp::ZERO);
 }
 
 #[test]
-fn what_a_threshold_under_way_would_let_go_cannot_be_protected() {
+fn timestamp_below_proposed_threshold_cannot_be_protected() {
     let mut world = world();
     let first = overwritten(&mut world);
     let raised = |world: &World| world.counts.get("flotilla_gc_thresholds_raised_total").copied();
-    world.pass_busy(Duration::from_secs(9));
+    world.run_busy_for(Duration::from_secs(9));
     let leader = world.leader(USER).unwrap();
     assert!(threshold(&world, leader) < first);
-    // The lease goes on, and nothing is committed.
+    // The lease stays valid, but nothing can commit.
     World::isolate(&[1, 2, 3], leader, &mut world.cut_ranges);
     let before = raised(&world);
-    world.run_until("it proposes a threshold", |world| raised(world) != before);
-    assert!(threshold(&world, leader) < first, "not in force yet");
+    world.run_until("the leader proposes a threshold", |world| raised(world) != before);
+    assert!(threshold(&world, leader) < first, "the threshold is not applied yet");
     assert!(matches!(protect(&mut world, USER, first), Err(RangeError::BelowGcThreshold { .. })));
     world.cut_ranges.clear();
-    world.run_until("it is in force", |world| threshold(world, leader) > first);
+    world.run_until("the threshold is applied", |world| threshold(world, leader) > first);
 }
 
 #[test]
-fn who_takes_what_past_there_is_is_not_refused_for_what_was_collected() {
+fn bounded_staleness_read_moves_above_gc_threshold() {
     let mut world = world();
     let first = overwritten(&mut world);
-    world.pass_busy(Duration::from_secs(20));
+    world.run_busy_for(Duration::from_secs(20));
     for store in stores() {
         assert!(threshold(&world, store) > first);
         let header = TxnHeader { can_forward: true, historical: true, ..header(&meta(&world, 1, "k"), first, 1) };
         let op = TxnOp::Get { key: user("k"), lock: None };
-        let answer = world.answer(store, Command::Txn { header: Box::new(header), op }).map(|reply| reply.reply);
-        let Ok(Reply::Txn { result: TxnOpResult::Row(Some(row)), .. }) = &answer else { panic!("{answer:?}") };
+        let response = world.request(store, Command::Txn { header: Box::new(header), op }).map(|reply| reply.reply);
+        let Ok(Reply::Txn { result: TxnOpResult::Row(Some(row)), .. }) = &response else { panic!("{response:?}") };
         assert_eq!(row.value, "2");
     }
 }

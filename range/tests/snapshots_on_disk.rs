@@ -1,4 +1,4 @@
-//! A snapshot between two engines on a disk: frames, sorted files, ingest.
+//! Snapshot transfer between RocksDB engines: framing, SST creation and ingestion.
 
 use std::path::Path;
 
@@ -48,7 +48,7 @@ fn fill(engine: &dyn Engine, keys: std::ops::Range<u32>, value: &[u8]) {
     engine.write(&batch).unwrap();
 }
 
-/// The records that a replica of the range has.
+/// Writes the range records of replica 1.
 fn fill_records(engine: &dyn Engine, descriptor: &RangeDescriptor) {
     let mut records = WriteBatch::default();
     records.put(keys::range_record(RANGE, RangeRecord::Descriptor), descriptor.encode());
@@ -63,18 +63,18 @@ fn header(descriptor: &RangeDescriptor) -> SnapshotHeader {
     SnapshotHeader { id: SnapshotId { from: StoreId(1), number: 9 }, descriptor: descriptor.clone(), envelope }
 }
 
-/// The sorted files that a snapshot comes to.
+/// Streams a snapshot to `receiver` and returns the names of the resulting SSTs.
 fn transfer(view: &dyn Reader, header: &SnapshotHeader, receiver: &dyn Engine) -> Vec<String> {
     let mut writer = FrameWriter::new(view, header.id, keys::spans(RANGE, &header.descriptor.span));
-    let mut intake = SnapshotReceiver::new(header);
+    let mut stream = SnapshotReceiver::new(header);
     while let Some(frame) = writer.next_frame().unwrap() {
-        intake.accept(receiver, &frame).unwrap();
+        stream.accept(receiver, &frame).unwrap();
     }
-    intake.finish().unwrap()
+    stream.finish().unwrap()
 }
 
 #[test]
-fn a_snapshot_replaces_what_was_there_survives_without_a_flush_and_leaves_neighbours_alone() {
+fn snapshot_durably_replaces_old_data_and_spares_neighbours() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let sender = open(from.path());
     let new = descriptor(1000, 3000);
@@ -84,14 +84,14 @@ fn a_snapshot_replaces_what_was_there_survives_without_a_flush_and_leaves_neighb
 
     let header = header(&new);
     let receiver = open(to.path());
-    // Partly flushed and partly not, beyond the new span and around it.
+    // The receiver has old data inside and outside the new span, only some of it flushed.
     fill(&receiver, 500..2000, b"old");
     receiver.flush().unwrap();
     fill(&receiver, 1500..3500, b"old");
     fill(&receiver, 3500..3600, b"a neighbour's");
 
     let files = transfer(view.as_ref(), &header, &receiver);
-    // What the fleet would say of a replica that held [500, 3500).
+    // These are the SSTs that the raftstore would request for a replica that held [500, 3500).
     let empty = |from: u32, to: u32| {
         let (start, end) = keys::version_span(&KeySpan::new(user(from), user(to)).unwrap());
         SstFile { start, end, pairs: Vec::new() }
@@ -101,10 +101,10 @@ fn a_snapshot_replaces_what_was_there_survives_without_a_flush_and_leaves_neighb
     let count = |engine: &dyn Reader, from: u32, to: u32| {
         let (start, end) = keys::version_span(&KeySpan::new(user(from), user(to)).unwrap());
         let mut cursor = engine.cursor(&start, &end);
-        let (mut count, mut there) = (0, cursor.seek(&start).unwrap());
-        while there {
+        let (mut count, mut valid) = (0, cursor.seek(&start).unwrap());
+        while valid {
             count += 1;
-            there = cursor.next().unwrap();
+            valid = cursor.next().unwrap();
         }
         count
     };
@@ -124,22 +124,22 @@ fn a_snapshot_replaces_what_was_there_survives_without_a_flush_and_leaves_neighb
 }
 
 #[test]
-fn a_large_range_enters_between_its_neighbours_without_holding_up_writes() {
+fn large_snapshot_between_neighbours_causes_no_write_stall() {
     let range = descriptor(1000, 2000);
     let sender = MemoryEngine::new();
     fill_records(&sender, &range);
-    // It comes in three pieces.
+    // The data is large enough to arrive in three pieces.
     fill(&sender, 1000..1040, &[7; 1 << 20]);
     let dir = tempfile::tempdir().unwrap();
     let receiver = open(dir.path());
     fill(&receiver, 0..1, b"a neighbour's");
     fill(&receiver, 3000..3001, b"a neighbour's");
     receiver.flush().unwrap();
-    // One file at the bottom holds both.
+    // Compact both neighbours into one SST at the bottom level.
     receiver.collect(&keys::version_span(&KeySpan::ALL));
     let header = header(&range);
     let files = transfer(&sender, &header, &receiver);
-    assert_eq!(files.len(), 4, "one for each span");
+    assert_eq!(files.len(), 4, "one SST per span");
     install(&receiver, header.id, &files, &[]).unwrap();
     assert!(receiver.backlog() < 50, "{} %", receiver.backlog());
     let hash = |engine: &dyn Reader| check::hash(engine, &range, ReplicaId(0), LogIndex(0)).unwrap();
@@ -147,7 +147,7 @@ fn a_large_range_enters_between_its_neighbours_without_holding_up_writes() {
 }
 
 #[test]
-fn files_of_a_broken_transfer_can_be_thrown_away() {
+fn files_of_failed_transfer_can_be_discarded() {
     let dir = tempfile::tempdir().unwrap();
     let engine = open(dir.path());
     let id = SnapshotId { from: StoreId(1), number: 1 };

@@ -1,4 +1,4 @@
-//! Ranges are cut while they serve, and stores die around it: see `world` for what they live on.
+//! Splits of ranges that are serving requests, including crashes at any point around the split.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::world::{self, USER, World, put, text, user};
 
-/// Who owns a key, by the word of leaders.
+/// Returns the descriptor of the range that owns a key, according to its leader.
 fn owner(world: &mut World, key: &Key) -> RangeDescriptor {
     let mut found = None;
-    world.run_until("somebody leads the range of the key", |world| {
+    world.run_until("a leader for the key's range", |world| {
         let up = world.nodes.values().filter(|node| !node.down);
-        let led = up.flat_map(|node| node.fleet.status()).filter(|status| status.leads);
+        let led = up.flat_map(|node| node.raftstore.status()).filter(|status| status.leads);
         found = led.map(|status| status.descriptor).find(|descriptor| descriptor.span.contains(key));
         found.is_some()
     });
     found.unwrap()
 }
 
-/// What the router does: asks the owner, and another one if that says so.
+/// Sends a command to the range that owns the key, and re-routes after a range mismatch, as the router does.
 fn call(world: &mut World, key: &Key, command: &Command) -> Reply {
     for _ in 0..100 {
         let range = owner(world, key).range;
@@ -36,7 +36,7 @@ fn call(world: &mut World, key: &Key, command: &Command) -> Reply {
             Err(error) => panic!("{error}"),
         }
     }
-    panic!("nobody owns {key}");
+    panic!("no range owns {key}");
 }
 
 fn write(world: &mut World, n: u32, key: &str, value: &str) {
@@ -48,11 +48,11 @@ fn write(world: &mut World, n: u32, key: &str, value: &str) {
 fn get(world: &mut World, key: &str) -> Option<String> {
     match call(world, &user(key), &world::get(key)) {
         Reply::Get(row) => text(row.map(|row| row.value)),
-        other => panic!("a get was answered with {other:?}"),
+        other => panic!("a get returned {other:?}"),
     }
 }
 
-/// Cuts at a key, as the router does: with the generation it sees, until it is done.
+/// Splits at a key, retrying with the current generation as the router does. Returns both descriptors.
 fn split(world: &mut World, key: &str, right: u64) -> (RangeDescriptor, RangeDescriptor) {
     for _ in 0..20 {
         let now = owner(world, &user(key));
@@ -66,12 +66,12 @@ fn split(world: &mut World, key: &str, right: u64) -> (RangeDescriptor, RangeDes
             other => panic!("{other:?}"),
         }
     }
-    panic!("never cut at {key}");
+    panic!("could not split at {key}");
 }
 
-/// All replicas of all ranges hold the same.
+/// Runs a consistency check on every range and asserts that all replicas are equal.
 fn compare(world: &mut World, check: u64) {
-    let up: Vec<_> = world.nodes.values().filter(|node| !node.down).map(|node| node.fleet.status()).collect();
+    let up: Vec<_> = world.nodes.values().filter(|node| !node.down).map(|node| node.raftstore.status()).collect();
     let ranges: BTreeMap<_, _> = up.iter().flatten().map(|status| (status.descriptor.range, ())).collect();
     for range in ranges.into_keys() {
         world.call_of(range, &Command::Admin(Admin::Check { check: CheckId(check) })).unwrap();
@@ -85,7 +85,7 @@ fn compare(world: &mut World, check: u64) {
 }
 
 #[test]
-fn both_halves_serve_what_was_there_and_what_comes() {
+fn both_halves_serve_old_and_new_data() {
     let mut world = World::new();
     for n in 0..20 {
         write(&mut world, n, &format!("k{n:02}"), "before");
@@ -102,29 +102,26 @@ fn both_halves_serve_what_was_there_and_what_comes() {
     compare(&mut world, 1);
     let strayed = world.call(&world::get("k15"));
     let Err(RangeError::RangeMismatch { known, .. }) = strayed else { panic!("{strayed:?}") };
-    assert!(
-        known.iter().any(|known| known.range == RangeId(101)),
-        "whoever asks the left half is told of the right one"
-    );
+    assert!(known.iter().any(|known| known.range == RangeId(101)), "the left half returns the right half's descriptor");
 }
 
 #[test]
-fn a_cut_that_does_not_fit_is_refused() {
+fn invalid_split_is_rejected() {
     let mut world = World::new();
     write(&mut world, 1, "k", "v");
     let now = owner(&mut world, &user("k"));
-    let mut ask = |generation, key: Key, right| {
+    let mut split = |generation, key: Key, right| {
         world.call(&Command::Admin(Admin::Split { generation, key, right: RangeId(right) }))
     };
     let stale = flotilla_types::Generation(now.generation.0 + 1);
-    assert!(matches!(ask(stale, user("k"), 101), Err(RangeError::GenerationMismatch { .. })));
-    assert!(matches!(ask(now.generation, now.span.start.clone(), 101), Err(RangeError::Invalid { .. })));
-    assert!(matches!(ask(now.generation, user("k"), USER.0), Err(RangeError::Invalid { .. })));
-    assert!(matches!(ask(now.generation, flotilla_types::keys::SYSTEM, 101), Err(RangeError::RangeMismatch { .. })));
+    assert!(matches!(split(stale, user("k"), 101), Err(RangeError::GenerationMismatch { .. })));
+    assert!(matches!(split(now.generation, now.span.start.clone(), 101), Err(RangeError::Invalid { .. })));
+    assert!(matches!(split(now.generation, user("k"), USER.0), Err(RangeError::Invalid { .. })));
+    assert!(matches!(split(now.generation, flotilla_types::keys::SYSTEM, 101), Err(RangeError::RangeMismatch { .. })));
 }
 
 #[test]
-fn a_retry_after_the_cut_takes_effect_once() {
+fn retry_after_split_takes_effect_once() {
     let mut world = World::new();
     let id = RequestId::new(world.time.as_millis() as u64, 1, 7);
     let swap = Write::CompareAndSwap { key: user("z"), expected: None, new: Some("mine".into()) };
@@ -135,10 +132,10 @@ fn a_retry_after_the_cut_takes_effect_once() {
 }
 
 #[test]
-fn no_write_on_the_right_lands_below_a_read_that_the_left_served() {
+fn child_writes_above_reads_served_by_parent() {
     let mut world = World::new();
     write(&mut world, 1, "z", "old");
-    // The read's timestamp is the present of the leader.
+    // The read's timestamp is the leader's current time.
     call(&mut world, &user("z"), &world::get("z"));
     let before = world.time;
     split(&mut world, "m", 101);
@@ -155,17 +152,17 @@ fn no_write_on_the_right_lands_below_a_read_that_the_left_served() {
 }
 
 #[test]
-fn a_child_that_the_engine_forgot_is_made_again_with_all_it_promised() {
+fn unflushed_child_is_recreated_with_its_log() {
     for victims in [&[1][..], &[2], &[3], &[1, 2], &[1, 2, 3]] {
         let mut world = World::new();
         write(&mut world, 1, "a", "1");
         split(&mut world, "m", 101);
         write(&mut world, 2, "z", "2");
-        // A grandchild as well.
+        // Split the child as well.
         split(&mut world, "t", 102);
         write(&mut world, 3, "u", "3");
         write(&mut world, 4, "n", "4");
-        world.pass(Duration::from_millis(500));
+        world.run_for(Duration::from_millis(500));
         for victim in victims {
             world.kill(StoreId(*victim));
         }
@@ -176,9 +173,9 @@ fn a_child_that_the_engine_forgot_is_made_again_with_all_it_promised() {
             assert_eq!(get(&mut world, key), Some(value.to_owned()), "{victims:?}");
         }
         compare(&mut world, 1);
-        // And once more, now that births are dropped on some.
+        // Crash again after one store has flushed the splits and cleared their origins.
         world.flush(StoreId(1));
-        world.pass(Duration::from_millis(500));
+        world.run_for(Duration::from_millis(500));
         for store in 1..=3 {
             world.kill(StoreId(store));
         }
@@ -191,7 +188,7 @@ fn a_child_that_the_engine_forgot_is_made_again_with_all_it_promised() {
 }
 
 #[test]
-fn a_store_that_was_away_learns_of_the_cut() {
+fn store_that_was_down_learns_of_split() {
     let mut world = World::new();
     write(&mut world, 1, "a", "1");
     write(&mut world, 2, "z", "1");
@@ -200,13 +197,13 @@ fn a_store_that_was_away_learns_of_the_cut() {
     write(&mut world, 3, "z", "2");
     world.restart(StoreId(3));
     write(&mut world, 4, "z", "3");
-    world.pass(Duration::from_secs(3));
+    world.run_for(Duration::from_secs(3));
     compare(&mut world, 1);
 }
 
-/// A snapshot of a child leaps over what is cut off it next, and so each of those would need one as well.
+/// A snapshot of a child would skip that child's later splits, and each of their children would need a snapshot too.
 #[test]
-fn a_store_that_is_a_little_behind_makes_all_children_by_itself() {
+fn lagging_store_creates_children_without_snapshots() {
     let mut world = World::new();
     write(&mut world, 1, "a", "1");
     let behind = world.follower();
@@ -215,17 +212,17 @@ fn a_store_that_is_a_little_behind_makes_all_children_by_itself() {
     for (range, key) in children.clone().zip(["b", "c", "d", "e", "f", "g"]) {
         split(&mut world, key, range);
     }
-    world.pass(Duration::from_millis(1500));
+    world.run_for(Duration::from_millis(1500));
     world.cut_ranges.clear();
-    world.run_until("it has all of them", |world| {
-        let status = world.nodes[&behind].fleet.status();
+    world.run_until("the lagging store has all children", |world| {
+        let status = world.nodes[&behind].raftstore.status();
         children.clone().all(|range| status.iter().any(|status| status.descriptor.range == RangeId(range)))
     });
     assert_eq!(world.snapshots, 0);
 }
 
 #[test]
-fn cuts_and_crashes_at_random_lose_nothing_that_was_acknowledged() {
+fn random_splits_and_crashes_lose_no_acknowledged_write() {
     for seed in 0..40 {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
         let mut world = World::new();
@@ -268,17 +265,17 @@ fn cuts_and_crashes_at_random_lose_nothing_that_was_acknowledged() {
         for (key, value) in wrote {
             assert_eq!(get(&mut world, &key), Some(value), "seed {seed}, {key}");
         }
-        world.pass(Duration::from_secs(3));
+        world.run_for(Duration::from_secs(3));
         compare(&mut world, 1);
     }
 }
 
 #[test]
-fn a_child_is_led_at_once_by_the_store_of_its_parents_leader() {
+fn child_is_led_immediately_by_store_of_parent_leader() {
     for n in 0..10 {
         let mut world = World::new();
         write(&mut world, n, "a", "1");
-        world.pass(Duration::from_millis(37 * u64::from(n)));
+        world.run_for(Duration::from_millis(37 * u64::from(n)));
         let parent = world.leader(USER).unwrap();
         split(&mut world, "m", 101);
         let before = world.time;
@@ -290,26 +287,27 @@ fn a_child_is_led_at_once_by_the_store_of_its_parents_leader() {
 }
 
 #[test]
-fn a_parent_that_is_removed_by_the_first_message_after_a_start_has_made_its_child_before() {
+fn parent_recreates_child_before_first_message_removes_it() {
     let mut world = World::new();
     write(&mut world, 1, "a", "1");
     split(&mut world, "m", 101);
     write(&mut world, 2, "z", "2");
-    world.pass(Duration::from_millis(500));
+    world.run_for(Duration::from_millis(500));
     world.kill(StoreId(3));
     world.restart(StoreId(3));
     let me = owner(&mut world, &user("a")).on_store(StoreId(3)).unwrap().replica;
     let message = PeerMessage::Removed { range: USER, next: me.next() };
     world.nodes.get_mut(&StoreId(3)).unwrap().events.insert(0, Event::Message { from: StoreId(1), message });
-    world.pass(Duration::from_secs(1));
-    let ranges: Vec<_> = world.nodes[&StoreId(3)].fleet.status().iter().map(|status| status.descriptor.range).collect();
+    world.run_for(Duration::from_secs(1));
+    let ranges: Vec<_> =
+        world.nodes[&StoreId(3)].raftstore.status().iter().map(|status| status.descriptor.range).collect();
     assert!(ranges.contains(&RangeId(101)) && !ranges.contains(&USER), "{ranges:?}");
 }
 
-/// A store that was away gets the parent by a snapshot from behind the cut, and so has the child by name only. When the
-/// child's other followers are gone for good, such a replica has to vote.
+/// A store that was down receives the parent as a snapshot taken after the split, so its replica of the child stays
+/// uninitialized. If the child's other follower is lost for good, that replica's vote is needed.
 #[test]
-fn a_child_that_one_store_knows_by_name_only_elects_a_leader_with_its_vote() {
+fn uninitialized_child_votes_in_election() {
     let mut world = World::new();
     write(&mut world, 1, "a", "1");
     write(&mut world, 2, "z", "2");
@@ -322,14 +320,14 @@ fn a_child_that_one_store_knows_by_name_only_elects_a_leader_with_its_vote() {
         write(&mut world, 10 + n, "b", "3");
         write(&mut world, 50 + n, "y", "4");
     }
-    // Nothing of the cut is left in the log for the store that is away.
+    // Truncate the split out of the log, so that the store that is down cannot replay it.
     (0..1000).for_each(|_| world.tick());
-    let before = world.nodes[&leader].fleet.status_of(USER).unwrap().applied;
+    let before = world.nodes[&leader].raftstore.status_of(USER).unwrap().applied;
     world.nodes.get_mut(&leader).unwrap().push(Event::Pinned(vec![USER]));
     (0..20).for_each(|_| world.tick());
     world.flush(leader);
     (0..200).for_each(|_| world.tick());
-    let status = world.nodes[&leader].fleet.status_of(USER).unwrap();
+    let status = world.nodes[&leader].raftstore.status_of(USER).unwrap();
     assert!(status.truncated == before, "{status:?}");
     world.kill(gone);
     world.kill(leader);

@@ -704,7 +704,7 @@ impl RaftStore {
     }
 
     /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp. Followers
-    /// can serve reads that are older than this plus `CLOSING_LAG`.
+    /// can serve reads that are older than this plus `CLOSED_TIMESTAMP_LAG`.
     #[must_use]
     pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
         let leaders = self.awake_leaders().filter(|leader| leader.group.usable());

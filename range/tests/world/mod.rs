@@ -1,5 +1,8 @@
-//! Three fleets with their liveness, on engines and logs in memory, in one thread with virtual time: the network delivers
-//! what is not cut, a crash loses what was not flushed, and clients retry with the same id.
+//! A deterministic test cluster: several raftstores with store liveness, on in-memory engines and logs, driven by one
+//! thread in virtual time.
+//!
+//! Messages are delivered within one tick unless the link is cut. A crash loses all engine writes that were not
+//! flushed. The client helpers retry with the same request id.
 
 #![allow(unreachable_pub)]
 
@@ -49,28 +52,28 @@ impl LogRead for SharedLog {
 }
 
 #[derive(Clone)]
-enum Post {
+enum Packet {
     Range(PeerMessage),
     Liveness(LivenessMessage),
     Snapshot(SnapshotHeader, Vec<Bytes>),
 }
 
-/// Where a receiver of a snapshot may be made to die.
+/// A point at which the receiver of a snapshot can be made to crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Point {
-    /// The frames are verified, the fleet has not heard of it.
+pub enum CrashPoint {
+    /// The frames are verified, but the raftstore has not been notified.
     BeforeEvent,
-    /// Term and vote are synced.
+    /// The term and vote are synced.
     BeforeIngest,
-    /// The files are part of the engine.
+    /// The SSTs are ingested.
     AfterIngest,
-    /// The log still is the old one.
+    /// The log is about to be reset.
     BeforeReset,
-    /// The log begins anew; the leader does not know yet.
+    /// The log is reset, but the leader has not received the acknowledgement.
     AfterReset,
 }
 
-fn dies(plan: &mut Option<(StoreId, Point)>, store: StoreId, point: Point) -> bool {
+fn crashes_at(plan: &mut Option<(StoreId, CrashPoint)>, store: StoreId, point: CrashPoint) -> bool {
     let now = *plan == Some((store, point));
     if now {
         *plan = None;
@@ -79,43 +82,43 @@ fn dies(plan: &mut Option<(StoreId, Point)>, store: StoreId, point: Point) -> bo
 }
 
 pub struct Node {
-    pub fleet: RaftStore,
+    pub raftstore: RaftStore,
     liveness: Liveness,
     clock: Hlc,
     pub(crate) events: Vec<Event>,
-    /// The picture of liveness that its fleet last heard of.
-    told: Arc<SupportView>,
+    /// The support view that was last reported to the raftstore.
+    reported_view: Arc<SupportView>,
     boot: u32,
     pub down: bool,
-    /// Engine changes of this boot.
+    /// The number of engine changes since the store started.
     written: u64,
 }
 
 impl Node {
-    /// Something happens to its fleet.
+    /// Queues an event for the raftstore.
     pub fn push(&mut self, event: Event) {
         self.events.push(event);
     }
 
     pub fn leads(&self, range: RangeId) -> bool {
-        !self.down && self.fleet.status_of(range).is_some_and(|status| status.leads)
+        !self.down && self.raftstore.status_of(range).is_some_and(|status| status.leads)
     }
 }
 
-/// A disk that reads nothing any more.
+/// An engine that fails every read.
 struct Unreadable;
 
 impl Reader for Unreadable {
     fn get(&self, _: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        Err(EngineError::Io { action: "read", cause: "broken on purpose".to_owned() })
+        Err(EngineError::Io { action: "read", cause: "injected fault".to_owned() })
     }
 
     fn cursor<'a>(&'a self, _: &[u8], _: &[u8]) -> Box<dyn Cursor + 'a> {
-        panic!("not asked for in these tests")
+        panic!("these tests open no cursor on an unreadable engine")
     }
 
     fn first_in_prefix(&self, _: &[u8], _: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        Err(EngineError::Io { action: "read", cause: "broken on purpose".to_owned() })
+        Err(EngineError::Io { action: "read", cause: "injected fault".to_owned() })
     }
 }
 
@@ -123,79 +126,78 @@ pub struct World {
     pub time: Duration,
     pub nodes: BTreeMap<StoreId, Node>,
     disks: BTreeMap<StoreId, (MemoryEngine, Arc<MemoryLog>)>,
-    network: VecDeque<(StoreId, StoreId, Timestamp, Post)>,
+    network: VecDeque<(StoreId, StoreId, Timestamp, Packet)>,
     pub cut: BTreeSet<(StoreId, StoreId)>,
-    /// Cut for ranges alone: liveness goes through.
+    /// Links that drop range messages but deliver liveness messages.
     pub cut_ranges: BTreeSet<(StoreId, StoreId)>,
-    /// The other way round.
+    /// Links that drop liveness messages but deliver range messages.
     pub cut_liveness: BTreeSet<(StoreId, StoreId)>,
-    /// By how much the wall clocks of stores are ahead of true time.
+    /// How far each store's wall clock is ahead of true time.
     pub ahead: BTreeMap<StoreId, Duration>,
-    /// When old versions go.
     gc: GcConfig,
-    /// How often stores and leaders say that they live, and for how long that holds.
+    /// The heartbeat interval and support duration, for both store liveness and Raft.
     times: LivenessConfig,
-    /// What is protected: each store reads it once a second.
+    /// The protected timestamps. Each store reads them once per second.
     pub protections: Vec<Protection>,
-    /// Stores that cannot read it.
-    pub blind: BTreeSet<StoreId>,
-    /// What the fleets counted.
+    /// Stores that cannot read the protected timestamps.
+    pub without_protections: BTreeSet<StoreId>,
+    /// The counters of all raftstores, summed.
     pub counts: BTreeMap<&'static str, u64>,
-    pub answers: BTreeMap<CallerId, Result<RangeReply, RangeError>>,
-    /// In which of the fleets' turns each was given.
-    pub answered_in: BTreeMap<CallerId, u32>,
-    next_token: u64,
-    /// A store whose engine answers every read with an error.
+    pub responses: BTreeMap<CallerId, Result<RangeReply, RangeError>>,
+    /// The iteration in which each response was produced.
+    pub responded_in: BTreeMap<CallerId, u32>,
+    next_caller: u64,
+    /// A store whose engine fails every read.
     pub unreadable: Option<StoreId>,
-    /// A store that may find replicas out of order when it starts.
-    pub may_lose: Option<StoreId>,
-    /// What these stores gave up.
-    pub lost: Vec<RangeId>,
-    /// Which receiver of a snapshot dies where.
-    pub crash_at: Option<(StoreId, Point)>,
-    /// What the next receiver of a snapshot hears when the files are in its engine, before it hears of that.
+    /// A store that is allowed to quarantine replicas. A quarantine on any other readable store fails the test.
+    pub may_quarantine: Option<StoreId>,
+    /// The ranges that were quarantined, in order.
+    pub quarantined: Vec<RangeId>,
+    /// Makes a store crash at a given point while it receives a snapshot.
+    pub crash_at: Option<(StoreId, CrashPoint)>,
+    /// An event to deliver after the next snapshot is ingested, but before `Event::Ingested`.
     pub during_ingest: Option<Event>,
-    /// Stores that want to be flushed.
+    /// Stores that requested a flush.
     flushes: Vec<StoreId>,
-    /// Who asks for the addressing record of which range.
-    confirms: Vec<(StoreId, RangeId)>,
-    /// How many snapshots were sent.
+    /// Pending descriptor lookups, by requesting store and range.
+    lookups: Vec<(StoreId, RangeId)>,
+    /// The number of snapshots sent.
     pub snapshots: u32,
-    /// How many messages of ranges were sent.
+    /// The number of range messages sent.
     pub range_messages: u32,
-    /// How many turns fleets had.
-    pub turns: u32,
-    /// What checks found.
+    /// The number of raftstore iterations, over all stores.
+    pub iterations: u32,
+    /// The hashes computed by consistency checks.
     pub hashes: BTreeMap<(StoreId, RangeId, CheckId), ReplicaHash>,
 }
 
 impl World {
-    /// Three stores with all ranges on each.
+    /// Creates three stores that each hold all ranges.
     pub fn new() -> Self {
         Self::with(&[1, 2, 3], 3)
     }
 
-    /// Three stores with all ranges on each, the users' keys cut into many.
+    /// Like `new`, with `ranges` additional ranges split off the user keyspace.
     pub fn with_ranges(ranges: u64) -> Self {
         Self::build(&[1, 2, 3], 3, ranges, GcConfig::default(), TIMES)
     }
 
-    /// The ranges begin on the named stores, of as many as there are.
+    /// Creates `stores` stores, with all ranges initially on those listed in `first`.
     pub fn with(first: &[u64], stores: u64) -> Self {
         Self::build(first, stores, 0, GcConfig::default(), TIMES)
     }
 
-    /// Three stores with all ranges on each, whose old versions go so soon.
+    /// Like `new`, with the given GC settings.
     pub fn with_gc(gc: GcConfig) -> Self {
         Self::build(&[1, 2, 3], 3, 0, gc, TIMES)
     }
 
-    /// The same on the named stores, of as many as there are.
+    /// Like `with`, with the given GC settings.
     pub fn build_with(first: &[u64], stores: u64, gc: GcConfig) -> Self {
         Self::build(first, stores, 0, gc, TIMES)
     }
 
-    /// Three stores with all ranges on each, which say at other times that they live.
+    /// Like `new`, with the given liveness timing.
     pub fn with_times(times: LivenessConfig) -> Self {
         Self::build(&[1, 2, 3], 3, 0, GcConfig::default(), times)
     }
@@ -213,21 +215,21 @@ impl World {
             gc,
             times,
             protections: Vec::new(),
-            blind: BTreeSet::new(),
+            without_protections: BTreeSet::new(),
             counts: BTreeMap::new(),
-            answers: BTreeMap::new(),
-            answered_in: BTreeMap::new(),
-            next_token: 0,
+            responses: BTreeMap::new(),
+            responded_in: BTreeMap::new(),
+            next_caller: 0,
             unreadable: None,
-            may_lose: None,
-            lost: Vec::new(),
+            may_quarantine: None,
+            quarantined: Vec::new(),
             crash_at: None,
             during_ingest: None,
             flushes: Vec::new(),
-            confirms: Vec::new(),
+            lookups: Vec::new(),
             snapshots: 0,
             range_messages: 0,
-            turns: 0,
+            iterations: 0,
             hashes: BTreeMap::new(),
         };
         let first: Vec<_> = first.iter().map(|store| StoreId(*store)).collect();
@@ -236,7 +238,7 @@ impl World {
             let (mut batch, mut ops) =
                 if first.contains(&store) { bootstrap(&first, store) } else { Default::default() };
             if extra > 0 {
-                cut(&mut batch, &mut ops, &first, store, extra);
+                presplit(&mut batch, &mut ops, &first, store, extra);
             }
             engine.write(&batch).unwrap();
             engine.flush().unwrap();
@@ -253,37 +255,45 @@ impl World {
         let group = GroupConfig { seed: store.0, heartbeat_interval, support_duration, ..GroupConfig::default() };
         let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
         let reader = Arc::new(SharedLog(Arc::clone(log)));
-        let (fleet, effects) = RaftStore::boot(config, engine, reader, &log.heads(), self.time).unwrap();
+        let (raftstore, effects) = RaftStore::boot(config, engine, reader, &log.heads(), self.time).unwrap();
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: self.time };
         let phase = Duration::from_millis(store.0 * 30);
         let liveness = Liveness::restore(self.times, boot, phase, &log.metas(), now).unwrap();
         let clock = Hlc::starting_at(liveness.bound(), Duration::from_millis(250));
         engine.discard_ssts("").unwrap();
-        let node =
-            Node { fleet, liveness, clock, events: Vec::new(), told: Arc::default(), boot, down: false, written: 0 };
+        let node = Node {
+            raftstore,
+            liveness,
+            clock,
+            events: Vec::new(),
+            reported_view: Arc::default(),
+            boot,
+            down: false,
+            written: 0,
+        };
         self.nodes.insert(store, node);
         for effect in effects {
             match effect {
                 Effect::Peers(peers) => self.liveness(store, LivenessEvent::Peers(peers)),
-                Effect::Append { seq: ticket, ops, .. } => {
+                Effect::Append { seq, ops, .. } => {
                     self.disks[&store].1.write(&LogBatch { ops }).unwrap();
-                    self.nodes.get_mut(&store).unwrap().events.push(Event::Persisted(ticket));
+                    self.nodes.get_mut(&store).unwrap().events.push(Event::Persisted(seq));
                 }
-                Effect::Quarantined { range, .. } if self.may_lose == Some(store) => self.lost.push(range),
+                Effect::Quarantined { range, .. } if self.may_quarantine == Some(store) => self.quarantined.push(range),
                 Effect::PublishGc { span, threshold, .. } => self.disks[&store].0.gc().publish(&span, threshold),
-                Effect::Quarantined { range, reason: why } => panic!("{range} is lost at boot: {why}"),
+                Effect::Quarantined { range, reason } => panic!("{range} is quarantined at boot: {reason}"),
                 other => panic!("not expected at boot: {other:?}"),
             }
         }
     }
 
-    /// A crash.
+    /// Crashes a store. Unflushed engine writes are lost.
     pub fn kill(&mut self, store: StoreId) {
         self.nodes.get_mut(&store).unwrap().down = true;
         self.disks[&store].0.crash();
     }
 
-    /// Leases 2.7: comes back once its clock has passed its old bound.
+    /// Restarts a store, after waiting for its clock to pass its previous HLC upper bound (docs/design/leases.md, 2.7).
     pub fn restart(&mut self, store: StoreId) {
         let node = &self.nodes[&store];
         let (bound, boot) = (node.clock.bound(), node.boot + 1);
@@ -293,25 +303,25 @@ impl World {
         self.boot(store, boot);
     }
 
-    /// What a store's wall clock shows.
+    /// Returns a store's wall clock reading.
     pub fn wall(&self, store: StoreId) -> Duration {
         self.time + self.ahead.get(&store).copied().unwrap_or_default()
     }
 
-    /// Cuts a store from all others, for what `links` stands for.
+    /// Adds all links to and from `alone` to the set of cut `links`.
     pub fn isolate(stores: &[u64], alone: StoreId, links: &mut BTreeSet<(StoreId, StoreId)>) {
         for other in stores.iter().map(|store| StoreId(*store)).filter(|store| *store != alone) {
             links.extend([(alone, other), (other, alone)]);
         }
     }
 
-    /// No store supports another any more, and raft goes on: leaders have no leases.
+    /// Cuts all liveness traffic and waits for support to expire. Raft keeps working, but no leader has a lease.
     pub fn end_support(&mut self) {
         let stores: Vec<_> = self.nodes.keys().map(|store| store.0).collect();
         for store in &stores {
             Self::isolate(&stores, StoreId(*store), &mut self.cut_liveness);
         }
-        self.pass(Duration::from_secs(5));
+        self.run_for(Duration::from_secs(5));
     }
 
     fn liveness(&mut self, store: StoreId, event: LivenessEvent) {
@@ -322,14 +332,14 @@ impl World {
             let now = LivenessNow { hlc: node.clock.peek(wall), mono: self.time };
             for effect in node.liveness.step(event, now) {
                 match effect {
-                    LivenessEffect::WriteLog(ticket, ops) => {
+                    LivenessEffect::WriteLog(seq, ops) => {
                         self.disks[&store].1.write(&LogBatch { ops }).unwrap();
-                        events.push_back(LivenessEvent::Durable(ticket));
+                        events.push_back(LivenessEvent::Durable(seq));
                     }
                     LivenessEffect::RaiseBound(bound) => node.clock.raise_bound(bound),
                     LivenessEffect::Send(to, message) => {
                         if let Ok(sent) = node.clock.now(wall) {
-                            self.network.push_back((store, to, sent, Post::Liveness(message)));
+                            self.network.push_back((store, to, sent, Packet::Liveness(message)));
                         }
                     }
                     LivenessEffect::SupportWithdrawn(peer, epoch) => {
@@ -341,7 +351,7 @@ impl World {
         }
     }
 
-    fn fleet(&mut self, store: StoreId) {
+    fn step_raftstore(&mut self, store: StoreId) {
         let wall = self.wall(store);
         let node = self.nodes.get_mut(&store).unwrap();
         let mut peers = None;
@@ -352,50 +362,50 @@ impl World {
             let now = Now { hlc, mono: self.time };
             let unreadable = Unreadable;
             let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { engine };
-            self.turns += 1;
-            for effect in node.fleet.step(std::mem::take(&mut node.events), now, reader, view.as_ref()) {
+            self.iterations += 1;
+            for effect in node.raftstore.step(std::mem::take(&mut node.events), now, reader, view.as_ref()) {
                 match effect {
                     Effect::Write(batch) => {
                         engine.write(&batch).unwrap();
                         node.written += 1;
                     }
-                    Effect::Append { seq: ticket, ops, acks } => {
+                    Effect::Append { seq, ops, acks } => {
                         let resets = ops.iter().any(|op| matches!(op, LogOp::Reset { .. }));
-                        if resets && dies(&mut self.crash_at, store, Point::BeforeReset) {
+                        if resets && crashes_at(&mut self.crash_at, store, CrashPoint::BeforeReset) {
                             return self.kill(store);
                         }
                         log.write(&LogBatch { ops }).unwrap();
-                        if resets && dies(&mut self.crash_at, store, Point::AfterReset) {
+                        if resets && crashes_at(&mut self.crash_at, store, CrashPoint::AfterReset) {
                             return self.kill(store);
                         }
-                        node.events.push(Event::Persisted(ticket));
+                        node.events.push(Event::Persisted(seq));
                         self.range_messages += acks.len() as u32;
-                        let acks = acks.into_iter().map(|(to, message)| (store, to, hlc, Post::Range(message)));
+                        let acks = acks.into_iter().map(|(to, message)| (store, to, hlc, Packet::Range(message)));
                         self.network.extend(acks);
                     }
                     Effect::Send { to, message } => {
                         self.range_messages += 1;
-                        self.network.push_back((store, to, hlc, Post::Range(message)));
+                        self.network.push_back((store, to, hlc, Packet::Range(message)));
                     }
-                    Effect::Reply { caller: token, result } => {
-                        assert!(self.answers.insert(token, result).is_none(), "answered twice: {token:?}");
-                        self.answered_in.insert(token, self.turns);
+                    Effect::Reply { caller, result } => {
+                        assert!(self.responses.insert(caller, result).is_none(), "two responses for: {caller:?}");
+                        self.responded_in.insert(caller, self.iterations);
                     }
                     Effect::SendSnapshot { to, header } => {
                         let view = engine.snapshot();
                         let spans = flotilla_storage::keys::spans(header.descriptor.range, &header.descriptor.span);
                         let mut writer = FrameWriter::new(view.as_ref(), header.id, spans);
                         let frames = std::iter::from_fn(|| writer.next_frame().unwrap()).collect();
-                        self.network.push_back((store, to, hlc, Post::Snapshot(*header, frames)));
+                        self.network.push_back((store, to, hlc, Packet::Snapshot(*header, frames)));
                         self.snapshots += 1;
                     }
                     Effect::Ingest { id, files, cleared } => {
                         node.written += 1;
-                        if dies(&mut self.crash_at, store, Point::BeforeIngest) {
+                        if crashes_at(&mut self.crash_at, store, CrashPoint::BeforeIngest) {
                             return self.kill(store);
                         }
                         install(engine, id, &files, &cleared).unwrap();
-                        if dies(&mut self.crash_at, store, Point::AfterIngest) {
+                        if crashes_at(&mut self.crash_at, store, CrashPoint::AfterIngest) {
                             return self.kill(store);
                         }
                         node.events.extend(self.during_ingest.take());
@@ -405,7 +415,7 @@ impl World {
                     Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::Flush => self.flushes.push(store),
-                    Effect::LookupDescriptor { range, .. } => self.confirms.push((store, range)),
+                    Effect::LookupDescriptor { range, .. } => self.lookups.push((store, range)),
                     Effect::Discard { files } => {
                         files.iter().for_each(|file| engine.discard_ssts(file).unwrap());
                     }
@@ -414,16 +424,16 @@ impl World {
                         self.hashes.insert((store, descriptor.range, check), hash);
                     }
                     Effect::Quarantined { range, .. }
-                        if self.unreadable == Some(store) || self.may_lose == Some(store) =>
+                        if self.unreadable == Some(store) || self.may_quarantine == Some(store) =>
                     {
-                        self.lost.push(range);
+                        self.quarantined.push(range);
                     }
-                    Effect::Quarantined { range, reason: why } => panic!("{range} is lost on {store}: {why}"),
+                    Effect::Quarantined { range, reason } => panic!("{range} is quarantined on {store}: {reason}"),
                     Effect::Count(what, by) => *self.counts.entry(what).or_default() += by,
                     _ => {}
                 }
             }
-            if node.events.is_empty() && !node.fleet.has_work() {
+            if node.events.is_empty() && !node.raftstore.has_work() {
                 break;
             }
         }
@@ -432,15 +442,15 @@ impl World {
         }
     }
 
-    /// The IO thread of a receiver.
+    /// Writes a snapshot's frames to SSTs, as the receiver's I/O thread would. Returns false if the receiver crashed.
     fn receive(&mut self, to: StoreId, header: SnapshotHeader, frames: &[Bytes]) -> bool {
         let engine = &self.disks[&to].0;
-        let mut intake = SnapshotReceiver::new(&header);
+        let mut receiver = SnapshotReceiver::new(&header);
         for frame in frames {
-            intake.accept(engine, frame).unwrap();
+            receiver.accept(engine, frame).unwrap();
         }
-        let files = intake.finish().unwrap();
-        if dies(&mut self.crash_at, to, Point::BeforeEvent) {
+        let files = receiver.finish().unwrap();
+        if crashes_at(&mut self.crash_at, to, CrashPoint::BeforeEvent) {
             self.kill(to);
             return false;
         }
@@ -448,21 +458,21 @@ impl World {
         true
     }
 
-    /// Flushes a store's engine, and tells its fleet.
+    /// Flushes a store's engine and notifies its raftstore.
     pub fn flush(&mut self, store: StoreId) {
         self.disks[&store].0.flush().unwrap();
         let node = self.nodes.get_mut(&store).unwrap();
         node.events.push(Event::Flushed(FlushMark(node.written)));
     }
 
-    /// A disk passes its watermark, one way or the other. Other stores hear of it within a second.
+    /// Marks a store's disk as full or not full. Other stores learn of it within a second.
     pub fn fill(&mut self, store: StoreId, full: bool) {
         let node = self.nodes.get_mut(&store).unwrap();
         node.liveness.set_disk_full(full);
         node.push(Event::DiskFull(full));
     }
 
-    /// A store's engine and log.
+    /// Returns a store's engine and log.
     pub fn disk(&self, store: StoreId) -> &(MemoryEngine, Arc<MemoryLog>) {
         &self.disks[&store]
     }
@@ -473,7 +483,7 @@ impl World {
         if self.time.subsec_nanos() == 0 {
             let as_of = Timestamp::from_wall(self.time.as_nanos() as u64);
             let record = Protections { as_of, list: self.protections.clone() }.encode();
-            for store in up.iter().filter(|store| !self.blind.contains(store)) {
+            for store in up.iter().filter(|store| !self.without_protections.contains(store)) {
                 let read = Protections::decode(&record, as_of).unwrap();
                 self.nodes.get_mut(store).unwrap().events.push(Event::Protections(read));
             }
@@ -484,61 +494,61 @@ impl World {
             let wall = self.wall(*store);
             let node = self.nodes.get_mut(store).unwrap();
             let view = node.liveness.view(node.clock.peek(wall));
-            if !view.is_equivalent(&node.told) {
+            if !view.is_equivalent(&node.reported_view) {
                 node.events.push(Event::SupportChanged);
-                node.told = view;
+                node.reported_view = view;
             }
-            self.fleet(*store);
+            self.step_raftstore(*store);
         }
         for store in std::mem::take(&mut self.flushes) {
             if !self.nodes[&store].down {
                 self.flush(store);
             }
         }
-        for (store, range) in std::mem::take(&mut self.confirms) {
+        for (store, range) in std::mem::take(&mut self.lookups) {
             if let Some(current) = self.descriptor_of(range) {
                 self.nodes.get_mut(&store).unwrap().events.push(Event::DescriptorFound { range, current });
             }
         }
         for _ in 0..self.network.len() {
-            let (from, to, sent, post) = self.network.pop_front().unwrap();
+            let (from, to, sent, packet) = self.network.pop_front().unwrap();
             let wall = self.wall(to);
             let node = self.nodes.get_mut(&to).unwrap();
             if node.down || self.cut.contains(&(from, to)) || node.clock.forward(sent, wall).is_err() {
-                if let Post::Snapshot(header, _) = post {
+                if let Packet::Snapshot(header, _) = packet {
                     let failed = Event::SnapshotSent { id: header.id, delivered: false };
                     self.nodes.get_mut(&from).unwrap().events.push(failed);
                 }
                 continue;
             }
-            match post {
-                Post::Snapshot(header, frames) => {
-                    let (id, whole) = (header.id, self.receive(to, header, &frames));
-                    self.nodes.get_mut(&from).unwrap().events.push(Event::SnapshotSent { id, delivered: whole });
+            match packet {
+                Packet::Snapshot(header, frames) => {
+                    let (id, delivered) = (header.id, self.receive(to, header, &frames));
+                    self.nodes.get_mut(&from).unwrap().events.push(Event::SnapshotSent { id, delivered: delivered });
                 }
-                Post::Range(_) if self.cut_ranges.contains(&(from, to)) => {}
-                Post::Range(message) => node.events.push(Event::Message { from, message }),
-                Post::Liveness(_) if self.cut_liveness.contains(&(from, to)) => {}
-                Post::Liveness(message) => self.liveness(to, LivenessEvent::Message { from, sent, message }),
+                Packet::Range(_) if self.cut_ranges.contains(&(from, to)) => {}
+                Packet::Range(message) => node.events.push(Event::Message { from, message }),
+                Packet::Liveness(_) if self.cut_liveness.contains(&(from, to)) => {}
+                Packet::Liveness(message) => self.liveness(to, LivenessEvent::Message { from, sent, message }),
             }
         }
     }
 
-    /// Lets time pass.
-    pub fn pass(&mut self, time: Duration) {
+    /// Advances virtual time.
+    pub fn run_for(&mut self, time: Duration) {
         let until = self.time + time;
         while self.time < until {
             self.tick();
         }
     }
 
-    /// The same while something new is written now and then, so that the users' range does not fall asleep.
-    pub fn pass_busy(&mut self, time: Duration) {
+    /// Advances virtual time while writing a new key every second, so that the user range stays awake.
+    pub fn run_busy_for(&mut self, time: Duration) {
         let until = self.time + time;
         while self.time < until {
             let n = self.time.as_millis() as u32;
             self.write(n, put(&format!("busy {n}"), "x")).unwrap();
-            self.pass(Duration::from_secs(1));
+            self.run_for(Duration::from_secs(1));
         }
     }
 
@@ -546,7 +556,7 @@ impl World {
         self.nodes.iter().find(|(_, node)| node.leads(range)).map(|(store, _)| *store)
     }
 
-    /// A store that does not lead the users' range.
+    /// Returns a store that does not lead the user range.
     pub fn follower(&self) -> StoreId {
         let leader = self.leader(USER).unwrap();
         self.nodes.keys().copied().find(|store| *store != leader).unwrap()
@@ -555,35 +565,36 @@ impl World {
     pub fn run_until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let limit = self.time + Duration::from_secs(60);
         while !holds(self) {
-            assert!(self.time < limit, "a minute passed without: {what}");
+            assert!(self.time < limit, "timed out waiting for: {what}");
             self.tick();
         }
     }
 
-    pub fn ask(&mut self, store: StoreId, command: Command) -> CallerId {
-        self.ask_of(store, USER, command)
+    pub fn submit(&mut self, store: StoreId, command: Command) -> CallerId {
+        self.submit_to(store, USER, command)
     }
 
-    pub fn ask_of(&mut self, store: StoreId, range: RangeId, command: Command) -> CallerId {
-        self.next_token += 1;
-        let token = CallerId(self.next_token);
+    pub fn submit_to(&mut self, store: StoreId, range: RangeId, command: Command) -> CallerId {
+        self.next_caller += 1;
+        let caller = CallerId(self.next_caller);
         let request = RangeRequest { range, timeout: Duration::from_secs(3), command };
-        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller: token, request });
-        token
+        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller, request });
+        caller
     }
 
-    /// What a store answers, whoever leads.
-    pub fn answer(&mut self, store: StoreId, command: Command) -> Result<RangeReply, RangeError> {
-        self.answer_of(store, USER, command)
+    /// Sends a command for the user range to one store and waits for the response, without retries.
+    pub fn request(&mut self, store: StoreId, command: Command) -> Result<RangeReply, RangeError> {
+        self.request_to(store, USER, command)
     }
 
-    pub fn answer_of(&mut self, store: StoreId, range: RangeId, command: Command) -> Result<RangeReply, RangeError> {
-        let token = self.ask_of(store, range, command);
-        self.run_until("an answer", |world| world.answers.contains_key(&token));
-        self.answers[&token].clone()
+    pub fn request_to(&mut self, store: StoreId, range: RangeId, command: Command) -> Result<RangeReply, RangeError> {
+        let caller = self.submit_to(store, range, command);
+        self.run_until("a response", |world| world.responses.contains_key(&caller));
+        self.responses[&caller].clone()
     }
 
-    /// What the router will do: asks the leader, again and again with the same id, until somebody knows.
+    /// Sends a command to the user range's leader and retries with the same id until the outcome is known, as the
+    /// router does.
     pub fn call(&mut self, command: &Command) -> Result<Reply, RangeError> {
         self.call_of(USER, command)
     }
@@ -592,13 +603,13 @@ impl World {
         for _ in 0..100 {
             self.run_until("a leader", |world| world.leader(range).is_some());
             let leader = self.leader(range).unwrap();
-            let token = self.ask_of(leader, range, command.clone());
+            let caller = self.submit_to(leader, range, command.clone());
             let mut waited = 0;
-            while !self.answers.contains_key(&token) && !self.nodes[&leader].down && waited < 2000 {
+            while !self.responses.contains_key(&caller) && !self.nodes[&leader].down && waited < 2000 {
                 self.tick();
                 waited += 1;
             }
-            match self.answers.get(&token) {
+            match self.responses.get(&caller) {
                 Some(Ok(reply)) => return Ok(reply.reply.clone()),
                 Some(Err(
                     error @ (RangeError::Invalid { .. }
@@ -610,44 +621,44 @@ impl World {
                 _ => self.tick(),
             }
         }
-        panic!("never answered: {command:?}");
+        panic!("no final response to: {command:?}");
     }
 
     pub fn write(&mut self, n: u32, write: Write) -> Result<WriteResult, RangeError> {
         let id = RequestId::new(self.time.as_millis() as u64, 1, n);
         match self.call(&Command::Write { id, write })? {
             Reply::Write(result) => Ok(result),
-            other => panic!("a write was answered with {other:?}"),
+            other => panic!("a write returned {other:?}"),
         }
     }
 
-    /// The user range as its leader knows it.
+    /// Returns the leader's descriptor of the user range.
     pub fn descriptor(&self) -> Option<RangeDescriptor> {
         self.descriptor_of(USER)
     }
 
     fn descriptor_of(&self, range: RangeId) -> Option<RangeDescriptor> {
         let leader = self.leader(range)?;
-        self.nodes[&leader].fleet.status_of(range).map(|status| status.descriptor)
+        self.nodes[&leader].raftstore.status_of(range).map(|status| status.descriptor)
     }
 
-    /// One step towards these voters, as the router asks for it.
+    /// Requests one membership change step towards the given voters. Returns `None` without a leader or a response.
     pub fn step_towards(&mut self, voters: &[u64]) -> Option<Result<RangeReply, RangeError>> {
         let (descriptor, leader) = (self.descriptor()?, self.leader(USER)?);
         let voters = voters.iter().map(|store| StoreId(*store)).collect();
         let target = ConfTarget { voters, learners: Default::default() };
         let admin = Admin::ChangeReplicas { generation: descriptor.generation, target };
-        let token = self.ask(leader, Command::Admin(admin));
+        let caller = self.submit(leader, Command::Admin(admin));
         for _ in 0..1000 {
-            if self.answers.contains_key(&token) || self.nodes[&leader].down {
+            if self.responses.contains_key(&caller) || self.nodes[&leader].down {
                 break;
             }
             self.tick();
         }
-        self.answers.get(&token).cloned()
+        self.responses.get(&caller).cloned()
     }
 
-    /// All steps, until exactly these stores hold voters and nobody else holds anything.
+    /// Changes membership until the user range consists of exactly these voters.
     pub fn move_to(&mut self, voters: &[u64]) {
         for _ in 0..300 {
             let done = self.descriptor().is_some_and(|descriptor| {
@@ -668,13 +679,13 @@ impl World {
     pub fn get(&mut self, key: &str) -> Option<Bytes> {
         match self.call(&get(key)) {
             Ok(Reply::Get(row)) => row.map(|row| row.value),
-            other => panic!("a get was answered with {other:?}"),
+            other => panic!("a get returned {other:?}"),
         }
     }
 }
 
-/// Cuts the users' range before it begins to live.
-fn cut(batch: &mut WriteBatch, ops: &mut Vec<LogOp>, stores: &[StoreId], here: StoreId, pieces: u64) {
+/// Adds `pieces` ranges to a bootstrap batch by splitting the user range.
+fn presplit(batch: &mut WriteBatch, ops: &mut Vec<LogOp>, stores: &[StoreId], here: StoreId, pieces: u64) {
     let replicas: Vec<_> = stores
         .iter()
         .zip(1..)
@@ -708,7 +719,7 @@ pub fn user(key: &str) -> Key {
     keys::user(key.as_bytes())
 }
 
-/// Asks for what a key holds now.
+/// Builds a read of a key's current value.
 pub fn get(key: &str) -> Command {
     Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: user(key) } }
 }

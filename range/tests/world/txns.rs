@@ -10,7 +10,7 @@ use flotilla_types::{
 use super::{USER, World, user};
 
 /// Returns a request id that is issued at the current time.
-pub fn born(world: &World, n: u32) -> RequestId {
+pub fn new_request_id(world: &World, n: u32) -> RequestId {
     RequestId::new(world.time.as_millis() as u64, 9, n)
 }
 
@@ -20,7 +20,7 @@ pub fn now(world: &World) -> Timestamp {
 
 /// Returns the metadata of a new interactive transaction.
 pub fn meta(world: &World, n: u32, anchor: &str) -> TxnMeta {
-    let id = TxnId::from(born(world, n));
+    let id = TxnId::from(new_request_id(world, n));
     TxnMeta {
         id,
         anchor: user(anchor),
@@ -45,7 +45,7 @@ pub fn write(key: &str, value: &str) -> TxnOp {
     TxnOp::Write { key: user(key), value: Some(Bytes::copy_from_slice(value.as_bytes())), was_read: false }
 }
 
-pub fn prove(key: &str, seq: u32, at: Timestamp) -> TxnOp {
+pub fn query_intent(key: &str, seq: u32, at: Timestamp) -> TxnOp {
     TxnOp::QueryIntent { key: user(key), seq: Seq(seq), at }
 }
 
@@ -59,9 +59,9 @@ pub fn end(meta: &TxnMeta, kind: EndKind, keys: &[&str]) -> Command {
 }
 
 /// Builds a command that stages the record. The transaction is committed if all the in-flight writes exist.
-pub fn stage(meta: &TxnMeta, at: Timestamp, claims: &[(&str, u32)]) -> Command {
-    let in_flight = claims.iter().map(|(key, seq)| InFlightWrite { key: user(key), seq: Seq(*seq) }).collect();
-    let keys: Vec<_> = claims.iter().map(|(key, _)| *key).collect();
+pub fn stage(meta: &TxnMeta, at: Timestamp, writes: &[(&str, u32)]) -> Command {
+    let in_flight = writes.iter().map(|(key, seq)| InFlightWrite { key: user(key), seq: Seq(*seq) }).collect();
+    let keys: Vec<_> = writes.iter().map(|(key, _)| *key).collect();
     end(meta, EndKind::Stage(Staged { at, in_flight }), &keys)
 }
 
@@ -81,19 +81,19 @@ pub fn resolve(meta: &TxnMeta, outcome: Outcome, key: &str, ignored: &[SeqRange]
 }
 
 /// Sends a command to the leader once, without retries, and returns the result.
-pub fn once(world: &mut World, command: Command) -> Result<RangeReply, RangeError> {
+pub fn try_exec(world: &mut World, command: Command) -> Result<RangeReply, RangeError> {
     world.run_until("a usable leader", |world| world.leader(USER).is_some());
     let leader = world.leader(USER).unwrap();
-    world.answer(leader, command)
+    world.request(leader, command)
 }
 
 /// Like `try_exec`, but panics if the command is rejected.
-pub fn told(world: &mut World, command: Command) -> Reply {
-    once(world, command).unwrap().reply
+pub fn exec(world: &mut World, command: Command) -> Reply {
+    try_exec(world, command).unwrap().reply
 }
 
 /// Returns the timestamp of the lock that an operation acquired.
-pub fn laid(reply: &Reply) -> Timestamp {
+pub fn lock_timestamp(reply: &Reply) -> Timestamp {
     let Reply::Txn { locked: Some(locked), .. } = reply else { panic!("{reply:?}") };
     *locked
 }

@@ -1,4 +1,4 @@
-//! What three stores promise to their clients, one scenario a test: see `world` for what they run on.
+//! The basic guarantees of a three-store cluster, one scenario per test. `world` has the test harness.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use flotilla_types::{
 use crate::world::{Node, START, USER, World, get, put, text, user};
 
 #[test]
-fn three_stores_elect_leaders_and_keep_what_they_acknowledge() {
+fn three_stores_elect_leaders_and_keep_acknowledged_writes() {
     let mut world = World::new();
     for n in 0..20 {
         assert_eq!(world.write(n, put(&format!("k{n}"), &format!("v{n}"))), Ok(WriteResult::Done));
@@ -23,7 +23,7 @@ fn three_stores_elect_leaders_and_keep_what_they_acknowledge() {
     }
     world.run_until("all replicas agree", |world| {
         let user = |node: &Node| {
-            let status = node.fleet.status_of(USER).unwrap();
+            let status = node.raftstore.status_of(USER).unwrap();
             (status.applied, status.checksum)
         };
         world.nodes.values().map(user).collect::<BTreeSet<_>>().len() == 1
@@ -31,7 +31,7 @@ fn three_stores_elect_leaders_and_keep_what_they_acknowledge() {
 }
 
 #[test]
-fn every_kind_of_write_and_read_does_what_it_says() {
+fn all_read_and_write_kinds_work() {
     let mut world = World::new();
     let swap = |expected: Option<&'static str>, new: Option<&'static str>| Write::CompareAndSwap {
         key: user("c"),
@@ -60,7 +60,7 @@ fn every_kind_of_write_and_read_does_what_it_says() {
 }
 
 #[test]
-fn a_request_that_is_sent_again_takes_effect_once() {
+fn retried_request_takes_effect_once() {
     let mut world = World::new();
     let id = RequestId::new(world.time.as_millis() as u64, 1, 1);
     let swap = Write::CompareAndSwap { key: user("c"), expected: None, new: Some(Bytes::from("mine")) };
@@ -68,7 +68,7 @@ fn a_request_that_is_sent_again_takes_effect_once() {
     let first = world.call(&command);
     assert_eq!(first, Ok(Reply::Write(WriteResult::Done)));
     assert_eq!(world.write(2, put("c", "another's")), Ok(WriteResult::Done));
-    assert_eq!(world.call(&command), first, "the retry hears what the first try would have heard");
+    assert_eq!(world.call(&command), first, "the retry returns the first attempt's result");
     assert_eq!(text(world.get("c")), Some("another's".to_owned()));
     let leader = world.leader(USER).unwrap();
     world.kill(leader);
@@ -80,7 +80,7 @@ fn a_request_that_is_sent_again_takes_effect_once() {
 }
 
 #[test]
-fn leaders_die_one_after_the_other_and_nothing_acknowledged_is_lost() {
+fn repeated_leader_crashes_lose_no_acknowledged_write() {
     let mut world = World::new();
     let mut acknowledged = BTreeMap::new();
     for round in 0..6u32 {
@@ -100,7 +100,7 @@ fn leaders_die_one_after_the_other_and_nothing_acknowledged_is_lost() {
 }
 
 #[test]
-fn all_stores_crash_at_once_and_come_back_with_everything() {
+fn crash_of_all_stores_loses_no_acknowledged_write() {
     let mut world = World::new();
     for n in 0..10 {
         world.write(n, put(&format!("k{n}"), "kept")).unwrap();
@@ -114,7 +114,7 @@ fn all_stores_crash_at_once_and_come_back_with_everything() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_stops_answering_before_another_writes() {
+fn partitioned_leader_stops_serving_before_successor_writes() {
     let mut world = World::new();
     world.write(1, put("k", "old")).unwrap();
     let old = world.leader(USER).unwrap();
@@ -123,22 +123,22 @@ fn a_leader_that_is_cut_off_stops_answering_before_another_writes() {
     }
     let mut served = 0;
     while !world.nodes.iter().any(|(store, node)| *store != old && node.leads(USER)) {
-        let token = world.ask(old, get("k"));
+        let caller = world.submit(old, get("k"));
         world.tick();
-        served += u32::from(matches!(world.answers.get(&token), Some(Ok(_))));
+        served += u32::from(matches!(world.responses.get(&caller), Some(Ok(_))));
     }
-    assert!(served > 0, "it serves while it is supported");
+    assert!(served > 0, "the leader serves while it is supported");
     for _ in 0..400 {
-        let token = world.ask(old, get("k"));
+        let caller = world.submit(old, get("k"));
         world.tick();
-        assert!(!matches!(world.answers.get(&token), Some(Ok(_))), "a stale leader answered");
+        assert!(!matches!(world.responses.get(&caller), Some(Ok(_))), "a stale leader served a read");
     }
     world.cut.clear();
     assert_eq!(text(world.get("k")), Some("old".to_owned()));
 }
 
 #[test]
-fn a_minority_acknowledges_nothing_and_says_so_in_time() {
+fn write_without_quorum_is_reported_ambiguous() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
     let leader = world.leader(USER).unwrap();
@@ -146,45 +146,50 @@ fn a_minority_acknowledges_nothing_and_says_so_in_time() {
         world.kill(other);
     }
     let id = RequestId::new(world.time.as_millis() as u64, 2, 2);
-    let answer = world.answer(leader, Command::Write { id, write: put("k", "2") });
-    assert!(matches!(answer, Err(RangeError::Ambiguous { .. })), "{answer:?}");
+    let response = world.request(leader, Command::Write { id, write: put("k", "2") });
+    assert!(matches!(response, Err(RangeError::Ambiguous { .. })), "{response:?}");
 }
 
 #[test]
-fn what_comes_from_the_future_is_refused() {
+fn future_timestamps_are_rejected() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
     let later = world.time + Duration::from_secs(60);
     let id = RequestId::new(later.as_millis() as u64, 1, 2);
     let leader = world.leader(USER).unwrap();
-    let refused = world.answer(leader, Command::Write { id, write: put("k", "2") });
-    assert!(matches!(refused, Err(RangeError::FutureTimestamp { .. })), "its retries could not be recognised");
+    let rejected = world.request(leader, Command::Write { id, write: put("k", "2") });
+    assert!(
+        matches!(rejected, Err(RangeError::FutureTimestamp { .. })),
+        "a request id from the future cannot be deduplicated"
+    );
     let timestamp = Timestamp::from_wall(world.time.as_nanos() as u64 + 1_000_000_000);
     let at = ReadAt::Timestamp { timestamp, limit: timestamp };
-    let refused = world.answer(leader, Command::Read { at, read: Read::Get { key: user("k") } });
-    assert_eq!(refused, Err(RangeError::FutureTimestamp { timestamp }));
+    let rejected = world.request(leader, Command::Read { at, read: Read::Get { key: user("k") } });
+    assert_eq!(rejected, Err(RangeError::FutureTimestamp { timestamp }));
 }
 
 #[test]
-fn a_read_of_the_past_sees_the_past_and_a_write_in_its_uncertainty_restarts_it() {
+fn historical_read_sees_old_value_unless_uncertain() {
     let mut world = World::new();
     world.write(1, put("k", "old")).unwrap();
-    world.pass(Duration::from_secs(1));
+    world.run_for(Duration::from_secs(1));
     let before = Timestamp::from_wall(world.time.as_nanos() as u64);
-    world.pass(Duration::from_secs(1));
+    world.run_for(Duration::from_secs(1));
     world.write(2, put("k", "new")).unwrap();
     let leader = world.leader(USER).unwrap();
     let mut read = |limit: Timestamp| {
         let at = ReadAt::Timestamp { timestamp: before, limit };
-        world.answer(leader, Command::Read { at, read: Read::Get { key: user("k") } })
+        world.request(leader, Command::Read { at, read: Read::Get { key: user("k") } })
     };
-    let Ok(RangeReply { reply: Reply::Get(Some(row)), .. }) = read(before) else { panic!("the past is gone") };
+    let Ok(RangeReply { reply: Reply::Get(Some(row)), .. }) = read(before) else {
+        panic!("the historical read failed")
+    };
     assert_eq!(row.value, Bytes::from("old"));
     assert!(matches!(read(before.plus(Duration::from_secs(2))), Err(RangeError::Uncertain { .. })));
 }
 
 #[test]
-fn a_replica_that_is_lost_answers_all_that_wait_for_it() {
+fn quarantined_replica_fails_all_pending_requests() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
     let leader = world.leader(USER).unwrap();
@@ -192,107 +197,113 @@ fn a_replica_that_is_lost_answers_all_that_wait_for_it() {
         world.cut.extend([(leader, other), (other, leader)]);
     }
     let id = RequestId::new(world.time.as_millis() as u64, 1, 2);
-    let in_the_log = world.ask(leader, Command::Write { id, write: put("a", "2") });
+    let in_the_log = world.submit(leader, Command::Write { id, write: put("a", "2") });
     world.tick();
-    let behind_it = world.ask(leader, get("a"));
+    let behind_it = world.submit(leader, get("a"));
     world.tick();
     world.unreadable = Some(leader);
-    let fails = world.ask(leader, get("k"));
+    let fails = world.submit(leader, get("k"));
     for _ in 0..3 {
         world.tick();
     }
-    assert!(matches!(world.answers.get(&in_the_log), Some(Err(RangeError::Ambiguous { .. }))));
-    assert!(matches!(world.answers.get(&behind_it), Some(Err(RangeError::NotLeaseholder { .. }))));
-    assert!(matches!(world.answers.get(&fails), Some(Err(RangeError::NotLeaseholder { .. }))));
-    assert_eq!(world.lost, [USER], "it is told once");
-    let fleet = &world.nodes[&leader].fleet;
-    let replica = fleet.status_of(USER).unwrap().descriptor.on_store(leader).unwrap().replica;
-    assert_eq!(fleet.unhealthy_replicas(), [(USER, replica)], "and to be replaced");
+    assert!(matches!(world.responses.get(&in_the_log), Some(Err(RangeError::Ambiguous { .. }))));
+    assert!(matches!(world.responses.get(&behind_it), Some(Err(RangeError::NotLeaseholder { .. }))));
+    assert!(matches!(world.responses.get(&fails), Some(Err(RangeError::NotLeaseholder { .. }))));
+    assert_eq!(world.quarantined, [USER], "the quarantine is reported once");
+    let raftstore = &world.nodes[&leader].raftstore;
+    let replica = raftstore.status_of(USER).unwrap().descriptor.on_store(leader).unwrap().replica;
+    assert_eq!(raftstore.unhealthy_replicas(), [(USER, replica)], "the replica is listed for replacement");
 }
 
 #[test]
-fn a_suspended_store_does_not_serve_what_waited_for_a_latch() {
+fn suspended_store_rejects_requests_waiting_for_latches() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
     let leader = world.leader(USER).unwrap();
     let id = RequestId::new(world.time.as_millis() as u64, 1, 2);
-    world.ask(leader, Command::Write { id, write: put("k", "2") });
-    let waits = world.ask(leader, get("k"));
+    world.submit(leader, Command::Write { id, write: put("k", "2") });
+    let waits = world.submit(leader, get("k"));
     world.nodes.get_mut(&leader).unwrap().events.push(Event::Suspended(true));
     let id = RequestId::new(world.time.as_millis() as u64, 1, 3);
-    let later = world.ask(leader, Command::Write { id, write: put("k", "3") });
-    world.run_until("answers", |world| world.answers.contains_key(&waits) && world.answers.contains_key(&later));
-    for token in [waits, later] {
+    let later = world.submit(leader, Command::Write { id, write: put("k", "3") });
+    world.run_until("both responses", |world| {
+        world.responses.contains_key(&waits) && world.responses.contains_key(&later)
+    });
+    for caller in [waits, later] {
         assert!(
-            matches!(world.answers[&token], Err(RangeError::StoreNotServing { .. })),
+            matches!(world.responses[&caller], Err(RangeError::StoreNotServing { .. })),
             "{:?}",
-            world.answers[&token]
+            world.responses[&caller]
         );
     }
 }
 
 #[test]
-fn a_full_disk_stops_what_adds_data_only_in_ranges_that_cannot_do_without_it() {
+fn full_disk_rejects_new_data_only_if_quorum_needs_it() {
     let mut world = World::new();
     world.write(1, put("k", "v")).unwrap();
     let leader = world.leader(USER).unwrap();
     let others: Vec<_> = world.nodes.keys().copied().filter(|store| *store != leader).collect();
     let put_more = |world: &mut World, n: u32| {
         let id = RequestId::new(world.time.as_millis() as u64, 1, n);
-        world.answer(leader, Command::Write { id, write: put("more", "v") })
+        world.request(leader, Command::Write { id, write: put("more", "v") })
     };
     world.fill(leader, true);
-    assert!(put_more(&mut world, 2).is_ok(), "two disks have room");
+    assert!(put_more(&mut world, 2).is_ok(), "two disks have free space");
     world.fill(others[0], true);
-    world.pass(Duration::from_secs(1));
-    let refused = put_more(&mut world, 3);
-    assert!(matches!(refused, Err(RangeError::DiskFull { .. })), "{refused:?}");
+    world.run_for(Duration::from_secs(1));
+    let rejected = put_more(&mut world, 3);
+    assert!(matches!(rejected, Err(RangeError::DiskFull { .. })), "{rejected:?}");
     world.write(4, Write::Delete { key: user("k") }).unwrap();
     assert_eq!(world.get("k"), None);
     world.fill(leader, false);
-    assert!(put_more(&mut world, 5).is_ok(), "two have room again");
+    assert!(put_more(&mut world, 5).is_ok(), "two disks have free space again");
     world.kill(others[1]);
-    // Until its support has ended.
-    world.pass(Duration::from_secs(5));
-    assert_eq!(put_more(&mut world, 6), Err(RangeError::DiskFull { store: others[0] }), "it would be the next to go");
+    // Wait for support for the dead store to expire.
+    world.run_for(Duration::from_secs(5));
+    assert_eq!(
+        put_more(&mut world, 6),
+        Err(RangeError::DiskFull { store: others[0] }),
+        "the quorum now needs the full disk"
+    );
 }
 
 #[test]
-fn writes_are_refused_before_the_engine_makes_all_wait() {
+fn writes_are_rejected_before_engine_stalls() {
     let mut world = World::new();
     world.write(1, put("k", "v")).unwrap();
     let leader = world.leader(USER).unwrap();
     let put_more = Command::Write { id: RequestId::new(world.time.as_millis() as u64, 1, 2), write: put("more", "v") };
-    for (backlog, refused) in [(74, false), (75, true), (20, false)] {
+    for (backlog, rejected) in [(74, false), (75, true), (20, false)] {
         world.nodes.get_mut(&leader).unwrap().events.push(Event::Backlog(backlog));
-        let answer = world.answer(leader, put_more.clone());
-        assert_eq!(matches!(answer, Err(RangeError::Overloaded { .. })), refused, "{backlog} %: {answer:?}");
+        let response = world.request(leader, put_more.clone());
+        assert_eq!(matches!(response, Err(RangeError::Overloaded { .. })), rejected, "{backlog} %: {response:?}");
         assert_eq!(world.get("k").unwrap(), "v", "reads pass");
     }
 }
 
 #[test]
-fn a_leader_without_followers_says_so_at_once_and_calls_what_is_in_the_log_in_doubt() {
+fn leader_without_followers_reports_ambiguous_then_unavailable() {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
     let leader = world.leader(USER).unwrap();
-    // Liveness goes on, so that it stays leader for a while; what it appends reaches nobody.
+    // Drop the leader's Raft messages. Liveness still works, so it remains leader for a while.
     world.cut_ranges = world.nodes.keys().filter(|store| **store != leader).map(|store| (leader, *store)).collect();
     let write = |n: u32| Command::Write { id: RequestId::new(START.as_millis() as u64, 2, n), write: put("k", "2") };
-    let first = world.ask(leader, write(1));
-    let asked = world.time;
-    world.run_until("an answer", |world| world.answers.contains_key(&first));
-    assert!(matches!(world.answers[&first], Err(RangeError::Ambiguous { .. })), "{:?}", world.answers[&first]);
-    assert!(world.time - asked <= Duration::from_millis(3100), "{:?}", world.time - asked);
-    let second = world.ask(leader, write(2));
+    let first = world.submit(leader, write(1));
+    let submitted = world.time;
+    world.run_until("a response", |world| world.responses.contains_key(&first));
+    assert!(matches!(world.responses[&first], Err(RangeError::Ambiguous { .. })), "{:?}", world.responses[&first]);
+    assert!(world.time - submitted <= Duration::from_millis(3100), "{:?}", world.time - submitted);
+    let second = world.submit(leader, write(2));
     world.tick();
-    assert!(matches!(world.answers.get(&second), Some(Err(RangeError::RangeUnavailable { .. }))));
+    assert!(matches!(world.responses.get(&second), Some(Err(RangeError::RangeUnavailable { .. }))));
     world.cut_ranges.clear();
     assert_eq!(world.write(3, put("k", "3")), Ok(WriteResult::Done));
     assert_eq!(text(world.get("k")), Some("3".to_owned()));
 }
 
-/// Writes that reach the user range one after the other, a tick apart, and by how many entries they are done.
+/// Submits 20 writes one tick apart, and returns the number of Raft entries that they took.
 fn entries_of(world: &mut World, busy: bool) -> u64 {
     let leader = world.leader(USER).unwrap();
     world.nodes.get_mut(&leader).unwrap().push(Event::Busy(busy));
@@ -303,18 +314,18 @@ fn entries_of(world: &mut World, busy: bool) -> u64 {
         Command::Write { id, write: put(&format!("k{n}"), "written") }
     };
     let writes: Vec<Command> = (0..20).map(write).collect();
-    let mut tokens = Vec::new();
+    let mut callers = Vec::new();
     for write in writes {
-        tokens.push(world.ask(leader, write));
+        callers.push(world.submit(leader, write));
         world.tick();
     }
-    world.run_until("all are done", |world| tokens.iter().all(|token| world.answers.contains_key(token)));
-    assert!(tokens.iter().all(|token| world.answers[token].is_ok()));
+    world.run_until("all writes complete", |world| callers.iter().all(|caller| world.responses.contains_key(caller)));
+    assert!(callers.iter().all(|caller| world.responses[caller].is_ok()));
     entries(world) - before
 }
 
 #[test]
-fn writes_of_a_busy_store_share_entries_and_wait_for_a_slow_quorum_only_briefly() {
+fn busy_store_batches_writes_with_bounded_delay() {
     let mut world = World::new();
     world.write(0, put("k", "first")).unwrap();
     let (at_once, together) = (entries_of(&mut world, false), entries_of(&mut world, true));
@@ -325,24 +336,24 @@ fn writes_of_a_busy_store_share_entries_and_wait_for_a_slow_quorum_only_briefly(
     for other in stores.into_iter().filter(|store| *store != leader) {
         world.cut_ranges.extend([(leader, other), (other, leader)]);
     }
-    let last = |world: &World| world.nodes[&leader].fleet.status_of(USER).unwrap().last.0;
+    let last = |world: &World| world.nodes[&leader].raftstore.status_of(USER).unwrap().last.0;
     let before = last(&world);
     for n in 0..2 {
         let id = RequestId::new(world.time.as_millis() as u64, 3, n);
-        world.ask(leader, Command::Write { id, write: put(&format!("s{n}"), "slow") });
+        world.submit(leader, Command::Write { id, write: put(&format!("s{n}"), "slow") });
         world.tick();
     }
     assert_eq!(last(&world), before + 1, "the second waits for the first");
-    let asked = world.time;
-    world.run_until("it is proposed, too", |world| last(world) == before + 2);
-    assert!(world.time - asked < Duration::from_millis(40));
+    let submitted = world.time;
+    world.run_until("the second write is proposed", |world| last(world) == before + 2);
+    assert!(world.time - submitted < Duration::from_millis(40));
 }
 
 #[test]
-fn reads_from_a_slow_disk_take_many_short_turns_and_each_range_has_its_share() {
+fn slow_reads_are_spread_fairly_over_short_iterations() {
     let mut world = World::with_ranges(12);
     let read = |key: &Key| Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
-    let ranges = world.nodes[&StoreId(1)].fleet.status().into_iter().map(|status| status.descriptor);
+    let ranges = world.nodes[&StoreId(1)].raftstore.status().into_iter().map(|status| status.descriptor);
     let mut led: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
     for range in ranges.filter(|range| range.span.start >= user("")) {
         world.call_of(range.range, &read(&range.span.start)).unwrap();
@@ -350,19 +361,21 @@ fn reads_from_a_slow_disk_take_many_short_turns_and_each_range_has_its_share() {
     }
     let (store, ranges) = led.into_iter().max_by_key(|(_, ranges)| ranges.len()).unwrap();
     assert!(ranges.len() >= 3);
-    // Three of them use up a turn.
+    // Three reads exhaust an iteration's read budget.
     world.disk(store).0.set_read_time(Duration::from_millis(20));
-    let mut ask_many = |range: &RangeDescriptor| -> Vec<_> {
-        (0..30).map(|_| world.ask_of(store, range.range, read(&range.span.start))).collect()
+    let mut submit_many = |range: &RangeDescriptor| -> Vec<_> {
+        (0..30).map(|_| world.submit_to(store, range.range, read(&range.span.start))).collect()
     };
-    let asked: Vec<_> = ranges.iter().map(&mut ask_many).collect();
-    world.run_until("all are answered", |world| asked.iter().flatten().all(|one| world.answers.contains_key(one)));
-    assert!(asked.iter().flatten().all(|one| world.answers[one].is_ok()));
+    let submitted: Vec<_> = ranges.iter().map(&mut submit_many).collect();
+    world.run_until("all reads complete", |world| {
+        submitted.iter().flatten().all(|one| world.responses.contains_key(one))
+    });
+    assert!(submitted.iter().flatten().all(|one| world.responses[one].is_ok()));
 
-    let mut in_turn: BTreeMap<u32, usize> = BTreeMap::new();
-    asked.iter().flatten().for_each(|one| *in_turn.entry(world.answered_in[one]).or_default() += 1);
-    assert_eq!(in_turn.values().max(), Some(&3));
-    let last_begun = asked.iter().map(|of_range| world.answered_in[&of_range[0]]).max();
-    let first_ended = asked.iter().map(|of_range| world.answered_in[&of_range[29]]).min();
-    assert!(last_begun < first_ended, "a range waited until another had nothing left");
+    let mut per_iteration: BTreeMap<u32, usize> = BTreeMap::new();
+    submitted.iter().flatten().for_each(|one| *per_iteration.entry(world.responded_in[one]).or_default() += 1);
+    assert_eq!(per_iteration.values().max(), Some(&3));
+    let last_begun = submitted.iter().map(|of_range| world.responded_in[&of_range[0]]).max();
+    let first_ended = submitted.iter().map(|of_range| world.responded_in[&of_range[29]]).min();
+    assert!(last_begun < first_ended, "a range was starved until another had finished");
 }

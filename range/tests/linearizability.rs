@@ -1,4 +1,5 @@
-//! Random clients, kills, cuts, hand-overs, lulls and skewed clocks; the history of each key is judged for linearizability.
+//! Checks each key's history for linearizability under random operations, crashes, partitions, leadership transfers,
+//! idle periods and clock skew.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,13 +15,13 @@ use crate::world::{self, World, user};
 
 const KEYS: u8 = 3;
 const OPERATIONS: u32 = 2500;
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
-/// One try of one operation: a client that hears an error does not try again, so that every outcome is seen.
-struct Try {
+/// One attempt of an operation. Clients never retry, so that every outcome appears in the history.
+struct Attempt {
     key: u8,
     began: u64,
-    given_up_at: Duration,
+    deadline: Duration,
     what: Command,
 }
 
@@ -32,7 +33,7 @@ fn random_command(random: &mut ChaCha8Rng, world: &World, n: u32, key: &str) -> 
         0..4 => Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key } },
         4..7 => Command::Write { id, write: Write::Put { key, value } },
         7 => Command::Write { id, write: Write::Delete { key } },
-        // Half of them expect what was written lately.
+        // Most swaps expect a recently written value, so that some succeed.
         _ => {
             let expected =
                 random.random_bool(0.7).then(|| Bytes::from(n.saturating_sub(random.random_range(1..6)).to_string()));
@@ -41,12 +42,13 @@ fn random_command(random: &mut ChaCha8Rng, world: &World, n: u32, key: &str) -> 
     }
 }
 
-/// What an answer says about the register; `None`: nothing was done.
+/// Translates a response into an observation of the register, and whether its outcome is known. Returns `None` if the
+/// operation had no effect.
 fn seen(
     what: &Command,
-    answer: Option<&Result<flotilla_types::RangeReply, RangeError>>,
+    response: Option<&Result<flotilla_types::RangeReply, RangeError>>,
 ) -> Option<(Seen<Bytes>, bool)> {
-    let known = match answer {
+    let known = match response {
         Some(Ok(reply)) => Some(&reply.reply),
         Some(Err(RangeError::Ambiguous { .. })) | None => None,
         Some(Err(_)) => return None,
@@ -78,7 +80,7 @@ struct Run {
 fn run(seed: u64) -> Run {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut world = World::new();
-    let mut open: BTreeMap<CallerId, Try> = BTreeMap::new();
+    let mut open: BTreeMap<CallerId, Attempt> = BTreeMap::new();
     let mut run = Run::default();
     let (mut n, mut down, mut lull) = (0, None, Duration::ZERO);
     for store in 1..=3 {
@@ -89,13 +91,13 @@ fn run(seed: u64) -> Run {
             n += 1;
             let key = random.random_range(0..KEYS);
             let what = random_command(&mut random, &world, n, &format!("k{key}"));
-            // Mostly the leader, sometimes whoever.
+            // Usually send to the leader, and sometimes to a random store.
             let anybody = StoreId(random.random_range(1..=3));
             let store = world.leader(world::USER).filter(|_| random.random_bool(0.8)).unwrap_or(anybody);
             if !world.nodes[&store].down {
-                let token = world.ask(store, what.clone());
+                let caller = world.submit(store, what.clone());
                 let began = world.time.as_nanos() as u64;
-                open.insert(token, Try { key, began, given_up_at: world.time + PATIENCE, what });
+                open.insert(caller, Attempt { key, began, deadline: world.time + TIMEOUT, what });
             }
         }
         match random.random_range(0..250) {
@@ -118,7 +120,7 @@ fn run(seed: u64) -> Run {
             17..20 => {
                 let to = StoreId(random.random_range(1..=3));
                 if let Some(leader) = world.leader(world::USER) {
-                    world.ask(leader, Command::Admin(Admin::TransferLeader { to }));
+                    world.submit(leader, Command::Admin(Admin::TransferLeader { to }));
                     run.handovers += usize::from(leader != to);
                 }
             }
@@ -132,20 +134,20 @@ fn run(seed: u64) -> Run {
             down = None;
         }
         world.tick();
-        run.asleep += usize::from(world.nodes.values().any(|node| !node.down && node.fleet.asleep_count() > 0));
+        run.asleep += usize::from(world.nodes.values().any(|node| !node.down && node.raftstore.asleep_count() > 0));
         let now = world.time;
         let ended: Vec<_> = open
             .iter()
-            .filter(|(token, open)| world.answers.contains_key(token) || open.given_up_at <= now)
-            .map(|(token, _)| *token)
+            .filter(|(caller, open)| world.responses.contains_key(caller) || open.deadline <= now)
+            .map(|(caller, _)| *caller)
             .collect();
-        for token in ended {
-            let tried = open.remove(&token).unwrap();
-            let Some((seen, known)) = seen(&tried.what, world.answers.get(&token)) else { continue };
+        for caller in ended {
+            let tried = open.remove(&caller).unwrap();
+            let Some((seen, known)) = seen(&tried.what, world.responses.get(&caller)) else { continue };
             let ended = if known { Outcome::Completed(now.as_nanos() as u64) } else { Outcome::Unknown };
             run.answered += usize::from(known);
             run.unknown += usize::from(!known);
-            let operation = Operation { client: token.0, began: tried.began, ended, seen };
+            let operation = Operation { client: caller.0, began: tried.began, ended, seen };
             run.histories.entry(tried.key).or_default().push(operation);
         }
     }
@@ -154,7 +156,7 @@ fn run(seed: u64) -> Run {
 }
 
 #[test]
-fn every_key_is_linearizable_while_leaders_die_and_links_break() {
+fn every_key_is_linearizable_under_crashes_and_partitions() {
     let mut all = Run::default();
     for seed in 0..16 {
         let run = run(seed);
@@ -162,7 +164,7 @@ fn every_key_is_linearizable_while_leaders_die_and_links_break() {
             match linearizable(history, 1 << 20) {
                 Verdict::Linearizable => {}
                 Verdict::Violated(violation) => panic!("seed {seed}, key k{key}: {violation}"),
-                Verdict::Undecided => panic!("seed {seed}, key k{key}: too many unknown outcomes to judge"),
+                Verdict::Undecided => panic!("seed {seed}, key k{key}: too many unknown outcomes to check"),
             }
         }
         (all.answered, all.unknown) = (all.answered + run.answered, all.unknown + run.unknown);
@@ -170,11 +172,11 @@ fn every_key_is_linearizable_while_leaders_die_and_links_break() {
         (all.asleep, all.by_index) = (all.asleep + run.asleep, all.by_index + run.by_index);
     }
     let Run { answered, unknown, kills, handovers, asleep, by_index, .. } = all;
-    assert!(answered > 10_000 && unknown > 30 && kills > 20 && handovers > 50, "the seeds were kind");
+    assert!(answered > 10_000 && unknown > 30 && kills > 20 && handovers > 50, "the seeds produced too few faults");
     assert!(asleep > 100 && by_index > 20, "{asleep} ticks with sleepers, {by_index} reads by index");
 }
 
 #[test]
-fn the_same_seed_gives_the_same_history() {
+fn same_seed_gives_same_history() {
     assert_eq!(run(7).histories, run(7).histories);
 }

@@ -1,0 +1,424 @@
+//! The rules of parallel commit and transaction records, tested one by one at a single range.
+//!
+//! The simulator also finds violations of these rules (docs/design/simulation.md), but a failure here names the rule.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_storage::engine::{Engine as _, WriteBatch};
+use flotilla_storage::mvcc;
+use flotilla_types::{
+    Admin, BatchOp, Command, EndKind, EndTxn, InFlightWrite, Increment, Isolation, KeySpan, Outcome, Priority,
+    PushKind, PushResult, QueryTxn, RangeError, RangeReply, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Seq,
+    SeqRange, Staged, Strength, Timestamp, TxnHeader, TxnMeta, TxnOp, TxnOpResult, TxnRejection, TxnState, Write,
+};
+
+use crate::world::txns::{
+    end, exec, header, lock_timestamp, meta, new_request_id, now, push, query_intent, record, recover, resolve, stage,
+    try_exec, txn, write,
+};
+use crate::world::{USER, World, put, text, user};
+
+fn intent_found(found: bool) -> Reply {
+    Reply::Txn { result: TxnOpResult::IntentFound(found), locked: None }
+}
+
+fn ended(at: Timestamp) -> Reply {
+    Reply::Ended(Outcome::Committed { at })
+}
+
+const ABORTED: Reply = Reply::Ended(Outcome::Aborted);
+
+fn state(world: &mut World, meta: &TxnMeta) -> Option<TxnState> {
+    let query = QueryTxn { meta: meta.clone(), abort_if_open: false, waits_for: None };
+    let Reply::Queried { status, .. } = exec(world, record(RecordOp::Query(query))) else { panic!("queried") };
+    status
+}
+
+fn world() -> World {
+    let mut world = World::new();
+    world.write(1, put("a", "1")).unwrap();
+    world.write(2, put("k", "1")).unwrap();
+    world
+}
+
+#[test]
+fn missing_intent_is_never_written_at_or_below_query_timestamp() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, at))), intent_found(false));
+    let late = exec(&mut world, txn(&meta, at, 1, write("k", "2")));
+    assert!(lock_timestamp(&late) > at, "{late:?}");
+    assert_eq!(
+        exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, at))),
+        intent_found(false),
+        "the intent is above the queried timestamp"
+    );
+    assert_eq!(exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, lock_timestamp(&late)))), intent_found(true));
+}
+
+#[test]
+fn query_intent_waits_for_write_and_matches_seq_and_timestamp() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let leader = world.leader(USER).unwrap();
+    let wrote = world.submit(leader, txn(&meta, at, 1, write("k", "2")));
+    let proof = world.submit(leader, txn(&meta, at, 0, query_intent("k", 1, at)));
+    world.run_until("both responses", |world| [wrote, proof].iter().all(|caller| world.responses.contains_key(caller)));
+    let locked = lock_timestamp(&world.responses[&wrote].clone().unwrap().reply);
+    assert_eq!(locked, at);
+    assert_eq!(world.responses[&proof].clone().unwrap().reply, intent_found(true), "the query waited for the write");
+    assert_eq!(
+        exec(&mut world, txn(&meta, at, 0, query_intent("k", 2, at))),
+        intent_found(false),
+        "a different sequence number"
+    );
+    let before = Timestamp { wall: at.wall - 1, logical: 0 };
+    assert_eq!(
+        exec(&mut world, txn(&meta, at, 0, query_intent("k", 1, before))),
+        intent_found(false),
+        "the intent is above the queried timestamp"
+    );
+}
+
+#[test]
+fn late_recovery_does_not_override_final_record() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let locked = lock_timestamp(&exec(&mut world, txn(&meta, at, 1, write("k", "2"))));
+    assert_eq!(exec(&mut world, stage(&meta, locked, &[("k", 1)])), Reply::Staged);
+    assert_eq!(
+        exec(&mut world, recover(&meta, at.minus(Duration::from_secs(1)), false)),
+        Reply::Alive,
+        "wrong timestamp"
+    );
+    let higher = now(&world);
+    assert_eq!(exec(&mut world, end(&meta, EndKind::Commit(higher), &["k"])), ended(higher));
+    assert_eq!(exec(&mut world, recover(&meta, locked, false)), ended(higher));
+    assert_eq!(exec(&mut world, recover(&meta, locked, true)), ended(higher));
+    exec(&mut world, resolve(&meta, Outcome::Committed { at: higher }, "k", &[]));
+    exec(&mut world, record(RecordOp::Collect { meta: meta.clone() }));
+    assert_eq!(exec(&mut world, recover(&meta, locked, false)), ended(higher));
+    assert_eq!(text(world.get("k")).as_deref(), Some("2"));
+}
+
+#[test]
+fn aborted_record_ignores_delayed_duplicates() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let locked = lock_timestamp(&exec(&mut world, txn(&meta, at, 1, write("k", "2"))));
+    assert_eq!(exec(&mut world, stage(&meta, locked, &[("k", 1), ("l", 1)])), Reply::Staged);
+    assert_eq!(exec(&mut world, recover(&meta, locked, false)), ABORTED);
+    let heartbeat = record(RecordOp::Heartbeat { meta: meta.clone(), lock_spans: Vec::new() });
+    for copy in [
+        stage(&meta, locked, &[("k", 1), ("l", 1)]),
+        end(&meta, EndKind::Commit(locked), &["k"]),
+        recover(&meta, locked, true),
+        heartbeat,
+    ] {
+        assert_eq!(exec(&mut world, copy.clone()), ABORTED, "{copy:?}");
+    }
+}
+
+#[test]
+fn staged_record_is_unchanged_by_restaging_heartbeats_and_pushes() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let locked = lock_timestamp(&exec(&mut world, txn(&meta, at, 1, write("k", "2"))));
+    let in_flight = vec![InFlightWrite { key: user("k"), seq: Seq(1) }];
+    let staging = Some(TxnState::Staging(Staged { at: locked, in_flight: in_flight.clone() }));
+    assert_eq!(exec(&mut world, stage(&meta, locked, &[("k", 1)])), Reply::Staged);
+    let heartbeat = record(RecordOp::Heartbeat { meta: meta.clone(), lock_spans: Vec::new() });
+    assert_eq!(exec(&mut world, heartbeat), Reply::Alive);
+    assert_eq!(state(&mut world, &meta), staging);
+    let later = now(&world);
+    assert_eq!(exec(&mut world, stage(&meta, later, &[("l", 2)])), Reply::Staged);
+    assert_eq!(state(&mut world, &meta), staging);
+    // The commit may have been acknowledged at `locked`. A reader that began at or above it must wait; an earlier
+    // reader may pass.
+    let above = PushKind::Timestamp { above: locked, limit: locked };
+    assert_eq!(exec(&mut world, push(&meta, above)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
+    assert_eq!(
+        exec(&mut world, push(&meta, PushKind::Uncertainty { limit: locked })),
+        Reply::Pushed(PushResult::Waiting { waits_for: vec![] })
+    );
+    let below = locked.minus(Duration::from_millis(1));
+    let passes = PushKind::Timestamp { above: below, limit: below };
+    assert_eq!(exec(&mut world, push(&meta, passes)), Reply::Pushed(PushResult::Passed));
+    assert_eq!(exec(&mut world, push(&meta, PushKind::End)), Reply::Pushed(PushResult::Waiting { waits_for: vec![] }));
+    // The coordinator has stopped heartbeating, so a pusher must recover the transaction.
+    world.run_for(Duration::from_secs(7));
+    let indeterminate = Reply::Pushed(PushResult::Indeterminate(Staged { at: locked, in_flight }));
+    assert_eq!(exec(&mut world, push(&meta, PushKind::End)), indeterminate);
+    assert_eq!(state(&mut world, &meta), staging);
+}
+
+#[test]
+fn push_outlives_lease_but_does_not_affect_staged_txn() {
+    let mut world = world();
+    // A low-priority transaction is pushed by readers, and must refresh to the higher timestamp.
+    let weak = TxnMeta { priority: Priority::Low, ..meta(&world, 10, "a") };
+    let staged = meta(&world, 11, "b");
+    let at = now(&world);
+    let pushed = lock_timestamp(&exec(&mut world, txn(&weak, at, 1, write("k", "2"))));
+    let other = lock_timestamp(&exec(&mut world, txn(&staged, at, 1, write("l", "2"))));
+    assert_eq!(exec(&mut world, stage(&staged, other, &[("l", 1)])), Reply::Staged);
+    let p = now(&world);
+    let kind = PushKind::Timestamp { above: p, limit: p };
+    assert_eq!(exec(&mut world, push(&weak, kind)), Reply::Pushed(PushResult::Passed));
+    let rejected = |response: &Result<RangeReply, RangeError>| matches!(response, Err(RangeError::Txn(TxnRejection::Pushed { above })) if *above >= p);
+    let response = try_exec(&mut world, end(&weak, EndKind::Commit(pushed), &["k"]));
+    assert!(rejected(&response), "{response:?}");
+    let transferee = world.follower();
+    try_exec(&mut world, Command::Admin(Admin::TransferLeader { to: transferee })).unwrap();
+    world.run_until("the transferee leads", |world| world.leader(USER) == Some(transferee));
+    world.write(3, put("z", "1")).unwrap();
+    let response = try_exec(&mut world, end(&weak, EndKind::Commit(p), &["k"]));
+    assert!(rejected(&response), "{response:?}");
+    assert_eq!(exec(&mut world, end(&staged, EndKind::Commit(other), &["l"])), ended(other));
+    let above = now(&world);
+    assert_eq!(exec(&mut world, end(&weak, EndKind::Commit(above), &["k"])), ended(above));
+}
+
+#[test]
+fn commit_without_refresh_moves_above_push_and_extends_locks() {
+    let mut world = world();
+    let weak = TxnMeta { isolation: Isolation::ReadCommitted, ..meta(&world, 10, "a") };
+    let (other, at) = (meta(&world, 11, "b"), now(&world));
+    exec(&mut world, txn(&weak, at, 1, write("a", "2")));
+    exec(&mut world, txn(&weak, at, 2, TxnOp::Get { key: user("k"), lock: Some(Strength::Exclusive) }));
+    let p = now(&world);
+    let kind = PushKind::Timestamp { above: p, limit: p };
+    assert_eq!(exec(&mut world, push(&weak, kind)), Reply::Pushed(PushResult::Passed));
+    let local = vec![user("a"), user("k")];
+    let commit = EndTxn { local, ..EndTxn::new(weak, EndKind::Commit(at), Vec::new()) };
+    let commit = record(RecordOp::End(commit));
+    let done = exec(&mut world, commit.clone());
+    let Reply::Ended(Outcome::Committed { at: moved }) = done else { panic!("{done:?}") };
+    assert!(moved > p, "{moved} is at or below the push to {p}");
+    assert_eq!(exec(&mut world, commit), ended(moved), "a duplicate");
+    let late = lock_timestamp(&exec(&mut world, txn(&other, at, 1, write("k", "2"))));
+    assert!(late > moved, "{late} is at or below {moved}, up to which k was locked");
+}
+
+#[test]
+fn resolution_drops_stray_and_rolled_back_intents() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let locked = lock_timestamp(&exec(&mut world, txn(&meta, at, 1, write("k", "2"))));
+    let taken_back = lock_timestamp(&exec(&mut world, txn(&meta, at, 2, write("l", "3"))));
+    let commit = locked.max(taken_back);
+    let stray = now(&world).max(commit.next());
+    exec(&mut world, txn(&meta, stray, 3, write("m", "4")));
+    let ignored = [SeqRange { from: Seq(2), to: Seq(2) }];
+    for key in ["k", "l", "m"] {
+        exec(&mut world, resolve(&meta, Outcome::Committed { at: commit }, key, &ignored));
+    }
+    assert_eq!(text(world.get("k")).as_deref(), Some("2"));
+    assert_eq!((world.get("l"), world.get("m")), (None, None));
+}
+
+#[test]
+fn logical_request_commits_once_across_txn_retries() {
+    for by_recovery in [false, true] {
+        let mut world = world();
+        let logical_request = new_request_id(&world, 99);
+        let mine = TxnMeta { commit_id: logical_request, ..meta(&world, 10, "a") };
+        let retry = TxnMeta { commit_id: logical_request, ..meta(&world, 11, "a") };
+        let at = now(&world);
+        let locked = lock_timestamp(&exec(&mut world, txn(&mine, at, 1, write("k", "2"))));
+        assert_eq!(exec(&mut world, stage(&mine, locked, &[("k", 1)])), Reply::Staged);
+        let verdict =
+            if by_recovery { recover(&mine, locked, true) } else { end(&mine, EndKind::Commit(locked), &["k"]) };
+        assert_eq!(exec(&mut world, verdict), ended(locked));
+        exec(&mut world, resolve(&mine, Outcome::Committed { at: locked }, "k", &[]));
+        exec(&mut world, record(RecordOp::Collect { meta: mine.clone() }));
+        world.write(50, put("k", "other")).unwrap();
+        let already = |response: &Result<RangeReply, RangeError>| matches!(response, Err(RangeError::Txn(TxnRejection::AlreadyCommitted { at, .. })) if *at == locked);
+        let later = now(&world);
+        for copy in [
+            txn(&retry, later, 1, write("k", "2")),
+            stage(&retry, later, &[("k", 1)]),
+            end(&retry, EndKind::Commit(later), &["k"]),
+        ] {
+            let response = try_exec(&mut world, copy.clone());
+            assert!(already(&response), "{copy:?}: {response:?}");
+        }
+        assert_eq!(text(world.get("k")).as_deref(), Some("other"));
+    }
+}
+
+#[test]
+fn commit_below_dedup_floor_is_rejected() {
+    let mut world = world();
+    let (old, logical_request) = (meta(&world, 10, "a"), new_request_id(&world, 99));
+    let until = world.time + Duration::from_secs(100);
+    let mut n = 1000;
+    // End a transaction now and then, so that there are dedup records to expire.
+    while world.time < until {
+        let other = meta(&world, n, "a");
+        exec(&mut world, end(&other, EndKind::Abort, &[]));
+        n += 1;
+        world.run_for(Duration::from_secs(2));
+    }
+    let at = now(&world);
+    let young = TxnMeta { commit_id: logical_request, ..meta(&world, 11, "a") };
+    for of in [old, young] {
+        for copy in [stage(&of, at, &[("k", 1)]), end(&of, EndKind::Commit(at), &["k"])] {
+            let response = try_exec(&mut world, copy);
+            assert!(matches!(response, Err(RangeError::TooOld { .. })), "{of:?}: {response:?}");
+        }
+    }
+}
+
+#[test]
+fn old_retry_is_rejected_rather_than_scanning_many_versions() {
+    let mut world = world();
+    let issued = world.time - Duration::from_secs(70);
+    let id = RequestId::new(issued.as_millis() as u64, 9, 99);
+    let late = Command::Write { id, write: Write::Increment(Increment { key: user("n"), by: 1 }) };
+    let (leader, at, mut batch) = (world.leader(USER).unwrap(), now(&world), WriteBatch::default());
+    for n in 1..=5000 {
+        mvcc::write(&mut batch, &user("n"), at.minus(Duration::from_micros(n)), Some(&[0; 8]), None);
+    }
+    world.disk(leader).0.write(&batch).unwrap();
+    let response = try_exec(&mut world, late);
+    assert!(matches!(response, Err(RangeError::TooOld { .. })), "{response:?}");
+}
+
+#[test]
+fn refresh_blocks_later_writes_and_fails_on_versions_and_intents() {
+    let mut world = world();
+    let (mine, other) = (meta(&world, 10, "a"), meta(&world, 11, "b"));
+    let from = now(&world);
+    world.write(20, put("other", "1")).unwrap();
+    let to = now(&world);
+    let refresh = |key: &str| TxnOp::Refresh { span: KeySpan::point(user(key)), from, to };
+    assert!(try_exec(&mut world, txn(&mine, from, 0, refresh("k"))).is_ok());
+    let above = lock_timestamp(&exec(&mut world, txn(&other, from, 1, write("k", "2"))));
+    assert!(above > to, "{above} is at or below the refreshed timestamp {to}");
+    let failed = |response: Result<RangeReply, RangeError>| {
+        assert!(matches!(response, Err(RangeError::Txn(TxnRejection::RefreshFailed { .. }))), "{response:?}");
+    };
+    failed(try_exec(&mut world, txn(&mine, from, 0, refresh("other"))));
+    let intent = lock_timestamp(&exec(&mut world, txn(&other, from, 2, write("l", "2"))));
+    assert!(intent <= to);
+    failed(try_exec(&mut world, txn(&mine, from, 0, refresh("l"))));
+}
+
+#[test]
+fn write_lands_above_reads_and_stale_duplicate_is_rejected() {
+    let mut world = world();
+    let (mine, other) = (meta(&world, 10, "a"), meta(&world, 11, "b"));
+    let at = now(&world);
+    assert!(try_exec(&mut world, txn(&other, at, 1, TxnOp::Get { key: user("k"), lock: None })).is_ok());
+    let before = at.minus(Duration::from_millis(1));
+    let first = lock_timestamp(&exec(&mut world, txn(&mine, before, 1, write("k", "first"))));
+    assert!(first > at, "{first} is at or below the read at {at}");
+    exec(&mut world, txn(&mine, before, 2, write("k", "between")));
+    exec(&mut world, txn(&mine, before, 3, write("k", "second")));
+    // The intent no longer holds any trace of the first write.
+    let copy = try_exec(&mut world, txn(&mine, before, 1, write("k", "first")));
+    assert!(matches!(copy, Err(RangeError::Txn(TxnRejection::StaleWrite { .. }))), "{copy:?}");
+    let seen = exec(&mut world, txn(&mine, first, 4, TxnOp::Get { key: user("k"), lock: None }));
+    let Reply::Txn { result: TxnOpResult::Row(Some(row)), .. } = seen else { panic!("{seen:?}") };
+    assert_eq!(&row.value[..], b"second");
+}
+
+#[test]
+fn leader_without_lease_does_not_acknowledge_resolution() {
+    let mut world = world();
+    let old = world.leader(USER).unwrap();
+    World::isolate(&[1, 2, 3], old, &mut world.cut);
+    World::isolate(&[1, 2, 3], old, &mut world.cut_liveness);
+    // A new leader could hold locks that the old one does not know about.
+    let elsewhere = |world: &World| world.nodes.iter().any(|(store, node)| *store != old && node.leads(USER));
+    world.run_until("another leader", elsewhere);
+    let meta = meta(&world, 10, "a");
+    let at = now(&world);
+    let caller = world.submit(old, resolve(&meta, Outcome::Committed { at }, "k", &[]));
+    world.run_for(Duration::from_secs(8));
+    assert!(!matches!(world.responses.get(&caller), Some(Ok(_))), "{:?}", world.responses.get(&caller));
+}
+
+#[test]
+fn large_intents_are_resolved_in_batches() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let (at, large) = (now(&world), "x".repeat(3 << 20));
+    let names = ["l1", "l2", "l3", "l4", "l5"];
+    for (name, seq) in names.iter().zip(1..) {
+        exec(&mut world, txn(&meta, at, seq, write(name, &large)));
+    }
+    let commit = now(&world);
+    let span = ResolveTarget::Span(KeySpan::new(user("l"), user("m")).unwrap());
+    // An entry must fit into a message, and the first three values already exceed the limit for one resolution.
+    for (target, resume) in [(span, Some(user("l4"))), (ResolveTarget::Keys(names.map(user).into()), None)] {
+        let outcome = Outcome::Committed { at: commit };
+        let resolve = Resolve { meta: meta.clone(), outcome, ignored: Vec::new(), target };
+        assert_eq!(exec(&mut world, Command::Resolve(Box::new(resolve))), Reply::Resolved { resume });
+    }
+    for name in names {
+        assert_eq!(world.get(name).map(|value| value.len()), Some(large.len()), "{name}");
+    }
+}
+
+#[test]
+fn range_delete_is_batched_when_savepoint_keeps_large_values() {
+    let mut world = world();
+    let meta = meta(&world, 10, "a");
+    let (at, large) = (now(&world), "x".repeat(3 << 20));
+    let names = ["l1", "l2", "l3", "l4", "l5"];
+    for (value, seqs) in [(&large[..], 1..), ("small", 6..)] {
+        for (name, seq) in names.iter().zip(seqs) {
+            exec(&mut world, txn(&meta, at, seq, write(name, value)));
+        }
+    }
+    let delete = TxnOp::DeleteRange { span: KeySpan::new(user("l"), user("m")).unwrap(), keys_max: 100 };
+    // The savepoint lies between the large values and the small ones.
+    let header = Box::new(TxnHeader { keep_from: Seq(6), ..header(&meta, at, 11) });
+    let Reply::Txn { result: response, .. } = exec(&mut world, Command::Txn { header, op: delete }) else {
+        panic!("deleted")
+    };
+    let keys = names[..2].iter().map(|name| user(name)).collect();
+    assert_eq!(response, TxnOpResult::Deleted { keys, resume: Some(user("l3")) });
+}
+
+#[test]
+fn oversized_command_is_rejected_and_range_continues() {
+    let mut world = world();
+    let value = Bytes::from(vec![0; 8 << 20]);
+    let ops = (0..6).map(|n| BatchOp::Put { key: user(&format!("l{n}")), value: value.clone() }).collect();
+    let rejected = world.write(3, Write::Batch { ops });
+    assert!(matches!(rejected, Err(RangeError::Invalid { .. })), "{rejected:?}");
+    world.write(4, put("k", "2")).unwrap();
+}
+
+#[test]
+fn scan_and_refresh_of_many_keys_are_paginated() {
+    let mut world = world();
+    let ops = (0..5000).map(|n| BatchOp::Delete { key: user(&format!("l{n:04}")) }).collect();
+    world.write(3, Write::Batch { ops }).unwrap();
+    world.write(4, put("m", "1")).unwrap();
+    let (meta, from) = (meta(&world, 10, "a"), now(&world));
+    world.write(5, put("z", "1")).unwrap();
+    let to = now(&world);
+    let (mut rest, mut pieces) = (KeySpan::new(user("l"), user("n")).unwrap(), Vec::new());
+    let scan = |span| TxnOp::Scan { span, reverse: false, rows_max: 1, bytes_max: 1 << 20 };
+    while rest.start < rest.end {
+        let refreshed = exec(&mut world, txn(&meta, from, 0, TxnOp::Refresh { span: rest.clone(), from, to }));
+        let scanned = exec(&mut world, txn(&meta, from, 1, scan(rest.clone())));
+        let Reply::Txn { result: TxnOpResult::Rows(found), .. } = scanned else { panic!("{scanned:?}") };
+        let resume = found.resume.clone();
+        assert_eq!(refreshed, Reply::Txn { result: TxnOpResult::Refreshed { resume }, locked: None });
+        pieces.push(found.rows.len());
+        rest.start = found.resume.unwrap_or(rest.end.clone());
+    }
+    assert_eq!(pieces, [0, 1]);
+}
