@@ -14,8 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::{Key, KeySpan};
 
-use crate::util::lazy_box::ConstDefault;
-
 /// Identifies a command that holds latches or waits for them. Ids increase in arrival order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LatchId(u64);
@@ -49,9 +47,10 @@ pub struct Latches {
     wide: Vec<(LatchId, KeySpan, Access)>,
 }
 
-impl ConstDefault for Latches {
-    const NEW: Self = Self { next: 0, commands: BTreeMap::new(), points: BTreeMap::new(), wide: Vec::new() };
-    const NEW_REF: &'static Self = &Self::NEW;
+impl Default for Latches {
+    fn default() -> Self {
+        Self { next: 0, commands: BTreeMap::new(), points: BTreeMap::new(), wide: Vec::new() }
+    }
 }
 
 impl Latches {
@@ -147,7 +146,7 @@ mod tests {
 
     #[test]
     fn reads_share_and_writes_exclude() {
-        let mut latches = Latches::NEW;
+        let mut latches = Latches::default();
         let (first, held) = latches.acquire(vec![(span(1, 5), Access::Read)]);
         assert!(held);
         assert!(latches.acquire(vec![(span(2, 3), Access::Read)]).1);
@@ -159,7 +158,7 @@ mod tests {
 
     #[test]
     fn reader_does_not_overtake_waiting_writer() {
-        let mut latches = Latches::NEW;
+        let mut latches = Latches::default();
         let (reader, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
         let (writer, _) = latches.acquire(vec![(span(1, 2), Access::Write)]);
         let (late, held) = latches.acquire(vec![(span(1, 2), Access::Read)]);
@@ -170,7 +169,7 @@ mod tests {
 
     #[test]
     fn cancelled_waiter_unblocks_later_commands() {
-        let mut latches = Latches::NEW;
+        let mut latches = Latches::default();
         let (reader, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
         let (writer, _) = latches.acquire(vec![(span(1, 2), Access::Write)]);
         let (late, _) = latches.acquire(vec![(span(1, 2), Access::Read)]);
@@ -205,7 +204,7 @@ mod tests {
             commands in prop::collection::vec(
                 (prop::collection::vec(some_span(), 1..4), any::<prop::sample::Index>()), 1..60),
         ) {
-            let mut latches = Latches::NEW;
+            let mut latches = Latches::default();
             let mut model = Model::new();
             let check = |model: &Model| {
                 model.iter().all(|(id, (spans, held))| {

@@ -16,7 +16,6 @@ use flotilla_types::{CLOSED_TIMESTAMP_LAG, Key, KeySpan, Timestamp, TxnId};
 use rustc_hash::FxBuildHasher;
 
 use crate::util::hash::{ByFingerprint, fingerprint};
-use crate::util::lazy_box::ConstDefault;
 
 /// A read timestamp. `owner` is set if exactly one transaction read at that timestamp, and lets it write there too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -77,16 +76,17 @@ pub struct TimestampCache {
 /// Default capacity in segments. A segment takes about 100 bytes.
 const SEGMENTS_MAX: usize = 4096;
 
-impl ConstDefault for TimestampCache {
-    const NEW: Self = Self {
-        low_water: Timestamp::ZERO,
-        young: Points::NONE,
-        old: Points::NONE,
-        segments: BTreeMap::new(),
-        segments_max: SEGMENTS_MAX,
-        rotated_at: Timestamp::ZERO,
-    };
-    const NEW_REF: &'static Self = &Self::NEW;
+impl Default for TimestampCache {
+    fn default() -> Self {
+        Self {
+            low_water: Timestamp::ZERO,
+            young: Points::NONE,
+            old: Points::NONE,
+            segments: BTreeMap::new(),
+            segments_max: SEGMENTS_MAX,
+            rotated_at: Timestamp::ZERO,
+        }
+    }
 }
 
 impl TimestampCache {
@@ -94,7 +94,7 @@ impl TimestampCache {
     /// segments and twice as many point reads.
     #[must_use]
     pub fn new(low_water: Timestamp, segments_max: usize) -> Self {
-        Self { low_water, segments_max, ..Self::NEW }
+        Self { low_water, segments_max, ..Self::default() }
     }
 
     /// Records a read of `span`. `owner` is the reading transaction, or `None` for a non-transactional read.

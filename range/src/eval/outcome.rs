@@ -55,6 +55,12 @@ pub(crate) enum EvalError {
     Engine(String),
 }
 
+impl From<RangeError> for EvalError {
+    fn from(error: RangeError) -> Self {
+        Self::Rejected(error)
+    }
+}
+
 impl From<EngineError> for EvalError {
     fn from(error: EngineError) -> Self {
         Self::Engine(error.to_string())

@@ -13,7 +13,6 @@ use flotilla_types::{Key, RequestId, Timestamp};
 use rustc_hash::FxBuildHasher;
 
 use crate::util::hash::{ByFingerprint, fingerprint};
-use crate::util::lazy_box::ConstDefault;
 
 /// A generation is rotated after this long, or when it has `KEYS_MAX` keys. Two generations are kept, which is meant to
 /// cover a client's retries and the lag of its clock.
@@ -67,23 +66,24 @@ pub(crate) enum WriteHint {
     SkipRead(Timestamp),
 }
 
-impl ConstDefault for RecentWrites {
+impl Default for RecentWrites {
     /// Gives no hints until `reset` is called at the start of a lease.
-    const NEW: Self = Self {
-        young: Generation::NEW,
-        old: Generation::NEW,
-        complete_above: Timestamp::MAX,
-        unsampled: 0,
-        // The first write is a sample.
-        unsampled_bytes: SAMPLE_BYTES,
-    };
-    const NEW_REF: &'static Self = &Self::NEW;
+    fn default() -> Self {
+        Self {
+            young: Generation::NEW,
+            old: Generation::NEW,
+            complete_above: Timestamp::MAX,
+            unsampled: 0,
+            // The first write is a sample.
+            unsampled_bytes: SAMPLE_BYTES,
+        }
+    }
 }
 
 impl RecentWrites {
     /// Clears the summary. Versions at or below `at` may have been written by another leader.
     pub(crate) fn reset(&mut self, at: Timestamp) {
-        *self = Self { complete_above: at, ..Self::NEW };
+        *self = Self { complete_above: at, ..Self::default() };
     }
 
     /// Frees the memory. Writes that are dropped from the summary count as unknown afterwards.
@@ -165,7 +165,7 @@ mod tests {
         fn hints_agree_with_the_reference_model(
             steps in prop::collection::vec((0u8..40, 0u64..3, prop::bool::weighted(0.02)), 1..400),
         ) {
-            let mut recent = RecentWrites::NEW;
+            let mut recent = RecentWrites::default();
             recent.reset(at(100));
             let (mut model, mut wall, mut skipped) = (vec![(100, 0); 40], 101, 0);
             for (n, (key, pause, shrink)) in (1..).zip(steps) {
@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn leader_gives_no_hints_for_writes_before_its_lease() {
-        let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
+        let (mut recent, key) = (RecentWrites::default(), keys::user(b"k"));
         let mut hint = |above| recent.hint(request(1), [&key].into_iter(), above);
         assert_eq!(hint(Timestamp::MAX), WriteHint::Unknown);
         recent.reset(at(100));
@@ -204,7 +204,7 @@ mod tests {
 
     #[test]
     fn small_writes_are_sampled_rarely_and_large_writes_always() {
-        let (mut recent, key) = (RecentWrites::NEW, keys::user(b"k"));
+        let (mut recent, key) = (RecentWrites::default(), keys::user(b"k"));
         recent.reset(at(100));
         let mut samples = |writes: u32, bytes| {
             let value = Bytes::from(vec![7; bytes]);

@@ -55,7 +55,7 @@ fn required_full_disk(ctx: &Ctx<'_>, disk_full: bool, replicas: &ReplicaTable, r
         if replica.store == own { disk_full } else { full_peers.contains(&replica.store) }
     };
     let is_live = |store: StoreId| store == own || ctx.support.supports(store);
-    let descriptor = &replicas.get(range)?.state.descriptor;
+    let descriptor = replicas.get(range)?.descriptor();
     if descriptor.is_quorum(|replica| !is_full(replica) && is_live(replica.store)) {
         return None;
     }

@@ -19,7 +19,7 @@ use thiserror::Error;
 
 use super::destroy::is_tombstoned;
 use crate::raft::LogRead;
-use crate::replica::apply::State;
+use crate::replica::apply::{INITIAL, RangeState};
 
 /// An error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -44,10 +44,6 @@ pub enum BootError {
         what: &'static str,
     },
 }
-
-/// The log position at which every range starts.
-pub(crate) const INITIAL: LogPos =
-    LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
 
 /// Builds the part that the store `here` holds of a new cluster's ranges: meta1, meta2, system, SQL and user data, each
 /// replicated on `stores`.
@@ -99,7 +95,7 @@ pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) 
 /// A replica that was found in the engine at startup.
 pub(crate) struct Found {
     pub(crate) me: ReplicaId,
-    pub(crate) state: State,
+    pub(crate) state: RangeState,
     /// The head of the replica's log, or the reason why the replica must be quarantined.
     pub(crate) head: Result<LogHead, &'static str>,
     /// The log operation that completes a snapshot or split that a crash interrupted.
@@ -208,14 +204,14 @@ fn finish_snapshot(range: RangeId, head: &LogHead, at: LogPos) -> (LogHead, LogO
 }
 
 /// Reads the replicated state of an initialized replica from the engine.
-pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<State, BootError> {
+pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeState, BootError> {
     let failed = |source| BootError::Record { range, source };
     let descriptor = RangeDescriptor::decode(&record(engine, range, RangeRecord::Descriptor)?).map_err(failed)?;
     let applied = Applied::decode(&record(engine, range, RangeRecord::Applied)?).map_err(failed)?;
     let lease = LeaseState::decode(&record(engine, range, RangeRecord::Lease)?).map_err(failed)?;
     let thresholds = engine.get(&keys::range_record(range, RangeRecord::Thresholds))?;
     let thresholds = thresholds.map(|bytes| Thresholds::decode(&bytes)).transpose().map_err(failed)?;
-    Ok(State { descriptor, applied, lease, thresholds: thresholds.unwrap_or_default() })
+    Ok(RangeState { descriptor, applied, lease, thresholds: thresholds.unwrap_or_default() })
 }
 
 fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {

@@ -27,7 +27,7 @@ use crate::event::Effect;
 use crate::flush::PostFlushAction;
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
-use crate::replica::{ORPHANED, Replica};
+use crate::replica::{ORPHAN_TIMEOUT, Replica};
 
 /// Destroys replicas in the engine, and removes their logs once that is durable.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ impl Destroyer {
     /// told that they were replaced.
     pub(super) fn look_up_unstartable(&mut self, mono: Duration, replicas: &ReplicaTable, out: &mut IterationOutput) {
         if self.next_wake(replicas).is_some_and(|at| at <= mono) {
-            self.next_lookup = mono + ORPHANED;
+            self.next_lookup = mono + ORPHAN_TIMEOUT;
             out.effects.extend(replicas.unstartable().map(|replica| lookup(&replica.descriptor)));
         }
     }
@@ -109,10 +109,10 @@ impl Destroyer {
 
 /// Periodically looks up the descriptor of a replica that has not heard from a leader, in case it missed its removal.
 pub(super) fn look_up_if_leaderless(ctx: &Ctx<'_>, replica: &mut Replica, out: &mut IterationOutput) {
-    if replica.asks_at().is_some_and(|at| ctx.mono >= at) {
-        replica.asked = ctx.mono;
-        if !(replica.slumber.asleep && replica.group.supports_current_leader(ctx)) {
-            out.effects.push(lookup(&replica.state.descriptor));
+    if replica.next_descriptor_lookup().is_some_and(|at| ctx.mono >= at) {
+        replica.record_descriptor_lookup(ctx.mono);
+        if !(replica.is_asleep() && replica.group().supports_current_leader(ctx)) {
+            out.effects.push(lookup(replica.descriptor()));
         }
     }
 }

@@ -17,7 +17,7 @@ use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos, SplitOrigin};
 use flotilla_types::{RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId};
 
 use super::appends::LogAppends;
-use super::boot::{self, BootError, Found, INITIAL};
+use super::boot::{self, BootError, Found};
 use super::cache_budget::CacheBudget;
 use super::destroy::{self, Destroyer};
 use super::health::StoreHealth;
@@ -34,8 +34,8 @@ use crate::flush::{FlushQueue, PostFlushAction};
 use crate::iteration::IterationOutput;
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use crate::raft::{Ctx, LogRead, QuarantineReason, Role};
-use crate::replica::apply::SplitChild;
-use crate::replica::{Replica, write_records};
+use crate::replica::Replica;
+use crate::replica::apply::{INITIAL, SplitChild};
 
 impl RaftStore {
     /// Loads the store's replicas from the engine and from `heads`, the heads of all Raft logs. The returned effects
@@ -112,7 +112,7 @@ impl RaftStore {
             Ok(group) => {
                 effects.extend(mvcc_gc::publish(&state.descriptor, state.thresholds.gc, 0));
                 let mut replica = Replica::new(group, state);
-                replica.keeping.flushed = replica.state.applied.pos.index;
+                replica.retention_mut().flushed = replica.state().applied.pos.index;
                 // `boot` reports the peers once, after all replicas have started.
                 let _ = self.replicas.insert(replica);
                 self.scheduler.enqueue(range);
@@ -169,8 +169,7 @@ impl RaftStore {
     ) {
         let Some(replica) = self.replicas.get(parent) else { return };
         let origin = SplitOrigin { parent, parent_replica: replica.id(), at };
-        let parent_leads = replica.group.role().role == Role::Leader;
-        let (inconsistent, diverged) = (replica.wrong.clone(), replica.diverged);
+        let parent_leads = replica.group().role().role == Role::Leader;
         let range = state.descriptor.range;
         let Some(me) = state.descriptor.on_store(self.replicas.store()).map(|replica| replica.replica) else { return };
         if self.is_superseded(range, me, engine) {
@@ -178,7 +177,7 @@ impl RaftStore {
             // that the parent held for the child's span.
             return destroy::delete_spans(&state.descriptor, out);
         }
-        write_records(&state, me, &mut out.batch);
+        state.write_records(me, &mut out.batch);
         let head = self.pending_splits.take(range, me).unwrap_or_else(|| self.create_child_log(range, me, origin, out));
         out.post_flush.push(PostFlushAction::ClearSplitOrigin { range });
         match self.replicas.start_group(&state, me, head, self.pending_splits.proven_commit(range, me), ctx.mono) {
@@ -186,10 +185,8 @@ impl RaftStore {
                 if parent_leads {
                     group.campaign_eagerly(ctx);
                 }
-                let mut child = Replica::new(group, state);
-                child.born = Some(ctx.mono);
-                // The result of the parent's last consistency check also covers the child's keys.
-                (child.wrong, child.diverged) = (inconsistent, diverged);
+                let Some(parent) = self.replicas.get(parent) else { return };
+                let child = parent.new_child(group, state, ctx.mono);
                 out.effects.extend(self.replicas.insert(child));
                 self.scheduler.enqueue(range);
             }
@@ -241,7 +238,7 @@ impl RaftStore {
         loop {
             let parents = self.pending_splits.replaying_parents(&self.replicas);
             let applied = |replicas: &ReplicaTable| -> Vec<_> {
-                parents.iter().map(|parent| replicas.get(*parent).map(|replica| replica.state.applied.pos)).collect()
+                parents.iter().map(|parent| replicas.get(*parent).map(|replica| replica.state().applied.pos)).collect()
             };
             let before = applied(&self.replicas);
             for parent in &parents {
@@ -280,7 +277,7 @@ impl RaftStore {
     fn look_up_now(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
         self.wake(ctx, range);
         if let Some(replica) = self.replicas.get_mut(range) {
-            replica.asked = ctx.mono;
+            replica.record_descriptor_lookup(ctx.mono);
         }
         out.effects.extend(self.replicas.with_data(range).map(|(_, descriptor)| destroy::lookup(descriptor)));
     }
@@ -320,8 +317,8 @@ impl RaftStore {
     ) {
         out.effects.extend(self.replicas.descriptor_changed(range, before));
         let Some(replica) = self.replicas.get(range) else { return };
-        let (me, after) = (replica.id(), &replica.state.descriptor);
-        if replica.group.role().role == Role::Leader {
+        let (me, after) = (replica.id(), replica.descriptor());
+        if replica.group().role().role == Role::Leader {
             out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(after.clone()) });
             // Removed replicas no longer receive the log, so they may never apply their own removal.
             for removed in before.iter().filter(|replica| after.replica(replica.replica).is_none()) {
@@ -378,12 +375,10 @@ impl RaftStore {
         let Some((mut replica, peers)) = self.replicas.remove(range) else { return };
         self.sleep.remove(range);
         self.scheduler.cancel_timer(range);
-        let damaged = replica.group.quarantine_reason().is_some();
-        replica.group.quarantine(ctx, QuarantineReason::Removed);
-        replica.role_changed(ctx, replica.group.role(), &mut out.effects);
-        replica.give_up_waits(&mut out.effects);
+        let damaged = replica.group().quarantine_reason().is_some();
+        replica.shut_down(ctx, &mut out.effects);
         out.effects.extend(peers);
-        self.destroyer.destroy_data(&replica.state.descriptor, next, damaged, out);
+        self.destroyer.destroy_data(replica.descriptor(), next, damaged, out);
         self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
     }
 }

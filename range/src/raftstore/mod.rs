@@ -56,7 +56,7 @@ use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
 use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
-pub use crate::replica::LocksSeen;
+pub use crate::replica::LockStats;
 use crate::replica::Replica;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
@@ -192,26 +192,26 @@ impl RaftStore {
             Event::Inconsistent { range, replica: id, reason } => {
                 self.wake(ctx, range);
                 if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == id) {
-                    replica.wrong = Some(Box::new((reason, ctx.mono)));
+                    replica.mark_inconsistent(reason, ctx.mono);
                     self.scheduler.enqueue(range);
                 }
             }
             Event::Diverged { range, diverged } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
-                    replica.diverged = diverged;
+                    replica.set_diverged(diverged);
                 }
             }
             Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),
             Event::Pushed { range, number, result } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
-                    replica.pushed(ctx, number, result.as_ref(), &mut out.effects);
+                    replica.on_push_result(ctx, number, result.as_ref(), &mut out.effects);
                     self.scheduler.enqueue(range);
                 }
             }
             Event::Suspended(suspended) => {
                 self.health.set_suspended(suspended, ctx.mono);
                 if suspended {
-                    self.replicas.iter_mut().for_each(|replica| replica.refuse_waiting(&mut out.effects));
+                    self.replicas.iter_mut().for_each(|replica| replica.reject_waiting(&mut out.effects));
                     self.scheduler.enqueue_all(self.replicas.ranges());
                 }
             }
@@ -245,7 +245,7 @@ impl RaftStore {
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot is
         // being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
-        if engine_matches && replica.read_closed(ctx, engine, caller, &request, &mut out.effects) {
+        if engine_matches && replica.try_follower_read(ctx, engine, caller, &request, &mut out.effects) {
             return;
         }
         self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
@@ -290,7 +290,7 @@ impl RaftStore {
     /// Notifies the sender of a message if the applied descriptor shows that it was removed, which it must have missed.
     fn notify_if_removed(&self, store: StoreId, envelope: &Envelope, out: &mut IterationOutput) {
         let Some(replica) = self.replicas.get(envelope.range) else { return };
-        let (sender, descriptor) = (envelope.from, &replica.state.descriptor);
+        let (sender, descriptor) = (envelope.from, replica.descriptor());
         if sender < descriptor.next_replica && descriptor.replica(sender).is_none() {
             out.messages.push((store, PeerMessage::Removed { range: envelope.range, next: sender.next() }));
         }
@@ -307,7 +307,7 @@ impl RaftStore {
             group.receive_heartbeat(ctx, from, heartbeat);
         }
         if let Some(replica) = self.replicas.get_mut(range).filter(|replica| replica.id() == heartbeat.to) {
-            replica.heard_beat(heartbeat);
+            replica.on_heartbeat(heartbeat);
         }
     }
 
@@ -323,15 +323,14 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(response.range) else { return };
         if response.asleep {
             // If this was the last live follower awake, the leader can now sleep.
-            replica.heard_asleep(response);
+            replica.on_follower_asleep(response);
             self.scheduler.enqueue(response.range);
         }
-        let role = replica.group.role();
+        let role = replica.group().role();
         if role.role != Role::Leader || role.term != response.term {
             return;
         }
-        replica.heard_applied(response);
-        if replica.sums.differs(&replica.state.applied, response) && replica.sums.note(response.from) {
+        if replica.on_follower_applied(response) {
             tracing::error!(
                 range = %response.range, replica = %response.from, index = %response.applied,
                 "a follower's apply checksum differs from the leader's; the follower must be replaced"
@@ -344,7 +343,7 @@ impl RaftStore {
     fn log_persisted(&mut self, ctx: &Ctx<'_>, through: AppendSeq, out: &mut IterationOutput) {
         while let Some(readies) = self.appends.pop_durable(through) {
             for (range, number) in readies {
-                if self.replicas.get_mut(range).is_some_and(|replica| replica.group.try_defer_persisted(number)) {
+                if self.replicas.get_mut(range).is_some_and(|replica| replica.group().try_defer_persisted(number)) {
                     continue;
                 }
                 if let Some(outbox) = self.update_group(range, |group| group.persisted(ctx, number)) {
@@ -361,7 +360,7 @@ impl RaftStore {
             match action {
                 PostFlushAction::MayTruncate { range } => {
                     let Some(replica) = self.replicas.get_mut(range) else { continue };
-                    if let Some(next_mark) = replica.keeping.flushed_through(through) {
+                    if let Some(next_mark) = replica.retention_mut().flushed_through(through) {
                         self.flushes.push_at(next_mark, action);
                     }
                     self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
@@ -384,8 +383,8 @@ impl RaftStore {
         let mut unflushed = false;
         for range in ranges {
             let Some(replica) = self.replicas.get_mut(range) else { continue };
-            replica.keeping.urgent = true;
-            unflushed |= replica.keeping.flushed < replica.state.applied.pos.index;
+            replica.retention_mut().urgent = true;
+            unflushed |= replica.retention().flushed < replica.state().applied.pos.index;
             self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
         }
         if unflushed {
@@ -413,22 +412,19 @@ impl RaftStore {
         // Periodic work sets the range's timer, so none is due while a timer is pending.
         let periodic = !self.scheduler.has_timer(range);
         self.sleep.tick(ctx, replica, self.snapshots.is_sending(range));
-        replica.expire(ctx, &mut out.effects);
-        replica.evaluate_granted(ctx, engine, out);
-        replica.prove_leadership(ctx);
+        replica.poll_requests(ctx, &mut out.effects);
+        replica.evaluate(ctx, self.gc.config(), engine, out);
         if periodic {
-            replica.forget_finished(ctx, engine, &mut out.effects);
-            replica.look_for_leftovers(ctx, engine, &mut out.effects);
-            self.gc.maybe_raise_threshold(ctx, replica, engine, out);
+            self.gc.run_maintenance(ctx, replica, engine, out);
         }
         replica.leave_joint(ctx);
-        replica.give_up_if_wrong(ctx);
+        replica.quarantine_if_inconsistent(ctx);
         if self.health.must_transfer_leadership(ctx.mono) {
-            replica.leave_to_others(ctx);
+            replica.transfer_away(ctx);
         }
         // Applying entries may destroy the replica, so it is looked up again for each ready.
         while let Some(replica) = self.replicas.get_mut(range)
-            && let Some(ready) = replica.group.ready(ctx)
+            && let Some(ready) = replica.group_mut().ready(ctx)
         {
             let has_snapshot = ready.snapshot.is_some();
             self.handle_ready(ctx, range, ready, engine, out);
@@ -465,7 +461,7 @@ impl RaftStore {
         if let Some(replica) = self.replicas.get_mut(range) {
             for op in &ready.log_ops {
                 if let LogOp::Append { entries, .. } = op {
-                    replica.keeping.appended(entries);
+                    replica.retention_mut().appended(entries);
                 }
             }
         }
@@ -492,10 +488,10 @@ impl RaftStore {
         if let Some(role) = ready.role {
             replica.role_changed(ctx, role, &mut out.effects);
             if role.role == Role::Leader {
-                out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.state.descriptor.clone()) });
+                out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.descriptor().clone()) });
             }
         }
-        replica.proven(&ready.reads);
+        replica.on_read_index(&ready.reads);
         self.apply(ctx, range, &ready.committed, engine, out);
         self.send(ctx, range, ready.sends, out);
     }
@@ -513,14 +509,14 @@ impl RaftStore {
         while !entries.is_empty()
             && let Some(replica) = self.replicas.get_mut(range)
         {
-            let descriptor = &replica.state.descriptor;
+            let descriptor = replica.descriptor();
             let (generation, replicas_before) = (descriptor.generation, descriptor.replicas.clone());
             let (count, child) = replica.apply_committed(ctx, entries, out).unwrap_or_else(|reason| {
-                replica.group.quarantine(ctx, QuarantineReason::Damaged(reason));
+                replica.group_mut().quarantine(ctx, QuarantineReason::Damaged(reason));
                 (entries.len(), None)
             });
             entries = &entries[count..];
-            let descriptor_changed = replica.state.descriptor.generation != generation;
+            let descriptor_changed = replica.descriptor().generation != generation;
             if let Some(child) = child {
                 self.create_split_child(ctx, range, *child, engine, out);
             }
@@ -537,14 +533,17 @@ impl RaftStore {
         if has_heartbeats {
             let replica = self.replicas.get_mut(range);
             // A replica that is uninitialized or has just been destroyed reports zeros, which the leader does not compare.
-            let applied = replica.as_ref().map(|replica| replica.state.applied).unwrap_or_default();
+            let applied = replica.as_ref().map(|replica| replica.state().applied).unwrap_or_default();
             for (_, response) in &mut outbox.heartbeat_responses {
                 (response.applied, response.checksum) = (applied.pos.index, applied.checksum);
             }
             if let Some(replica) = replica {
                 self.sleep.fill_heartbeats(ctx, replica, &mut outbox);
                 self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
-                outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.keep_from = replica.keeping.keep_from);
+                outbox
+                    .heartbeats
+                    .iter_mut()
+                    .for_each(|(_, heartbeat)| heartbeat.keep_from = replica.retention().keep_from);
             }
         }
         for (to, _) in std::mem::take(&mut outbox.wants_snapshot) {
@@ -557,7 +556,7 @@ impl RaftStore {
     fn finish_range(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
         self.replicas.refresh_role(range);
         let Some(replica) = self.replicas.get_mut(range) else { return self.cache_budget.record(range, 0) };
-        replica.admit_proven(ctx, &mut out.effects);
+        replica.resume_confirmed_reads(ctx, &mut out.effects);
         self.snapshots.discard_if_rejected(range, out);
         destroy::look_up_if_leaderless(ctx, replica, out);
         let keep_awake = |replica: &Replica| self.gc.keeps_awake(ctx, self.health.is_disk_full(), replica);
@@ -565,11 +564,11 @@ impl RaftStore {
             // An empty log takes no memory, and a sleeping range has no heartbeats that would trigger a truncation.
             self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
         }
-        self.cache_budget.record(range, replica.group.cached_bytes());
-        out.awaits_log |= replica.group.awaits_log();
-        if let Some(reason) = replica.newly_lost() {
+        self.cache_budget.record(range, replica.group().cached_bytes());
+        out.awaits_log |= replica.group().awaits_log();
+        if let Some(reason) = replica.take_new_quarantine() {
             out.effects.push(Effect::Quarantined { range, reason });
-            replica.role_changed(ctx, replica.group.role(), &mut out.effects);
+            replica.role_changed(ctx, replica.group().role(), &mut out.effects);
             self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
         }
     }
@@ -579,10 +578,10 @@ impl RaftStore {
         let Some(replica) = self.replicas.get(range) else { return };
         // A new leader, and requests whose latches were just granted, continue in the next iteration, when the engine
         // reflects this iteration's writes.
-        if replica.has_work() || replica.group.needs_lease_start() {
+        if replica.has_work() || replica.group().needs_lease_start() {
             self.scheduler.enqueue(range);
         }
-        let next_periodic = if periodic { replica.next_look() } else { None };
+        let next_periodic = if periodic { replica.next_maintenance() } else { None };
         if let Some(at) = replica.next_wake().into_iter().chain(next_periodic).min() {
             self.scheduler.wake_by(range, at);
         }
@@ -591,7 +590,7 @@ impl RaftStore {
     fn evict_entry_caches(&mut self, out: &mut IterationOutput) {
         while let Some(range) = self.cache_budget.next_to_evict() {
             if let Some(replica) = self.replicas.get_mut(range) {
-                replica.group.evict_cache();
+                replica.group_mut().evict_cache();
             }
             out.effects.push(Effect::Count("flotilla_entry_cache_evictions_total", 1));
         }
@@ -605,7 +604,7 @@ impl RaftStore {
         let mark = self.flushes.current_mark();
         for range in applied {
             let Some(replica) = self.replicas.get_mut(range) else { continue };
-            if replica.keeping.applied(mark, replica.state.applied.pos.index) {
+            if replica.retention_mut().applied(mark, replica.state().applied.pos.index) {
                 self.flushes.push_at(mark, PostFlushAction::MayTruncate { range });
             }
         }
@@ -632,8 +631,8 @@ impl RaftStore {
     /// already committed.
     fn update_group<R>(&mut self, range: RangeId, update: impl FnOnce(&mut Group) -> R) -> Option<R> {
         let Some(replica) = self.replicas.get_mut(range) else { return self.schedule_group(range).map(update) };
-        let result = update(&mut replica.group);
-        let group = &replica.group;
+        let result = update(replica.group_mut());
+        let group = replica.group();
         let needs_earlier_timer = || group.next_wake().is_some_and(|at| !self.scheduler.fires_by(range, at));
         if group.has_output() || group.quarantine_reason().is_some() || needs_earlier_timer() {
             self.scheduler.enqueue(range);
@@ -648,7 +647,7 @@ impl RaftStore {
     fn notify_awake(&mut self, mut notify: impl FnMut(&mut Group)) {
         for range in self.sleep.awake() {
             if let Some(replica) = self.replicas.get_mut(range) {
-                notify(&mut replica.group);
+                notify(replica.group_mut());
                 self.scheduler.enqueue(range);
             }
         }
@@ -699,16 +698,16 @@ impl RaftStore {
     /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so only
     /// awake leaders count.
     #[must_use]
-    pub fn locks_seen(&self) -> LocksSeen {
-        self.awake_leaders().map(Replica::locks_seen).fold(LocksSeen::default(), LocksSeen::and)
+    pub fn lock_stats(&self) -> LockStats {
+        self.awake_leaders().map(Replica::lock_stats).fold(LockStats::default(), LockStats::merge)
     }
 
     /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp. Followers
     /// can serve reads that are older than this plus `CLOSED_TIMESTAMP_LAG`.
     #[must_use]
     pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
-        let leaders = self.awake_leaders().filter(|leader| leader.group.usable());
-        leaders.map(|leader| leader.closed_nothing_for(mono)).max().unwrap_or_default()
+        let leaders = self.awake_leaders().filter(|leader| leader.group().usable());
+        leaders.map(|leader| leader.closed_timestamp_stall(mono)).max().unwrap_or_default()
     }
 
     /// Returns the number of voters that are far behind their leaders on this store. Until they catch up, their ranges
@@ -716,8 +715,8 @@ impl RaftStore {
     #[must_use]
     pub fn lagging_voters(&self) -> usize {
         let awake = self.awake_leaders().map(|leader| {
-            let others = leader.state.descriptor.voters_incoming().filter(|voter| voter.replica != leader.id());
-            others.filter(|voter| !leader.is_near(voter.replica)).count()
+            let others = leader.descriptor().voters_incoming().filter(|voter| voter.replica != leader.id());
+            others.filter(|voter| !leader.has_caught_up(voter.replica)).count()
         });
         awake.sum::<usize>() + self.sleep.lagging_voters()
     }
@@ -726,9 +725,10 @@ impl RaftStore {
     /// led here or hold requests that wait for the next leader.
     #[must_use]
     pub fn transferable_leaders(&self) -> usize {
-        let in_use = |replica: &Replica| replica.group.role().role == Role::Leader || replica.keeps_waiting();
+        let in_use =
+            |replica: &Replica| replica.group().role().role == Role::Leader || replica.has_requests_awaiting_leader();
         let has_other_voter = |replica: &Replica| {
-            replica.state.descriptor.voters_incoming().any(|voter| voter.store != self.replicas.store())
+            replica.descriptor().voters_incoming().any(|voter| voter.store != self.replicas.store())
         };
         self.replicas.iter().filter(|replica| in_use(replica) && has_other_voter(replica)).count()
     }
@@ -740,10 +740,10 @@ impl RaftStore {
         let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));
         let mut unhealthy: Vec<_> = unstartable.collect();
         for replica in self.replicas.iter() {
-            let range = replica.state.descriptor.range;
-            unhealthy.extend(replica.group.quarantine_reason().map(|_| (range, replica.id())));
-            if replica.group.usable() {
-                unhealthy.extend(replica.sums.diverged().into_iter().map(|follower| (range, follower)));
+            let range = replica.descriptor().range;
+            unhealthy.extend(replica.group().quarantine_reason().map(|_| (range, replica.id())));
+            if replica.group().usable() {
+                unhealthy.extend(replica.diverged_followers().into_iter().map(|follower| (range, follower)));
             }
         }
         unhealthy.extend(self.pending_splits.orphans(&self.replicas).map(|(range, head)| (range, head.replica)));

@@ -1,6 +1,6 @@
 //! The store-wide part of MVCC garbage collection (docs/design/durability.md, "Old versions").
 //!
-//! Leaders raise their GC thresholds (`replica::gc`) with the settings and protected timestamps held here. Once a
+//! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once a
 //! threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a
 //! disk is nearly full, sleeping leaders also search for garbage, which they otherwise never do.
 
@@ -50,15 +50,19 @@ impl MvccGc {
         self.protections = protections;
     }
 
-    /// Lets a leader propose a higher GC threshold if one is due and worthwhile.
-    pub(super) fn maybe_raise_threshold(
+    pub(super) const fn config(&self) -> &GcConfig {
+        &self.config
+    }
+
+    /// Runs a leader's periodic work, which includes proposing a higher GC threshold.
+    pub(super) fn run_maintenance(
         &self,
         ctx: &Ctx<'_>,
         replica: &mut Replica,
         engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        replica.collect_garbage(ctx, &self.config, &self.protections, engine, &mut out.effects);
+        replica.run_maintenance(ctx, &self.config, &self.protections, engine, &mut out.effects);
     }
 
     /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.
@@ -75,7 +79,7 @@ impl MvccGc {
             // range's next threshold.
             //
             // HAZARD: range merges must not widen the span here, because the other half's threshold may not be flushed.
-            out.effects.extend(publish(&replica.state.descriptor, raised.threshold, raised.garbage));
+            out.effects.extend(publish(replica.descriptor(), raised.threshold, raised.garbage));
         }
         if raised.tombstone_gc {
             self.tombstones.add(range, raised.threshold);
@@ -112,17 +116,17 @@ impl MvccGc {
             self.estimate_queue.extend(replicas.leaders());
             return None;
         };
-        let replica = replicas.get_mut(range).filter(|replica| replica.lacks_room(ctx, disk_full))?;
-        if replica.looks_further(&self.config, engine) {
+        let replica = replicas.get_mut(range).filter(|replica| replica.has_full_disk(ctx, disk_full))?;
+        if replica.scan_for_garbage(&self.config, engine) {
             self.estimate_queue.push_back(range);
         }
-        replica.ripens(&self.config).then_some(range)
+        replica.has_enough_garbage(&self.config).then_some(range)
     }
 
     /// Returns whether a leader must stay awake until its garbage is old enough to collect, because one of the range's
     /// disks is nearly full.
     pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, disk_full: bool, replica: &Replica) -> bool {
-        replica.lacks_room(ctx, disk_full) && replica.ripens(&self.config)
+        replica.has_full_disk(ctx, disk_full) && replica.has_enough_garbage(&self.config)
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {

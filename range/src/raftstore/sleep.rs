@@ -47,16 +47,16 @@ impl SleepTracker {
             return;
         }
         for replica in replicas.iter_mut() {
-            replica.slumber.asleep = true;
-            match replica.group.lead_support().filter(|_| replica.group.lead_support_is_active(ctx)) {
+            replica.fall_asleep();
+            match replica.group().lead_support().filter(|_| replica.group().lead_support_is_active(ctx)) {
                 Some(support) => self.add_follower(replica, support.leader_store),
-                None => self.sleepers.add_at_startup(replica.state.descriptor.range, replica.is_users()),
+                None => self.sleepers.add_at_startup(replica.descriptor().range, replica.is_user_range()),
             }
         }
     }
 
     fn add_follower(&mut self, replica: &Replica, leader: StoreId) {
-        self.sleepers.add_follower(replica.state.descriptor.range, leader, replica.voter_stores(), replica.is_users());
+        self.sleepers.add_follower(replica.descriptor().range, leader, replica.voter_stores(), replica.is_user_range());
     }
 
     /// Wakes a replica if it is asleep. A leader then stays awake for at least the idle period.
@@ -66,7 +66,7 @@ impl SleepTracker {
 
     /// Wakes a replica if it is asleep. With `briefly`, a leader proposes to sleep again in its next heartbeat.
     fn wake_with(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, briefly: bool, scheduler: &mut Scheduler) {
-        let range = replica.state.descriptor.range;
+        let range = replica.descriptor().range;
         if self.sleepers.remove(range) {
             replica.wake(ctx, self.idle_after, briefly);
             self.awake.insert(range);
@@ -83,11 +83,11 @@ impl SleepTracker {
         request: &RangeRequest,
         scheduler: &mut Scheduler,
     ) {
-        if !replica.slumber.asleep {
+        if !replica.is_asleep() {
             return;
         }
-        let must_wake = if replica.group.role().role == Role::Leader {
-            !matches!(request.command, Command::Read { .. }) || !replica.covers_present(ctx)
+        let must_wake = if replica.group().role().role == Role::Leader {
+            !matches!(request.command, Command::Read { .. }) || !replica.can_serve_current_reads(ctx)
         } else {
             self.sleepers.is_leaderless(request.range)
         };
@@ -125,31 +125,31 @@ impl SleepTracker {
 
     /// Ticks a replica's Raft group unless it is asleep. A leader first decides whether its heartbeats propose sleep.
     pub(super) fn tick(&self, ctx: &Ctx<'_>, replica: &mut Replica, sending_snapshot: bool) {
-        if replica.slumber.asleep {
+        if replica.is_asleep() {
             return;
         }
-        if replica.group.role().role == Role::Leader {
-            replica.offer_sleep(ctx, self.idle_after, sending_snapshot);
+        if replica.group().role().role == Role::Leader {
+            replica.update_sleep_offer(ctx, self.idle_after, sending_snapshot);
         }
-        replica.group.tick(ctx);
+        replica.group_mut().tick(ctx);
     }
 
     /// Fills in the sleep fields of outgoing heartbeats and their responses. A follower that accepts its leader's
     /// proposal falls asleep here, before its response reports that.
     pub(super) fn fill_heartbeats(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, outbox: &mut Outbox) {
-        outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.sleep_at = replica.slumber.offered);
+        outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.sleep_at = replica.sleep_offer());
         if outbox.heartbeat_responses.is_empty() {
             return;
         }
-        if !replica.slumber.asleep
-            && replica.may_doze(ctx)
-            && let Some(support) = replica.group.lead_support()
+        if !replica.is_asleep()
+            && replica.follower_can_sleep(ctx)
+            && let Some(support) = replica.group().lead_support()
         {
             replica.fall_asleep();
-            self.awake.remove(&replica.state.descriptor.range);
+            self.awake.remove(&replica.descriptor().range);
             self.add_follower(replica, support.leader_store);
         }
-        let asleep = replica.slumber.asleep && replica.may_doze(ctx);
+        let asleep = replica.is_asleep() && replica.follower_can_sleep(ctx);
         outbox.heartbeat_responses.iter_mut().for_each(|(_, response)| response.asleep = asleep);
     }
 
@@ -164,17 +164,17 @@ impl SleepTracker {
         keep_awake: impl FnOnce(&Replica) -> bool,
         scheduler: &mut Scheduler,
     ) -> bool {
-        let (range, role) = (replica.state.descriptor.range, replica.group.role().role);
-        if replica.slumber.asleep {
-            let group = &replica.group;
+        let (range, role) = (replica.descriptor().range, replica.group().role().role);
+        if replica.is_asleep() {
+            let group = replica.group();
             let at_rest = role == Role::Follower || (role == Role::Leader && group.usable() && group.is_quiescent());
             if !at_rest || group.quarantine_reason().is_some() {
                 self.wake(ctx, replica, scheduler);
             }
             false
-        } else if role == Role::Leader && replica.all_sleep(ctx) && !keep_awake(replica) {
+        } else if role == Role::Leader && replica.leader_can_sleep(ctx) && !keep_awake(replica) {
             replica.fall_asleep();
-            self.sleepers.add_leader(range, replica.crew(ctx), replica.is_users());
+            self.sleepers.add_leader(range, replica.supporters(ctx), replica.is_user_range());
             self.awake.remove(&range);
             true
         } else {

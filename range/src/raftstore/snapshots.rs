@@ -50,16 +50,16 @@ impl Snapshots {
     pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
         for (range, to) in self.outgoing.due(ctx.mono) {
             let Some(replica) = replicas.get_mut(range) else { continue };
-            if split_within(ctx, replica, SEND_DELAY_AFTER_SPLIT) {
+            if replica.split_within(SEND_DELAY_AFTER_SPLIT, ctx.mono) {
                 // Report success without sending. After the next heartbeat raft-rs then probes the follower's log above
                 // the snapshot index, and finds out whether the child exists there by now. After a reported failure it
                 // would request another snapshot without probing.
-                replica.group.report_snapshot(ctx, to, true);
+                replica.group_mut().report_snapshot(ctx, to, true);
                 continue;
             }
             // Without an envelope raft-rs no longer waits for this snapshot, and needs no report.
-            let Some((at, envelope)) = replica.group.snapshot_envelope(to) else { continue };
-            let descriptor = replica.state.descriptor.clone();
+            let Some((at, envelope)) = replica.group().snapshot_envelope(to) else { continue };
+            let descriptor = replica.descriptor().clone();
             let Some(store) = descriptor.replica(to).map(|replica| replica.store) else { continue };
             let id = self.outgoing.begin(Transfer { range, to, at: at.index });
             let header = Box::new(SnapshotHeader { id, descriptor, envelope });
@@ -79,11 +79,11 @@ impl Snapshots {
 
     /// Updates the progress of the range's snapshot receivers, and returns the lowest log index that one of them needs.
     pub(super) fn retained_index(&mut self, replica: &Replica, mono: Duration) -> Option<LogIndex> {
-        let range = replica.state.descriptor.range;
+        let range = replica.descriptor().range;
         if self.outgoing.is_catching_up(range) {
-            let peers: Vec<_> = replica.group.peers().collect();
-            let log = LogSize { bytes: replica.keeping.bytes, is_small: replica.keeping.is_small() };
-            self.outgoing.track_catch_up(range, &peers, replica.group.last().index, log, mono);
+            let peers: Vec<_> = replica.group().peers().collect();
+            let log = LogSize { bytes: replica.retention().bytes, is_small: replica.retention().is_small() };
+            self.outgoing.track_catch_up(range, &peers, replica.group().last().index, log, mono);
         }
         self.outgoing.retained_index(range)
     }
@@ -112,7 +112,7 @@ impl Snapshots {
         }
         // The snapshot was meant for the uninitialized replica that preceded the split. Replaying the log also creates
         // the children of later splits. The snapshot would skip those splits and leave their children without data.
-        if replica.is_some_and(|replica| split_within(ctx, replica, ACCEPT_DELAY_AFTER_SPLIT)) {
+        if replica.is_some_and(|replica| replica.split_within(ACCEPT_DELAY_AFTER_SPLIT, ctx.mono)) {
             return Err("a split just created the replica, which can catch up from the log");
         }
         if self.incoming.overlapping(descriptor).is_some() || replicas.overlapping(descriptor).is_some() {
@@ -155,7 +155,7 @@ impl Snapshots {
     fn ingest(&mut self, range: RangeId, replicas: &ReplicaTable, out: &mut IterationOutput) {
         let Some(snapshot) = self.incoming.get_mut(range) else { return };
         snapshot.stage = Stage::Ingesting;
-        let old = replicas.get(range).map(|replica| &replica.state.descriptor);
+        let old = replicas.get(range).map(|replica| replica.descriptor());
         let cleared = old.map(|old| cleared(range, old, &snapshot.header.descriptor)).unwrap_or_default();
         let files = std::mem::take(&mut snapshot.files);
         out.effects.push(Effect::Ingest { id: snapshot.header.id, files, cleared });
@@ -186,9 +186,4 @@ impl Snapshots {
     pub(super) fn is_ingesting(&self, range: RangeId) -> bool {
         self.incoming.is_ingesting(range)
     }
-}
-
-/// Returns whether a split on this store created the replica less than `period` ago.
-fn split_within(ctx: &Ctx<'_>, replica: &Replica, period: Duration) -> bool {
-    replica.born.is_some_and(|created| ctx.mono.saturating_sub(created) < period)
 }

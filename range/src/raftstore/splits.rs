@@ -88,5 +88,5 @@ impl PendingSplits {
 /// Returns whether the parent replica is running and has not applied the split yet.
 fn will_replay(origin: &SplitOrigin, replicas: &ReplicaTable) -> bool {
     let parent = replicas.get_healthy(origin.parent);
-    parent.is_some_and(|parent| parent.id() == origin.parent_replica && parent.state.applied.pos.index < origin.at)
+    parent.is_some_and(|parent| parent.id() == origin.parent_replica && parent.state().applied.pos.index < origin.at)
 }

@@ -38,19 +38,19 @@ pub struct RangeStatus {
 impl RangeStatus {
     pub(super) fn of(replica: &Replica) -> Self {
         Self {
-            descriptor: replica.state.descriptor.clone(),
-            leads: replica.group.usable(),
-            term: replica.group.role().term,
-            applied: replica.state.applied.pos.index,
-            checksum: replica.state.applied.checksum,
-            diverged: replica.sums.diverged(),
+            descriptor: replica.descriptor().clone(),
+            leads: replica.group().usable(),
+            term: replica.group().role().term,
+            applied: replica.state().applied.pos.index,
+            checksum: replica.state().applied.checksum,
+            diverged: replica.diverged_followers(),
             leader: replica.leader_store(),
-            committed: replica.group.committed(),
-            last: replica.group.last().index,
-            truncated: replica.group.truncated().index,
-            is_quarantined: replica.group.quarantine_reason().is_some(),
-            asleep: replica.slumber.asleep,
-            gc_threshold: replica.state.thresholds.gc,
+            committed: replica.group().committed(),
+            last: replica.group().last().index,
+            truncated: replica.group().truncated().index,
+            is_quarantined: replica.group().quarantine_reason().is_some(),
+            asleep: replica.is_asleep(),
+            gc_threshold: replica.state().thresholds.gc,
         }
     }
 }

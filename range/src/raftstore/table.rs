@@ -20,7 +20,7 @@ use super::peers::Peers;
 use crate::event::Effect;
 use crate::raft::{Group, GroupBoot, GroupConfig, LogRead, QuarantineReason, Role};
 use crate::replica::Replica;
-use crate::replica::apply::State;
+use crate::replica::apply::RangeState;
 use crate::util::hash::{RangeMap, RangeSet};
 
 /// A replica whose Raft group could not be started.
@@ -79,7 +79,7 @@ impl ReplicaTable {
 
     /// Returns the range's replica unless it is quarantined.
     pub(super) fn get_healthy(&self, range: RangeId) -> Option<&Replica> {
-        self.get(range).filter(|replica| replica.group.quarantine_reason().is_none())
+        self.get(range).filter(|replica| replica.group().quarantine_reason().is_none())
     }
 
     pub(super) fn ranges(&self) -> impl Iterator<Item = RangeId> {
@@ -97,7 +97,7 @@ impl ReplicaTable {
     /// Returns the Raft group of the range's initialized or uninitialized replica.
     pub(super) fn group_mut(&mut self, range: RangeId) -> Option<&mut Group> {
         match self.initialized.get_mut(&range) {
-            Some(replica) => Some(&mut replica.group),
+            Some(replica) => Some(replica.group_mut()),
             None => self.uninit.get_mut(&range),
         }
     }
@@ -105,14 +105,14 @@ impl ReplicaTable {
     /// Returns the id and descriptor of the range's initialized or unstartable replica. These are the forms that own a
     /// span in the engine.
     pub(super) fn with_data(&self, range: RangeId) -> Option<(ReplicaId, &RangeDescriptor)> {
-        let initialized = self.get(range).map(|replica| (replica.id(), &replica.state.descriptor));
+        let initialized = self.get(range).map(|replica| (replica.id(), replica.descriptor()));
         initialized.or_else(|| self.unstartable.get(&range).map(|replica| (replica.id, &replica.descriptor)))
     }
 
     /// Returns a range whose local data overlaps the span of `descriptor`. The initialized replica of the descriptor's
     /// own range does not count.
     pub(super) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let others = self.iter().map(|replica| &replica.state.descriptor).filter(|held| held.range != descriptor.range);
+        let others = self.iter().map(|replica| replica.descriptor()).filter(|held| held.range != descriptor.range);
         let mut held = others.chain(self.unstartable().map(|replica| &replica.descriptor));
         held.find(|held| held.span.overlaps(&descriptor.span)).map(|held| held.range)
     }
@@ -121,7 +121,7 @@ impl ReplicaTable {
     /// least `commit_at_least`.
     pub(super) fn start_group(
         &self,
-        state: &State,
+        state: &RangeState,
         me: ReplicaId,
         head: LogHead,
         commit_at_least: LogIndex,
@@ -144,9 +144,9 @@ impl ReplicaTable {
     /// Adds a replica of a range that has none on this store.
     #[must_use]
     pub(super) fn insert(&mut self, replica: Replica) -> Option<Effect> {
-        let range = replica.state.descriptor.range;
+        let range = replica.descriptor().range;
         self.assert_vacant(range, replica.id());
-        let peers = self.peers.update(&[], &replica.state.descriptor.replicas);
+        let peers = self.peers.update(&[], &replica.descriptor().replicas);
         self.initialized.insert(range, Box::new(replica));
         peers
     }
@@ -155,19 +155,19 @@ impl ReplicaTable {
     pub(super) fn remove(&mut self, range: RangeId) -> Option<(Box<Replica>, Option<Effect>)> {
         let replica = self.initialized.remove(&range)?;
         self.leaders.remove(&range);
-        let peers = self.peers.update(&replica.state.descriptor.replicas, &[]);
+        let peers = self.peers.update(&replica.descriptor().replicas, &[]);
         Some((replica, peers))
     }
 
     /// Installs the state of an ingested snapshot. An uninitialized replica becomes initialized.
     #[must_use]
-    pub(super) fn restore(&mut self, range: RangeId, state: State) -> Option<Effect> {
+    pub(super) fn restore(&mut self, range: RangeId, state: RangeState) -> Option<Effect> {
         let Some(replica) = self.initialized.get_mut(&range) else {
             let group = self.uninit.remove(&range)?;
             return self.insert(Replica::new(group, state));
         };
-        let peers = self.peers.update(&replica.state.descriptor.replicas, &state.descriptor.replicas);
-        replica.replace_state(state);
+        let peers = self.peers.update(&replica.descriptor().replicas, &state.descriptor.replicas);
+        replica.restore(state);
         peers
     }
 
@@ -176,7 +176,7 @@ impl ReplicaTable {
     pub(super) fn descriptor_changed(&mut self, range: RangeId, before: &[ReplicaDescriptor]) -> Option<Effect> {
         let replica = self.initialized.get(&range)?;
         self.descriptor_changes += 1;
-        self.peers.update(before, &replica.state.descriptor.replicas)
+        self.peers.update(before, &replica.descriptor().replicas)
     }
 
     pub(super) const fn descriptor_changes(&self) -> u64 {
@@ -189,7 +189,7 @@ impl ReplicaTable {
 
     /// Updates the set of leaders from the replica's current Raft role.
     pub(super) fn refresh_role(&mut self, range: RangeId) {
-        if self.get(range).is_some_and(|replica| replica.group.role().role == Role::Leader) {
+        if self.get(range).is_some_and(|replica| replica.group().role().role == Role::Leader) {
             self.leaders.insert(range);
         } else {
             self.leaders.remove(&range);

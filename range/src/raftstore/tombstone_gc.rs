@@ -78,7 +78,7 @@ impl TombstoneGc {
             // tombstones were hiding. Restart the scan instead.
             return self.add(range, scan.threshold);
         }
-        let deletes = match scan.next_page(engine, &replica.state.descriptor.span) {
+        let deletes = match scan.next_page(engine, &replica.descriptor().span) {
             Ok(deletes) => deletes,
             // The next request or consistency check that reads this data will hit the error and quarantine the replica.
             Err(error) => return tracing::warn!(%range, %error, "tombstone GC could not read the range"),

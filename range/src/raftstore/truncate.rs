@@ -14,7 +14,7 @@ use crate::event::Effect;
 use crate::iteration::IterationOutput;
 use crate::raft::{Ctx, Role};
 use crate::replica::Replica;
-use crate::replica::truncation::Holder;
+use crate::replica::truncation::FollowerProgress;
 
 /// A peer counts as restarting for this long after it lost support. The period covers a restart and the catch-up.
 const RESTART_GRACE: Duration = Duration::from_secs(600);
@@ -41,19 +41,19 @@ impl LogTruncator {
         out: &mut IterationOutput,
     ) {
         let retained = snapshots.retained_index(replica, ctx.mono);
-        let truncated = replica.group.truncated().index;
-        let limit = if replica.group.role().role == Role::Leader {
+        let truncated = replica.group().truncated().index;
+        let limit = if replica.group().role().role == Role::Leader {
             let limit = self.leader_limit(ctx, replica, retained);
             // After a large truncation the log is small again and `limit` may drop below its start. Followers need not
             // keep entries that the leader no longer has.
-            replica.keeping.keep_from = limit.max(truncated).next();
+            replica.retention_mut().keep_from = limit.max(truncated).next();
             limit
         } else {
-            replica.keeping.needless_here().min(retained.unwrap_or(LogIndex(u64::MAX)))
+            replica.retention().follower_limit().min(retained.unwrap_or(LogIndex(u64::MAX)))
         };
-        let Some(through) = replica.keeping.through(limit, truncated, replica.slumber.asleep) else { return };
-        if let Some(LogOp::Truncate { range, through }) = replica.group.truncate(through) {
-            replica.keeping.truncated(truncated, through.index, replica.group.last().index);
+        let Some(through) = replica.retention().truncation_point(limit, truncated, replica.is_asleep()) else { return };
+        if let Some(LogOp::Truncate { range, through }) = replica.group_mut().truncate(through) {
+            replica.retention_mut().truncated(truncated, through.index, replica.group().last().index);
             out.log_ops.push(LogOp::Truncate { range, through });
             out.effects.push(Effect::Count("flotilla_log_truncations_total", 1));
         }
@@ -61,14 +61,14 @@ impl LogTruncator {
 
     /// Returns the highest index of a leader's log that need not be retained for any follower.
     fn leader_limit(&self, ctx: &Ctx<'_>, replica: &Replica, retained: Option<LogIndex>) -> LogIndex {
-        let descriptor = &replica.state.descriptor;
-        let followers = replica.group.peers().map(|peer| {
+        let descriptor = replica.descriptor();
+        let followers = replica.group().peers().map(|peer| {
             let store = descriptor.replica(peer.replica).map(|replica| replica.store);
             let live = store.is_some_and(|store| ctx.support.supports(store));
             let withdrawn_at = store.and_then(|store| self.withdrawn_at.get(&store));
-            let restarts = withdrawn_at.is_some_and(|at| ctx.mono.saturating_sub(*at) < RESTART_GRACE);
-            Holder { matched: peer.matched, live, restarts, in_snapshot: peer.in_snapshot }
+            let restarting = withdrawn_at.is_some_and(|at| ctx.mono.saturating_sub(*at) < RESTART_GRACE);
+            FollowerProgress { matched: peer.matched, live, restarting, in_snapshot: peer.in_snapshot }
         });
-        replica.keeping.needless(followers, retained, replica.group.last().index)
+        replica.retention().leader_limit(followers, retained, replica.group().last().index)
     }
 }

@@ -1,12 +1,18 @@
-//! Application: committed entries become engine changes, the same on every replica.
+//! The replicated state machine: turns committed entries into engine writes.
+//!
+//! Application is deterministic. It reads only the entry and [`RangeState`], never the engine or a clock, so every
+//! replica produces the same writes. A command that was evaluated under another lease, or whose keys have been split
+//! off, is skipped on every replica.
 
 use bytes::Bytes;
 use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{Applied, LeaseState, Thresholds};
-use flotilla_types::{CheckId, Key, LogIndex, RangeDescriptor, RequestId, Term, Timestamp, TxnId};
+use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id};
+use flotilla_types::{
+    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, Term, Timestamp, TxnId,
+};
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
 
@@ -14,97 +20,116 @@ use crate::codec::command::Command;
 use crate::codec::edit::Edit;
 use crate::codec::entry::Payload;
 use crate::flush::RaisedThreshold;
-use crate::raftstore::boot::INITIAL;
 
-/// The replicated state of a range that application reads and moves.
+/// The log position at which every range starts, whether it was bootstrapped or split off.
+pub(crate) const INITIAL: LogPos =
+    LogPos { index: RangeDescriptor::INITIAL_INDEX, term: RangeDescriptor::INITIAL_TERM };
+
+/// The part of a range's replicated state that is kept in memory.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) struct State {
+pub(crate) struct RangeState {
     pub(crate) descriptor: RangeDescriptor,
     pub(crate) applied: Applied,
     pub(crate) lease: LeaseState,
     pub(crate) thresholds: Thresholds,
 }
 
-/// The right half of a split that was just applied.
+/// The right-hand side of a split that was just applied.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct SplitChild {
-    /// The entry that made it.
+    /// The index of the split in the parent's log.
     pub(crate) at: LogIndex,
-    pub(crate) state: State,
+    pub(crate) state: RangeState,
 }
 
-/// What an entry did, beside its changes.
+/// What an applied entry changed, apart from its engine writes.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct Effects {
-    /// Its commands took effect; else the entry was a no-op.
+pub(crate) struct AppliedEntry {
+    /// Whether any of the entry's commands took effect.
     pub(crate) accepted: bool,
-    /// The lease changed.
-    pub(crate) lease: bool,
-    /// The library's side of a membership change: to be applied to the group.
-    pub(crate) conf: Option<ConfChangeV2>,
-    /// The range was cut.
+    pub(crate) lease_changed: bool,
+    pub(crate) closed_advanced: bool,
+    /// The membership change to apply to the Raft group.
+    pub(crate) conf_change: Option<ConfChangeV2>,
     pub(crate) split: Option<Box<SplitChild>>,
-    /// The state as of this entry is to be hashed.
+    /// A consistency check that must hash the range as of this entry.
     pub(crate) check: Option<CheckId>,
-    /// What happened to transactions.
-    pub(crate) txns: TxnEffects,
-    /// The threshold of old versions was raised.
+    pub(crate) txns: TxnChanges,
+    /// The new GC threshold, if the entry raised it.
     pub(crate) gc: Option<RaisedThreshold>,
 }
 
-/// What an entry did to transactions.
+/// What an applied entry changed in locks and transaction records.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub(crate) struct TxnEffects {
-    /// Locks were laid.
-    pub(crate) laid: bool,
-    /// A record was written.
-    pub(crate) recorded: bool,
-    /// Locks were removed.
+pub(crate) struct TxnChanges {
+    pub(crate) wrote_lock: bool,
+    pub(crate) wrote_record: bool,
+    /// The locks that were removed.
     pub(crate) released: Vec<(Key, TxnId)>,
-    /// Transactions that ended, under their ids or those of their intentions.
+    /// The transactions that ended, by transaction id or by the request id of their commit.
     pub(crate) finished: Vec<TxnId>,
 }
 
-impl TxnEffects {
-    fn note(&mut self, edit: &Edit) {
+impl TxnChanges {
+    fn record(&mut self, edit: &Edit) {
         match edit {
-            Edit::PutLock { .. } => self.laid = true,
+            Edit::PutLock { .. } => self.wrote_lock = true,
             Edit::Release { key, txn, .. } => self.released.push((key.clone(), *txn)),
             Edit::Finish { id, .. } => self.finished.push((*id).into()),
-            Edit::Record { .. } => self.recorded = true,
+            Edit::Record { .. } => self.wrote_record = true,
             Edit::DropRecord { txn, .. } => self.finished.push(*txn),
             Edit::Version { .. } => {}
         }
     }
 }
 
-impl State {
-    /// Applies one entry to the state and adds its changes to the batch; the caller ends the range's part of the batch
-    /// with `write_applied`.
+impl RangeState {
+    /// Applies one entry and adds its writes to `batch`. The caller must add `write_applied` to the same batch.
     ///
     /// # Errors
-    /// The entry cannot be read: the replica is lost.
-    pub(crate) fn apply(&mut self, entry: &LogEntry, batch: &mut WriteBatch) -> Result<Effects, String> {
-        let before = self.lease;
-        let mut effects = Effects::default();
-        // A new leader's empty entry carries nothing.
+    /// The entry cannot be decoded. The caller must quarantine the replica.
+    pub(crate) fn apply(&mut self, entry: &LogEntry, batch: &mut WriteBatch) -> Result<AppliedEntry, String> {
+        let (lease, closed) = (self.lease, self.applied.closed);
+        let mut outcome = AppliedEntry::default();
+        // A nonzero kind is a membership change. An entry without data is the one that raft-rs appends after an
+        // election.
         if entry.kind != 0 {
-            self.apply_conf(entry, batch, &mut effects)?;
+            self.apply_conf(entry, batch, &mut outcome)?;
         } else if !entry.data.is_empty() {
-            self.apply_payload(entry.pos, entry.data.clone(), batch, &mut effects)?;
+            self.apply_payload(entry.pos, entry.data.clone(), batch, &mut outcome)?;
         }
         self.applied.pos = entry.pos;
-        if self.lease != before {
-            effects.lease = true;
+        outcome.closed_advanced = self.applied.closed > closed;
+        if self.lease != lease {
+            outcome.lease_changed = true;
             batch.put(keys::range_record(self.descriptor.range, RangeRecord::Lease), self.lease.encode());
         }
-        Ok(effects)
+        Ok(outcome)
     }
 
-    /// Ends the range's part of a batch. Whoever applies has a durable log behind a snapshot.
+    /// Adds the applied index to `batch`. Applying an entry implies that the log reset after a snapshot is durable, so
+    /// the snapshot flag is cleared.
     pub(crate) fn write_applied(&mut self, batch: &mut WriteBatch) {
         self.applied.via_snapshot = false;
         batch.put(keys::range_record(self.descriptor.range, RangeRecord::Applied), self.applied.encode());
+    }
+
+    /// Adds the records that make this range exist on the store as replica `me`.
+    pub(crate) fn write_records(&self, me: ReplicaId, batch: &mut WriteBatch) {
+        let record = |record| keys::range_record(self.descriptor.range, record);
+        batch.put(record(RangeRecord::Descriptor), self.descriptor.encode());
+        batch.put(record(RangeRecord::Applied), self.applied.encode());
+        batch.put(record(RangeRecord::Lease), self.lease.encode());
+        batch.put(record(RangeRecord::ReplicaId), encode_replica_id(me));
+        if self.thresholds != Thresholds::default() {
+            batch.put(record(RangeRecord::Thresholds), self.thresholds.encode());
+        }
+    }
+
+    /// Rejects a read at or below the GC threshold. The threshold itself is excluded, because the tombstone of a key that was
+    /// deleted at exactly that time may be gone.
+    pub(crate) fn check_gc_threshold(&self, timestamp: Timestamp) -> Result<(), RangeError> {
+        check_above(self.thresholds.gc, timestamp)
     }
 
     fn apply_payload(
@@ -112,33 +137,41 @@ impl State {
         pos: LogPos,
         data: Bytes,
         batch: &mut WriteBatch,
-        effects: &mut Effects,
+        outcome: &mut AppliedEntry,
     ) -> Result<(), String> {
         let sum = crc32c::crc32c(&data);
         let payload = Payload::decode(self.descriptor.range, data).map_err(|error| error.to_string())?;
         for command in payload.commands {
             let decoded = Command::decode(&command.body).map_err(|error| error.to_string())?;
-            let valid = pos.term == payload.term && self.admits(&decoded, pos.term);
+            let valid = pos.term == payload.term && self.accepts(&decoded, pos.term);
             if valid {
-                effects.accepted = true;
-                self.apply_command(command.request, decoded, pos, batch, effects);
+                outcome.accepted = true;
+                self.apply_command(command.request, decoded, pos, batch, outcome);
             }
         }
-        if effects.accepted {
-            self.add_to_sum(sum);
+        if outcome.accepted {
+            self.add_to_checksum(sum);
         }
         Ok(())
     }
 
-    /// A membership change: the library's entry carries ours in its context. Both take effect, or neither.
-    fn apply_conf(&mut self, entry: &LogEntry, batch: &mut WriteBatch, effects: &mut Effects) -> Result<(), String> {
+    /// Applies a membership change. The entry's data is the change for raft-rs, and its context is the new descriptor.
+    /// Both take effect, or neither.
+    fn apply_conf(
+        &mut self,
+        entry: &LogEntry,
+        batch: &mut WriteBatch,
+        outcome: &mut AppliedEntry,
+    ) -> Result<(), String> {
         let mut change = ConfChangeV2::default();
         change.merge_from_bytes(&entry.data).map_err(|error| error.to_string())?;
         let payload = Payload::decode(self.descriptor.range, entry.context.clone());
         let payload = payload.map_err(|error| error.to_string())?;
-        let [command] = &payload.commands[..] else { return Err("a membership change is not alone".to_owned()) };
+        let [command] = &payload.commands[..] else {
+            return Err("a membership change entry does not contain exactly one command".to_owned());
+        };
         let Command::ChangeReplicas { descriptor } = Command::decode(&command.body).map_err(|e| e.to_string())? else {
-            return Err("a membership change says nothing of the descriptor".to_owned());
+            return Err("a membership change entry does not contain a descriptor".to_owned());
         };
         let term = entry.pos.term;
         let current = term == payload.term && term == self.lease.term && !self.lease.ended;
@@ -147,17 +180,18 @@ impl State {
         }
         batch.put(keys::range_record(self.descriptor.range, RangeRecord::Descriptor), descriptor.encode());
         self.descriptor = descriptor;
-        self.add_to_sum(crc32c::crc32c(&entry.context));
-        (effects.accepted, effects.conf) = (true, Some(change));
+        self.add_to_checksum(crc32c::crc32c(&entry.context));
+        (outcome.accepted, outcome.conf_change) = (true, Some(change));
         Ok(())
     }
 
-    fn add_to_sum(&mut self, sum: u32) {
+    fn add_to_checksum(&mut self, sum: u32) {
         self.applied.checksum = self.applied.checksum.rotate_left(7) ^ u64::from(sum);
     }
 
-    /// Leases 3.5: a command of another term than the lease's is a no-op, and so is one outside the bounds.
-    fn admits(&self, command: &Command, term: Term) -> bool {
+    /// Returns whether a command takes effect: it must belong to the term of the current lease, and its keys must lie
+    /// within the range (docs/design/leases.md, 3.5).
+    fn accepts(&self, command: &Command, term: Term) -> bool {
         let span = &self.descriptor.span;
         let fits = match command {
             Command::LeaseStart { .. } => return term > self.lease.term,
@@ -167,10 +201,11 @@ impl State {
                 left.generation == self.descriptor.generation.next()
                     && self.descriptor.split(&right.span.start, right.range) == Some((left.clone(), right.clone()))
             }
-            // It holds no latch: a split may have been applied since it was proposed, and the floor would rise on the left only.
+            // This command takes no latches, so a split may have been applied since it was proposed. It would then
+            // delete records of the right-hand side but raise the dedup floor only on the left.
             Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
             Command::Check { .. } | Command::EndLease { .. } | Command::Gc { .. } | Command::Close { .. } => true,
-            // Only beside the library's own.
+            // A new descriptor is valid only inside a membership change entry.
             Command::ChangeReplicas { .. } => false,
         };
         term == self.lease.term && !self.lease.ended && fits
@@ -182,13 +217,13 @@ impl State {
         command: Command,
         pos: LogPos,
         batch: &mut WriteBatch,
-        effects: &mut Effects,
+        outcome: &mut AppliedEntry,
     ) {
         match command {
             Command::LeaseStart { replica, store, start } => {
                 let LeaseState { read_floor, seq, .. } = self.lease;
                 let start = start.max(read_floor.next()).max(self.applied.closed.next());
-                // What is read and written in the present lies above what is refused, whatever this leader's clock says.
+                // Current reads and writes must be above the GC threshold even if this leader's clock is behind.
                 let start = start.max(self.thresholds.gc.next());
                 self.lease =
                     LeaseState { term: pos.term, replica, store, start, ended: false, read_floor, seq: seq + 1 };
@@ -203,7 +238,7 @@ impl State {
             }
             Command::Edit(edits) => {
                 for edit in edits {
-                    effects.txns.note(&edit);
+                    outcome.txns.record(&edit);
                     edit.apply(batch);
                 }
             }
@@ -212,11 +247,11 @@ impl State {
                 self.descriptor = left;
                 let applied = Applied { pos: INITIAL, closed: self.applied.closed, ..Applied::default() };
                 let lease = LeaseState { read_floor: floor, ..LeaseState::default() };
-                // Finished records lie by key: what may be gone on the left may be gone on the right.
+                // Versions and dedup records are stored by key, so the right-hand side inherits both thresholds.
                 let state = Self { descriptor: right, applied, lease, thresholds: self.thresholds };
-                effects.split = Some(Box::new(SplitChild { at: pos.index, state }));
+                outcome.split = Some(Box::new(SplitChild { at: pos.index, state }));
             }
-            Command::Check { check } => effects.check = Some(check),
+            Command::Check { check } => outcome.check = Some(check),
             Command::Close { at } => self.applied.closed = self.applied.closed.max(at),
             Command::EndLease { floor } => {
                 self.lease.ended = true;
@@ -234,22 +269,30 @@ impl State {
                 self.thresholds.gc = threshold;
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
-                effects.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc: sweep });
+                outcome.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc: sweep });
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }
     }
 }
 
+/// Rejects a timestamp at or below a GC threshold. A threshold of zero rejects nothing.
+pub(super) fn check_above(threshold: Timestamp, timestamp: Timestamp) -> Result<(), RangeError> {
+    if timestamp <= threshold && threshold > Timestamp::ZERO {
+        return Err(RangeError::BelowGcThreshold { timestamp, threshold });
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
-    use flotilla_types::{Generation, KeySpan, RangeId, ReplicaId, keys::user};
+    use flotilla_types::{Generation, KeySpan, RangeId, keys::user};
 
     use super::*;
     use crate::codec::entry::EntryCommand;
 
     #[test]
-    fn requests_behind_a_split_are_not_forgotten_by_the_left_half() {
+    fn left_hand_side_does_not_expire_records_that_were_split_off() {
         let (range, term) = (RangeId(7), Term(6));
         let descriptor = RangeDescriptor {
             range,
@@ -259,8 +302,9 @@ mod tests {
             next_replica: ReplicaId(2),
         };
         let (applied, thresholds) = (Applied::default(), Thresholds::default());
-        let mut state = State { descriptor, applied, lease: LeaseState { term, ..LeaseState::default() }, thresholds };
-        let mut forgets = |anchor: &[u8]| {
+        let mut state =
+            RangeState { descriptor, applied, lease: LeaseState { term, ..LeaseState::default() }, thresholds };
+        let mut expires = |anchor: &[u8]| {
             let finished = vec![(user(anchor), RequestId::new(1, 1, 1))];
             let body = Command::DedupGc { floor_ms: 9, records: finished }.encode();
             let commands = vec![EntryCommand { request: RequestId([0; 16]), body }];
@@ -268,7 +312,7 @@ mod tests {
             let entry = LogEntry { pos: LogPos { index: LogIndex(11), term }, kind: 0, data, context: Bytes::new() };
             state.apply(&entry, &mut WriteBatch::default()).unwrap().accepted
         };
-        assert!(!forgets(b"n"), "its floor would rise on the left only");
-        assert!(forgets(b"b"));
+        assert!(!expires(b"n"), "the dedup floor would rise only on the left-hand side");
+        assert!(expires(b"b"));
     }
 }

@@ -1,5 +1,7 @@
-//! Running checksums of applied commands, compared between leader and followers at equal indexes: the cheap half of
-//! noticing that replicas differ (docs/design/durability.md, "Checking that replicas agree").
+//! Running checksums of the applied commands, which the leader compares with its followers' at equal log indexes.
+//!
+//! This catches replicas that applied different commands, at almost no cost. Differences in stored data are found by
+//! the periodic consistency check (docs/design/durability.md, "Checking that replicas agree").
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -9,48 +11,49 @@ use flotilla_types::{LogIndex, ReplicaId};
 use crate::message::RaftHeartbeatResponse;
 use crate::util::lazy_box::ConstDefault;
 
-/// How many indexes are remembered: a follower that keeps up is met among them.
-const KEPT: usize = 32;
+/// Number of recent indexes whose checksum is kept. A follower that keeps up reports one of them.
+const HISTORY: usize = 32;
 
-/// What a replica applied lately, and who was seen to differ.
+/// A replica's recent apply checksums, and the followers whose checksum has differed.
 #[derive(Debug)]
 pub(crate) struct ApplyChecksums {
-    lately: VecDeque<(LogIndex, u64)>,
+    recent: VecDeque<(LogIndex, u64)>,
     diverged: BTreeSet<ReplicaId>,
 }
 
 impl ConstDefault for ApplyChecksums {
-    const NEW: Self = Self { lately: VecDeque::new(), diverged: BTreeSet::new() };
+    const NEW: Self = Self { recent: VecDeque::new(), diverged: BTreeSet::new() };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
 impl ApplyChecksums {
-    /// An entry was applied.
-    pub(crate) fn applied(&mut self, applied: &Applied) {
-        if self.lately.len() == KEPT {
-            self.lately.pop_front();
+    /// Records the checksum after an applied entry.
+    pub(crate) fn record(&mut self, applied: &Applied) {
+        if self.recent.len() == HISTORY {
+            self.recent.pop_front();
         }
-        self.lately.push_back((applied.pos.index, applied.checksum));
+        self.recent.push_back((applied.pos.index, applied.checksum));
     }
 
-    /// Forgets what was applied, and keeps little room. The last one the replica's state knows.
+    /// Frees the history. `differs` can still compare at the latest index, which it takes from the applied state.
     pub(crate) fn shrink(&mut self) {
-        self.lately = VecDeque::new();
+        self.recent = VecDeque::new();
     }
 
-    /// Whether a follower differs from the replica here, whose state is `now`.
-    pub(crate) fn differs(&self, now: &Applied, reply: &RaftHeartbeatResponse) -> bool {
+    /// Returns whether a follower's checksum differs from the local one at the same index. Returns `false` if that
+    /// index is not known here. `now` is the local applied state.
+    pub(crate) fn differs(&self, now: &Applied, response: &RaftHeartbeatResponse) -> bool {
         let now = (now.pos.index, now.checksum);
-        let here = self.lately.iter().chain([&now]).find(|(index, _)| *index == reply.applied);
-        here.is_some_and(|(_, sum)| *sum != reply.checksum)
+        let local = self.recent.iter().chain([&now]).find(|(index, _)| *index == response.applied);
+        local.is_some_and(|(_, sum)| *sum != response.checksum)
     }
 
-    /// Remembers who was seen to differ. Says whether it is new.
-    pub(crate) fn note(&mut self, replica: ReplicaId) -> bool {
+    /// Records that a follower's checksum differs. Returns `true` the first time for that follower.
+    pub(crate) fn mark_diverged(&mut self, replica: ReplicaId) -> bool {
         self.diverged.insert(replica)
     }
 
-    /// Who was seen to differ.
+    /// Returns the followers whose checksum has differed.
     pub(crate) fn diverged(&self) -> Vec<ReplicaId> {
         self.diverged.iter().copied().collect()
     }
@@ -64,14 +67,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_equal_indexes_are_compared_and_each_replica_is_named_once() {
-        let mut sums = ApplyChecksums::NEW;
+    fn compares_only_equal_indexes_and_reports_each_follower_once() {
+        let mut checksums = ApplyChecksums::NEW;
         let at = |index| {
             let pos = LogPos { index: LogIndex(index), term: Term(5) };
             Applied { pos, checksum: index * 7, ..Applied::default() }
         };
-        (1..=40).for_each(|index| sums.applied(&at(index)));
-        let reply = |applied, sum| RaftHeartbeatResponse {
+        (1..=40).for_each(|index| checksums.record(&at(index)));
+        let response = |applied, sum| RaftHeartbeatResponse {
             range: RangeId(1),
             from: ReplicaId(2),
             to: ReplicaId(1),
@@ -83,15 +86,15 @@ mod tests {
             asleep: false,
         };
         let now = at(40);
-        assert!(!sums.differs(&now, &reply(40, 280)));
-        assert!(!sums.differs(&now, &reply(3, 1)), "too long ago to say");
-        assert!(!sums.differs(&now, &reply(41, 1)), "not applied here yet");
-        assert!(sums.differs(&now, &reply(39, 1)));
-        assert!(sums.note(ReplicaId(2)));
-        assert!(!sums.note(ReplicaId(2)), "named before");
-        sums.shrink();
-        assert!(!sums.differs(&now, &reply(39, 1)), "forgotten");
-        assert!(sums.differs(&now, &reply(40, 1)), "what the state itself says");
-        assert_eq!(sums.diverged(), [ReplicaId(2)]);
+        assert!(!checksums.differs(&now, &response(40, 280)));
+        assert!(!checksums.differs(&now, &response(3, 1)), "the index is no longer in the history");
+        assert!(!checksums.differs(&now, &response(41, 1)), "the index is not applied here yet");
+        assert!(checksums.differs(&now, &response(39, 1)));
+        assert!(checksums.mark_diverged(ReplicaId(2)));
+        assert!(!checksums.mark_diverged(ReplicaId(2)), "already reported");
+        checksums.shrink();
+        assert!(!checksums.differs(&now, &response(39, 1)), "the history was freed");
+        assert!(checksums.differs(&now, &response(40, 1)), "the latest index comes from the applied state");
+        assert_eq!(checksums.diverged(), [ReplicaId(2)]);
     }
 }

@@ -1,71 +1,76 @@
-//! Membership: which single step leads from a range's present replicas towards those it should have.
+//! Plans membership changes: computes the next single step from a range's replicas towards a target set.
 //!
 //! ```text
-//!  add learner ─► (it catches up) ─► joint: promote and demote ─► leave joint ─► remove learner
+//!  add learner ─► learner catches up ─► enter joint configuration ─► leave joint configuration ─► remove learner
+//!                                       (promote and demote)
 //! ```
-//! Pure. Every step makes a new descriptor, and the library's change beside it; both travel in one entry, so that they are
-//! applied together or not at all. The leader is never demoted while it leads (leases 5.6).
+//!
+//! This is joint consensus as in section 4.3 of Ongaro's thesis. Each step produces a new descriptor and the matching
+//! change for raft-rs. They are proposed in one entry, so they are applied together or not at all. A leader never
+//! demotes itself; it transfers leadership first (docs/design/leases.md, 5.6).
 
 use flotilla_types::{ConfTarget, RangeDescriptor, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId};
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
-/// What to do next.
+/// The next step of a membership change.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Step {
-    /// The range has the replicas that it should have.
+    /// The range already has the target replicas.
     Done,
-    /// Propose this change; the descriptor is what it leads to.
+    /// Propose this change, which results in this descriptor.
     Change(ConfChangeV2, Box<RangeDescriptor>),
-    /// A new replica has not caught up yet.
+    /// Wait, because a learner that is to be promoted has not caught up.
     Wait,
-    /// The leader is to go: one of these leads first.
-    HandOver(Vec<ReplicaId>),
-    /// The target makes no sense.
-    Refuse(&'static str),
+    /// The leader is to be removed, and must first transfer leadership to one of these voters.
+    TransferLeader(Vec<ReplicaId>),
+    /// The target is not a valid configuration, for the given reason.
+    Invalid(&'static str),
 }
 
-/// The next step. `caught_up` says which learners may be promoted.
+/// Returns the next step from the descriptor `current` towards `target`. `caught_up` decides whether a learner may be
+/// promoted.
 pub(crate) fn next_step(
-    now: &RangeDescriptor,
+    current: &RangeDescriptor,
     target: &ConfTarget,
     leader: ReplicaId,
     caught_up: impl Fn(&ReplicaDescriptor) -> bool,
 ) -> Step {
     if target.voters.is_empty() {
-        return Step::Refuse("a range needs at least one voter");
+        return Step::Invalid("a range needs at least one voter");
     }
     if target.learners.iter().any(|store| target.voters.contains(store)) {
-        return Step::Refuse("a store cannot hold a voter and a learner of one range");
+        return Step::Invalid("a store cannot hold a voter and a learner of one range");
     }
-    if now.is_joint() {
-        return leave(now);
+    if current.is_joint() {
+        return leave_joint(current);
     }
     let wanted = |store: StoreId| target.voters.contains(&store) || target.learners.contains(&store);
     let votes = |replica: &ReplicaDescriptor| replica.kind == ReplicaKind::Voter;
-    if let Some(extra) = now.replicas.iter().find(|replica| !votes(replica) && !wanted(replica.store)) {
-        return remove(now, extra.replica);
+    if let Some(extra) = current.replicas.iter().find(|replica| !votes(replica) && !wanted(replica.store)) {
+        return remove(current, extra.replica);
     }
-    let missing = target.voters.iter().chain(&target.learners).find(|store| now.on_store(**store).is_none());
+    let missing = target.voters.iter().chain(&target.learners).find(|store| current.on_store(**store).is_none());
     if let Some(store) = missing {
-        return add(now, *store);
+        return add(current, *store);
     }
     let promoted: Vec<_> =
-        now.replicas.iter().filter(|replica| !votes(replica) && target.voters.contains(&replica.store)).collect();
+        current.replicas.iter().filter(|replica| !votes(replica) && target.voters.contains(&replica.store)).collect();
     let mut demoted: Vec<_> =
-        now.replicas.iter().filter(|replica| votes(replica) && !target.voters.contains(&replica.store)).collect();
+        current.replicas.iter().filter(|replica| votes(replica) && !target.voters.contains(&replica.store)).collect();
     if demoted.iter().any(|replica| replica.replica == leader) {
-        let heirs = now.replicas.iter().filter(|replica| votes(replica) && target.voters.contains(&replica.store));
-        let heirs: Vec<_> = heirs.map(|replica| replica.replica).collect();
-        if !heirs.is_empty() {
-            return Step::HandOver(heirs);
+        let transferees =
+            current.replicas.iter().filter(|replica| votes(replica) && target.voters.contains(&replica.store));
+        let transferees: Vec<_> = transferees.map(|replica| replica.replica).collect();
+        if !transferees.is_empty() {
+            return Step::TransferLeader(transferees);
         }
-        // Nobody can lead yet but the one that is to go: it stays until another votes.
+        // No remaining voter could take over, so the leader keeps its vote until a learner has been promoted.
         demoted.retain(|replica| replica.replica != leader);
     }
     if !promoted.iter().all(|replica| caught_up(replica)) {
         return Step::Wait;
     }
-    change_votes(now, &promoted, &demoted)
+    change_votes(current, &promoted, &demoted)
 }
 
 fn single(kind: ConfChangeType, replica: ReplicaId) -> ConfChangeSingle {
@@ -74,36 +79,37 @@ fn single(kind: ConfChangeType, replica: ReplicaId) -> ConfChangeSingle {
     change
 }
 
-fn of(changes: Vec<ConfChangeSingle>) -> ConfChangeV2 {
+fn conf_change(changes: Vec<ConfChangeSingle>) -> ConfChangeV2 {
     let mut change = ConfChangeV2::default();
     if changes.len() > 1 {
-        // Left by an entry of its own: an automatic leave may be missed when leadership moves (etcd#12136).
+        // The leader leaves the joint configuration explicitly, because an automatic leave can be missed when
+        // leadership changes (etcd#12136).
         change.set_transition(ConfChangeTransition::Explicit);
     }
     change.set_changes(changes.into());
     change
 }
 
-fn next(now: &RangeDescriptor) -> RangeDescriptor {
-    RangeDescriptor { generation: now.generation.next(), ..now.clone() }
+fn next(current: &RangeDescriptor) -> RangeDescriptor {
+    RangeDescriptor { generation: current.generation.next(), ..current.clone() }
 }
 
-fn add(now: &RangeDescriptor, store: StoreId) -> Step {
-    let (mut after, replica) = (next(now), now.next_replica);
+fn add(current: &RangeDescriptor, store: StoreId) -> Step {
+    let (mut after, replica) = (next(current), current.next_replica);
     after.replicas.push(ReplicaDescriptor { replica, store, kind: ReplicaKind::Learner });
     after.next_replica = replica.next();
-    Step::Change(of(vec![single(ConfChangeType::AddLearnerNode, replica)]), Box::new(after))
+    Step::Change(conf_change(vec![single(ConfChangeType::AddLearnerNode, replica)]), Box::new(after))
 }
 
-fn remove(now: &RangeDescriptor, replica: ReplicaId) -> Step {
-    let mut after = next(now);
+fn remove(current: &RangeDescriptor, replica: ReplicaId) -> Step {
+    let mut after = next(current);
     after.replicas.retain(|other| other.replica != replica);
-    Step::Change(of(vec![single(ConfChangeType::RemoveNode, replica)]), Box::new(after))
+    Step::Change(conf_change(vec![single(ConfChangeType::RemoveNode, replica)]), Box::new(after))
 }
 
-fn change_votes(now: &RangeDescriptor, promoted: &[&ReplicaDescriptor], demoted: &[&ReplicaDescriptor]) -> Step {
+fn change_votes(current: &RangeDescriptor, promoted: &[&ReplicaDescriptor], demoted: &[&ReplicaDescriptor]) -> Step {
     let joint = promoted.len() + demoted.len() > 1;
-    let mut after = next(now);
+    let mut after = next(current);
     let mut changes = Vec::new();
     for replica in &mut after.replicas {
         if promoted.iter().any(|other| other.replica == replica.replica) {
@@ -114,12 +120,12 @@ fn change_votes(now: &RangeDescriptor, promoted: &[&ReplicaDescriptor], demoted:
             changes.push(single(ConfChangeType::AddLearnerNode, replica.replica));
         }
     }
-    if changes.is_empty() { Step::Done } else { Step::Change(of(changes), Box::new(after)) }
+    if changes.is_empty() { Step::Done } else { Step::Change(conf_change(changes), Box::new(after)) }
 }
 
-/// The step that leaves a joint configuration.
-pub(crate) fn leave(now: &RangeDescriptor) -> Step {
-    let mut after = next(now);
+/// Returns the step that leaves a joint configuration.
+pub(crate) fn leave_joint(current: &RangeDescriptor) -> Step {
+    let mut after = next(current);
     after.replicas.retain(|replica| replica.kind != ReplicaKind::VoterOutgoing);
     for replica in &mut after.replicas {
         replica.kind = match replica.kind {
@@ -157,27 +163,28 @@ mod tests {
         ConfTarget { voters: stores(voters), learners: stores(learners) }
     }
 
-    /// Goes all the way, with a leader that hands over when told; returns the number of steps.
-    fn walk(mut now: RangeDescriptor, target: &ConfTarget, mut leader: ReplicaId) -> (RangeDescriptor, usize) {
+    /// Applies steps, including leadership transfers, until `target` is reached. Returns the result and the number of
+    /// steps.
+    fn walk(mut current: RangeDescriptor, target: &ConfTarget, mut leader: ReplicaId) -> (RangeDescriptor, usize) {
         for steps in 0..20 {
-            match next_step(&now, target, leader, |_| true) {
-                Step::Done => return (now, steps),
-                Step::HandOver(heirs) => leader = heirs[0],
+            match next_step(&current, target, leader, |_| true) {
+                Step::Done => return (current, steps),
+                Step::TransferLeader(transferees) => leader = transferees[0],
                 Step::Change(_, after) => {
                     after.validate().unwrap();
-                    assert_eq!(after.generation, now.generation.next());
+                    assert_eq!(after.generation, current.generation.next());
                     let kept = after.replica(leader).unwrap().kind;
                     assert!(kept.votes_incoming(), "a leader is never demoted");
-                    now = *after;
+                    current = *after;
                 }
                 other => panic!("{other:?}"),
             }
         }
-        panic!("it does not end: {now:?}");
+        panic!("the target is not reached after 20 steps: {current:?}");
     }
 
     #[test]
-    fn every_target_is_reached_and_the_leader_stays_a_voter_on_the_way() {
+    fn reaches_every_target_without_demoting_the_leader() {
         let cases: [(&[u64], &[u64], &[u64]); 7] = [
             (&[1], &[1, 2, 3], &[]),
             (&[1, 2, 3], &[1, 2, 4], &[]),
@@ -203,24 +210,26 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_comes_back_gets_a_new_id_and_waits_until_it_has_caught_up() {
+    fn readded_replica_gets_a_new_id_and_is_promoted_after_catching_up() {
         let back = target(&[1, 2, 3], &[]);
         let Step::Change(_, gone) = next_step(&start(&[1, 2, 3]), &target(&[1, 2], &[]), ReplicaId(1), |_| true) else {
-            panic!("a demotion")
+            panic!("expected a demotion")
         };
         let Step::Change(_, gone) = next_step(&gone, &target(&[1, 2], &[]), ReplicaId(1), |_| true) else {
-            panic!("a removal")
+            panic!("expected a removal")
         };
-        let Step::Change(_, there) = next_step(&gone, &back, ReplicaId(1), |_| true) else { panic!("an addition") };
+        let Step::Change(_, there) = next_step(&gone, &back, ReplicaId(1), |_| true) else {
+            panic!("expected an addition")
+        };
         assert_eq!(there.on_store(StoreId(3)).unwrap().replica, ReplicaId(10));
         assert_eq!(next_step(&there, &back, ReplicaId(1), |_| false), Step::Wait);
         assert!(matches!(next_step(&there, &back, ReplicaId(1), |_| true), Step::Change(..)));
     }
 
     #[test]
-    fn targets_without_sense_are_refused() {
-        let refused = |t: ConfTarget| matches!(next_step(&start(&[1]), &t, ReplicaId(1), |_| true), Step::Refuse(_));
-        assert!(refused(target(&[], &[1])));
-        assert!(refused(target(&[1, 2], &[2])));
+    fn rejects_invalid_targets() {
+        let invalid = |t: ConfTarget| matches!(next_step(&start(&[1]), &t, ReplicaId(1), |_| true), Step::Invalid(_));
+        assert!(invalid(target(&[], &[1])));
+        assert!(invalid(target(&[1, 2], &[2])));
     }
 }

@@ -1,9 +1,11 @@
-//! What a replica that is lost tells the engine.
+//! Checks that the engine never receives data without the matching applied index, even when a replica fails.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_storage::log::{LogPos, LogStore as _};
+
+use flotilla_types::Timestamp;
 
 use super::*;
 use crate::liveness::SupportView;
@@ -11,7 +13,7 @@ use crate::raft::{GroupBoot, GroupConfig};
 use crate::raftstore::boot;
 use crate::raftstore::boot::tests::{NoLog, new_store};
 
-/// Of the first range of a new cluster.
+/// Reouts the replica of the first range of a new cluster.
 fn replica() -> Replica {
     let (engine, log) = new_store();
     let (range, found) = boot::find(&engine, &NoLog, &log.heads()).unwrap().into_iter().next().unwrap();
@@ -40,21 +42,21 @@ fn entry(index: u64, data: &'static [u8]) -> LogEntry {
 }
 
 #[test]
-fn what_came_before_a_damaged_entry_is_not_told_as_applied() {
-    let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
+fn corrupt_entry_discards_the_writes_of_earlier_entries() {
+    let (mut replica, support, mut out) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut turn).is_err());
-    assert!(turn.batch.is_empty());
+    assert!(replica.apply_committed(&ctx, &[entry(11, b""), entry(12, b"damaged")], &mut out).is_err());
+    assert!(out.batch.is_empty());
 }
 
 #[test]
-fn what_needs_the_state_beside_it_gets_it_although_the_library_has_failed_meanwhile() {
-    let (mut replica, support, mut turn) = (replica(), SupportView::default(), IterationOutput::default());
+fn applied_index_is_written_even_if_raft_rs_has_panicked() {
+    let (mut replica, support, mut out) = (replica(), SupportView::default(), IterationOutput::default());
     let ctx = ctx(&support);
-    replica.group.quarantine(&ctx, QuarantineReason::Panic("on purpose".to_owned()));
-    replica.apply_committed(&ctx, &[entry(11, b"")], &mut turn).unwrap();
+    replica.group_mut().quarantine(&ctx, QuarantineReason::Panic("injected by the test".to_owned()));
+    replica.apply_committed(&ctx, &[entry(11, b"")], &mut out).unwrap();
     let mut expected = flotilla_storage::engine::WriteBatch::default();
-    replica.state.write_applied(&mut expected);
-    assert_eq!(replica.state.applied.pos.index, LogIndex(11));
-    assert_eq!(turn.batch, expected);
+    replica.core.state.write_applied(&mut expected);
+    assert_eq!(replica.state().applied.pos.index, LogIndex(11));
+    assert_eq!(out.batch, expected);
 }

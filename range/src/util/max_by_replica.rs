@@ -7,6 +7,12 @@ use flotilla_types::ReplicaId;
 #[derive(Debug)]
 pub(crate) struct MaxByReplica<V>(Vec<(ReplicaId, V)>);
 
+impl<V> Default for MaxByReplica<V> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
 impl<V: Copy + Ord> MaxByReplica<V> {
     /// The empty map.
     pub(crate) const NEW: Self = Self(Vec::new());

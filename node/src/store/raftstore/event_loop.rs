@@ -394,7 +394,7 @@ impl RaftStoreLoop {
             self.metrics.collected_bytes.absolute(bytes);
             let age = self.engine.gc().oldest().map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.metrics.gc_age.set(age.as_secs_f64());
-            let locks = self.raftstore.locks_seen();
+            let locks = self.raftstore.lock_stats();
             let age = locks.oldest.map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.metrics.locks.set(locks.count as f64);
             self.metrics.lock_age.set(age.as_secs_f64());

@@ -1,0 +1,295 @@
+//! Admin commands that take no latches: membership changes, leadership transfers and consistency checks.
+//!
+//! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the term
+//! serves nothing. The command carries the highest timestamp that was served, so the next leader can write above it
+//! without waiting for the lease to expire.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_storage::log::LogPos;
+use flotilla_types::{
+    Admin, ConfTarget, Generation, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor, ReplicaId,
+    ReplicaKind, Reply, StoreId, Term,
+};
+use raft::eraftpb::ConfChangeV2;
+
+use super::sequencer::Sequencer;
+use crate::codec::command::Command;
+use crate::event::{CallerId, Effect};
+use crate::raft::{AfterEnd, CAUGHT_UP_LAG, Ctx, ProposeError};
+use crate::replica::core::ReplicaCore;
+use crate::replica::membership::{self, Step};
+use crate::replica::sleep::is_live;
+use crate::util::max_by_replica::MaxByReplica;
+
+/// Backoff suggested to the caller of an admin command that cannot proceed yet.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+/// What an admin command waits for, as named in its `Overloaded` error.
+pub(super) const MEMBERSHIP_QUEUE: &str = "the range's membership changes (another one is in progress)";
+const TRANSFER_QUEUE: &str = "the range's membership changes (leadership must move first)";
+const PROPOSAL_QUEUE: &str = "the range's queue of uncommitted proposals";
+
+/// Returns the error for an admin command that should be sent again shortly.
+pub(super) fn retry_later(queue: &'static str) -> RangeError {
+    RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
+}
+
+/// Proposes `command` in an entry of its own.
+pub(super) fn propose(core: &mut ReplicaCore, ctx: &Ctx<'_>, command: &Command) -> Result<LogPos, RangeError> {
+    core.group.propose(ctx, core.encode_command(command)).map_err(|rejection| match rejection {
+        ProposeError::Full => retry_later(PROPOSAL_QUEUE),
+        _ => core.not_leaseholder(),
+    })
+}
+
+/// The admin commands that a leader has in flight.
+#[derive(Default)]
+pub(super) struct RangeAdmin {
+    /// The callers of proposed commands, by log index, with the term of the proposal.
+    proposed: BTreeMap<LogIndex, (Term, CallerId)>,
+    /// The store to which leadership is being transferred.
+    transferee: Option<StoreId>,
+    /// The applied index that each follower has reported in this term.
+    follower_applied: MaxByReplica<LogIndex>,
+}
+
+impl RangeAdmin {
+    pub(super) const fn transferee(&self) -> Option<StoreId> {
+        self.transferee
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.proposed.is_empty() && self.transferee.is_none()
+    }
+
+    /// Frees the node that the emptied map keeps allocated.
+    pub(super) fn shrink(&mut self) {
+        self.proposed = BTreeMap::new();
+    }
+
+    /// Returns all callers that still wait for a reply.
+    pub(super) fn into_callers(self) -> impl Iterator<Item = CallerId> {
+        self.proposed.into_values().map(|(_, caller)| caller)
+    }
+
+    /// Returns a `NotLeaseholder` error that points to the transferee during a transfer.
+    pub(super) fn not_leaseholder(&self, core: &ReplicaCore) -> RangeError {
+        core.redirect_to(self.transferee)
+    }
+
+    /// Checks that the lease has been applied and has not ended.
+    pub(super) fn check_lease(&self, core: &ReplicaCore) -> Result<(), RangeError> {
+        if core.group.usable() { Ok(()) } else { Err(self.not_leaseholder(core)) }
+    }
+
+    pub(super) fn record_follower_applied(&mut self, follower: ReplicaId, applied: LogIndex) {
+        self.follower_applied.record(follower, applied);
+    }
+
+    /// Runs an admin command other than a split. Returns the reply if there is nothing to do, and `None` if a command was
+    /// proposed, in which case `on_applied` replies.
+    pub(super) fn run(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        caller: CallerId,
+        admin: &Admin,
+    ) -> Result<Option<RangeReply>, RangeError> {
+        self.check_lease(core)?;
+        let proposed = match admin {
+            Admin::Split { .. } => unreachable!("a split is sequenced like a write"),
+            Admin::TransferLeader { to } => self.transfer(core, sequencer, ctx, *to)?,
+            Admin::ChangeReplicas { generation, target } => {
+                self.change_replicas(core, sequencer, ctx, *generation, target)?
+            }
+            Admin::Check { check } => Some(propose(core, ctx, &Command::Check { check: *check })?),
+        };
+        let Some(pos) = proposed else { return Ok(Some(descriptor_reply(core, ctx))) };
+        self.proposed.insert(pos.index, (pos.term, caller));
+        Ok(None)
+    }
+
+    /// Replies to the caller whose command was proposed at the index of the entry that was just applied.
+    pub(super) fn on_applied(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        pos: LogPos,
+        accepted: bool,
+        replies: &mut Vec<Effect>,
+    ) {
+        let Some((term, caller)) = self.proposed.remove(&pos.index) else { return };
+        let result = if term == pos.term && accepted {
+            Ok(descriptor_reply(core, ctx))
+        } else {
+            // raft-rs replaced the entry with an empty one, or the lease had ended. The command had no effect.
+            Err(self.not_leaseholder(core))
+        };
+        replies.push(Effect::Reply { caller, result });
+    }
+
+    /// Proposes the next step towards `target`. Returns `None` if the range already has those replicas.
+    fn change_replicas(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        generation: Generation,
+        target: &ConfTarget,
+    ) -> Result<Option<LogPos>, RangeError> {
+        let (me, current) = (core.group.me(), &core.state.descriptor);
+        if generation != current.generation {
+            return Err(RangeError::GenerationMismatch { current: Box::new(current.clone()) });
+        }
+        // This replica was elected in a joint configuration that demotes it. Only a voter of the new configuration can
+        // finish the change (docs/design/leases.md, 5.6).
+        if current.is_joint() && !current.voters_incoming().any(|voter| voter.replica == me) {
+            self.transfer_away(core, sequencer, ctx);
+            return Err(retry_later(TRANSFER_QUEUE));
+        }
+        let can_promote =
+            |replica: &ReplicaDescriptor| core.has_caught_up(replica.replica) && ctx.support.supports(replica.store);
+        let is_available = |replica: &ReplicaDescriptor| replica.replica == me || is_live(ctx, replica.store);
+        match membership::next_step(current, target, me, can_promote) {
+            Step::Done => Ok(None),
+            Step::Wait => Err(retry_later("the range's membership changes (a new replica is still catching up)")),
+            Step::TransferLeader(candidates) => {
+                self.transfer_to_any(core, sequencer, ctx, &candidates);
+                Err(retry_later(TRANSFER_QUEUE))
+            }
+            Step::Invalid(message) => Err(RangeError::Invalid { message: message.to_owned() }),
+            Step::Change(_, next) if !next.is_quorum(is_available) => {
+                Err(retry_later("the range's membership changes (the new configuration has no live majority)"))
+            }
+            Step::Change(change, next) => match propose_conf_change(core, ctx, &change, *next) {
+                Ok(pos) => Ok(Some(pos)),
+                Err(ProposeError::PendingConf) => Err(retry_later(MEMBERSHIP_QUEUE)),
+                Err(ProposeError::Full | ProposeError::Unsupported) => Err(retry_later(PROPOSAL_QUEUE)),
+                Err(error @ ProposeError::BadConf) => {
+                    Err(RangeError::Invalid { message: format!("the membership change is not possible: {error}") })
+                }
+                Err(_) => Err(self.not_leaseholder(core)),
+            },
+        }
+    }
+
+    /// Proposes leaving a joint configuration as soon as that is possible. The proposal is rejected on a leader that is being
+    /// demoted; such a leader transfers leadership when the placement driver repeats its request.
+    pub(super) fn leave_joint(&self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        if !core.state.descriptor.is_joint() || !core.group.usable() || core.group.has_pending_conf() {
+            return;
+        }
+        if let Step::Change(change, next) = membership::leave_joint(&core.state.descriptor)
+            && let Err(error) = propose_conf_change(core, ctx, &change, *next)
+        {
+            tracing::debug!(range = %core.range(), %error, "cannot leave the joint configuration yet");
+        }
+    }
+
+    /// Starts a transfer to the voter on store `to`. Returns `None` if that is this store.
+    fn transfer(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        to: StoreId,
+    ) -> Result<Option<LogPos>, RangeError> {
+        if to == core.group.store() {
+            return Ok(None);
+        }
+        let voter = core.state.descriptor.on_store(to).filter(|replica| replica.kind == ReplicaKind::Voter);
+        let Some(transferee) = voter.map(|voter| voter.replica) else {
+            let message = format!("{to} has no voter of {}: transfer leadership to a store that has one", core.range());
+            return Err(RangeError::Invalid { message });
+        };
+        let proposed = if self.is_ready_to_lead(core, transferee) {
+            self.end_lease(core, sequencer, ctx, AfterEnd::Transfer(transferee))
+        } else {
+            Err(ProposeError::IneligibleTransferee)
+        };
+        match proposed {
+            Ok(pos) => Ok(Some(pos)),
+            Err(ProposeError::NotLeader | ProposeError::NotUsable | ProposeError::Quarantined) => {
+                Err(self.not_leaseholder(core))
+            }
+            Err(_) => Err(retry_later("the range's leadership transfers (the target is not ready to lead)")),
+        }
+    }
+
+    /// Starts a transfer to any other voter that is ready to lead.
+    pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+        if core.group.usable() {
+            let voters = core.state.descriptor.voters_incoming().map(|voter| voter.replica);
+            let candidates: Vec<_> = voters.filter(|voter| *voter != core.group.me()).collect();
+            self.transfer_to_any(core, sequencer, ctx, &candidates);
+        }
+    }
+
+    fn transfer_to_any(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        candidates: &[ReplicaId],
+    ) {
+        // Each range starts at a different candidate. Otherwise one store would receive all of this store's leaders.
+        let (tail, head) = candidates.split_at(core.range().0 as usize % candidates.len().max(1));
+        let is_ready = |id: &ReplicaId| self.is_ready_to_lead(core, *id) && core.group.can_transfer(ctx, *id).is_ok();
+        if let Some(transferee) = head.iter().chain(tail).copied().find(is_ready)
+            && let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::Transfer(transferee))
+        {
+            tracing::debug!(range = %core.range(), %error, "could not start a leadership transfer");
+        }
+    }
+
+    /// Ends the lease and campaigns again, so that the next term reaches a follower whose term is ahead.
+    pub(super) fn catch_up_term(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+        if let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::SelfTransfer) {
+            tracing::debug!(range = %core.range(), %error, "could not end the lease to start a new term");
+        }
+    }
+
+    /// Returns whether `replica` could serve immediately as leader, without first receiving or applying many entries. A
+    /// replica that has not reported its applied index in this term is assumed to be current.
+    fn is_ready_to_lead(&self, core: &ReplicaCore, replica: ReplicaId) -> bool {
+        let last = core.group.last().index.0;
+        core.has_caught_up(replica)
+            && self.follower_applied.get(replica).is_none_or(|applied| last.saturating_sub(applied.0) <= CAUGHT_UP_LAG)
+    }
+
+    /// Proposes `EndLease`, and moves all unproposed requests to the queue that waits for the next leader. Commands that
+    /// are already in the log precede `EndLease` and still take effect.
+    fn end_lease(
+        &mut self,
+        core: &mut ReplicaCore,
+        sequencer: &mut Sequencer,
+        ctx: &Ctx<'_>,
+        then: AfterEnd,
+    ) -> Result<LogPos, ProposeError> {
+        let data = core.encode_command(&Command::EndLease { floor: core.max_served() });
+        let pos = core.group.propose_end(ctx, data, then)?;
+        if let AfterEnd::Transfer(transferee) = then {
+            self.transferee = core.state.descriptor.replica(transferee).map(|replica| replica.store);
+        }
+        core.leader_wait.open(ctx.mono);
+        sequencer.take_all().into_iter().for_each(|pending| core.leader_wait.push(pending));
+        Ok(pos)
+    }
+}
+
+fn descriptor_reply(core: &ReplicaCore, ctx: &Ctx<'_>) -> RangeReply {
+    RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![core.state.descriptor.clone()]) }
+}
+
+fn propose_conf_change(
+    core: &mut ReplicaCore,
+    ctx: &Ctx<'_>,
+    change: &ConfChangeV2,
+    descriptor: RangeDescriptor,
+) -> Result<LogPos, ProposeError> {
+    let data = core.encode_command(&Command::ChangeReplicas { descriptor });
+    core.group.propose_conf_change(ctx, change, data)
+}

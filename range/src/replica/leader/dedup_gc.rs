@@ -1,0 +1,230 @@
+//! Expires dedup records (docs/design/durability.md, "Requests take effect once").
+//!
+//! Most writes are recognised as retries by the request id in their versions. Range deletions and transactions instead
+//! leave a dedup record, which is needed for as long as the client may retry. While the range is awake, the leader scans
+//! these records page by page and lists the expired ones in a command, so that followers delete the same records without
+//! scanning.
+//!
+//! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected as
+//! too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
+
+use std::time::Duration;
+
+use flotilla_storage::engine::{EngineError, Reader};
+use flotilla_storage::keys;
+use flotilla_types::{Key, KeySpan, RangeError, RequestId, Timestamp, TxnDedupRecord, TxnMeta, TxnRecord};
+
+use super::abandoned_locks::{ABANDONED_AFTER, push_abandoned};
+use crate::codec::command::Command;
+use crate::eval::RETRY_WINDOW;
+use crate::event::Effect;
+use crate::raft::Ctx;
+use crate::replica::apply::{RangeState, TxnChanges};
+use crate::replica::core::ReplicaCore;
+use crate::replica::request::overloaded;
+
+/// Records younger than this are never deleted.
+const MIN_AGE: Duration = Duration::from_secs(5);
+/// Limits per range. They keep a thousand transactions per second recognisable for a minute. A pass over `MAX_RECORDS`
+/// takes ten seconds.
+const MAX_RECORDS: u64 = 256 << 10;
+const MAX_BYTES: u64 = 32 << 20;
+/// From this percentage of the limits, records expire after `MIN_AGE` and passes run ten times as often.
+const PRESSURE_PERCENT: u64 = 75;
+const PAGE_RECORDS: usize = 512;
+const PAGE_INTERVAL: Duration = Duration::from_millis(20);
+const PASS_INTERVAL: Duration = Duration::from_secs(10);
+/// Approximate size of the record of a transaction.
+const TXN_RECORD_BYTES: usize = 128;
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+struct Usage {
+    records: u64,
+    bytes: u64,
+}
+
+impl Usage {
+    const fn add(&mut self, bytes: usize) {
+        self.records += 1;
+        self.bytes += bytes as u64;
+    }
+}
+
+/// The findings of one page of the scan.
+#[derive(Default)]
+struct Page {
+    expired: Vec<(Key, RequestId)>,
+    /// Open transactions whose coordinator has stopped heartbeating. Their records are stored among the dedup records.
+    abandoned: Vec<TxnMeta>,
+    resume_key: Option<Vec<u8>>,
+}
+
+/// The leader's count of its range's dedup records, and the scan that expires them.
+#[derive(Debug)]
+pub(super) struct DedupGc {
+    /// `false` only if the last pass left no records and none has been added since.
+    may_have_records: bool,
+    /// The engine key at which the current pass continues, or `None` between passes.
+    resume_key: Option<Vec<u8>>,
+    run_at: Duration,
+    /// The records that the last complete pass kept.
+    kept: Usage,
+    /// The records added since the last complete pass began.
+    added: Usage,
+    /// The records that the current pass has kept so far.
+    kept_in_pass: Usage,
+    /// The value of `added` when the current pass began. The pass counts those records itself.
+    added_before_pass: Usage,
+}
+
+impl DedupGc {
+    pub(super) fn new(mono: Duration) -> Self {
+        let none = Usage::default();
+        Self {
+            may_have_records: true,
+            resume_key: None,
+            run_at: mono + PASS_INTERVAL,
+            kept: none,
+            added: none,
+            kept_in_pass: none,
+            added_before_pass: none,
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.may_have_records.then_some(self.run_at)
+    }
+
+    /// Accounts for a record of `bytes` that a write is about to propose.
+    ///
+    /// # Errors
+    /// `Overloaded` if the range has reached its limit.
+    pub(super) fn reserve(&mut self, bytes: usize) -> Result<(), RangeError> {
+        if self.percent_used() >= 100 {
+            return Err(overloaded("the range's dedup records"));
+        }
+        self.add(bytes);
+        Ok(())
+    }
+
+    /// Accounts for the transaction records that an applied entry wrote.
+    pub(super) fn on_txns_applied(&mut self, changes: &TxnChanges) {
+        for _ in 0..changes.finished.len() + usize::from(changes.wrote_record) {
+            self.add(TXN_RECORD_BYTES);
+        }
+    }
+
+    const fn add(&mut self, bytes: usize) {
+        self.may_have_records = true;
+        self.added.add(bytes);
+    }
+
+    const fn usage(&self) -> Usage {
+        Usage { records: self.kept.records + self.added.records, bytes: self.kept.bytes + self.added.bytes }
+    }
+
+    fn percent_used(&self) -> u64 {
+        let usage = self.usage();
+        (usage.records * 100 / MAX_RECORDS).max(usage.bytes * 100 / MAX_BYTES)
+    }
+
+    /// Scans one page and proposes the deletion of its expired records. Does nothing before `next_wake`.
+    pub(super) fn run(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        engine: &dyn Reader,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.next_wake().is_none_or(|at| ctx.mono < at) {
+            return;
+        }
+        let under_pressure = self.percent_used() >= PRESSURE_PERCENT;
+        let floor_ms = ctx.now.minus(if under_pressure { MIN_AGE } else { RETRY_WINDOW }).wall / 1_000_000;
+        if self.resume_key.is_none() {
+            (self.kept_in_pass, self.added_before_pass) = (Usage::default(), self.added);
+        }
+        // After a failure the next pass starts from the beginning and finds the same records.
+        self.run_at = ctx.mono + PASS_INTERVAL;
+        let page = match self.scan_page(engine, core.span(), floor_ms, ctx.now.minus(ABANDONED_AFTER)) {
+            Ok(page) => page,
+            Err(error) => return tracing::warn!(range = %core.range(), %error, "could not scan dedup records"),
+        };
+        for txn in page.abandoned {
+            push_abandoned(core.range(), txn, Vec::new(), effects);
+        }
+        if !page.expired.is_empty() {
+            effects.push(Effect::Count("flotilla_dedup_records_expired_total", page.expired.len() as u64));
+            let command = Command::DedupGc { floor_ms, records: page.expired };
+            if core.group.propose(ctx, core.encode_command(&command)).is_err() {
+                return;
+            }
+        }
+        self.resume_key = page.resume_key;
+        if self.resume_key.is_some() {
+            self.run_at = ctx.mono + PAGE_INTERVAL;
+            return;
+        }
+        self.finish_pass();
+        if under_pressure {
+            self.run_at = ctx.mono + PASS_INTERVAL / 10;
+        }
+    }
+
+    fn finish_pass(&mut self) {
+        self.kept = self.kept_in_pass;
+        self.added.records -= self.added_before_pass.records;
+        self.added.bytes -= self.added_before_pass.bytes;
+        self.may_have_records = self.usage() != Usage::default();
+    }
+
+    /// Reads the next page, consuming `resume_key`, and counts the records that stay. Records that cannot be decoded stay.
+    fn scan_page(
+        &mut self,
+        engine: &dyn Reader,
+        span: &KeySpan,
+        floor_ms: u64,
+        heartbeat_floor: Timestamp,
+    ) -> Result<Page, EngineError> {
+        let (start, end) = keys::dedup_record_span(span);
+        let mut cursor = engine.cursor(&start, &end);
+        let mut valid = cursor.seek(&self.resume_key.take().unwrap_or(start))?;
+        let mut page = Page::default();
+        for _ in 0..PAGE_RECORDS {
+            if !valid {
+                break;
+            }
+            match keys::decode_dedup_record(cursor.key()) {
+                Ok((anchor, id)) if id.issued_ms() < floor_ms && ended_before(cursor.value(), floor_ms) => {
+                    page.expired.push((anchor, id));
+                }
+                Ok(_) => self.kept_in_pass.add(cursor.key().len() + cursor.value().len()),
+                Err(_) => {
+                    self.kept_in_pass.add(cursor.key().len() + cursor.value().len());
+                    let record = TxnRecord::decode(cursor.value()).ok();
+                    page.abandoned.extend(record.filter(|txn| txn.heartbeat < heartbeat_floor).map(|txn| txn.meta));
+                }
+            }
+            valid = cursor.next()?;
+        }
+        page.resume_key = valid.then(|| cursor.key().to_vec());
+        Ok(page)
+    }
+}
+
+/// Returns whether the record belongs to a single write, which ends when it is issued, or to a transaction that ended
+/// before `floor_ms`.
+fn ended_before(record: &[u8], floor_ms: u64) -> bool {
+    !TxnDedupRecord::has_version_tag(record)
+        || TxnDedupRecord::decode(record).is_ok_and(|txn| txn.end.wall / 1_000_000 < floor_ms)
+}
+
+/// Rejects a write so old that the dedup record of an earlier attempt could have been deleted.
+pub(super) fn check_request_age(state: &RangeState, id: RequestId) -> Result<(), RangeError> {
+    let floor_ms = state.thresholds.dedup_floor_ms;
+    if id.issued_ms() < floor_ms {
+        let floor = Timestamp::from_wall(floor_ms.saturating_mul(1_000_000));
+        return Err(RangeError::TooOld { range: state.descriptor.range, floor });
+    }
+    Ok(())
+}

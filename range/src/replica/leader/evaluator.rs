@@ -1,0 +1,497 @@
+//! Evaluates a request that holds its latches on the leaseholder.
+//!
+//! The `eval` module computes a request's result from the engine. This module surrounds it with the rules that depend on
+//! the lease and on the leader's memory:
+//!
+//! - A write is placed above the lease start, the closed timestamp, the GC threshold and every read of its keys.
+//! - Anything that reveals the contents of keys is a read. It needs the lease or a ReadIndex round, and is recorded in the
+//!   timestamp cache before the reply is sent (docs/design/leases.md, 3.8 and 6.1).
+//! - A request is rejected if the versions or records that would identify it as a retry may have been collected.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flotilla_storage::engine::{EngineError, Reader};
+use flotilla_storage::mvcc::ReadWindow;
+use flotilla_types::{
+    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, LockRecord, Outcome, PushResult,
+    PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget,
+    Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+};
+
+use super::dedup_gc::{self, DedupGc};
+use super::gc::{self, GarbageTracker};
+use super::lock_waits::LockWaits;
+use super::metered_reader::MeteredReader;
+use super::txn_state::TxnState;
+use crate::codec::command::{Command, Versions};
+use crate::codec::edit::Edit;
+use crate::concurrency::timestamp_cache::TimestampCache;
+use crate::eval::recent_writes::{RecentWrites, WriteHint};
+use crate::eval::txn::conflicts::{self, PushedTxns};
+use crate::eval::txn::lock_view::LockView;
+use crate::eval::txn::ops::Evaluation;
+use crate::eval::txn::record::{Decision, RecordContext};
+use crate::eval::txn::resolve;
+use crate::eval::{self, Blocker, EvalError, Evaluated};
+use crate::event::Effect;
+use crate::raft::Ctx;
+use crate::replica::core::ReplicaCore;
+use crate::replica::request::{LeadershipProof, PendingRequest};
+
+/// How often a non-transactional read is retried at the timestamp of a version in its uncertainty interval.
+const MAX_UNCERTAINTY_RETRIES: u32 = 16;
+/// How often a transaction's operation is retried at a newer timestamp, if the transaction allows that.
+const MAX_FORWARD_RETRIES: u32 = 4;
+
+/// The leader's memory of recent reads, writes and transactions. It is complete only from the start of the lease.
+#[derive(Default)]
+pub(super) struct LeaseCaches {
+    reads: TimestampCache,
+    writes: RecentWrites,
+    pub(super) txns: TxnState,
+}
+
+impl LeaseCaches {
+    /// Accounts for the reads, writes and pushes that earlier leaders may have served before `lease_start`.
+    pub(super) fn on_lease_applied(&mut self, lease_start: Timestamp, max_offset: Duration) {
+        self.reads.raise_low_water(lease_start);
+        self.writes.reset(lease_start.plus(max_offset * 4));
+        self.txns.min_commit_ts.raise_low_water(lease_start);
+    }
+
+    /// Records the versions that `command` will write if it commits.
+    pub(super) fn record_writes(&mut self, id: RequestId, command: &Command, mono: Duration) {
+        match command {
+            Command::Write(versions) => {
+                for (key, value) in &versions.changes {
+                    self.writes.record(id, key, value.as_ref(), versions.timestamp, mono);
+                }
+            }
+            Command::Edit(edits) => {
+                for edit in edits {
+                    if let Edit::Version { key, timestamp, value, request } = edit {
+                        self.writes.record(*request, key, value.as_ref(), *timestamp, mono);
+                    }
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Releases memory by replacing the per-key entries with conservative bounds.
+    pub(super) fn shrink(&mut self) {
+        self.writes.shrink();
+        self.reads.shrink();
+    }
+}
+
+/// Borrows the parts of a leader that the evaluation of one request needs.
+pub(super) struct Evaluator<'a> {
+    pub(super) core: &'a mut ReplicaCore,
+    pub(super) ctx: &'a Ctx<'a>,
+    pub(super) engine: &'a dyn Reader,
+    pub(super) caches: &'a mut LeaseCaches,
+    pub(super) garbage: &'a mut GarbageTracker,
+    pub(super) dedup: &'a mut DedupGc,
+    pub(super) lock_waits: &'a mut LockWaits,
+    /// The leader's closed timestamp.
+    pub(super) closed: Timestamp,
+    pub(super) gc_ttl: Duration,
+}
+
+impl Evaluator<'_> {
+    /// Evaluates any request except an admin command.
+    pub(super) fn evaluate(
+        &mut self,
+        pending: &mut PendingRequest,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Evaluated, EvalError> {
+        let PendingRequest { request, window, proof, lock_wait, .. } = pending;
+        let (proof, pushed_txns) = (*proof, &lock_wait.pushed_txns);
+        let Some(span) = request.command.span() else { unreachable!("admission rejects requests without keys") };
+        // The lease may have ended, or the range may have split, while the request waited for its latches.
+        if !self.core.group.usable() {
+            return Err(self.core.not_leaseholder().into());
+        }
+        if !self.core.span().covers(&span) {
+            return Err(self.core.range_mismatch(span).into());
+        }
+        match &request.command {
+            RangeCommand::Read { at, read } => self.read(&span, *at, read, window, proof, pushed_txns),
+            RangeCommand::Write { id, write } => self.write(&span, *id, write, proof),
+            RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns),
+            RangeCommand::Record(op) => self.record_op(op, proof, effects),
+            RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
+            RangeCommand::Admin(_) => unreachable!("admin commands are not evaluated"),
+        }
+    }
+
+    /// Records a read, so that no write is placed at or below it. `owner` is a transaction that is exempt from this.
+    fn record_read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
+        self.caches.reads.read(span, at, owner);
+        self.core.record_served(at);
+    }
+
+    /// Rejects a timestamp that no correct clock can have produced yet.
+    fn check_not_in_future(&self, timestamp: Timestamp) -> Result<(), RangeError> {
+        let limit = self.ctx.now.plus(self.core.group.max_offset()).max(self.core.state.lease.start);
+        if timestamp > limit { Err(RangeError::FutureTimestamp { timestamp }) } else { Ok(()) }
+    }
+
+    /// Evaluates a non-transactional read. If the read has to wait, its window is kept in `saved` for the next attempt.
+    fn read(
+        &mut self,
+        span: &KeySpan,
+        at: ReadAt,
+        read: &Read,
+        saved: &mut Option<ReadWindow>,
+        proof: Option<LeadershipProof>,
+        pushed_txns: &PushedTxns,
+    ) -> Result<Evaluated, EvalError> {
+        let (ctx, engine) = (self.ctx, self.engine);
+        let mut window = match at {
+            ReadAt::Timestamp { timestamp, limit } => ReadWindow { at: timestamp, limit: limit.max(timestamp) },
+            ReadAt::Leaseholder => saved.unwrap_or_else(|| self.core.current_window(ctx)),
+        };
+        self.check_not_in_future(window.at)?;
+        self.core.state.check_gc_threshold(window.at)?;
+        let may_have_locks = self.core.may_have_locks(ctx, engine)?;
+        let mut retries = 0;
+        loop {
+            if !self.core.can_serve(ctx, window, proof) {
+                *saved = Some(window);
+                return Ok(Evaluated::NeedsReadIndex(window));
+            }
+            if let Read::Protect { timestamp, .. } = read {
+                self.garbage.protect(&self.core.state, *timestamp, window.at)?;
+            }
+            let mut result = eval::read(engine, read, window);
+            if may_have_locks {
+                let blockers = read_blockers(
+                    self.caches.txns.locks(engine, true),
+                    read,
+                    result.as_mut().ok(),
+                    window,
+                    pushed_txns,
+                )?;
+                if !blockers.is_empty() {
+                    *saved = Some(window);
+                    return Ok(Evaluated::Blocked(blockers));
+                }
+            }
+            // A failed read is recorded too, because its error reveals something about the keys.
+            self.record_read(span, window.at, None);
+            match result {
+                // A leader whose clock was ahead may have acknowledged that version before this read began.
+                Err(EvalError::Rejected(RangeError::Uncertain { existing, .. }))
+                    if matches!(at, ReadAt::Leaseholder) && retries < MAX_UNCERTAINTY_RETRIES =>
+                {
+                    retries += 1;
+                    window.at = existing;
+                }
+                result => return result.map(Evaluated::Respond),
+            }
+        }
+    }
+
+    /// Evaluates a non-transactional write, or a conditional transaction that lies within this range.
+    fn write(
+        &mut self,
+        span: &KeySpan,
+        id: RequestId,
+        write: &Write,
+        proof: Option<LeadershipProof>,
+    ) -> Result<Evaluated, EvalError> {
+        let ctx = self.ctx;
+        gc::check_request_age(&self.core.state, id)?;
+        let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
+        let blockers = conflicts::for_write(self.caches.txns.locks(self.engine, may_have_locks), write)?;
+        if !blockers.is_empty() {
+            return Ok(Evaluated::Blocked(blockers));
+        }
+        let state = &self.core.state;
+        let floor =
+            ctx.now.max(state.lease.start).max(self.caches.reads.floor(span, None)).max(state.thresholds.gc.next());
+        // These writes may leave no version behind, so only a dedup record identifies a retry, and records expire.
+        let needs_dedup_record = match write {
+            Write::DeleteRange { .. } => true,
+            Write::ConditionalTxn(txn) => !txn.compares.is_empty(),
+            _ => false,
+        };
+        if needs_dedup_record {
+            dedup_gc::check_request_age(state, id)?;
+        }
+        let (recent, since) = (&mut self.caches.writes, floor.min(eval::attempts_lower_bound(id)));
+        let hint = match write {
+            Write::Put { key, .. } | Write::Delete { key } => recent.hint(id, std::iter::once(key), since),
+            Write::Batch { ops } => recent.hint(id, ops.iter().map(BatchOp::key), since),
+            Write::ConditionalTxn(txn) if txn.is_blind() => recent.hint(id, txn.keys(), since),
+            _ if !needs_dedup_record && recent.is_first_attempt(id, since) => WriteHint::FirstAttempt,
+            _ => WriteHint::Unknown,
+        };
+        let engine = MeteredReader::new(self.engine);
+        let evaluated = eval::write(&engine, id, write, floor, ctx.now, hint)?;
+        if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
+            if let Write::ConditionalTxn(txn) = write
+                && let Some(window) = self.record_compared_keys(txn, versions, proof)
+            {
+                return Ok(Evaluated::NeedsReadIndex(window));
+            }
+            self.garbage.record_write(&engine, write, versions, hint);
+            if let Some((anchor, result)) = &versions.dedup_record {
+                self.dedup.reserve(anchor.as_bytes().len() + result.len())?;
+            }
+        }
+        Ok(match evaluated {
+            Evaluated::Respond(reply) => self.finish_no_op_write(span, reply),
+            evaluated => evaluated,
+        })
+    }
+
+    /// Finishes a write that changes nothing, such as a failed compare-and-swap. Its reply reveals the current value, so it
+    /// counts as a read.
+    fn finish_no_op_write(&mut self, span: &KeySpan, reply: RangeReply) -> Evaluated {
+        let at = self.core.current_window(self.ctx).at.max(reply.timestamp);
+        if self.core.can_serve(self.ctx, ReadWindow { at, limit: at.plus(self.core.group.max_offset()) }, None) {
+            self.record_read(span, at, None);
+            return Evaluated::Respond(reply);
+        }
+        if reply.timestamp > self.ctx.now {
+            return Evaluated::NeedsReadIndex(ReadWindow::exactly(reply.timestamp));
+        }
+        // Without a lease, committing an empty command proves leadership.
+        self.record_read(span, reply.timestamp, None);
+        let empty = Versions { timestamp: reply.timestamp, changes: Vec::new(), dedup_record: None };
+        Evaluated::Propose(Command::Write(empty), reply)
+    }
+
+    /// Records a read at the commit timestamp for each key that a conditional transaction reads without writing it. Returns
+    /// the window to wait for if leadership has to be confirmed first.
+    fn record_compared_keys(
+        &mut self,
+        txn: &ConditionalTxn,
+        versions: &Versions,
+        proof: Option<LeadershipProof>,
+    ) -> Option<ReadWindow> {
+        let written: BTreeSet<&Key> = versions.changes.iter().map(|(key, _)| key).collect();
+        let read: Vec<&Key> = txn.accessed_keys().into_keys().filter(|key| !written.contains(key)).collect();
+        let window = ReadWindow::exactly(versions.timestamp);
+        // Up to the current time, the commit of the proposal is proof enough: it carries this store's clock to a quorum,
+        // so any later lease starts above it.
+        if !read.is_empty() && window.at > self.ctx.now && !self.core.can_serve(self.ctx, window, proof) {
+            return Some(window);
+        }
+        read.into_iter().for_each(|key| self.record_read(&KeySpan::point(key.clone()), window.at, None));
+        None
+    }
+
+    /// Evaluates one operation of a transaction.
+    fn txn_op(
+        &mut self,
+        span: &KeySpan,
+        header: &TxnHeader,
+        op: &TxnOp,
+        proof: Option<LeadershipProof>,
+        pushed_txns: &PushedTxns,
+    ) -> Result<Evaluated, EvalError> {
+        let (ctx, txn, state) = (self.ctx, header.meta.id, &self.core.state);
+        let is_query_intent = matches!(op, TxnOp::QueryIntent { .. });
+        if self.caches.txns.aborted().contains(txn) && !is_query_intent {
+            return Err(RangeError::Txn(TxnRejection::Aborted).into());
+        }
+        let mut read = header.read;
+        if header.historical && header.can_forward && state.check_gc_threshold(read).is_err() {
+            // Move a bounded-staleness read to a timestamp that other ranges are not about to collect either.
+            read = self.closed.next();
+        }
+        let (oldest, latest) = match op {
+            TxnOp::Refresh { from, to, .. } => (*from, *to),
+            // QueryIntent reads no versions, so the GC threshold does not apply.
+            TxnOp::QueryIntent { at, .. } => (Timestamp::MAX, *at),
+            _ => (read, read),
+        };
+        state.check_gc_threshold(oldest)?;
+        if op.locks() && header.meta.is_one_shot() {
+            eval::check_issue_time(header.meta.commit_id, header.write.min(ctx.now))?;
+            gc::check_request_age(state, header.meta.commit_id)?;
+        }
+        self.check_not_in_future(latest)?;
+        let floor = self.min_txn_write_timestamp(span, op, txn);
+        let engine = MeteredReader::new(self.engine);
+        let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
+        let counts_as_read = op.reads() || !header.is_serializable();
+        let mut retries = 0;
+        loop {
+            let window = match op {
+                TxnOp::Refresh { to: at, .. } | TxnOp::QueryIntent { at, .. } => ReadWindow::exactly(*at),
+                _ => ReadWindow { at: read, limit: header.limit.max(read) },
+            };
+            if counts_as_read && !self.core.can_serve(ctx, window, proof) {
+                return Ok(Evaluated::NeedsReadIndex(window));
+            }
+            let locks = self.caches.txns.locks(&engine, may_have_locks);
+            let result = Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks }.run(op);
+            if let Err(EvalError::Rejected(
+                RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
+            )) = &result
+                && header.can_forward
+                && retries < MAX_FORWARD_RETRIES
+            {
+                (read, retries) = (*existing, retries + 1);
+                continue;
+            }
+            if counts_as_read && !matches!(result, Ok(Evaluated::Blocked(_))) {
+                // A failed read is recorded too, because its error reveals something about the keys. An intent that
+                // QueryIntent found missing must never be written later, not even by its own transaction.
+                self.record_read(span, window.at, (!is_query_intent).then_some(txn));
+            }
+            if let Ok(Evaluated::Propose(Command::Edit(edits), _)) = &result {
+                self.garbage.record_locks(&engine, edits, ctx.now);
+            }
+            return result;
+        }
+    }
+
+    /// Returns the lowest timestamp at which `txn` may lock or write the keys of `op`.
+    fn min_txn_write_timestamp(&self, span: &KeySpan, op: &TxnOp, txn: TxnId) -> Timestamp {
+        let above_reads = |span: &KeySpan| self.caches.reads.floor(span, Some(txn));
+        let above_reads = match op {
+            TxnOp::Batch { writes } => {
+                writes.iter().map(|(key, _)| above_reads(&KeySpan::point(key.clone()))).max().unwrap_or_default()
+            }
+            _ => above_reads(span),
+        };
+        // A GC threshold that is proposed before this lock is applied cannot take the lock into account. Thresholds are a
+        // full TTL old, so a lock that is at most half a TTL old stays above them.
+        let above_gc = self.ctx.now.minus(self.gc_ttl / 2).max(self.core.state.thresholds.gc.next());
+        above_reads.max(above_gc).max(self.core.state.lease.start).max(self.closed.next())
+    }
+
+    /// Evaluates an operation on a transaction record.
+    fn record_op(
+        &mut self,
+        op: &RecordOp,
+        proof: Option<LeadershipProof>,
+        effects: &mut Vec<Effect>,
+    ) -> Result<Evaluated, EvalError> {
+        let (ctx, meta, txns) = (self.ctx, op.meta(), &mut self.caches.txns);
+        let rules = RecordContext {
+            range: self.core.range(),
+            now: ctx.now,
+            floor_ms: self.core.state.thresholds.dedup_floor_ms,
+            min_commit_ts: txns.min_commit_ts.get(meta.id),
+        };
+        let pushed = |result| Evaluated::Respond(RangeReply { timestamp: ctx.now, reply: Reply::Pushed(result) });
+        match rules.decide(self.engine, op)? {
+            Decision::Pass { min_commit_ts, up_to } => {
+                // The minimum commit timestamp is kept only in memory, so like a read it must be covered by the lease.
+                let window = ReadWindow { at: min_commit_ts, limit: up_to.max(min_commit_ts) };
+                if !self.core.can_serve(ctx, window, proof) {
+                    return Ok(Evaluated::NeedsReadIndex(window));
+                }
+                txns.min_commit_ts.raise(meta.id, min_commit_ts);
+                self.core.record_served(min_commit_ts);
+                Ok(pushed(PushResult::Passed))
+            }
+            Decision::Wait => {
+                Ok(pushed(PushResult::Waiting { waits_for: txns.wait_graph.waits_of(meta.id, ctx.mono) }))
+            }
+            Decision::Evaluated(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, .. } })) => {
+                let is_open = status.as_ref().is_some_and(|status| !status.has_ended());
+                if is_open && let RecordOp::Query(QueryTxn { waits_for: Some(edge), .. }) = op {
+                    txns.wait_graph.insert(meta.id, edge, ctx.mono);
+                }
+                let waits_for = if is_open { txns.wait_graph.waits_of(meta.id, ctx.mono) } else { Vec::new() };
+                Ok(Evaluated::Respond(RangeReply { timestamp, reply: Reply::Queried { status, waits_for } }))
+            }
+            Decision::Evaluated(Evaluated::Propose(Command::Edit(edits), reply)) => {
+                if let Reply::Ended(Outcome::Committed { at }) = reply.reply
+                    && let Some(window) = self.record_released_locks(meta.isolation, at, &edits, proof)
+                {
+                    return Ok(Evaluated::NeedsReadIndex(window));
+                }
+                if matches!(op, RecordOp::Push(PushTxn { victim: true, .. })) {
+                    effects.push(Effect::Count("flotilla_txn_deadlocks_total", 1));
+                }
+                Ok(Evaluated::Propose(Command::Edit(edits), reply))
+            }
+            Decision::Evaluated(evaluated) => Ok(evaluated),
+        }
+    }
+
+    /// Resolves the locks of a transaction that has ended.
+    fn resolve(&mut self, resolve: &Resolve, proof: Option<LeadershipProof>) -> Result<Evaluated, EvalError> {
+        let (txn, txns) = (resolve.meta.id, &mut self.caches.txns);
+        if resolve.outcome == Outcome::Aborted {
+            txns.mark_aborted(txn);
+        }
+        if !txns.unreplicated.is_empty() {
+            let keys = match &resolve.target {
+                ResolveTarget::Keys(keys) => keys.clone(),
+                ResolveTarget::Span(span) => txns.unreplicated.keys_of(txn, span),
+            };
+            txns.release_unreplicated(txn, keys).iter().for_each(|key| self.lock_waits.on_key_unlocked(key));
+        }
+        let evaluated = resolve::evaluate(self.engine, resolve, self.ctx.now)?;
+        let Outcome::Committed { at } = resolve.outcome else { return Ok(evaluated) };
+        if let Evaluated::Propose(Command::Edit(edits), _) = &evaluated
+            && let Some(window) = self.record_released_locks(resolve.meta.isolation, at, edits, proof)
+        {
+            return Ok(Evaluated::NeedsReadIndex(window));
+        }
+        Ok(match evaluated {
+            // A caller that is told that no intents remain lets the transaction record be deleted. Without a lease, a newer
+            // leader could hold such intents, so an empty command has to prove leadership first.
+            Evaluated::Respond(reply) if !self.core.can_serve_current_reads(self.ctx) => {
+                Evaluated::Propose(Command::Edit(Vec::new()), reply)
+            }
+            evaluated => evaluated,
+        })
+    }
+
+    /// Records a read at the commit timestamp for each lock that is released without writing a version. Transactions below
+    /// SERIALIZABLE do not refresh their reads, and rely on such a key being unchanged up to their commit. Returns the window
+    /// to wait for if leadership has to be confirmed first.
+    fn record_released_locks(
+        &mut self,
+        isolation: Isolation,
+        commit: Timestamp,
+        edits: &[Edit],
+        proof: Option<LeadershipProof>,
+    ) -> Option<ReadWindow> {
+        if isolation == Isolation::Serializable {
+            return None;
+        }
+        let is_written =
+            |key: &Key| edits.iter().any(|edit| matches!(edit, Edit::Version { key: written, .. } if written == key));
+        let released =
+            edits.iter().filter_map(|edit| if let Edit::Release { key, .. } = edit { Some(key) } else { None });
+        let released: Vec<&Key> = released.filter(|key| !is_written(key)).collect();
+        let window = ReadWindow::exactly(commit);
+        if !released.is_empty() && !self.core.can_serve(self.ctx, window, proof) {
+            return Some(window);
+        }
+        released.into_iter().for_each(|key| self.record_read(&KeySpan::point(key.clone()), commit, None));
+        None
+    }
+}
+
+/// Returns the locks that block a non-transactional read. For a scan, only the part covered by `reply` is checked, and the
+/// reply is shortened if that part has too many locks.
+fn read_blockers(
+    locks: LockView<'_>,
+    read: &Read,
+    reply: Option<&mut RangeReply>,
+    window: ReadWindow,
+    pushed_txns: &PushedTxns,
+) -> Result<Vec<Blocker>, EngineError> {
+    let conflict = |key: &Key, lock: &LockRecord| conflicts::blocking_read(locks, key, lock, window, None, pushed_txns);
+    match (read, reply.map(|reply| &mut reply.reply)) {
+        (Read::Get { key }, _) => conflicts::on_key(locks, key, conflict),
+        (Read::Scan { span, reverse, .. }, Some(Reply::Scan(result))) => {
+            conflicts::in_span(locks, span, *reverse, result, conflict)
+        }
+        (Read::Scan { .. } | Read::Protect { .. }, _) => Ok(Vec::new()),
+    }
+}

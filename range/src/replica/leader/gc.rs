@@ -1,0 +1,318 @@
+//! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md, "Old versions").
+//!
+//! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they are
+//! sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
+//! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below it.
+//! A sleeping range is woken for this only when a disk is full.
+
+use std::time::Duration;
+
+use flotilla_storage::engine::{EngineError, Reader};
+use flotilla_storage::{keys, locks, mvcc};
+use flotilla_types::{KeySpan, Protections, RangeError, RequestId, Timestamp, Write};
+
+use super::metered_reader::MeteredReader;
+use crate::codec::command::{Command, Versions};
+use crate::codec::edit::Edit;
+use crate::eval::ISSUE_TIME_SLACK;
+use crate::eval::recent_writes::WriteHint;
+use crate::event::Effect;
+use crate::flush::RaisedThreshold;
+use crate::gc::{GarbageByAge, GcConfig, max_threshold};
+use crate::raft::Ctx;
+use crate::replica::apply::{self, RangeState};
+use crate::replica::core::ReplicaCore;
+
+/// Versions per page of the background scan. After a restart many ranges scan on the same thread, so a page is kept to
+/// about 0.1 ms.
+const PAGE_VERSIONS: usize = 256;
+/// Pages that are scanned before the threshold is reconsidered.
+const PAGES_PER_PASS: u32 = 32;
+const PAGE_INTERVAL: Duration = Duration::from_secs(1);
+/// Writes that are recorded individually between two runs. Further writes are merged into the last one.
+const MAX_RECENT_WRITES: usize = 64;
+/// Locks that are read to find the oldest one.
+const MAX_LOCKS_SCANNED: usize = 4096;
+/// Approximate size of a version in addition to its key and value.
+const VERSION_OVERHEAD_BYTES: u64 = 40;
+
+/// The garbage that one write created.
+#[derive(Debug, Clone, Copy)]
+struct Overwrite {
+    at: Timestamp,
+    bytes: u64,
+    tombstones: u64,
+}
+
+/// The leader's estimate of its range's garbage.
+#[derive(Debug)]
+pub(super) struct GarbageTracker {
+    /// Bytes of garbage, by the time at which it was overwritten.
+    bytes: GarbageByAge,
+    /// MVCC tombstones for which no tombstone GC has been requested, by timestamp.
+    tombstones: GarbageByAge,
+    /// Writes since the last run, not yet added to the histograms.
+    recent: Vec<Overwrite>,
+    /// The scan for garbage from earlier terms, or `None` once it has finished.
+    scan: Option<GarbageScan>,
+    first_run: bool,
+    run_at: Duration,
+    /// The highest threshold proposed in this term. It may still be applied.
+    proposed: Timestamp,
+    /// The threshold may be raised only with a view of the protected timestamps that is at least this recent.
+    protections_needed: Timestamp,
+}
+
+impl GarbageTracker {
+    pub(super) fn new(mono: Duration) -> Self {
+        Self {
+            bytes: GarbageByAge::NONE,
+            tombstones: GarbageByAge::NONE,
+            recent: Vec::new(),
+            scan: Some(GarbageScan::default()),
+            first_run: true,
+            run_at: mono,
+            proposed: Timestamp::ZERO,
+            protections_needed: Timestamp::ZERO,
+        }
+    }
+
+    /// Returns when `run` is due, or `None` if there is no known or possible garbage.
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        (self.scan.is_some() || !self.recent.is_empty() || !self.bytes.is_empty()).then_some(self.run_at)
+    }
+
+    /// Returns whether the known garbage, of any age, is enough to justify raising the threshold.
+    pub(super) fn has_enough(&self, config: &GcConfig) -> bool {
+        let recent: u64 = self.recent.iter().map(|write| write.bytes).sum();
+        recent + self.bytes.up_to(Timestamp::MAX) >= config.min_garbage_bytes.max(1)
+    }
+
+    /// Records the garbage of a write that was evaluated on `reader`: the versions that it overwrites and its own tombstones.
+    pub(super) fn record_write(
+        &mut self,
+        reader: &MeteredReader<'_>,
+        write: &Write,
+        versions: &Versions,
+        hint: WriteHint,
+    ) {
+        let overwritten =
+            if matches!(write, Write::DeleteRange { .. }) { reader.scan_bytes() } else { reader.point_bytes() };
+        let sample_weight = if let WriteHint::Sampled(writes) = hint { writes } else { 1 };
+        let mut garbage = Overwrite { at: versions.timestamp, bytes: overwritten * sample_weight, tombstones: 0 };
+        for (key, _) in versions.changes.iter().filter(|(_, value)| value.is_none()) {
+            garbage.bytes += key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES;
+            garbage.tombstones += 1;
+        }
+        self.record(garbage);
+    }
+
+    /// Records the versions that new locks will overwrite, assuming that their transaction commits, as most do.
+    pub(super) fn record_locks(&mut self, reader: &MeteredReader<'_>, edits: &[Edit], at: Timestamp) {
+        if edits.iter().any(|edit| matches!(edit, Edit::PutLock { .. })) {
+            self.record(Overwrite { at, bytes: reader.point_bytes(), tombstones: 0 });
+        }
+    }
+
+    fn record(&mut self, new: Overwrite) {
+        let is_full = self.recent.len() >= MAX_RECENT_WRITES;
+        match self.recent.last_mut() {
+            _ if new.bytes == 0 => {}
+            Some(last) if is_full => {
+                last.at = last.at.max(new.at);
+                last.bytes += new.bytes;
+                last.tombstones += new.tombstones;
+            }
+            _ => self.recent.push(new),
+        }
+    }
+
+    /// Acknowledges that `timestamp` is protected by a record written at `recorded` (docs/design/durability.md, "Protected
+    /// timestamps"). The caller has checked that the lease covers a read at `recorded`. Every later lease therefore starts
+    /// above it, and later leaders will see the record without being told.
+    ///
+    /// # Errors
+    /// `BelowGcThreshold` if an applied or proposed threshold has already reached `timestamp`.
+    pub(super) fn protect(
+        &mut self,
+        state: &RangeState,
+        timestamp: Timestamp,
+        recorded: Timestamp,
+    ) -> Result<(), RangeError> {
+        apply::check_above(state.thresholds.gc.max(self.proposed), timestamp)?;
+        self.protections_needed = self.protections_needed.max(recorded);
+        Ok(())
+    }
+
+    /// Drops the garbage below an applied threshold from the estimate.
+    pub(super) fn on_threshold_applied(&mut self, raised: RaisedThreshold) {
+        self.bytes.forget(raised.threshold);
+        if raised.tombstone_gc {
+            self.tombstones.forget(raised.threshold);
+        }
+    }
+
+    /// Updates the estimate and proposes a higher threshold if that is worthwhile. Does nothing before `next_wake`.
+    pub(super) fn run(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        config: &GcConfig,
+        protections: &Protections,
+        engine: &dyn Reader,
+        effects: &mut Vec<Effect>,
+    ) {
+        if self.next_wake().is_none_or(|at| ctx.mono < at) {
+            return;
+        }
+        if std::mem::take(&mut self.first_run) {
+            // Stagger the ranges of a store, which often elect their leaders at the same time.
+            let stagger = config.interval.mul_f64((core.range().0 % 16) as f64 / 16.0);
+            self.run_at = ctx.mono + config.interval + stagger;
+            return;
+        }
+        for write in std::mem::take(&mut self.recent) {
+            self.bytes.add(config.ttl, write.at, write.bytes);
+            self.tombstones.add(config.ttl, write.at, write.tombstones);
+        }
+        if self.scan_page(core, config, engine)
+            && let Some(scan) = &mut self.scan
+        {
+            scan.pages += 1;
+            if scan.pages % PAGES_PER_PASS != 0 {
+                self.run_at = ctx.mono + PAGE_INTERVAL;
+                return;
+            }
+        }
+        self.run_at = ctx.mono + config.interval;
+        self.raise_threshold(core, ctx, config, protections, engine, effects);
+    }
+
+    fn raise_threshold(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        config: &GcConfig,
+        protections: &Protections,
+        engine: &dyn Reader,
+        effects: &mut Vec<Effect>,
+    ) {
+        let range = core.range();
+        // Every acknowledged protection was acknowledged either by this leader or before its lease started.
+        if protections.as_of < core.state.lease.start.max(self.protections_needed) {
+            tracing::debug!(%range, as_of = %protections.as_of, "not raising the GC threshold: protections may be stale");
+            return;
+        }
+        let oldest_lock = match oldest_lock(core, ctx, engine) {
+            Ok(oldest) => oldest,
+            Err(error) => return tracing::debug!(%range, %error, "not raising the GC threshold: cannot read locks"),
+        };
+        let protected = protections.min_timestamp(core.span());
+        let threshold = max_threshold(ctx.now.min(protections.as_of), config.ttl, protected, oldest_lock);
+        let garbage = self.bytes.up_to(threshold);
+        let tombstone_gc = self.tombstones.up_to(threshold) >= config.min_tombstones.max(1);
+        let worthwhile = tombstone_gc || garbage >= config.min_garbage_bytes.max(1);
+        if !worthwhile || threshold <= core.state.thresholds.gc {
+            return;
+        }
+        // If the proposal is lost, the next run repeats it.
+        match core.group.propose(ctx, core.encode_command(&Command::Gc { threshold, garbage, tombstone_gc })) {
+            Ok(_) => {
+                self.proposed = self.proposed.max(threshold);
+                effects.push(Effect::Count("flotilla_gc_thresholds_raised_total", 1));
+            }
+            Err(error) => tracing::debug!(%range, %error, "could not propose a GC threshold"),
+        }
+    }
+
+    /// Scans the next page for garbage from earlier terms. Returns whether more pages remain.
+    pub(super) fn scan_page(&mut self, core: &ReplicaCore, config: &GcConfig, engine: &dyn Reader) -> bool {
+        let Some(scan) = &mut self.scan else { return false };
+        // Garbage of this term was counted when it was created, and garbage below the threshold is already being dropped.
+        let (threshold, lease_start) = (core.state.thresholds.gc, core.state.lease.start);
+        let count = |overwritten_at, bytes, is_tombstone| {
+            if threshold < overwritten_at && overwritten_at < lease_start {
+                self.bytes.add(config.ttl, overwritten_at, bytes);
+            }
+            // Compactions do not drop tombstones, so those below the threshold count as well.
+            if is_tombstone && overwritten_at < lease_start {
+                self.tombstones.add(config.ttl, overwritten_at, 1);
+            }
+        };
+        let has_more = scan.next_page(engine, core.span(), count).unwrap_or_else(|error| {
+            tracing::warn!(range = %core.range(), %error, "could not scan for old versions");
+            false
+        });
+        if !has_more {
+            self.scan = None;
+        }
+        has_more
+    }
+}
+
+/// The position of a paged scan over all versions of a range.
+#[derive(Debug, Default)]
+struct GarbageScan {
+    /// The engine key at which the next page starts, or `None` for the start of the range.
+    resume_key: Option<Vec<u8>>,
+    /// The key prefix and timestamp of the last version seen. Versions of a key are ordered from newest to oldest.
+    previous: Option<(Vec<u8>, Timestamp)>,
+    pages: u32,
+}
+
+impl GarbageScan {
+    /// Calls `count(overwritten_at, bytes, is_tombstone)` for each garbage version of the next page. Returns whether more
+    /// pages remain.
+    fn next_page(
+        &mut self,
+        engine: &dyn Reader,
+        span: &KeySpan,
+        mut count: impl FnMut(Timestamp, u64, bool),
+    ) -> Result<bool, EngineError> {
+        let (start, end) = keys::version_span(span);
+        let mut cursor = engine.cursor(&start, &end);
+        let mut valid = cursor.seek(self.resume_key.as_ref().unwrap_or(&start))?;
+        let (mut versions, mut page_bytes) = (0, 0);
+        while valid && versions < PAGE_VERSIONS && page_bytes < mvcc::SCAN_BUDGET_BYTES as u64 {
+            let bytes = (cursor.key().len() + cursor.value().len()) as u64;
+            if let Some((prefix, at)) = keys::split_version(cursor.key()) {
+                // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer version.
+                let is_tombstone = mvcc::is_deletion(cursor.value())?;
+                let newer = self.previous.as_ref().filter(|(key, _)| key == prefix).map(|(_, at)| *at);
+                if let Some(overwritten_at) = if is_tombstone { Some(at) } else { newer } {
+                    count(overwritten_at, bytes, is_tombstone);
+                }
+                self.previous = Some((prefix.to_vec(), at));
+            }
+            valid = cursor.next()?;
+            (versions, page_bytes) = (versions + 1, page_bytes + bytes);
+        }
+        self.resume_key = valid.then(|| cursor.key().to_vec());
+        Ok(valid)
+    }
+}
+
+/// Returns the lowest timestamp of any lock in the range. The GC threshold must stay below it.
+fn oldest_lock(core: &mut ReplicaCore, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<Option<Timestamp>, EngineError> {
+    if !core.may_have_locks(ctx, engine)? {
+        return Ok(None);
+    }
+    let (mut oldest, mut scanned) = (None::<Timestamp>, 0);
+    let unscanned = locks::each(engine, core.span(), |_, lock| {
+        oldest = Some(oldest.map_or(lock.ts, |oldest| oldest.min(lock.ts)));
+        scanned += 1;
+        scanned < MAX_LOCKS_SCANNED
+    })?;
+    // The locks beyond the limit could be arbitrarily old.
+    Ok(if unscanned.is_some() { Some(Timestamp::ZERO) } else { oldest })
+}
+
+/// Rejects a write so old that the version left by an earlier attempt could have been garbage-collected.
+pub(super) fn check_request_age(state: &RangeState, id: RequestId) -> Result<(), RangeError> {
+    let threshold = state.thresholds.gc;
+    let floor = threshold.plus(ISSUE_TIME_SLACK);
+    if threshold > Timestamp::ZERO && id.issued_ms().saturating_mul(1_000_000) < floor.wall {
+        return Err(RangeError::TooOld { range: state.descriptor.range, floor });
+    }
+    Ok(())
+}

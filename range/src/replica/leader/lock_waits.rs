@@ -1,0 +1,552 @@
+//! Requests that are blocked by the locks of transactions (docs/design/transactions.md, "Waiting").
+//!
+//! ```text
+//!   blocked ──► reader: waits for the lock's release ─────────────────────► admitted again
+//!          └──► writer: joins the key's lock wait queue ──► reaches its head ──► admitted again ──► next in the queue
+//! ```
+//!
+//! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, or a
+//! run of shared ones. Everyone else, including new arrivals, waits until those have released their latches. This keeps
+//! locking fair, and a contended key costs one evaluation per iteration instead of one per waiter.
+//!
+//! A waiter pushes the transactions that block it, with growing pauses. A push finds out whether the holder has ended
+//! without resolving its locks, whether its coordinator has died, or whether there is a deadlock.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use flotilla_types::{
+    Command as RangeCommand, Key, KeySpan, LockedBy, Priority, PushKind, PushResult, PushTxn, RangeError, RangeId,
+    RangeReply, Reply, RequestId, Strength, Timestamp, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
+    nanoseconds,
+};
+
+use crate::concurrency::latches::LatchId;
+use crate::eval::Blocker;
+use crate::eval::txn::lock_view::{AbortedTxns, LockView};
+use crate::event::Effect;
+use crate::replica::request::{MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
+
+/// Pauses before successive pushes, in milliseconds; the last one repeats. A transaction that holds other locks may be
+/// completing a deadlock, so it pushes early. Any other waiter only needs to notice a dead holder.
+const DEADLOCK_PUSH_PAUSES_MS: [u64; 4] = [5, 25, 100, 250];
+const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
+/// Longest wait for the result of a push before it is repeated.
+const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// When one attempt of a request times out, the gateway sends another. Its queue position is kept for this long.
+const POSITION_TTL: Duration = Duration::from_secs(2);
+const MAX_SAVED_POSITIONS: usize = 4096;
+
+/// Identifies a waiter and orders it by the time at which it first had to wait.
+type Arrival = u64;
+
+struct Waiter {
+    pending: PendingRequest,
+    blockers: Vec<Blocker>,
+    push_at: Duration,
+    /// Pushes in flight, by number.
+    pushes: BTreeMap<u64, (TxnId, PushKind)>,
+}
+
+impl Waiter {
+    /// Returns the locks that block this waiter. For the key that it queues on, these are the locks that the head of the
+    /// queue saw last, which are more recent than its own.
+    fn blockers<'a>(&'a self, queues: &'a BTreeMap<Key, KeyQueue>) -> impl Iterator<Item = &'a Blocker> {
+        let (key, own_txn) = (self.pending.lock_wait.queue.as_ref(), txn_of(&self.pending).map(|txn| txn.id));
+        let holders = key.and_then(|key| queues.get(key)).map_or(&[][..], |queue| &queue.holders);
+        let on_other_keys = self.blockers.iter().filter(move |blocker| Some(&blocker.key) != key);
+        holders.iter().filter(move |holder| Some(holder.txn.id) != own_txn).chain(on_other_keys)
+    }
+}
+
+/// The requests that want to lock one key.
+#[derive(Default)]
+struct KeyQueue {
+    waiting: BTreeSet<Arrival>,
+    /// Requests that have left the head of the queue and are being evaluated.
+    active: BTreeSet<Arrival>,
+    /// The locks on the key that the most recently blocked request saw.
+    holders: Vec<Blocker>,
+}
+
+/// How a push result ends a request's wait.
+pub(super) enum LockWaitOutcome {
+    /// The request should be admitted again.
+    Retry(PendingRequest),
+    /// The request is over, with this result.
+    Finished(PendingRequest, Result<RangeReply, RangeError>),
+}
+
+/// All requests of one range that wait for locks.
+///
+/// Invariant: a queue with waiters has a lock on its key, has an active request, or is in `ready`. Otherwise nothing
+/// would ever advance it.
+#[derive(Default)]
+pub(super) struct LockWaits {
+    /// The last number used for an arrival or a push.
+    last_number: u64,
+    waiters: BTreeMap<Arrival, Waiter>,
+    /// The waiters that are in no queue, by the transactions that block them.
+    by_blocker: BTreeSet<(TxnId, Arrival)>,
+    queues: BTreeMap<Key, KeyQueue>,
+    /// Keys whose queue may advance.
+    ready: BTreeSet<Key>,
+    /// The active requests of all queues, by their latches.
+    active: BTreeMap<LatchId, (Key, Arrival)>,
+    /// The positions of requests that timed out in a queue, with the time at which each position expires.
+    saved_positions: BTreeMap<(RequestId, Key), (Arrival, Duration)>,
+    push_timers: BTreeSet<(Duration, Arrival)>,
+    deadlines: BTreeSet<(Duration, Arrival)>,
+    /// The waiter that sent each push in flight, by push number.
+    pushers: BTreeMap<u64, Arrival>,
+}
+
+impl LockWaits {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
+    /// Returns whether `take_queue_heads` has a queue to advance.
+    pub(super) fn has_work(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.push_timers.first().into_iter().chain(self.deadlines.first()).map(|(at, _)| *at).min()
+    }
+
+    /// Returns a new number. Deriving it from the time keeps it unique in this process even when this value is recreated.
+    fn next_number(&mut self, mono: Duration) -> u64 {
+        self.last_number = (self.last_number + 1).max(nanoseconds(mono));
+        self.last_number
+    }
+
+    /// Returns the key on which the request must queue behind earlier requests, even if that key is unlocked at the moment.
+    /// Requests for several keys do not queue in advance, because they would have to reach the head of every queue at once.
+    pub(super) fn must_queue_for(&self, pending: &PendingRequest, locks: LockView<'_>) -> Option<Key> {
+        if self.queues.is_empty() || !uses_queue(pending) {
+            return None;
+        }
+        let KeySpan { start: key, end } = pending.request.command.span()?;
+        let queue = self.queues.get(&key).filter(|_| end == key.next())?;
+        let arrival = if pending.lock_wait.has_waited() { pending.lock_wait.arrival } else { Arrival::MAX };
+        let has_earlier = queue.waiting.first().into_iter().chain(queue.active.first()).any(|first| *first < arrival);
+        if !has_earlier || queue.active.contains(&arrival) {
+            return None;
+        }
+        // The lock's holder skips the queue, since the queue is waiting for it.
+        let holds_lock =
+            |txn: &TxnMeta| locks.on_key(&key).is_ok_and(|locks| locks.iter().any(|lock| lock.txn.id == txn.id));
+        (!txn_of(pending).is_some_and(holds_lock)).then_some(key)
+    }
+
+    /// Adds a request to the queue that `must_queue_for` returned, or rejects it if too many requests are waiting.
+    pub(super) fn wait_in_queue(
+        &mut self,
+        pending: PendingRequest,
+        key: &Key,
+        mono: Duration,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(mut pending) = self.admit(pending, effects) else { return };
+        self.join_queue(&mut pending, key, mono);
+        self.insert(pending, Vec::new(), mono);
+    }
+
+    /// Adds a request whose evaluation found `blockers`, or rejects it if too many requests are waiting.
+    pub(super) fn wait_for_locks(
+        &mut self,
+        pending: PendingRequest,
+        blockers: Vec<Blocker>,
+        mono: Duration,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some(mut pending) = self.admit(pending, effects) else { return };
+        effects.push(Effect::Count("flotilla_txn_lock_waits_total", 1));
+        if uses_queue(&pending)
+            && let Some(key) = blockers.first().map(|blocker| &blocker.key)
+        {
+            self.join_queue(&mut pending, key, mono);
+            let mut holders: Vec<_> = blockers.iter().filter(|blocker| blocker.key == *key).cloned().collect();
+            // The request's own shared lock is not among its blockers, but still blocks the others.
+            if let (Some(queue), Some(txn)) = (self.queues.get(key), txn_of(&pending)) {
+                holders.extend(queue.holders.iter().filter(|holder| holder.txn.id == txn.id).cloned());
+            }
+            holders.sort_by_key(|holder| holder.txn.id);
+            self.set_holders(key, holders, mono);
+        }
+        self.insert(pending, blockers, mono);
+    }
+
+    fn admit(&self, pending: PendingRequest, effects: &mut Vec<Effect>) -> Option<PendingRequest> {
+        if self.waiters.len() >= MAX_QUEUED_REQUESTS && !pending.lock_wait.has_waited() {
+            effects.push(pending.reject(overloaded("the range's lock wait queues")));
+            return None;
+        }
+        Some(pending)
+    }
+
+    fn insert(&mut self, mut pending: PendingRequest, blockers: Vec<Blocker>, mono: Duration) {
+        let arrival = self.assign_arrival(&mut pending, mono);
+        pending.lock_wait.since = mono;
+        if pending.lock_wait.queue.is_none() {
+            self.by_blocker.extend(blockers.iter().map(|blocker| (blocker.txn.id, arrival)));
+        }
+        let immediately = std::mem::take(&mut pending.lock_wait.push_immediately) || is_nowait(&pending);
+        let push_at = if immediately { mono } else { mono + push_pause(&pending) };
+        self.push_timers.insert((push_at, arrival));
+        self.deadlines.insert((pending.deadline, arrival));
+        self.waiters.insert(arrival, Waiter { pending, blockers, push_at, pushes: BTreeMap::new() });
+    }
+
+    /// Returns the request's arrival number, assigning one on its first wait.
+    fn assign_arrival(&mut self, pending: &mut PendingRequest, mono: Duration) -> Arrival {
+        if !pending.lock_wait.has_waited() {
+            pending.lock_wait.arrival = self.next_number(mono);
+        }
+        pending.lock_wait.arrival
+    }
+
+    fn join_queue(&mut self, pending: &mut PendingRequest, key: &Key, mono: Duration) {
+        if !pending.lock_wait.has_waited()
+            && let Some(id) = retry_id(pending)
+            && let Some((arrival, expires)) = self.saved_positions.remove(&(id, key.clone()))
+            && expires > mono
+        {
+            pending.lock_wait.arrival = arrival;
+        }
+        let arrival = self.assign_arrival(pending, mono);
+        let queue = self.queues.entry(key.clone()).or_default();
+        // An active request that is blocked again does not advance the queue: the next one would be blocked too.
+        queue.active.remove(&arrival);
+        queue.waiting.insert(arrival);
+        pending.lock_wait.queue = Some(key.clone());
+        pending.lock_wait.pushes = 0;
+    }
+
+    /// Records the current holders of a key. New holders may complete a deadlock, so waiters that hold locks push soon.
+    fn set_holders(&mut self, key: &Key, holders: Vec<Blocker>, mono: Duration) {
+        let Some(queue) = self.queues.get_mut(key) else { return };
+        let previous = std::mem::replace(&mut queue.holders, holders);
+        if previous.iter().map(|holder| holder.txn.id).eq(queue.holders.iter().map(|holder| holder.txn.id)) {
+            return;
+        }
+        for arrival in &queue.waiting {
+            let Some(waiter) = self.waiters.get_mut(arrival).filter(|waiter| may_hold_locks(&waiter.pending)) else {
+                continue;
+            };
+            waiter.pending.lock_wait.pushes = 0;
+            let push_at = mono + push_pause(&waiter.pending);
+            if push_at < waiter.push_at {
+                self.push_timers.remove(&(waiter.push_at, *arrival));
+                waiter.push_at = push_at;
+                self.push_timers.insert((push_at, *arrival));
+            }
+        }
+    }
+
+    /// Associates an active request with its latches, so that their release advances its queue.
+    pub(super) fn on_latch_requested(&mut self, latch: LatchId, pending: &PendingRequest) {
+        if let Some(key) = &pending.lock_wait.queue {
+            self.active.insert(latch, (key.clone(), pending.lock_wait.arrival));
+        }
+    }
+
+    /// Advances the queue of the request that held `latch`, if that request was active in one.
+    pub(super) fn on_latch_released(&mut self, latch: LatchId) {
+        if let Some((key, arrival)) = self.active.remove(&latch) {
+            self.deactivate(&key, arrival);
+        }
+    }
+
+    /// Advances the queue of an active request that was rejected before it requested latches.
+    pub(super) fn on_rejected(&mut self, pending: &PendingRequest) {
+        if let Some(key) = &pending.lock_wait.queue {
+            self.deactivate(key, pending.lock_wait.arrival);
+        }
+    }
+
+    fn deactivate(&mut self, key: &Key, arrival: Arrival) {
+        if let Some(queue) = self.queues.get_mut(key)
+            && queue.active.remove(&arrival)
+            && queue.active.is_empty()
+        {
+            self.ready.insert(key.clone());
+        }
+    }
+
+    /// Removes the head of every ready queue: one exclusive request, or all shared requests up to the first exclusive one.
+    pub(super) fn take_queue_heads(&mut self) -> Vec<PendingRequest> {
+        let mut heads = Vec::new();
+        for key in std::mem::take(&mut self.ready) {
+            let Some(queue) = self.queues.get_mut(&key).filter(|queue| queue.active.is_empty()) else { continue };
+            if queue.waiting.is_empty() {
+                self.queues.remove(&key);
+                continue;
+            }
+            let shared =
+                |arrival: &&Arrival| self.waiters.get(arrival).is_some_and(|waiter| is_shared(&waiter.pending));
+            let count = queue.waiting.iter().take_while(shared).count().max(1);
+            let head: Vec<Arrival> = queue.waiting.iter().take(count).copied().collect();
+            queue.active.extend(&head);
+            heads.extend(head.into_iter().filter_map(|arrival| self.remove(arrival)));
+        }
+        heads
+    }
+
+    /// Removes a waiter from all indexes and returns its request.
+    fn remove(&mut self, arrival: Arrival) -> Option<PendingRequest> {
+        let waiter = self.waiters.remove(&arrival)?;
+        match &waiter.pending.lock_wait.queue {
+            Some(key) => {
+                if let Some(queue) = self.queues.get_mut(key) {
+                    queue.waiting.remove(&arrival);
+                    if queue.waiting.is_empty() && queue.active.is_empty() {
+                        self.queues.remove(key);
+                    }
+                }
+            }
+            None => {
+                for blocker in &waiter.blockers {
+                    self.by_blocker.remove(&(blocker.txn.id, arrival));
+                }
+            }
+        }
+        self.push_timers.remove(&(waiter.push_at, arrival));
+        self.deadlines.remove(&(waiter.pending.deadline, arrival));
+        for number in waiter.pushes.keys() {
+            self.pushers.remove(number);
+        }
+        Some(waiter.pending)
+    }
+
+    /// Lets the queue on `key` advance at the next `take_queue_heads`.
+    pub(super) fn on_key_unlocked(&mut self, key: &Key) {
+        if self.queues.contains_key(key) {
+            self.ready.insert(key.clone());
+        }
+    }
+
+    /// Handles the release of replicated locks. Returns, in arrival order, the unqueued waiters that one of these locks
+    /// blocked, and the readers that were blocked by any lock of an aborted transaction among the holders.
+    pub(super) fn on_locks_released(
+        &mut self,
+        released: &[(Key, TxnId)],
+        aborted: &AbortedTxns,
+    ) -> Vec<PendingRequest> {
+        if self.waiters.is_empty() {
+            return Vec::new();
+        }
+        let mut unblocked = BTreeSet::new();
+        for (key, txn) in released {
+            self.on_key_unlocked(key);
+            let is_gone = |blocker: &Blocker| {
+                blocker.txn.id == *txn
+                    && (blocker.key == *key || blocker.kind != PushKind::End && aborted.contains(*txn))
+            };
+            for (_, arrival) in self.by_blocker.range((*txn, 0)..=(*txn, Arrival::MAX)) {
+                if self.waiters.get(arrival).is_some_and(|waiter| waiter.blockers.iter().any(is_gone)) {
+                    unblocked.insert(*arrival);
+                }
+            }
+        }
+        unblocked.into_iter().filter_map(|arrival| self.remove(arrival)).collect()
+    }
+
+    /// Handles the result of a push, or its timeout if `result` is `None`. Returns `None` if the pusher keeps waiting.
+    pub(super) fn on_push_result(
+        &mut self,
+        number: u64,
+        result: Option<&PushResult>,
+        now: Timestamp,
+    ) -> Option<LockWaitOutcome> {
+        let arrival = self.pushers.remove(&number)?;
+        let waiter = self.waiters.get_mut(&arrival)?;
+        let (txn, kind) = waiter.pushes.remove(&number)?;
+        match result? {
+            PushResult::Passed => {
+                waiter.pending.lock_wait.pushed_txns.insert(txn, kind);
+                waiter.blockers.retain(|blocker| blocker.txn.id != txn);
+                self.by_blocker.remove(&(txn, arrival));
+                if !waiter.blockers.is_empty() {
+                    // The pushes of the other blockers are already in flight.
+                    return None;
+                }
+                waiter.pending.lock_wait.push_immediately = true;
+                self.remove(arrival).map(LockWaitOutcome::Retry)
+            }
+            // The pushee's locks on the waiter's keys were resolved before this result was delivered.
+            PushResult::Final { .. } => match &waiter.pending.lock_wait.queue {
+                Some(key) => {
+                    self.ready.insert(key.clone());
+                    None
+                }
+                None => self.remove(arrival).map(LockWaitOutcome::Retry),
+            },
+            PushResult::PusherAborted => {
+                Some(LockWaitOutcome::Finished(self.remove(arrival)?, Err(RangeError::Txn(TxnRejection::Aborted))))
+            }
+            PushResult::Waiting { .. } | PushResult::Indeterminate(_) if is_nowait(&waiter.pending) => {
+                let key = waiter.blockers.iter().find(|blocker| blocker.txn.id == txn)?.key.clone();
+                let pending = self.remove(arrival)?;
+                let result = nowait_result(&pending, LockedBy { key, holder: txn }, now);
+                Some(LockWaitOutcome::Finished(pending, result))
+            }
+            // For a staged pushee, the node that runs the push also runs recovery and then reports the outcome.
+            PushResult::Waiting { .. } | PushResult::Indeterminate(_) => None,
+        }
+    }
+
+    /// Fails the waiters whose deadline has passed and sends the pushes that are due.
+    pub(super) fn poll(&mut self, range: RangeId, mono: Duration, effects: &mut Vec<Effect>) {
+        while let Some(&(deadline, arrival)) = self.deadlines.first()
+            && deadline <= mono
+        {
+            self.deadlines.pop_first();
+            self.expire(range, arrival, mono, effects);
+        }
+        while let Some(&(at, arrival)) = self.push_timers.first()
+            && at <= mono
+        {
+            self.push_timers.pop_first();
+            self.push_blockers(range, arrival, mono, effects);
+        }
+    }
+
+    fn expire(&mut self, range: RangeId, arrival: Arrival, mono: Duration, effects: &mut Vec<Effect>) {
+        let Some(waiter) = self.waiters.get(&arrival) else { return };
+        let error = match waiter.blockers(&self.queues).next() {
+            Some(first) => {
+                RangeError::Txn(TxnRejection::LockTimeout(LockedBy { key: first.key.clone(), holder: first.txn.id }))
+            }
+            None => RangeError::DeadlineExceeded { range },
+        };
+        let Some(pending) = self.remove(arrival) else { return };
+        if let (Some(key), Some(id)) = (&pending.lock_wait.queue, retry_id(&pending)) {
+            if self.saved_positions.len() >= MAX_SAVED_POSITIONS {
+                self.saved_positions.retain(|_, (_, expires)| *expires > mono);
+            }
+            if self.saved_positions.len() < MAX_SAVED_POSITIONS {
+                self.saved_positions.insert((id, key.clone()), (arrival, mono + POSITION_TTL));
+            }
+        }
+        effects.push(wait_time(&pending, mono));
+        effects.push(pending.reject(error));
+    }
+
+    /// Sends one push to each transaction that blocks the waiter, and schedules the next round.
+    fn push_blockers(&mut self, range: RangeId, arrival: Arrival, mono: Duration, effects: &mut Vec<Effect>) {
+        let first_number = self.next_number(mono);
+        let Some(waiter) = self.waiters.get_mut(&arrival) else { return };
+        waiter.pending.lock_wait.pushes += 1;
+        // If the previous round is still unanswered, abandon it and give this one more time.
+        let pause = push_pause(&waiter.pending);
+        waiter.push_at = mono + if waiter.pushes.is_empty() { pause } else { PUSH_TIMEOUT.min(pause * 4) };
+        self.push_timers.insert((waiter.push_at, arrival));
+        for abandoned in std::mem::take(&mut waiter.pushes).into_keys() {
+            self.pushers.remove(&abandoned);
+        }
+        let mut by_txn: BTreeMap<TxnId, Vec<&Blocker>> = BTreeMap::new();
+        for blocker in waiter.blockers(&self.queues) {
+            by_txn.entry(blocker.txn.id).or_default().push(blocker);
+        }
+        let own_txn = txn_of(&waiter.pending);
+        // A request that will not wait cannot be part of a deadlock, so it adds no edge to the wait-for graph.
+        let pusher = own_txn.filter(|_| !is_nowait(&waiter.pending));
+        let mut pushes = BTreeMap::new();
+        for (number, (txn, blockers)) in (first_number..).zip(by_txn) {
+            let first = blockers[0];
+            let push = PushTxn {
+                pushee: first.txn.clone(),
+                kind: first.kind,
+                pusher: pusher.cloned(),
+                priority: own_txn.map_or(Priority::Normal, |txn| txn.priority),
+                lock_acquired_at: blockers.iter().map(|blocker| blocker.seen).max().unwrap_or_default(),
+                victim: false,
+            };
+            self.last_number = number;
+            pushes.insert(number, (txn, first.kind));
+            self.pushers.insert(number, arrival);
+            let keys = blockers.iter().map(|blocker| blocker.key.clone()).collect();
+            effects.push(Effect::Count("flotilla_txn_pushes_total", 1));
+            effects.push(Effect::Push { range, number, keys, push: Box::new(push) });
+        }
+        if pushes.is_empty()
+            && let Some(key) = &waiter.pending.lock_wait.queue
+        {
+            // No holder is known, so let the head of the queue find out whether there is one.
+            self.ready.insert(key.clone());
+        }
+        waiter.pushes = pushes;
+    }
+
+    /// Removes all waiters, in arrival order, and drops the queues.
+    pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
+        let old = std::mem::replace(self, Self { last_number: self.last_number, ..Self::default() });
+        let mut requests: Vec<_> = old.waiters.into_values().map(|waiter| waiter.pending).collect();
+        requests.iter_mut().for_each(|pending| pending.lock_wait.queue = None);
+        requests
+    }
+}
+
+/// Returns the metric sample for a wait that has just ended. A request that is blocked again starts a new wait.
+pub(super) fn wait_time(pending: &PendingRequest, mono: Duration) -> Effect {
+    Effect::Timing("flotilla_txn_lock_wait_seconds", mono.saturating_sub(pending.lock_wait.since))
+}
+
+fn txn_of(pending: &PendingRequest) -> Option<&TxnMeta> {
+    match &pending.request.command {
+        RangeCommand::Txn { header, .. } => Some(&header.meta),
+        _ => None,
+    }
+}
+
+/// Returns the id that all attempts of the request share.
+fn retry_id(pending: &PendingRequest) -> Option<RequestId> {
+    match &pending.request.command {
+        RangeCommand::Txn { header, .. } => Some(header.meta.id.into()),
+        RangeCommand::Write { id, .. } => Some(*id),
+        _ => None,
+    }
+}
+
+/// Returns whether the request's transaction may hold other locks. It holds none while it is still locking its anchor key.
+fn may_hold_locks(pending: &PendingRequest) -> bool {
+    txn_of(pending).is_some_and(|txn| pending.request.command.span().is_none_or(|span| !span.contains(&txn.anchor)))
+}
+
+fn push_pause(pending: &PendingRequest) -> Duration {
+    let pauses = if may_hold_locks(pending) { &DEADLOCK_PUSH_PAUSES_MS[..] } else { &LIVENESS_PUSH_PAUSES_MS[..] };
+    Duration::from_millis(pauses[pending.lock_wait.pushes.min(pauses.len() - 1)])
+}
+
+/// Returns whether the request uses NOWAIT or SKIP LOCKED. It still pushes once, immediately, because the lock may belong
+/// to a transaction that has ended.
+fn is_nowait(pending: &PendingRequest) -> bool {
+    matches!(&pending.request.command, RangeCommand::Txn { header, .. } if header.wait != Wait::Block)
+}
+
+fn is_shared(pending: &PendingRequest) -> bool {
+    matches!(&pending.request.command, RangeCommand::Txn { op: TxnOp::Get { lock: Some(Strength::Shared), .. }, .. })
+}
+
+/// Returns whether the request joins the key's queue when it is blocked. Plain readers wait for the lock itself.
+fn uses_queue(pending: &PendingRequest) -> bool {
+    match &pending.request.command {
+        RangeCommand::Txn { op, .. } => op.locks() && !is_nowait(pending),
+        RangeCommand::Write { .. } => true,
+        _ => false,
+    }
+}
+
+/// Returns the result of a request that will not wait for a live holder. SKIP LOCKED reports the key as absent.
+fn nowait_result(pending: &PendingRequest, holder: LockedBy, now: Timestamp) -> Result<RangeReply, RangeError> {
+    match &pending.request.command {
+        RangeCommand::Txn { header, op: TxnOp::Get { lock: Some(_), .. } } if header.wait == Wait::Skip => {
+            let reply = Reply::Txn { result: TxnOpResult::Row(None), locked: None };
+            Ok(RangeReply { timestamp: header.read.min(now), reply })
+        }
+        _ => Err(RangeError::Txn(TxnRejection::LockHeld(holder))),
+    }
+}

@@ -1,0 +1,653 @@
+//! The state that a replica has only while it leads, and the path of a request through it.
+//!
+//! ```text
+//!  submit ──► admit ──► Sequencer ──► Evaluator ──► Proposals ──► Raft ──► on_applied ──► reply
+//!               ▲       (latches)         │
+//!               │                         ├──► reply              reads, and writes that change nothing
+//!               ├────── LockWaits ◄───────┤                       a lock is in the way
+//!               └────── ReadWaits ◄───────┘                       the lease does not cover the read
+//! ```
+//!
+//! A write holds its latches from before its evaluation until its entry is applied, so every evaluation sees the result
+//! of all earlier writes to its keys. A request that waits for a lock, the clock or a ReadIndex round releases its
+//! latches and starts again at admission, because the range may have split or changed leader in the meantime.
+//!
+//! Nothing here has to survive the term. The next lease starts above every timestamp that this one served, which makes
+//! the timestamp cache unnecessary, and transactions do not rely on unreplicated locks for correctness.
+
+mod abandoned_locks;
+mod admin;
+mod closed_timestamp;
+mod dedup_gc;
+mod evaluator;
+mod gc;
+mod lock_waits;
+mod metered_reader;
+mod proposals;
+mod read_waits;
+mod sequencer;
+mod split;
+mod txn_state;
+
+pub use abandoned_locks::LockStats;
+
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
+use flotilla_storage::log::LogPos;
+use flotilla_types::{
+    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeError, RangeReply, ReplicaId,
+    StoreId, Term, Timestamp, TxnOp,
+};
+
+use self::abandoned_locks::AbandonedLocks;
+use self::admin::RangeAdmin;
+use self::closed_timestamp::ClosedTimestampState;
+use self::dedup_gc::DedupGc;
+use self::evaluator::{Evaluator, LeaseCaches};
+use self::gc::GarbageTracker;
+use self::lock_waits::LockWaitOutcome;
+use self::metered_reader::MeteredReader;
+use self::proposals::{EntryBuilder, Proposal, Proposals};
+use self::sequencer::Sequencer;
+use super::apply::AppliedEntry;
+use super::core::{NO_REQUEST_ID, ReplicaCore};
+use super::request::{PendingRequest, overloaded};
+use super::sleep::{self, SleepOffer};
+use crate::codec::command::Command;
+use crate::codec::entry::EntryCommand;
+use crate::concurrency::latches::{Access, LatchId};
+use crate::eval::Evaluated;
+use crate::event::{CallerId, Effect};
+use crate::gc::GcConfig;
+use crate::iteration::IterationOutput;
+use crate::message::RaftHeartbeatResponse;
+use crate::raft::{Ctx, ProposeError};
+
+/// Bytes that one range may read and propose in one iteration before the other ranges are served.
+const MAX_ITERATION_BYTES: usize = 4 << 20;
+
+/// Upper bound for the bytes that a Raft message adds to a command that fills an entry by itself.
+const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
+
+/// After this long without a usable lease or without a commit, the circuit breaker fails requests instead of queueing them.
+const BREAKER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Everything that a replica keeps for one term of leadership.
+pub(super) struct Leader {
+    term: Term,
+    /// Requests that have not been proposed yet.
+    sequencer: Sequencer,
+    /// Requests whose commands are in the log.
+    proposals: Proposals,
+    admin: RangeAdmin,
+    caches: LeaseCaches,
+    closed: ClosedTimestampState,
+    garbage: GarbageTracker,
+    dedup: DedupGc,
+    abandoned_locks: AbandonedLocks,
+    sleep: SleepOffer,
+    /// Since when the lease has not been usable, or `None` if it is.
+    unusable_since: Option<Duration>,
+}
+
+impl Leader {
+    pub(super) fn new(term: Term, mono: Duration) -> Self {
+        Self {
+            term,
+            sequencer: Sequencer::default(),
+            proposals: Proposals::default(),
+            admin: RangeAdmin::default(),
+            caches: LeaseCaches::default(),
+            closed: ClosedTimestampState::new(mono),
+            garbage: GarbageTracker::new(mono),
+            dedup: DedupGc::new(mono),
+            abandoned_locks: AbandonedLocks::default(),
+            sleep: SleepOffer::new(LogIndex(0), mono),
+            unusable_since: Some(mono),
+        }
+    }
+
+    /// Ends the term. Commands in the log may still commit under the next leader, so their outcome is ambiguous. All other
+    /// requests have had no effect and are redirected.
+    pub(super) fn step_down(mut self, core: &ReplicaCore, effects: &mut Vec<Effect>) {
+        let reason = "leadership changed after the command was proposed".to_owned();
+        let ambiguous = RangeError::Ambiguous { reason };
+        let proposed = self.proposals.into_callers().chain(self.admin.into_callers());
+        effects.extend(proposed.map(|caller| Effect::Reply { caller, result: Err(ambiguous.clone()) }));
+        effects.extend(self.sequencer.take_all().into_iter().map(|pending| pending.reject(core.not_leaseholder())));
+    }
+
+    /// Returns the store to which leadership is being transferred.
+    pub(super) const fn transferee(&self) -> Option<StoreId> {
+        self.admin.transferee()
+    }
+
+    /// Returns the number of requests that count against the range's queue limit.
+    pub(super) fn queued(&self) -> usize {
+        self.sequencer.queued()
+    }
+
+    pub(super) fn has_unproposed(&self) -> bool {
+        !self.sequencer.is_empty()
+    }
+
+    /// Removes all requests that have not been proposed. The caller must reply to them.
+    pub(super) fn take_unproposed(&mut self) -> Vec<PendingRequest> {
+        self.sequencer.take_all()
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.sequencer.has_work()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.sequencer.next_wake().into_iter().chain(self.proposals.next_deadline()).min()
+    }
+
+    // Admission.
+
+    /// Admits a request and queues it for its latches, or replies with the reason for rejecting it.
+    pub(super) fn submit(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        pending: PendingRequest,
+        effects: &mut Vec<Effect>,
+    ) {
+        match self.admit(core, ctx, &pending) {
+            Ok(spans) => {
+                // Transaction steps are not delayed for batching: their clients wait for many of them in sequence.
+                let is_write = matches!(pending.request.command, RangeCommand::Write { .. });
+                let batch = ctx.busy && is_write && !self.proposals.is_empty();
+                self.sequencer.enqueue(spans, pending, batch, ctx.mono);
+            }
+            Err(error) => {
+                self.sequencer.lock_waits.on_rejected(&pending);
+                effects.push(pending.reject(error));
+            }
+        }
+    }
+
+    /// Checks that the request can be served here and returns the spans that it must latch.
+    fn admit(
+        &self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        pending: &PendingRequest,
+    ) -> Result<Vec<(KeySpan, Access)>, RangeError> {
+        let command = &pending.request.command;
+        if let RangeCommand::Admin(admin) = command {
+            self.admin.check_lease(core)?;
+            let (_, right) = split::plan(core, admin)?;
+            return Ok(sequencer::split_spans(right.span));
+        }
+        let span = core.validate(command)?;
+        self.check_breaker(core, ctx, matches!(command, RangeCommand::Read { .. }))?;
+        self.admin.check_lease(core)?;
+        if !pending.lock_wait.has_waited() {
+            core.check_capacity(self.queued())?;
+        }
+        Ok(sequencer::latch_spans(command, span))
+    }
+
+    /// Fails a request immediately if the range is unavailable (docs/design/leases.md, 6.5). Reads need only the lease, so
+    /// a log that does not commit does not stop them.
+    fn check_breaker(&self, core: &ReplicaCore, ctx: &Ctx<'_>, is_read: bool) -> Result<(), RangeError> {
+        let tripped = |since: Option<Duration>| since.is_some_and(|at| ctx.mono.saturating_sub(at) >= BREAKER_TIMEOUT);
+        let reason = if tripped(self.unusable_since) {
+            "its leader has had no valid lease for several seconds"
+        } else if !is_read && tripped(self.proposals.oldest_proposed_at()) {
+            "its leader has committed nothing for several seconds because a quorum of replicas is not responding"
+        } else {
+            return Ok(());
+        };
+        Err(RangeError::RangeUnavailable { range: core.range(), reason: reason.to_owned() })
+    }
+
+    /// Tracks for how long the lease has been unusable. Called once per iteration.
+    pub(super) fn update_breaker(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>) {
+        self.unusable_since = if core.group.usable() { None } else { self.unusable_since.or(Some(ctx.mono)) };
+    }
+
+    // Evaluation and proposal.
+
+    /// Evaluates the requests that hold their latches and proposes their commands, many to an entry. Requests beyond the
+    /// iteration's budget of bytes and time stay queued.
+    pub(super) fn evaluate(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        gc: &GcConfig,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        if core.group.usable() {
+            assert_eq!(self.term, core.group.term(), "{} would serve with leader state of another term", core.range());
+            self.closed.advance(ctx.now);
+        }
+        let engine = MeteredReader::new(engine);
+        let mut entry = EntryBuilder::default();
+        // Requests that are granted their latches during this loop wait for the next iteration.
+        for _ in 0..self.sequencer.granted_len() {
+            if entry.total_bytes() + engine.cost() >= MAX_ITERATION_BYTES || !out.has_read_budget(&engine) {
+                break;
+            }
+            let Some((latch, pending)) = self.sequencer.pop_granted() else { continue };
+            let effects = &mut out.effects;
+            let proposed = if matches!(pending.request.command, RangeCommand::Admin(_)) {
+                self.propose_split(core, ctx, latch, *pending, effects)
+            } else if let Some((command, reply, pending)) =
+                self.evaluate_request(core, ctx, gc, &engine, pending, effects)
+            {
+                self.add_to_entry(core, ctx, &mut entry, latch, *pending, &command, reply, effects)
+            } else {
+                false
+            };
+            if !proposed {
+                self.sequencer.release(latch);
+            }
+        }
+        let can_close = !core.sleep.is_asleep() && core.group.usable() && self.proposals.is_empty();
+        if !entry.is_empty() || (can_close && self.closed.needs_own_entry(ctx.mono, core.group.heartbeat_interval())) {
+            self.propose(core, ctx, &mut entry, &mut out.effects);
+        }
+    }
+
+    /// Evaluates one request. If it writes, returns the command, the reply to send once that is applied, and the request.
+    /// Otherwise the request has been replied to or is waiting.
+    fn evaluate_request(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        gc: &GcConfig,
+        engine: &dyn Reader,
+        mut pending: Box<PendingRequest>,
+        effects: &mut Vec<Effect>,
+    ) -> Option<(Command, RangeReply, Box<PendingRequest>)> {
+        let lock_waits = &mut self.sequencer.lock_waits;
+        if let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, true)) {
+            lock_waits.wait_in_queue(*pending, &key, ctx.mono, effects);
+            return None;
+        }
+        let mut evaluator = Evaluator {
+            core,
+            ctx,
+            engine,
+            caches: &mut self.caches,
+            garbage: &mut self.garbage,
+            dedup: &mut self.dedup,
+            lock_waits,
+            closed: self.closed.closed(),
+            gc_ttl: gc.ttl,
+        };
+        match evaluator.evaluate(&mut pending, effects) {
+            Ok(Evaluated::Propose(command, reply)) => return Some((command, reply, pending)),
+            Ok(Evaluated::Respond(reply)) => core.reply(ctx, pending.caller, reply, pending.deadline, effects),
+            Ok(Evaluated::UnreplicatedLock(lock, reply)) => {
+                let (key, lock) = *lock;
+                self.caches.txns.unreplicated.insert(&key, lock);
+                core.reply(ctx, pending.caller, reply, pending.deadline, effects);
+            }
+            Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx.mono, effects),
+            Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
+            Err(failure) => effects.push(pending.reject(core.handle_failure(ctx, failure))),
+        }
+        None
+    }
+
+    /// Adds a command to the entry being built, first proposing that entry if it is full. Returns `false`, after replying,
+    /// if the command is too large.
+    #[expect(clippy::too_many_arguments)]
+    fn add_to_entry(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        entry: &mut EntryBuilder,
+        latch: LatchId,
+        pending: PendingRequest,
+        command: &Command,
+        reply: RangeReply,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let body = command.encode();
+        // An entry that followers cannot receive would never commit, and would block all entries behind it.
+        let limit = core.group.message_bytes_max().saturating_sub(MESSAGE_OVERHEAD_BYTES);
+        if body.len() > limit {
+            let message =
+                format!("the request writes {} bytes, above the limit of {limit}: write less at a time", body.len());
+            effects.push(pending.reject(RangeError::Invalid { message }));
+            return false;
+        }
+        let PendingRequest { caller, request, deadline, .. } = pending;
+        let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
+        self.caches.record_writes(id, command, ctx.mono);
+        if !entry.fits(body.len()) {
+            self.propose(core, ctx, entry, effects);
+        }
+        let mut caller = Some(caller);
+        // A pipelined write is acknowledged now. Its coordinator verifies the intent before it commits.
+        if matches!(&request.command, RangeCommand::Txn { header, op: TxnOp::Write { .. } } if header.pipelined)
+            && let Some(caller) = caller.take()
+        {
+            core.reply(ctx, caller, reply.clone(), deadline, effects);
+        }
+        entry.push(EntryCommand { request: id, body }, Proposal { caller, latch, reply, deadline });
+        true
+    }
+
+    /// Proposes the commands collected in `entry`, together with the closed timestamp if it has advanced.
+    fn propose(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, entry: &mut EntryBuilder, effects: &mut Vec<Effect>) {
+        let (mut commands, proposals) = entry.take();
+        commands.extend(self.closed.unproposed());
+        match core.group.propose(ctx, core.encode_entry(commands)) {
+            Ok(pos) => {
+                self.closed.mark_proposed();
+                self.proposals.insert(pos, ctx.mono, proposals);
+                effects.push(Effect::Count("flotilla_proposals_total", 1));
+            }
+            // Nothing was appended, so the requests are safe to retry.
+            Err(rejection) => {
+                let error = match rejection {
+                    ProposeError::Full => overloaded("the range's queue of uncommitted proposals"),
+                    _ => self.admin.not_leaseholder(core),
+                };
+                for Proposal { caller, latch, .. } in proposals {
+                    effects.extend(caller.map(|caller| Effect::Reply { caller, result: Err(error.clone()) }));
+                    self.sequencer.release(latch);
+                }
+            }
+        }
+    }
+
+    /// Proposes a split that holds its latches. Returns `false`, after replying, if it was not proposed.
+    fn propose_split(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        latch: LatchId,
+        pending: PendingRequest,
+        effects: &mut Vec<Effect>,
+    ) -> bool {
+        let RangeCommand::Admin(admin) = &pending.request.command else {
+            unreachable!("the caller checked the command")
+        };
+        match self.admin.check_lease(core).and_then(|()| split::propose(core, ctx, admin)) {
+            Ok((pos, reply)) => {
+                let proposal = Proposal { caller: Some(pending.caller), latch, reply, deadline: pending.deadline };
+                self.proposals.insert(pos, ctx.mono, vec![proposal]);
+                true
+            }
+            Err(error) => {
+                effects.push(pending.reject(error));
+                false
+            }
+        }
+    }
+
+    /// Updates the leader's state for the entry at `pos`, and replies to the requests that it carried.
+    pub(super) fn on_applied(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        pos: LogPos,
+        applied: &AppliedEntry,
+        replies: &mut Vec<Effect>,
+    ) {
+        if applied.lease_changed {
+            self.caches.on_lease_applied(core.state.lease.start, core.group.max_offset());
+        }
+        if applied.closed_advanced {
+            self.closed.reset_stall(ctx.mono);
+        }
+        if let Some(raised) = applied.gc {
+            self.garbage.on_threshold_applied(raised);
+        }
+        self.dedup.on_txns_applied(&applied.txns);
+        for key in self.caches.txns.on_applied(&applied.txns, core.span()) {
+            self.sequencer.lock_waits.on_key_unlocked(&key);
+        }
+        let unblocked = self.sequencer.lock_waits.on_locks_released(&applied.txns.released, self.caches.txns.aborted());
+        self.end_lock_waits(core, ctx, unblocked, replies);
+        self.finish_proposals(core, ctx, pos, applied.accepted, replies);
+        self.admin.on_applied(core, ctx, pos, applied.accepted, replies);
+        if applied.split.is_some() {
+            self.caches.txns.unreplicated.retain_span(core.span());
+            // Some waiters now belong to the right-hand side, and admission redirects them.
+            let waiting = self.sequencer.lock_waits.take_all();
+            self.end_lock_waits(core, ctx, waiting, replies);
+        }
+    }
+
+    fn finish_proposals(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        pos: LogPos,
+        accepted: bool,
+        replies: &mut Vec<Effect>,
+    ) {
+        let Some((term, proposals)) = self.proposals.remove(pos.index) else { return };
+        if self.proposals.is_empty() {
+            self.sequencer.release_batch();
+        }
+        for Proposal { caller, latch, reply, deadline } in proposals {
+            match caller {
+                Some(caller) if term == pos.term && accepted => core.reply(ctx, caller, reply, deadline, replies),
+                // Another entry replaced this one, or the lease had ended. The command has no effect and never will.
+                Some(caller) => replies.push(Effect::Reply { caller, result: Err(self.admin.not_leaseholder(core)) }),
+                None => {}
+            }
+            self.sequencer.release(latch);
+        }
+    }
+
+    // Waiting requests.
+
+    /// Fails the requests whose deadline has passed, resubmits those whose wait is over, and sends the pushes that are due.
+    pub(super) fn poll_requests(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        let range = core.range();
+        for caller in self.proposals.take_expired(ctx.mono) {
+            let reason = "the command was proposed but did not commit before the deadline".to_owned();
+            effects.push(Effect::Reply { caller, result: Err(RangeError::Ambiguous { reason }) });
+        }
+        let expired = self.sequencer.poll(ctx.mono).into_iter();
+        effects.extend(expired.map(|pending| pending.reject(RangeError::DeadlineExceeded { range })));
+
+        let reads = self.sequencer.read_waits.take_due(ctx);
+        for pending in reads.reached {
+            self.submit(core, ctx, pending, effects);
+        }
+        effects.extend(reads.expired.into_iter().map(|pending| pending.reject(self.admin.not_leaseholder(core))));
+
+        let heads = self.sequencer.lock_waits.take_queue_heads();
+        self.end_lock_waits(core, ctx, heads, effects);
+        self.sequencer.lock_waits.poll(range, ctx.mono, effects);
+    }
+
+    /// Resubmits requests that have left the lock wait queues.
+    fn end_lock_waits(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        requests: Vec<PendingRequest>,
+        effects: &mut Vec<Effect>,
+    ) {
+        for pending in requests {
+            effects.push(lock_waits::wait_time(&pending, ctx.mono));
+            self.submit(core, ctx, pending, effects);
+        }
+    }
+
+    pub(super) fn on_push_result(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        number: u64,
+        result: Option<&PushResult>,
+        effects: &mut Vec<Effect>,
+    ) {
+        match self.sequencer.lock_waits.on_push_result(number, result, ctx.now) {
+            Some(LockWaitOutcome::Retry(pending)) => self.end_lock_waits(core, ctx, vec![pending], effects),
+            Some(LockWaitOutcome::Finished(pending, result)) => {
+                effects.push(lock_waits::wait_time(&pending, ctx.mono));
+                effects.push(Effect::Reply { caller: pending.caller, result });
+            }
+            None => {}
+        }
+    }
+
+    pub(super) fn start_read_index(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.sequencer.read_waits.start_round(&mut core.group, ctx);
+    }
+
+    pub(super) fn on_read_index(&mut self, rounds: &[(u64, LogIndex)]) {
+        rounds.iter().for_each(|(id, index)| self.sequencer.read_waits.confirm_round(*id, *index));
+    }
+
+    pub(super) fn resume_confirmed_reads(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        for pending in self.sequencer.read_waits.take_confirmed(core.state.applied.pos.index) {
+            self.submit(core, ctx, pending, effects);
+        }
+    }
+
+    // Membership and leadership changes.
+
+    /// Runs an admin command other than a split. The reply follows when the command is applied, or now if it is rejected.
+    pub(super) fn run_admin(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        caller: CallerId,
+        admin: &Admin,
+        effects: &mut Vec<Effect>,
+    ) {
+        if let Some(result) = self.admin.run(core, &mut self.sequencer, ctx, caller, admin).transpose() {
+            effects.push(Effect::Reply { caller, result });
+        }
+    }
+
+    pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.transfer_away(core, &mut self.sequencer, ctx);
+    }
+
+    pub(super) fn catch_up_term(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.catch_up_term(core, &mut self.sequencer, ctx);
+    }
+
+    pub(super) fn leave_joint(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.leave_joint(core, ctx);
+    }
+
+    pub(super) fn record_follower_applied(&mut self, follower: ReplicaId, applied: LogIndex) {
+        self.admin.record_follower_applied(follower, applied);
+    }
+
+    // Background work.
+
+    pub(super) fn next_maintenance(&self, core: &ReplicaCore) -> Option<Duration> {
+        let locks = self.abandoned_locks.next_wake(core, &self.caches.txns);
+        let next = [self.dedup.next_wake(), self.garbage.next_wake(), locks].into_iter().flatten().min();
+        next.filter(|_| is_active(core))
+    }
+
+    pub(super) fn run_maintenance(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        gc: &GcConfig,
+        protections: &Protections,
+        engine: &dyn Reader,
+        effects: &mut Vec<Effect>,
+    ) {
+        if is_active(core) {
+            self.dedup.run(core, ctx, engine, effects);
+            self.abandoned_locks.run(core, &self.caches.txns, ctx, engine, effects);
+            self.garbage.run(core, ctx, gc, protections, engine, effects);
+        }
+    }
+
+    pub(super) fn has_enough_garbage(&self, gc: &GcConfig) -> bool {
+        self.garbage.has_enough(gc)
+    }
+
+    pub(super) fn scan_for_garbage(&mut self, core: &ReplicaCore, gc: &GcConfig, engine: &dyn Reader) -> bool {
+        core.group.usable() && self.garbage.scan_page(core, gc, engine)
+    }
+
+    pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {
+        if core.is_lock_free() { LockStats::default() } else { self.abandoned_locks.stats() }
+    }
+
+    /// Notes that a follower read at `timestamp` was not possible because that timestamp is not closed.
+    pub(super) fn request_close(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, timestamp: Timestamp) {
+        if core.group.usable() {
+            self.closed.request(timestamp, ctx.now);
+        }
+    }
+
+    pub(super) fn closed_timestamp_stall(&self, mono: Duration) -> Duration {
+        self.closed.stall(mono)
+    }
+
+    // Sleep.
+
+    pub(super) const fn sleep_offer(&self) -> LogIndex {
+        self.sleep.offer()
+    }
+
+    /// Returns whether nothing is in flight. A range with locks is not idle, because the leader must clean up abandoned ones.
+    fn is_idle(&self, core: &ReplicaCore) -> bool {
+        self.sequencer.is_empty()
+            && self.proposals.is_empty()
+            && self.admin.is_idle()
+            && !core.has_commit_waits()
+            && core.is_lock_free()
+    }
+
+    pub(super) fn update_sleep_offer(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        idle: Duration,
+        sending_snapshot: bool,
+    ) {
+        let idle_time = self.sleep.idle_time(core.group.last().index, !self.is_idle(core), ctx.mono);
+        let offer = idle_time >= idle && !sending_snapshot;
+        self.sleep.set_offered(offer && sleep::is_quiescent(&core.group, &core.state.descriptor, ctx));
+    }
+
+    pub(super) fn on_follower_asleep(&mut self, response: &RaftHeartbeatResponse) {
+        if response.term == self.term {
+            self.sleep.accept(response.from, response.applied);
+        }
+    }
+
+    pub(super) fn can_sleep(&self, core: &ReplicaCore, ctx: &Ctx<'_>) -> bool {
+        self.sleep.is_accepted(core.group.me(), &core.state.descriptor, ctx)
+            && self.is_idle(core)
+            && sleep::is_quiescent(&core.group, &core.state.descriptor, ctx)
+    }
+
+    /// Releases memory before the range sleeps. The queues are empty, but an emptied map keeps its last node allocated.
+    pub(super) fn shrink(&mut self) {
+        assert!(self.sequencer.is_empty(), "a leader fell asleep with {} queued requests", self.sequencer.queued());
+        assert!(self.proposals.is_empty() && self.admin.is_idle(), "a leader fell asleep with commands in flight");
+        self.sequencer = Sequencer::default();
+        self.proposals = Proposals::default();
+        self.abandoned_locks = AbandonedLocks::default();
+        self.admin.shrink();
+        self.caches.shrink();
+        self.sleep.shrink();
+    }
+
+    pub(super) fn wake(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, idle_since: Duration) {
+        self.sleep = SleepOffer::new(core.group.last().index, idle_since);
+        self.closed.reset_stall(ctx.mono);
+    }
+}
+
+/// Returns whether the leader may do background work: it is awake and its lease is usable.
+fn is_active(core: &ReplicaCore) -> bool {
+    core.group.usable() && !core.sleep.is_asleep()
+}

@@ -1,0 +1,154 @@
+//! Commands that are in the Raft log and not applied yet, with the callers that wait for them.
+//!
+//! A proposed command can take effect after its caller has timed out. The caller therefore receives an ambiguous result
+//! at its deadline, and the command keeps its latches until its entry is applied (docs/design/leases.md, 6.5).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_storage::log::LogPos;
+use flotilla_types::{LogIndex, RangeReply, Term};
+
+use crate::codec::entry::EntryCommand;
+use crate::concurrency::latches::LatchId;
+use crate::event::CallerId;
+
+/// Maximum bytes of commands in one entry. A single larger command gets an entry of its own.
+const MAX_ENTRY_BYTES: usize = 1 << 20;
+
+/// One proposed command.
+pub(super) struct Proposal {
+    /// `None` if the caller already has its reply, because it timed out or the write is pipelined.
+    pub(super) caller: Option<CallerId>,
+    pub(super) latch: LatchId,
+    /// The reply to send if the command takes effect.
+    pub(super) reply: RangeReply,
+    pub(super) deadline: Duration,
+}
+
+/// Collects the commands for the next Raft entry.
+#[derive(Default)]
+pub(super) struct EntryBuilder {
+    commands: Vec<EntryCommand>,
+    proposals: Vec<Proposal>,
+    entry_bytes: usize,
+    total_bytes: usize,
+}
+
+impl EntryBuilder {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+    }
+
+    /// Returns the bytes of all commands pushed so far, including those of entries already taken.
+    pub(super) const fn total_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
+    /// Returns whether a command of `bytes` can join the current entry.
+    pub(super) const fn fits(&self, bytes: usize) -> bool {
+        self.is_empty() || self.entry_bytes + bytes <= MAX_ENTRY_BYTES
+    }
+
+    pub(super) fn push(&mut self, command: EntryCommand, proposal: Proposal) {
+        self.entry_bytes += command.body.len();
+        self.total_bytes += command.body.len();
+        self.commands.push(command);
+        self.proposals.push(proposal);
+    }
+
+    /// Removes the contents of the current entry and starts the next one.
+    pub(super) fn take(&mut self) -> (Vec<EntryCommand>, Vec<Proposal>) {
+        self.entry_bytes = 0;
+        (std::mem::take(&mut self.commands), std::mem::take(&mut self.proposals))
+    }
+}
+
+struct ProposedEntry {
+    term: Term,
+    proposed_at: Duration,
+    proposals: Vec<Proposal>,
+}
+
+/// The proposed commands, by the index of their entry.
+#[derive(Default)]
+pub(super) struct Proposals {
+    entries: BTreeMap<LogIndex, ProposedEntry>,
+    /// A lower bound for the deadlines of the waiting callers. It is recomputed when it passes, not when entries apply.
+    earliest_deadline: Option<Duration>,
+}
+
+fn earliest_deadline<'a>(proposals: impl IntoIterator<Item = &'a Proposal>) -> Option<Duration> {
+    proposals.into_iter().filter(|proposal| proposal.caller.is_some()).map(|proposal| proposal.deadline).min()
+}
+
+impl Proposals {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn insert(&mut self, pos: LogPos, mono: Duration, proposals: Vec<Proposal>) {
+        self.earliest_deadline = self.earliest_deadline.into_iter().chain(earliest_deadline(&proposals)).min();
+        let replaced = self.entries.insert(pos.index, ProposedEntry { term: pos.term, proposed_at: mono, proposals });
+        assert!(replaced.is_none(), "two entries were proposed at {pos:?}");
+    }
+
+    /// Removes the commands proposed at `index`, and returns them with the term in which they were proposed.
+    pub(super) fn remove(&mut self, index: LogIndex) -> Option<(Term, Vec<Proposal>)> {
+        self.entries.remove(&index).map(|entry| (entry.term, entry.proposals))
+    }
+
+    /// Returns all callers that still wait for a reply.
+    pub(super) fn into_callers(self) -> impl Iterator<Item = CallerId> {
+        self.entries.into_values().flat_map(|entry| entry.proposals).filter_map(|proposal| proposal.caller)
+    }
+
+    /// Detaches and returns the callers whose deadline has passed. Their commands stay.
+    pub(super) fn take_expired(&mut self, mono: Duration) -> Vec<CallerId> {
+        if self.earliest_deadline.is_none_or(|earliest| mono < earliest) {
+            return Vec::new();
+        }
+        let proposals = self.entries.values_mut().flat_map(|entry| &mut entry.proposals);
+        let expired = proposals.filter(|proposal| proposal.deadline <= mono);
+        let callers = expired.filter_map(|proposal| proposal.caller.take()).collect();
+        self.earliest_deadline = earliest_deadline(self.entries.values().flat_map(|entry| &entry.proposals));
+        callers
+    }
+
+    pub(super) const fn next_deadline(&self) -> Option<Duration> {
+        self.earliest_deadline
+    }
+
+    /// Returns when the oldest unapplied entry was proposed.
+    pub(super) fn oldest_proposed_at(&self) -> Option<Duration> {
+        self.entries.first_key_value().map(|(_, entry)| entry.proposed_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::{Reply, Timestamp};
+
+    use super::*;
+    use crate::concurrency::latches::Latches;
+
+    #[test]
+    fn callers_expire_at_their_deadlines_after_an_earlier_entry_is_applied() {
+        let mut latches = Latches::default();
+        let mut due_at = |second| {
+            let reply = RangeReply { timestamp: Timestamp::ZERO, reply: Reply::Protected };
+            let (latch, _) = latches.acquire(Vec::new());
+            Proposal { caller: Some(CallerId(second)), latch, reply, deadline: Duration::from_secs(second) }
+        };
+        let at = |index| LogPos { index: LogIndex(index), term: Term(1) };
+        let mut proposals = Proposals::default();
+        proposals.insert(at(1), Duration::ZERO, vec![due_at(3)]);
+        proposals.insert(at(2), Duration::ZERO, vec![due_at(9), due_at(5)]);
+        assert!(proposals.remove(LogIndex(1)).is_some());
+        let mut expired = |second| proposals.take_expired(Duration::from_secs(second));
+        assert_eq!([expired(2), expired(4), expired(5), expired(8)], [vec![], vec![], vec![CallerId(5)], vec![]]);
+        assert_eq!(proposals.next_deadline(), Some(Duration::from_secs(9)));
+        assert_eq!(proposals.take_expired(Duration::from_secs(10)), [CallerId(9)]);
+        assert_eq!(proposals.next_deadline(), None);
+    }
+}

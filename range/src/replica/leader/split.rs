@@ -1,0 +1,60 @@
+//! Validates and proposes splits (docs/design/durability.md, "Splits"; docs/design/leases.md, 5.7).
+//!
+//! A split latches the whole right-hand side and keeps the latch until it is applied. No read of those keys can therefore
+//! be served between the moment at which the split records the highest read timestamp and the first lease of the new
+//! range, which starts above that timestamp.
+
+use flotilla_storage::log::LogPos;
+use flotilla_types::{Admin, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, Reply, keys};
+
+use super::admin::{self, retry_later};
+use crate::codec::command::Command;
+use crate::raft::Ctx;
+use crate::replica::core::ReplicaCore;
+
+/// Returns the descriptors of the left- and right-hand side that the split would create.
+pub(super) fn plan(core: &ReplicaCore, admin: &Admin) -> Result<(RangeDescriptor, RangeDescriptor), RangeError> {
+    let invalid = |message: String| RangeError::Invalid { message };
+    let Admin::Split { generation, key, right } = admin else {
+        return Err(invalid("only a split takes latches, not other admin commands".to_owned()));
+    };
+    let current = &core.state.descriptor;
+    if *generation != current.generation {
+        return Err(RangeError::GenerationMismatch { current: Box::new(current.clone()) });
+    }
+    // Results of consistency checks are recorded by range id, so the right-hand side would escape them.
+    if core.health.is_inconsistent() {
+        return Err(core.not_leaseholder());
+    }
+    if core.health.is_diverged() {
+        return Err(RangeError::Diverged { range: current.range });
+    }
+    if *key < keys::META2 {
+        return Err(invalid("the meta1 range cannot be split: choose a key outside it".to_owned()));
+    }
+    if *right == current.range || *right == RangeId(0) {
+        return Err(invalid(format!("{right} is not a new range id")));
+    }
+    if current.is_joint() || core.group.has_pending_conf() {
+        return Err(retry_later(admin::MEMBERSHIP_QUEUE));
+    }
+    current.split(key, *right).ok_or_else(|| match current.span.contains(key) {
+        true => invalid(format!("{} already starts at the split key", current.range)),
+        false => core.range_mismatch(KeySpan::point(key.clone())),
+    })
+}
+
+/// Proposes a split whose latches are held. Returns its log position and the reply to send once it is applied.
+pub(super) fn propose(
+    core: &mut ReplicaCore,
+    ctx: &Ctx<'_>,
+    admin: &Admin,
+) -> Result<(LogPos, RangeReply), RangeError> {
+    let (left, right) = plan(core, admin)?;
+    let reply = RangeReply { timestamp: ctx.now, reply: Reply::Admin(vec![left.clone(), right.clone()]) };
+    let floor = core.max_served().max(core.state.lease.start);
+    let pos = admin::propose(core, ctx, &Command::Split { left, right, floor })?;
+    // If followers learned of the commit only with the next heartbeat, the new range would have no quorum until then.
+    core.group.set_eager_commit_broadcast(true);
+    Ok((pos, reply))
+}

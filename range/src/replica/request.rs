@@ -1,0 +1,83 @@
+//! A request between its arrival at a replica and its reply or proposal.
+
+use std::time::Duration;
+
+use flotilla_storage::mvcc::ReadWindow;
+use flotilla_types::{Key, RangeError, RangeRequest, Term, Timestamp};
+
+use crate::eval::txn::conflicts::PushedTxns;
+use crate::event::{CallerId, Effect};
+
+/// Maximum number of requests that hold or wait for latches in one range: enough for several consensus rounds at full
+/// load. The same number again may wait for locks.
+pub(super) const MAX_QUEUED_REQUESTS: usize = 4096;
+
+/// Backoff suggested to the caller when one of a range's request queues is full.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// Returns the error for a request that does not fit into `queue`.
+pub(super) fn overloaded(queue: &'static str) -> RangeError {
+    RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
+}
+
+/// A request that has not been replied to or proposed yet, with what it has learned while waiting.
+pub(super) struct PendingRequest {
+    pub(super) caller: CallerId,
+    pub(super) request: RangeRequest,
+    /// Monotonic time at which the request fails.
+    pub(super) deadline: Duration,
+    /// The window chosen for a current read before it had to wait. Keeping it fixed guarantees that the wait ends.
+    pub(super) window: Option<ReadWindow>,
+    pub(super) proof: Option<LeadershipProof>,
+    pub(super) lock_wait: LockWaitState,
+}
+
+impl PendingRequest {
+    pub(super) fn new(caller: CallerId, request: RangeRequest, mono: Duration) -> Self {
+        let deadline = mono + request.timeout;
+        Self { caller, request, deadline, window: None, proof: None, lock_wait: LockWaitState::default() }
+    }
+
+    /// Discards everything that the request learned under the current leader. The deadline stays.
+    pub(super) fn restarted(self) -> Self {
+        Self { window: None, proof: None, lock_wait: LockWaitState::default(), ..self }
+    }
+
+    /// Consumes the request and returns its error reply.
+    pub(super) fn reject(self, error: RangeError) -> Effect {
+        Effect::Reply { caller: self.caller, result: Err(error) }
+    }
+}
+
+/// The result of a ReadIndex round: a quorum confirmed leadership in `term` after the store's clock had read `before`.
+/// Reads below `before` are therefore safe without a lease.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LeadershipProof {
+    pub(super) term: Term,
+    pub(super) before: Timestamp,
+}
+
+/// What a request remembers about waiting for locks, from one evaluation to the next.
+#[derive(Debug, Default)]
+pub(super) struct LockWaitState {
+    /// Arrival number, which orders the lock wait queues. 0 if the request has never waited.
+    pub(super) arrival: u64,
+    /// The key in whose queue the request waits, or from whose head it is being evaluated.
+    pub(super) queue: Option<Key>,
+    /// Pushes sent since the request joined its queue, or in total if it is in none.
+    pub(super) pushes: usize,
+    /// All previous blockers let the request pass. It has waited long enough, and pushes the next ones without delay.
+    pub(super) push_immediately: bool,
+    /// When the current wait began.
+    pub(super) since: Duration,
+    /// Transactions whose locks the request may ignore after a successful push.
+    pub(super) pushed_txns: PushedTxns,
+}
+
+impl LockWaitState {
+    /// Returns whether the request has waited for a lock. Such a request is exempt from queue limits, because a rejection
+    /// would cost it its position.
+    pub(super) const fn has_waited(&self) -> bool {
+        self.arrival != 0
+    }
+}
