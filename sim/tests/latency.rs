@@ -1,6 +1,6 @@
 //! What transactions cost between datacenters, in virtual time: nothing else runs and messages take exactly as long as they
 //! are told to, so that a latency counts the ways in a row that a client waits for. That is a property of the protocol, so it
-//! is asserted; speed on real machines is measured by `make e2e-latency` and `make bench`.
+//! is asserted; speed on real machines is measured by `make e2e SCENARIO=latency` and `make bench`.
 //!
 //! `cargo test --release -p flotilla-sim --test latency -- --nocapture` prints the table.
 
