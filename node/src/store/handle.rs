@@ -211,7 +211,7 @@ impl StoreHandle {
 
     /// Quarantines a replica that a consistency check found to be inconsistent. The replica then waits to be replaced.
     pub fn quarantine(&self, range: RangeId, replica: ReplicaId, reason: String) {
-        self.shared.mailbox.push_event(Event::Inconsistent { range, replica, reason: reason });
+        self.shared.mailbox.push_event(Event::Inconsistent { range, replica, reason });
     }
 
     /// Reports whether a consistency check found the replicas of `range` to differ with no majority. The store does not

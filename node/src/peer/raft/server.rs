@@ -145,9 +145,9 @@ impl Connection {
                 Some(first) = requests.next() => {
                     // One raftstore iteration completes many requests, so collect all that are ready.
                     let others = std::iter::from_fn(|| requests.next().now_or_never().flatten());
-                    let capacity = self.responses.queued().1 < RESPONSE_BYTES_MAX;
+                    let full = self.responses.queued().1 >= RESPONSE_BYTES_MAX;
                     let ready = std::iter::once(first).chain(others);
-                    self.enqueue(ready.map(|(id, result)| reply(id, shed_if_full(result, capacity))))?;
+                    self.enqueue(ready.map(|(id, result)| reply(id, shed_if_full(result, full))))?;
                     continue;
                 }
                 () = &mut acknowledge, if ack_pending => {
@@ -260,8 +260,8 @@ async fn execute(store: StoreHandle, id: u64, request: RangeRequest) -> (u64, Re
 
 /// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes
 /// are always kept, because the writes have taken effect.
-fn shed_if_full(result: Result<RangeReply, RangeError>, capacity: bool) -> Result<RangeReply, RangeError> {
-    if capacity || !result.as_ref().is_ok_and(is_read_only) {
+fn shed_if_full(result: Result<RangeReply, RangeError>, full: bool) -> Result<RangeReply, RangeError> {
+    if !full || !result.as_ref().is_ok_and(is_read_only) {
         return result;
     }
     Err(RangeError::Overloaded { queue: "the node's response queue".into(), retry_after: RETRY_AFTER })
@@ -285,8 +285,8 @@ mod tests {
         let (read, locked) = (TxnOpResult::Row(None), Some(Timestamp::ZERO));
         let reads = [Reply::Get(None), Reply::Txn { result: read.clone(), locked: None }].map(response);
         let writes = [Reply::Write(WriteResult::Done), Reply::Txn { result: read, locked }].map(response);
-        assert!(reads.iter().all(|response| shed_if_full(response.clone(), true) == *response
-            && shed_if_full(response.clone(), false).is_err()));
-        assert!(writes.iter().all(|response| shed_if_full(response.clone(), false) == *response));
+        assert!(reads.iter().all(|response| shed_if_full(response.clone(), false) == *response
+            && shed_if_full(response.clone(), true).is_err()));
+        assert!(writes.iter().all(|response| shed_if_full(response.clone(), true) == *response));
     }
 }

@@ -54,7 +54,7 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between reads of the engine's backlog. It is too short for several memtables to fill up unnoticed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
-const BUSY_WAIT: Duration = Duration::from_micros(500);
+const BUSY_THRESHOLD: Duration = Duration::from_micros(500);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The raftstore and the dependencies of its thread.
@@ -108,7 +108,7 @@ impl LoopState {
     /// Resets the wait statistics. Returns the new state if the store became CPU-bound or stopped being so.
     fn busy_changed(&mut self) -> Option<bool> {
         let (requests, waited) = (std::mem::take(&mut self.requests), std::mem::take(&mut self.waited));
-        let busy = waited > BUSY_WAIT * requests;
+        let busy = waited > BUSY_THRESHOLD * requests;
         (std::mem::replace(&mut self.busy, busy) != busy).then_some(busy)
     }
 
@@ -233,7 +233,7 @@ impl RaftStoreLoop {
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
             let reason = "the store is starting, or its log disk is stalled".to_owned();
-            let _ = queued.sender.send(Err(RangeError::StoreNotServing { store: self.store, reason: reason }));
+            let _ = queued.sender.send(Err(RangeError::StoreNotServing { store: self.store, reason }));
         }
         for query in batch.queries.drain(..) {
             // A drain completes immediately, because an unready store loses its leaderships when its leases expire.
@@ -253,7 +253,7 @@ impl RaftStoreLoop {
             state.sample =
                 Some(WriteSample { caller, range, since, begun: now, submitted: None, durable: Arc::default() });
         }
-        Event::Request { caller: caller, request }
+        Event::Request { caller, request }
     }
 
     /// Responds to a read-only query. For a drain, returns the response channel to the caller instead.
@@ -276,9 +276,9 @@ impl RaftStoreLoop {
         for effect in effects {
             match effect {
                 Effect::Write(batch) => self.write(&batch)?,
-                Effect::Append { seq: seq, ops, acks } => self.append(seq, ops, acks, state)?,
+                Effect::Append { seq, ops, acks } => self.append(seq, ops, acks, state)?,
                 Effect::Send { to, message } => state.sends.push((to, message)),
-                Effect::Reply { caller: caller, result } => state.replies.push((caller, result)),
+                Effect::Reply { caller, result } => state.replies.push((caller, result)),
                 Effect::SendSnapshot { to, header } => {
                     self.background.send_snapshot(to, *header, self.engine.snapshot());
                 }
@@ -300,7 +300,7 @@ impl RaftStoreLoop {
                 Effect::LookupDescriptor { range, key } => self.range_tasks.lookup_descriptor(range, key),
                 Effect::Push { range, number, keys, push } => self.range_tasks.push(Push { range, number, keys, push }),
                 Effect::Peers(peers) => self.liveness.peers(peers),
-                Effect::Quarantined { range, reason: reason } => {
+                Effect::Quarantined { range, reason } => {
                     tracing::error!(%range, reason, "replica quarantined; it does not vote and must be replaced");
                     self.range_tasks.quarantined(range, &reason);
                 }

@@ -105,7 +105,7 @@ impl SendManager {
                 Ok(None) => return sink.finish(),
                 Err(error) => {
                     let reason = format!("cannot read the replica for a snapshot: {error}");
-                    self.mailbox.push_event(Event::Damaged { range, replica, reason: reason });
+                    self.mailbox.push_event(Event::Damaged { range, replica, reason });
                     return false;
                 }
             };

@@ -94,7 +94,7 @@ impl Hasher {
             Ok(Some(hash)) => self.hashes.put(range, check, hash),
             Err(error) => {
                 let reason = format!("cannot read the replica for a consistency check: {error}");
-                self.mailbox.push_event(Event::Damaged { range, replica: job.replica, reason: reason });
+                self.mailbox.push_event(Event::Damaged { range, replica: job.replica, reason });
             }
         }
     }
