@@ -41,7 +41,8 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Returns a store with a nearly full disk, if the range is led here and its live replicas on other disks are no quorum.
+/// Returns a store with a nearly full disk, if the range is led here and its live replicas on other disks are no
+/// quorum.
 ///
 /// The leader's disk gets no special treatment: followers write as much as the leader, and any node exits when its disk
 /// runs out of space.

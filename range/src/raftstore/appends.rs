@@ -55,7 +55,8 @@ impl LogAppends {
         self.in_flight.first_key_value().is_some_and(|(first, _)| *first <= self.awaited)
     }
 
-    /// Returns the append after which `ready` and all earlier log operations are durable, or `None` if they already are.
+    /// Returns the append after which `ready` and all earlier log operations are durable, or `None` if they already
+    /// are.
     pub(super) fn barrier(&self, ready: &GroupReady, out: &IterationOutput) -> Option<AppendSeq> {
         if ready.log_ops.is_empty() && out.log_ops.is_empty() {
             self.in_flight.keys().next_back().copied()

@@ -1,7 +1,7 @@
 //! Deletes the data of removed replicas, and detects removals that a store missed (docs/design/durability.md,
 //! "Destruction").
 //!
-//! A replica is destroyed only with proof of its removal. Silence is never proof. Any of these is:
+//! A replica is destroyed only with proof of its removal. A lack of messages proves nothing. There are three proofs:
 //!
 //! - The replica applied its own removal, or a replica that applied it says so.
 //! - A message is addressed to a newer replica of the range on this store.
@@ -51,8 +51,8 @@ impl Destroyer {
 
     /// Deletes a replica's data and writes a tombstone for all replica ids below `next`, in one batch.
     ///
-    /// The span of a `damaged` replica is not compacted afterwards. A compaction that reads a corrupt block makes RocksDB
-    /// reject all further writes, which would take down the store's other replicas.
+    /// The span of a `damaged` replica is not compacted afterwards. A compaction that reads a corrupt block makes
+    /// RocksDB reject all further writes, which would take down the store's other replicas.
     pub(super) fn destroy_data(
         &mut self,
         descriptor: &RangeDescriptor,

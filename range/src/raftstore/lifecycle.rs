@@ -1,9 +1,9 @@
 //! The [`RaftStore`] operations that create and destroy replicas.
 //!
 //! ```text
-//!   message to an unknown replica ─► uninitialized ─ snapshot or split ─┐
-//!   startup, log only ─► pending split child ─ parent replays the split ─┼─► initialized ─ removal ─► destroying
-//!   startup, or a split ─────────────────────────────────────────────────┘
+//!  message to an unknown replica ─► uninitialized ── snapshot or split ──┐
+//!  startup, log only ─► pending split child ── parent replays the split ─┼─► initialized ─ removal ─► destroying
+//!  startup, or a split ──────────────────────────────────────────────────┘
 //! ```
 //!
 //! A replica id is never reused, and a store holds at most one replica of a range. A higher id for the same range on
@@ -124,8 +124,8 @@ impl RaftStore {
         }
     }
 
-    /// Prepares for a message addressed to the replica `to`. Creates it uninitialized if the store has no replica of the
-    /// range, and destroys the local replica if that is older.
+    /// Prepares for a message addressed to the replica `to`. Creates it uninitialized if the store has no replica of
+    /// the range, and destroys the local replica if that is older.
     pub(super) fn ensure_replica(
         &mut self,
         ctx: &Ctx<'_>,
@@ -157,8 +157,8 @@ impl RaftStore {
         }
     }
 
-    /// Creates the child of a split that `parent` has just applied. The child's records go into the same engine batch as
-    /// the parent's new descriptor.
+    /// Creates the child of a split that `parent` has just applied. The child's records go into the same engine batch
+    /// as the parent's new descriptor.
     pub(super) fn create_split_child(
         &mut self,
         ctx: &Ctx<'_>,

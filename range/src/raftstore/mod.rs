@@ -242,8 +242,8 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
         };
-        // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot is
-        // being installed, or while this iteration has unwritten changes, such as replayed splits.
+        // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
+        // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
         if engine_matches && replica.try_follower_read(ctx, engine, caller, &request, &mut out.effects) {
             return;
@@ -532,7 +532,8 @@ impl RaftStore {
         let has_heartbeats = !outbox.heartbeats.is_empty() || !outbox.heartbeat_responses.is_empty();
         if has_heartbeats {
             let replica = self.replicas.get_mut(range);
-            // A replica that is uninitialized or has just been destroyed reports zeros, which the leader does not compare.
+            // A replica that is uninitialized or has just been destroyed reports zeros, which the leader does not
+            // compare.
             let applied = replica.as_ref().map(|replica| replica.state().applied).unwrap_or_default();
             for (_, response) in &mut outbox.heartbeat_responses {
                 (response.applied, response.checksum) = (applied.pos.index, applied.checksum);
@@ -695,15 +696,15 @@ impl RaftStore {
         self.replicas.descriptor_changes()
     }
 
-    /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so only
-    /// awake leaders count.
+    /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so
+    /// only awake leaders count.
     #[must_use]
     pub fn lock_stats(&self) -> LockStats {
         self.awake_leaders().map(Replica::lock_stats).fold(LockStats::default(), LockStats::merge)
     }
 
-    /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp. Followers
-    /// can serve reads that are older than this plus `CLOSED_TIMESTAMP_LAG`.
+    /// Returns the longest time for which an awake leader on this store has not advanced its closed timestamp.
+    /// Followers can serve reads that are older than this plus `CLOSED_TIMESTAMP_LAG`.
     #[must_use]
     pub fn max_closed_timestamp_stall(&self, mono: Duration) -> Duration {
         let leaders = self.awake_leaders().filter(|leader| leader.group().usable());
@@ -733,8 +734,8 @@ impl RaftStore {
         self.replicas.iter().filter(|replica| in_use(replica) && has_other_voter(replica)).count()
     }
 
-    /// Returns the replicas that must be replaced although their stores are live: quarantined replicas on this store, and
-    /// followers whose apply checksum differs from that of a leader on this store.
+    /// Returns the replicas that must be replaced although their stores are live: quarantined replicas on this store,
+    /// and followers whose apply checksum differs from that of a leader on this store.
     #[must_use]
     pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
         let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));

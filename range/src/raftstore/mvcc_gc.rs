@@ -1,7 +1,7 @@
 //! The store-wide part of MVCC garbage collection (docs/design/durability.md, "Old versions").
 //!
-//! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once a
-//! threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a
+//! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once
+//! a threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a
 //! disk is nearly full, sleeping leaders also search for garbage, which they otherwise never do.
 
 use std::collections::VecDeque;

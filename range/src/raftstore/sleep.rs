@@ -155,8 +155,8 @@ impl SleepTracker {
 
     /// Updates a replica's sleep state after it was processed, and returns whether it fell asleep.
     ///
-    /// A sleeping replica wakes if it can no longer sleep in its role. A leader falls asleep once all its live followers
-    /// sleep, unless `keep_awake` returns true.
+    /// A sleeping replica wakes if it can no longer sleep in its role. A leader falls asleep once all its live
+    /// followers sleep, unless `keep_awake` returns true.
     pub(super) fn update(
         &mut self,
         ctx: &Ctx<'_>,

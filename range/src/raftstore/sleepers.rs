@@ -54,7 +54,7 @@ struct FollowerKey {
 
 /// The group that a sleeping range belongs to. The keys are shared, because there is one value per sleeping range.
 #[derive(Debug)]
-enum Membership {
+enum GroupKey {
     Following(Arc<FollowerKey>),
     Leading(Arc<SupporterSet>),
     /// Asleep since the store started, without active lead support.
@@ -106,7 +106,7 @@ impl WakeQueue {
 #[derive(Debug)]
 pub(super) struct Sleepers {
     own: StoreId,
-    memberships: RangeMap<Membership>,
+    group_of: RangeMap<GroupKey>,
     following: BTreeMap<Arc<FollowerKey>, BTreeSet<RangeId>>,
     /// Followers whose leader's store lost this store's support in the given epoch, but that cannot win an election
     /// yet.
@@ -121,7 +121,7 @@ impl Sleepers {
     pub(super) fn new(own: StoreId) -> Self {
         Self {
             own,
-            memberships: RangeMap::default(),
+            group_of: RangeMap::default(),
             following: BTreeMap::new(),
             awaiting_election: BTreeMap::new(),
             leading: BTreeMap::new(),
@@ -137,7 +137,7 @@ impl Sleepers {
         let known = self.following.get_key_value(&key).map(|(known, _)| Arc::clone(known));
         let key = known.unwrap_or_else(|| Arc::new(key));
         self.following.entry(Arc::clone(&key)).or_default().insert(range);
-        self.memberships.insert(range, Membership::Following(key));
+        self.group_of.insert(range, GroupKey::Following(key));
     }
 
     /// Adds a leader that sleeps while `supporters` support it.
@@ -148,12 +148,12 @@ impl Sleepers {
         let group = self.leading.entry(Arc::clone(&key)).or_default();
         group.ranges.insert(range);
         group.queued_slow = false;
-        self.memberships.insert(range, Membership::Leading(key));
+        self.group_of.insert(range, GroupKey::Leading(key));
     }
 
     /// Adds a replica that has no active lead support after a restart, and queues it to be woken.
     pub(super) fn add_at_startup(&mut self, range: RangeId, is_user: bool) {
-        self.memberships.insert(range, Membership::Startup { is_user });
+        self.group_of.insert(range, GroupKey::Startup { is_user });
         self.startup.waiting.insert((is_user, range));
         let per_second = (self.startup.waiting.len() / STARTUP_SPREAD_SECONDS).max(STARTUP_PER_SECOND_MIN);
         let per_second = u32::try_from(per_second).unwrap_or(FAST_PER_SECOND).min(FAST_PER_SECOND);
@@ -162,18 +162,18 @@ impl Sleepers {
 
     /// Removes a range that woke or was destroyed. Returns whether it was asleep.
     pub(super) fn remove(&mut self, range: RangeId) -> bool {
-        let Some(membership) = self.memberships.remove(&range) else { return false };
-        let is_user = match &membership {
-            Membership::Following(key) => key.is_user,
-            Membership::Leading(key) => key.is_user,
-            Membership::Startup { is_user } => *is_user,
+        let Some(group_key) = self.group_of.remove(&range) else { return false };
+        let is_user = match &group_key {
+            GroupKey::Following(key) => key.is_user,
+            GroupKey::Leading(key) => key.is_user,
+            GroupKey::Startup { is_user } => *is_user,
         };
         for queue in [&mut self.fast, &mut self.slow, &mut self.startup] {
             queue.waiting.remove(&(is_user, range));
         }
-        match membership {
-            Membership::Startup { .. } => {}
-            Membership::Following(key) => {
+        match group_key {
+            GroupKey::Startup { .. } => {}
+            GroupKey::Following(key) => {
                 if let Some(ranges) = self.following.get_mut(&key) {
                     ranges.remove(&range);
                     if ranges.is_empty() {
@@ -187,7 +187,7 @@ impl Sleepers {
                     }
                 }
             }
-            Membership::Leading(key) => {
+            GroupKey::Leading(key) => {
                 if let Some(group) = self.leading.get_mut(&key) {
                     group.ranges.remove(&range);
                     if group.ranges.is_empty() {
@@ -201,15 +201,15 @@ impl Sleepers {
 
     /// Returns whether the range sleeps without a supported leader. A request wakes such a range immediately.
     pub(super) fn is_leaderless(&self, range: RangeId) -> bool {
-        match self.memberships.get(&range) {
-            Some(Membership::Following(key)) => !self.following.get(key).is_some_and(|ranges| ranges.contains(&range)),
-            Some(Membership::Startup { .. }) => true,
-            Some(Membership::Leading(_)) | None => false,
+        match self.group_of.get(&range) {
+            Some(GroupKey::Following(key)) => !self.following.get(key).is_some_and(|ranges| ranges.contains(&range)),
+            Some(GroupKey::Startup { .. }) => true,
+            Some(GroupKey::Leading(_)) | None => false,
         }
     }
 
     pub(super) fn len(&self) -> usize {
-        self.memberships.len()
+        self.group_of.len()
     }
 
     /// Marks the followers of leaders on `peer` as awaiting an election, after this store withdrew its support for
@@ -219,12 +219,12 @@ impl Sleepers {
         let of_peer = self.following.range::<FollowerKey, _>(&from..).take_while(|(key, _)| key.leader == peer);
         for key in of_peer.map(|(key, _)| Arc::clone(key)).collect::<Vec<_>>() {
             let Some(ranges) = self.following.remove(&key) else { continue };
-            let (withdrawn_epoch, awaiting_election) = self.awaiting_election.entry(key).or_default();
+            let (withdrawn_epoch, waiting) = self.awaiting_election.entry(key).or_default();
             *withdrawn_epoch = epoch.max(*withdrawn_epoch);
-            if awaiting_election.is_empty() {
-                *awaiting_election = ranges;
+            if waiting.is_empty() {
+                *waiting = ranges;
             } else {
-                awaiting_election.extend(ranges);
+                waiting.extend(ranges);
             }
         }
     }

@@ -88,8 +88,8 @@ impl Snapshots {
         self.outgoing.retained_index(range)
     }
 
-    /// Checks whether a received snapshot may be installed, and returns the reason if not. In particular, the spans of a
-    /// store's replicas must never overlap.
+    /// Checks whether a received snapshot may be installed, and returns the reason if not. In particular, the spans of
+    /// a store's replicas must never overlap.
     pub(super) fn validate(
         &self,
         ctx: &Ctx<'_>,
