@@ -127,7 +127,7 @@ pub fn hash_chunked(
     should_continue: &mut dyn FnMut(usize) -> bool,
 ) -> Result<Option<ChunkedHash>, EngineError> {
     let (complete, chunks) = chunks(reader, descriptor, should_continue)?;
-    Ok(complete.success(|| ChunkedHash::new(replica, applied, chunks)))
+    Ok(complete.then(|| ChunkedHash::new(replica, applied, chunks)))
 }
 
 /// Hashes a replica chunk by chunk until `should_continue` returns false. Returns whether it ran to completion, and the

@@ -137,7 +137,7 @@ fn one_of(
 /// Takes the answer in; says whether it settles the matter.
 fn note(record: &mut Record, whole: &ConditionalTxn, done: Result<TxnResult, KvError>) -> bool {
     match done {
-        Ok(TxnResult { held, rows, at }) => {
+        Ok(TxnResult { succeeded: held, rows, at }) => {
             record.fate = Fate::Committed(at);
             tell(record, whole, held, &rows);
         }

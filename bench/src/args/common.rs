@@ -107,7 +107,7 @@ pub(crate) struct ClusterArgs {
     pub(crate) no_wait: bool,
     /// Timeout of one operation, including retries.
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
-    #[serde(serialize_with = "as_written")]
+    #[serde(serialize_with = "serialize_duration")]
     pub(crate) timeout: Duration,
     /// Directory on the nodes' disk, if they run on this machine. Its fsync latency is measured before the run and
     /// included in the JSON report.

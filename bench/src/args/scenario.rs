@@ -161,14 +161,14 @@ pub(crate) struct Idle {
     /// How long to observe the cluster in each state. The awake state is observed only until the ranges fall asleep
     /// again.
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
-    #[serde(serialize_with = "as_written")]
+    #[serde(serialize_with = "serialize_duration")]
     pub(crate) duration: Duration,
     /// Time to wait after splitting, so that background work is not counted as the cost of sleeping ranges.
     ///
     /// Writes are flushed after 30 seconds and unused memory is released soon afterwards. The placement driver notices
     /// the splits and scans all ranges within a minute.
     #[arg(long, default_value = "65s", value_parser = humantime::parse_duration)]
-    #[serde(serialize_with = "as_written")]
+    #[serde(serialize_with = "serialize_duration")]
     pub(crate) settle: Duration,
     #[command(flatten)]
     #[serde(skip)]
@@ -267,7 +267,7 @@ pub(crate) struct Soak {
     pub(crate) value_size: u32,
     /// Length of the measurement.
     #[arg(long, default_value = "10m", value_parser = humantime::parse_duration)]
-    #[serde(serialize_with = "as_written")]
+    #[serde(serialize_with = "serialize_duration")]
     pub(crate) duration: Duration,
     #[command(flatten)]
     #[serde(skip)]

@@ -77,6 +77,6 @@ async fn one(
     Ok(v1::StreamResult { operation_id: number, reply: Some(response) })
 }
 
-fn inner<T>(result: Result<Response<T>, Status>, response: fn(T) -> Reply) -> Result<Reply, Status> {
-    result.map(|response| response(response.into_inner()))
+fn inner<T>(result: Result<Response<T>, Status>, wrap: fn(T) -> Reply) -> Result<Reply, Status> {
+    result.map(|response| wrap(response.into_inner()))
 }

@@ -122,7 +122,7 @@ mod tests {
     /// Searches from transaction `from`. Each edge is given as the holder's id and start time.
     fn search(from: u8, waits: &[(u8, &[(u8, u64)])]) -> Option<u8> {
         let on = |waiter: TxnId| {
-            let mine = waits.iter().find(|(waiter, _)| TxnId([*waiter; 16]) == waiter);
+            let mine = waits.iter().find(|(id, _)| TxnId([*id; 16]) == waiter);
             mine.map_or(&[][..], |(_, on)| on)
                 .iter()
                 .map(|(holder, started)| wait(*holder, *started))

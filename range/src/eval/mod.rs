@@ -180,7 +180,7 @@ fn delete_range(
     span: &KeySpan,
     keys_max: u64,
 ) -> Result<Evaluated, EvalError> {
-    if let Some(result) = reader.get(&physical::finished(&span.start, id))? {
+    if let Some(result) = reader.get(&physical::dedup_record(&span.start, id))? {
         if TxnDedupRecord::has_version_tag(&result) {
             return Err(request_id_reused(id));
         }

@@ -343,7 +343,7 @@ impl RaftStore {
     fn log_persisted(&mut self, ctx: &Ctx<'_>, through: AppendSeq, out: &mut IterationOutput) {
         while let Some(readies) = self.appends.pop_durable(through) {
             for (range, number) in readies {
-                if self.replicas.get_mut(range).is_some_and(|replica| replica.group().try_defer_persisted(number)) {
+                if self.replicas.get_mut(range).is_some_and(|replica| replica.group_mut().try_defer_persisted(number)) {
                     continue;
                 }
                 if let Some(outbox) = self.update_group(range, |group| group.persisted(ctx, number)) {
@@ -605,7 +605,8 @@ impl RaftStore {
         let mark = self.flushes.current_mark();
         for range in applied {
             let Some(replica) = self.replicas.get_mut(range) else { continue };
-            if replica.retention_mut().applied(mark, replica.state().applied.pos.index) {
+            let index = replica.state().applied.pos.index;
+            if replica.retention_mut().applied(mark, index) {
                 self.flushes.push_at(mark, PostFlushAction::MayTruncate { range });
             }
         }

@@ -53,7 +53,8 @@ impl LogTruncator {
         };
         let Some(through) = replica.retention().truncation_point(limit, truncated, replica.is_asleep()) else { return };
         if let Some(LogOp::Truncate { range, through }) = replica.group_mut().truncate(through) {
-            replica.retention_mut().truncated(truncated, through.index, replica.group().last().index);
+            let last = replica.group().last().index;
+            replica.retention_mut().truncated(truncated, through.index, last);
             out.log_ops.push(LogOp::Truncate { range, through });
             out.effects.push(Effect::Count("flotilla_log_truncations_total", 1));
         }

@@ -29,9 +29,4 @@ impl<V: Copy + Ord> MaxByReplica<V> {
             None => self.0.push((replica, value)),
         }
     }
-
-    /// Removes all values and frees the allocation.
-    pub(crate) fn clear(&mut self) {
-        self.0 = Vec::new();
-    }
 }

@@ -262,7 +262,7 @@ impl RaftStoreLoop {
             Query::All(sender) => drop(sender.send(self.raftstore.status())),
             Query::One(range, sender) => drop(sender.send(self.raftstore.status_of(range))),
             Query::Counts(sender) => {
-                drop(sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64)))
+                let _ = sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64));
             }
             Query::UnhealthyReplicas(sender) => {
                 drop(sender.send((self.raftstore.unhealthy_replicas(), self.raftstore.descriptor_changes())))
