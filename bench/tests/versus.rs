@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 fn bench(options: &[&str], json: &Path) -> (Output, Value) {
-    let mut harness = Command::new(env!("CARGO_BIN_EXE_flotilla-bench"));
+    let mut benchmark = Command::new(env!("CARGO_BIN_EXE_flotilla-bench"));
     // With the default election timeout of one second, a stall of the machine makes etcd lose its leader and fail
     // operations.
-    harness.env("ETCD_ELECTION_TIMEOUT", "5000");
-    let output = harness.args(options).arg("--json").arg(json).output().unwrap();
+    benchmark.env("ETCD_ELECTION_TIMEOUT", "5000");
+    let output = benchmark.args(options).arg("--json").arg(json).output().unwrap();
     let report = std::fs::read(json).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap());
     (output, report)
 }
@@ -81,12 +81,12 @@ fn servers_exit_when_the_benchmark_is_killed() {
     for signal in ["KILL", "TERM"] {
         let dir = tempfile::tempdir().unwrap();
         let options = ["versus", "etcd", "--stores", dir.path().to_str().unwrap()];
-        let mut harness = Command::new(env!("CARGO_BIN_EXE_flotilla-bench")).args(options).spawn().unwrap();
+        let mut benchmark = Command::new(env!("CARGO_BIN_EXE_flotilla-bench")).args(options).spawn().unwrap();
         // The command line of `flotilla-bench` itself also contains the directory.
         wait_until("three nodes run", || processes_in(dir.path()) == 1 + 3);
-        let killed = Command::new("kill").args(["-s", signal, &harness.id().to_string()]).status().unwrap();
+        let killed = Command::new("kill").args(["-s", signal, &benchmark.id().to_string()]).status().unwrap();
         assert!(killed.success());
-        harness.wait().unwrap();
+        benchmark.wait().unwrap();
         wait_until("all nodes have exited", || processes_in(dir.path()) == 0);
         let left = std::fs::read_dir(dir.path()).unwrap().count();
         assert!(signal == "KILL" || left == 0, "SIGTERM must remove the stores");

@@ -26,16 +26,17 @@ use crate::workload::kv::{SingleKeys, shared_client};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Transport {
-    Calls,
+    #[serde(rename = "calls")]
+    Unary,
     Streams,
 }
 
 impl Transport {
-    const BOTH: [Self; 2] = [Self::Calls, Self::Streams];
+    const BOTH: [Self; 2] = [Self::Unary, Self::Streams];
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Calls => "calls",
+            Self::Unary => "calls",
             Self::Streams => "streams",
         }
     }
@@ -43,7 +44,7 @@ impl Transport {
     /// Returns whether the transport is measured in `round`, counted from 1. Unary RPCs get more rounds, because their
     /// differences between clusters (about 10%) are no larger than the noise between rounds.
     const fn is_measured_in(self, round: u32) -> bool {
-        matches!(self, Self::Calls) || round % 3 == 1
+        matches!(self, Self::Unary) || round % 3 == 1
     }
 }
 
@@ -51,7 +52,7 @@ impl Transport {
 #[derive(Serialize)]
 struct Cell {
     ranges: u64,
-    by: Transport,
+    transport: Transport,
     /// Throughput in each round.
     puts_per_second: Vec<f64>,
     /// Throughput relative to the fastest cluster with more than one range.
@@ -79,8 +80,8 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     .await?;
     print(&cells, &mut std::io::stdout().lock())?;
     let good = cells.iter().all(|cell| !cell.run.failed());
-    let series = cells.iter().map(|Cell { ranges, by, run, .. }| {
-        let operation = if *by == Transport::Calls { "put" } else { "stream-put" };
+    let series = cells.iter().map(|Cell { ranges, transport, run, .. }| {
+        let operation = if *transport == Transport::Unary { "put" } else { "stream-put" };
         Series { name: format!("{operation} ranges={ranges}"), runs: vec![run.clone()] }
     });
     let series = series.collect();
@@ -108,12 +109,12 @@ impl Cluster {
         Ok(Self { ranges, servers, runs: Vec::new() })
     }
 
-    fn runs(&self, by: Transport) -> impl Iterator<Item = &Run> {
-        self.runs.iter().filter(move |(of, _)| *of == by).map(|(_, run)| run)
+    fn runs(&self, transport: Transport) -> impl Iterator<Item = &Run> {
+        self.runs.iter().filter(move |(of, _)| *of == transport).map(|(_, run)| run)
     }
 
-    fn puts_per_second(&self, by: Transport) -> Vec<f64> {
-        self.runs(by).map(|run| run.operations_per_second).collect()
+    fn puts_per_second(&self, transport: Transport) -> Vec<f64> {
+        self.runs(transport).map(|run| run.operations_per_second).collect()
     }
 }
 
@@ -133,34 +134,38 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
             cluster::spread_leaders(&mut cluster.servers).await?;
         }
         let loads = Transport::BOTH.into_iter().zip([args.clients, args.in_flight]);
-        for (by, clients) in loads.filter(|(by, _)| by.is_measured_in(round)) {
+        for (transport, clients) in loads.filter(|(transport, _)| transport.is_measured_in(round)) {
             seed += 1;
             for Cluster { ranges, servers, runs } in &mut clusters {
-                let run = args.timed.once(ClusterArgs { unary: by == Transport::Calls, ..servers.args() }, seed);
+                let run = args.timed.once(ClusterArgs { unary: transport == Transport::Unary, ..servers.args() }, seed);
                 let work = SingleKeys::uniform(args.keys, &values, 0.0);
                 cluster::wait_until_idle(&nodes).await?;
                 let run = shared_client(work, &run, Load { clients, rate: None }).await?;
-                eprintln!("round {round}, {}, {ranges} ranges: {:.0} puts/s", by.name(), run.operations_per_second);
-                runs.push((by, run));
+                eprintln!(
+                    "round {round}, {}, {ranges} ranges: {:.0} puts/s",
+                    transport.name(),
+                    run.operations_per_second
+                );
+                runs.push((transport, run));
                 servers.check_alive()?;
             }
         }
         clusters.reverse();
     }
     clusters.sort_by_key(|cluster| cluster.ranges);
-    Ok(Transport::BOTH.into_iter().flat_map(|by| cells(&clusters, by)).collect())
+    Ok(Transport::BOTH.into_iter().flat_map(|transport| cells(&clusters, transport)).collect())
 }
 
 /// Computes the results for one transport. The first element of `clusters` must be the single-range cluster.
-fn cells(clusters: &[Cluster], by: Transport) -> Vec<Cell> {
-    let all: Vec<Vec<f64>> = clusters.iter().map(|cluster| cluster.puts_per_second(by)).collect();
+fn cells(clusters: &[Cluster], transport: Transport) -> Vec<Cell> {
+    let all: Vec<Vec<f64>> = clusters.iter().map(|cluster| cluster.puts_per_second(transport)).collect();
     // Exclude the single-range cluster from the baseline. It is not comparable, because one node serves all clients and
     // sends all Raft traffic.
     let candidates = all.get(1..).filter(|several| !several.is_empty()).unwrap_or(&all);
     let cell = |(cluster, own): (&Cluster, &Vec<f64>)| {
-        let run = median_run(cluster.runs(by).cloned().collect())?;
+        let run = median_run(cluster.runs(transport).cloned().collect())?;
         let share_of_best = share_of_best(own, candidates)?;
-        Some(Cell { ranges: cluster.ranges, by, puts_per_second: own.clone(), share_of_best, run })
+        Some(Cell { ranges: cluster.ranges, transport, puts_per_second: own.clone(), share_of_best, run })
     };
     clusters.iter().zip(&all).filter_map(cell).collect()
 }
@@ -176,18 +181,18 @@ fn print(cells: &[Cell], out: &mut impl Write) -> std::io::Result<()> {
     let header =
         ["ranges", "transport", "relative to best", "puts/s", "p50 ms", "p99 ms", "server µs CPU/op", "writes/entry"];
     let row = |cell: &Cell| {
-        let named = [cell.ranges.to_string(), cell.by.name().to_owned(), cell.share_of_best.to_string()];
+        let named = [cell.ranges.to_string(), cell.transport.name().to_owned(), cell.share_of_best.to_string()];
         named.into_iter().chain(columns(&cell.run)).collect()
     };
     writeln!(out, "{}\n", table(&header, cells.iter().map(row)))?;
-    for Cell { ranges, by, share_of_best, run, .. } in cells {
+    for Cell { ranges, transport, share_of_best, run, .. } in cells {
         let [puts, p50, p99, cpu, writes_per_entry] = columns(run);
         writeln!(
             out,
             "result workload=scaling ok={} ranges={ranges} by={} clients={} puts_per_second={puts} \
              share_of_best={:.2} p50_ms={p50} p99_ms={p99} server_cpu={cpu} writes_per_entry={writes_per_entry}",
             !run.failed(),
-            by.name(),
+            transport.name(),
             run.clients,
             share_of_best.median,
         )?;
