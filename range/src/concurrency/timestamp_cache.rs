@@ -7,8 +7,9 @@
 //!
 //! Point reads are keyed by a fingerprint of the key and kept in two generations. Span reads are split at each other's
 //! bounds into segments, stored as a map from start key to timestamp. A segment extends to the next start key. Reads
-//! older than `CLOSING_LAG` are evicted, because leaders no longer write there (docs/design/transactions.md, "Reads of
-//! the past"). A store's memory use therefore depends on its read rate, not on its number of ranges.
+//! older than `CLOSED_TIMESTAMP_LAG` are evicted, because leaders no longer write there
+//! (docs/design/transactions.md, "Reads of the past"). A store's memory use therefore depends on its read rate, not
+//! on its number of ranges.
 
 use std::collections::BTreeMap;
 
@@ -146,7 +147,8 @@ impl TimestampCache {
         self.low_water = self.low_water.max(to);
     }
 
-    /// Evicts the older generation of point reads, and span reads that are at least `CLOSING_LAG` older than `now`.
+    /// Evicts the older generation of point reads, and span reads that are at least `CLOSED_TIMESTAMP_LAG`
+    /// older than `now`.
     fn rotate(&mut self, now: Timestamp) {
         self.rotated_at = now;
         self.low_water = self.low_water.max(self.old.newest);

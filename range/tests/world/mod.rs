@@ -524,7 +524,7 @@ impl World {
             match packet {
                 Packet::Snapshot(header, frames) => {
                     let (id, delivered) = (header.id, self.receive(to, header, &frames));
-                    self.nodes.get_mut(&from).unwrap().events.push(Event::SnapshotSent { id, delivered: delivered });
+                    self.nodes.get_mut(&from).unwrap().events.push(Event::SnapshotSent { id, delivered });
                 }
                 Packet::Range(_) if self.cut_ranges.contains(&(from, to)) => {}
                 Packet::Range(message) => node.events.push(Event::Message { from, message }),
