@@ -103,7 +103,7 @@ async fn invalid_peers_are_rejected_with_explanation() {
         "copies",
     );
     let misaddressed = wire::Handshake { called_store_id: 3, ..handshake(&cluster, [7; 16], 2, 5) };
-    assert_rejected(send_handshake(&node, misaddressed).await, Code::NotFound, "an address that s3 had");
+    assert_rejected(send_handshake(&node, misaddressed).await, Code::NotFound, "tried to reach s3");
     let duplicate = wire::Handshake { nonce: 2, ..handshake(&cluster, [7; 16], 2, 5) };
     assert_rejected(send_handshake(&node, duplicate).await, Code::FailedPrecondition, "copies");
     // The peer reports its synced log position. A later boot that recovered less must be running on an older disk

@@ -83,13 +83,13 @@ pub(super) fn raft_heartbeat_response_from_wire(reply: wire::RaftHeartbeatRespon
 }
 
 pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::LivenessHeartbeat {
-    let given = heartbeat.support_hints.iter();
+    let hints = heartbeat.support_hints.iter();
     wire::LivenessHeartbeat {
         epoch: heartbeat.epoch,
         until: Some(heartbeat.until.into()),
         support_ns: nanoseconds(heartbeat.support_duration),
         observed_clock: Some(heartbeat.observed_clock.into()),
-        support_hints: given
+        support_hints: hints
             .map(|g| wire::SupportHint { store_id: g.store.0, boot: g.boot, active: g.active })
             .collect(),
         request_sent_ns: nanoseconds(heartbeat.request_sent_at),
@@ -98,13 +98,13 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
 }
 
 pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -> Result<Heartbeat, WireError> {
-    let given = heartbeat.support_hints.into_iter();
+    let hints = heartbeat.support_hints.into_iter();
     Ok(Heartbeat {
         epoch: heartbeat.epoch,
         until: required(heartbeat.until, "a heartbeat's expiration")?.into(),
         support_duration: Duration::from_nanos(heartbeat.support_ns),
         observed_clock: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
-        support_hints: given
+        support_hints: hints
             .map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active })
             .collect(),
         request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),

@@ -104,7 +104,7 @@ impl SendManager {
                 Ok(Some(frame)) => frame,
                 Ok(None) => return sink.finish(),
                 Err(error) => {
-                    let reason = format!("cannot read the replica for a snapshot: {error}");
+                    let reason = format!("read failed during a snapshot: {error}");
                     self.mailbox.push_event(Event::Damaged { range, replica, reason });
                     return false;
                 }

@@ -93,7 +93,7 @@ impl Hasher {
             }
             Ok(Some(hash)) => self.hashes.put(range, check, hash),
             Err(error) => {
-                let reason = format!("cannot read the replica for a consistency check: {error}");
+                let reason = format!("read failed during a consistency check: {error}");
                 self.mailbox.push_event(Event::Damaged { range, replica: job.replica, reason });
             }
         }
