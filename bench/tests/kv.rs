@@ -88,7 +88,7 @@ async fn per_client_connections_are_spread_over_nodes() {
     let (output, report) = bench(&cluster, "kv", &options).await;
     assert!(output.status.success(), "{report}");
     let world = cluster.world();
-    let puts = |node| world.requests.iter().filter(|(asked, what, _)| (*asked, *what) == (node, "put")).count();
+    let puts = |node| world.requests.iter().filter(|(to, method, _)| (*to, *method) == (node, "put")).count();
     assert!((0..3).all(|node| puts(node) > 0), "{:?}", [puts(0), puts(1), puts(2)]);
 }
 

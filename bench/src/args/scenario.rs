@@ -52,7 +52,7 @@ pub(crate) struct Versus {
     /// System to compare Flotilla with.
     #[arg(value_enum)]
     pub(crate) baseline: Baseline,
-    /// Number of rounds. Each round measures every system with every operation and client count.
+    /// Number of rounds. Each round measures gets and puts at every client count.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     #[serde(skip)]
     pub(crate) rounds: u32,
