@@ -181,6 +181,10 @@ impl Storage for LogView {
         self.start.as_deref().cloned().ok_or(Error::Store(StorageError::Unavailable))
     }
 
+    /// Returns the entries in `[low, high)`, from the disk and then from the cache.
+    ///
+    /// HAZARD: only `max_size` may shorten the result. Before a campaign, raft-rs reads all unapplied entries without a
+    /// limit to look for configuration changes, and it would not notice that some are missing.
     fn entries(
         &self,
         low: u64,
@@ -192,13 +196,15 @@ impl Storage for LogView {
             return Err(Error::Store(StorageError::Compacted));
         }
         let bytes_max = max_size.into().map_or(usize::MAX, |max| usize::try_from(max).unwrap_or(usize::MAX));
-        let first = self.cache.front().map_or(u64::MAX, |entry| entry.index);
-        if low < first {
-            return self.read(low, high.min(first), bytes_max);
+        let cached_from = self.cache.front().map_or(high, |entry| entry.index.min(high)).max(low);
+        let mut out = if low < cached_from { self.read(low, cached_from, bytes_max)? } else { Vec::new() };
+        let read_to = low + out.len() as u64;
+        if read_to < cached_from {
+            assert!(bytes_max < usize::MAX, "an unlimited log read of [{low}, {cached_from}) stopped at {read_to}");
+            return Ok(out);
         }
-        let mut out = Vec::new();
-        let mut bytes = 0usize;
-        for index in low..high {
+        let mut bytes: usize = out.iter().map(weight).sum();
+        for index in cached_from..high {
             let Some(entry) = self.cached(index) else { return Err(Error::Store(StorageError::Unavailable)) };
             bytes = bytes.saturating_add(weight(entry));
             if bytes > bytes_max && !out.is_empty() {

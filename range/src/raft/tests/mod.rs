@@ -7,6 +7,7 @@ mod elections;
 mod filter;
 mod groups;
 mod leases;
+mod log;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
