@@ -6,17 +6,6 @@
 use bytes::Bytes;
 use flotilla_types::{LogIndex, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
 
-/// The kind of connection that a message travels on. The connections between two nodes fail independently.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ConnectionClass {
-    /// Raft messages, and requests forwarded between nodes.
-    Raft,
-    /// Store liveness and the coalesced Raft heartbeats.
-    Heartbeats,
-    /// Snapshots.
-    Bulk,
-}
-
 /// One Raft message of one range, sent on the Raft connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Envelope {
@@ -102,17 +91,6 @@ pub enum PeerMessage {
         /// The id of the removed replica, plus one.
         next: ReplicaId,
     },
-}
-
-impl PeerMessage {
-    /// Returns the kind of connection that carries this message.
-    #[must_use]
-    pub const fn connection_class(&self) -> ConnectionClass {
-        match self {
-            Self::RaftHeartbeats(_) | Self::RaftHeartbeatResponses(_) => ConnectionClass::Heartbeats,
-            Self::Raft(_) | Self::Release { .. } | Self::Removed { .. } => ConnectionClass::Raft,
-        }
-    }
 }
 
 /// Identifies one snapshot transfer in the cluster.

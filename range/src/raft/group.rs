@@ -593,16 +593,6 @@ impl Group {
             && self.node.raft.pending_read_count() == 0
     }
 
-    /// Restarts the check-quorum period of a leader that wakes from sleep.
-    ///
-    /// HAZARD: this is the only place that writes a field of raft-rs directly. Its public methods reset
-    /// `election_elapsed` only together with a change of role or a leadership transfer. Without the reset, the first
-    /// tick after a sleep could run check-quorum before any follower has had a chance to respond, and depose a healthy
-    /// leader. The field only paces check-quorum; lease safety does not depend on it.
-    pub(super) fn restart_check_quorum(&mut self) {
-        self.node.raft.election_elapsed = 0;
-    }
-
     /// Returns the value that replaces the randomised election timeout of raft-rs, to keep the group deterministic.
     pub(super) const fn fixed_timeout() -> usize {
         2 * ELECTION_TICKS - 1
