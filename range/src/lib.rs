@@ -22,7 +22,7 @@
 //! ```
 //!
 //! The leaseholder, which is the Raft leader, evaluates a request once and replicates the resulting writes. A read that
-//! the lease covers is answered right after evaluation. Any replica can serve a read at or below its closed timestamp.
+//! the lease covers is served right after evaluation. Any replica can serve a read at or below its closed timestamp.
 //!
 //! # Modules
 //!
@@ -44,8 +44,9 @@
 //!
 //! # Invariants
 //!
-//! - Every request gets exactly one reply. A write is acknowledged only after it is committed and applied.
-//! - Votes, appended entries and lead support are synced to the Raft log before another store learns of them.
+//! - Every request gets exactly one reply. A write is acknowledged only after it is committed and applied. The
+//!   exception is a transaction's pipelined write, which is acknowledged when proposed and verified before the commit.
+//! - A replica grants a vote, acknowledges entries or gives lead support only after syncing that to its Raft log.
 //! - The engine has no write-ahead log. The Raft log drops information only after the engine state that replaces it
 //!   has been flushed (docs/design/durability.md).
 //! - A leader serves a read from its lease only below the time until which a quorum supports it. No later leader writes

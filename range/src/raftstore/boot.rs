@@ -36,12 +36,12 @@ pub enum BootError {
         source: RecordError,
     },
     /// The stored data is inconsistent in a way that no crash can explain.
-    #[error("{range}: {what}")]
+    #[error("{range}: {message}")]
     Contradiction {
         /// The range.
         range: RangeId,
         /// A description of the inconsistency.
-        what: &'static str,
+        message: &'static str,
     },
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn find(
     if let Some((range, _)) = heads.iter().find(unexplained) {
         return Err(BootError::Contradiction {
             range: *range,
-            what: "the range has a Raft log but no state: the engine lost flushed data",
+            message: "the range has a Raft log but no state: the engine lost flushed data",
         });
     }
     let mut spans: Vec<_> = found.values().map(|found| &found.state.descriptor).collect();
@@ -130,7 +130,7 @@ pub(crate) fn find(
     if let Some(pair) = spans.windows(2).find(|pair| pair[0].span.overlaps(&pair[1].span)) {
         return Err(BootError::Contradiction {
             range: pair[1].range,
-            what: "the range's span overlaps another local range",
+            message: "the range's span overlaps another local range",
         });
     }
     Ok(found)
@@ -145,7 +145,7 @@ fn ranges(engine: &dyn Reader) -> Result<Vec<RangeId>, BootError> {
         let Ok((range, _)) = keys::decode_range_record(cursor.key()) else {
             return Err(BootError::Contradiction {
                 range: RangeId(0),
-                what: "a range record has a key in an unknown format",
+                message: "a range record has a key in an unknown format",
             });
         };
         ranges.push(range);
@@ -215,7 +215,7 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
 }
 
 fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {
-    let missing = BootError::Contradiction { range, what: "a required range record is missing" };
+    let missing = BootError::Contradiction { range, message: "a required range record is missing" };
     engine.get(&keys::range_record(range, record))?.ok_or(missing)
 }
 
