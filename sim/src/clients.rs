@@ -1,4 +1,8 @@
-//! Random clients: each sends one operation after the other through the router of some node, and tells what it saw.
+//! The key-value workload. Each client sends one random operation at a time through a random gateway and reports what
+//! it observed for the linearizability check.
+//!
+//! Scans are also checked directly: rows must be sorted, batches must be atomic, and repeating a scan at its original
+//! timestamp must return the same rows.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -14,66 +18,69 @@ use rand_chacha::ChaCha8Rng;
 use crate::history::Told;
 use crate::time::lock;
 
-/// Keys of the workload: few, so that clients meet.
+/// Number of keys. It is small so that clients contend.
 pub(crate) const KEYS: u8 = 12;
-/// How long a client waits for one operation.
+/// Timeout of one attempt at an operation.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a client tries again with the same id after an unknown outcome.
+/// Number of retries, with the same request id, after an ambiguous result.
 const RETRIES: u32 = 2;
 
-/// Bytes of a scan's chunk: all rows, or one, two, three.
+/// Byte limits for a scan's chunks. They fit all rows, or about one, two or three rows.
 const CHUNKS: [u64; 4] = [1 << 16, 8, 16, 24];
 
-/// A retry with the same id found out what became of the first try.
+/// Remark: a retry with the same request id resolved an ambiguous write.
 pub(crate) const SETTLED: &str = "settled by a retry";
-/// A scan of the past saw what it had seen before.
+/// Remark: a repeated scan returned the original rows.
 pub(crate) const SAME: &str = "the past is the same";
-/// It was refused.
+/// Remark: a repeated scan was rejected because its timestamp is below the GC threshold.
 pub(crate) const PASSED: &str = "the past has passed";
-/// It was protected, is older than any short TTL, and is the same.
+/// Remark: a repeated scan at a protected timestamp returned the original rows after more than `BEYOND_TTL`.
 pub(crate) const KEPT: &str = "the past was kept";
-/// Its time was protected.
+/// Remark: a scan's timestamp was protected.
 pub(crate) const PROTECTED: &str = "the past is protected";
-/// How long the protection of a past lasts: most of a run.
+/// Lifetime of a protected timestamp. It covers most of a run.
 const PROTECTED_FOR: Duration = Duration::from_secs(40);
-/// Older than versions get in seeds that let them go.
+/// An age that exceeds the GC TTL of every seed with a short TTL.
 const LONG_AGO: Duration = Duration::from_secs(22);
-/// Scans that are remembered: more than a minute of them.
+/// Number of scans kept for repetition. It covers more than a minute of the workload.
 const PASTS_MAX: usize = 256;
 
-/// The workload's key with a number.
+/// Returns the workload's `n`th key.
 pub(crate) fn key(n: u8) -> Key {
     keys::user(&[b'k', b'a' + n])
 }
 
-/// What a client wants.
+/// A client operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Op {
     Get(Key),
     Write(Write),
-    /// Whether in reverse, and the bytes of a chunk.
+    /// Scans a span, as (span, reverse, byte limit per chunk).
     Scan(KeySpan, bool, u64),
     DeleteRange(KeySpan),
-    /// A former scan once more, at its time.
+    /// Repeats an earlier scan at its original timestamp.
     Again(Past),
-    /// Has the time of a former scan protected.
+    /// Protects the timestamp of an earlier scan from garbage collection.
     Protect(Past),
 }
 
-/// What a scan showed, in the order of keys. Nobody writes there any more: it is seen again, or refused.
+/// The result of a scan, in key order. Repeating the scan at `at` must return the same rows or fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Past {
     span: KeySpan,
     at: Timestamp,
     rows: Vec<Row>,
-    /// It is protected until then.
+    /// If the timestamp is protected, the expiry of the protection.
     pub(crate) kept: Option<Timestamp>,
 }
 
-/// Scans that may be made again.
+/// Recent scans that clients may repeat.
 pub(crate) type Pasts = Arc<Mutex<VecDeque<Past>>>;
 
-/// How an operation ended: what it means, whether the outcome is known, and when what it saw was true at the latest.
+/// A finished operation.
+///
+/// `known` is false if the outcome is ambiguous. `at` is the true time of completion. `remark` is an error message, one
+/// of the remark constants, or a violation that starts with `VIOLATION`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Ended {
     pub(crate) client: usize,
@@ -83,10 +90,10 @@ pub(crate) struct Ended {
     pub(crate) why: Option<String>,
 }
 
-/// Where clients leave what they saw.
+/// Finished operations that the run has not collected yet.
 pub(crate) type Answers = Arc<Mutex<Vec<Ended>>>;
 
-/// Draws an operation. `n` makes its value unique.
+/// Chooses a random operation. `n` must be unique within the run; it makes the written values unique.
 pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
     let any = |random: &mut ChaCha8Rng| key(random.random_range(0..KEYS));
     let value = |part: u64| Bytes::from(format!("{n}.{part}"));
@@ -99,7 +106,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
         30..55 => Op::Write(Write::Put { key: any(random), value: value(0) }),
         55..63 => Op::Write(Write::Delete { key: any(random) }),
         63..78 => {
-            // Expects nothing, or what some operation of late may have written.
+            // Expect either no value or one that a recent operation may have written.
             let lately = n.saturating_sub(random.random_range(1..40));
             let expected = random.random_bool(0.6).then(|| Bytes::from(format!("{lately}.0")));
             Op::Write(Write::CompareAndSwap { key: any(random), expected, new: Some(value(0)) })
@@ -115,7 +122,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
     }
 }
 
-/// What an operation of unknown outcome may have done.
+/// Returns the writes that an operation performs if it takes effect. Used for ambiguous operations and range deletes.
 pub(crate) fn in_doubt(op: &Op) -> Told {
     let wrote = |keys: Vec<(Key, Option<Bytes>)>| {
         Told::Keys(keys.into_iter().map(|(key, value)| (key, Seen::Wrote(value))).collect())
@@ -131,7 +138,7 @@ fn keys_of(span: &KeySpan) -> Vec<Key> {
     (0..KEYS).map(key).filter(|key| span.contains(key)).collect()
 }
 
-/// What a write means for its keys. `swapped`: whether a compare-and-swap is known to have swapped.
+/// Converts a write into history entries. `swapped` is the result of a compare-and-swap, or `None` if it is unknown.
 fn written(write: &Write, swapped: Option<bool>) -> Told {
     Told::Keys(match write {
         Write::Put { key, value } => vec![(key.clone(), Seen::Wrote(Some(value.clone())))],
@@ -153,7 +160,7 @@ fn written(write: &Write, swapped: Option<bool>) -> Told {
     })
 }
 
-/// Does one operation and leaves what came of it.
+/// Executes one operation and appends its result to `completions`.
 pub(crate) async fn perform(router: Router, client: usize, op: Op, answers: Answers, pasts: Pasts) {
     let (told, known, at, why) = match &op {
         Op::Get(key) => get(&router, key).await,
@@ -182,8 +189,10 @@ async fn get(router: &Router, key: &Key) -> Outcome {
     }
 }
 
-/// All chunks of a scan show one moment. It lies before the first of them came by the gateway's clock, and before the last
-/// by every clock: a leaseholder whose clock is behind may still write below it until it hears of it.
+/// Scans a span and checks that the rows are sorted and that no batch is partially visible.
+///
+/// All chunks read at one timestamp. The history uses the arrival of the last chunk as the scan's end, because a
+/// leaseholder with a slow clock can still write below that timestamp until the scan reaches it.
 async fn scan(router: &Router, span: &KeySpan, reverse: bool, bytes_max: u64, pasts: &Pasts) -> Outcome {
     let (rows, at) = match chunks(router, span, reverse, bytes_max, None).await {
         Ok(scanned) => scanned,
@@ -201,7 +210,7 @@ async fn scan(router: &Router, span: &KeySpan, reverse: bool, bytes_max: u64, pa
     (Told::Keys(keys_of(span).into_iter().map(seen).collect()), true, router.clock().mono(), why)
 }
 
-/// All chunks of a scan, and the moment that they show.
+/// Reads all chunks of a scan. Returns the rows and the read timestamp.
 async fn chunks(
     router: &Router,
     span: &KeySpan,
@@ -234,7 +243,8 @@ fn remember(pasts: &Pasts, span: &KeySpan, at: Timestamp, rows: &[Row]) {
     }
 }
 
-/// A read of the past gets the right value, or is told that it comes too late. It is no part of the history.
+/// Repeats a scan at its original timestamp. It must return the same rows, or be rejected as below the GC threshold if
+/// it is not protected. The read is not added to the history.
 async fn again(router: &Router, past: &Past) -> Outcome {
     let answer = chunks(router, &past.span, false, CHUNKS[0], Some(past.at)).await;
     let now = router.clock().now().unwrap_or(Timestamp::MAX);
@@ -242,7 +252,7 @@ async fn again(router: &Router, past: &Past) -> Outcome {
         Ok((rows, _)) if rows == past.rows && past.kept.is_some() && now.since(past.at) > LONG_AGO => KEPT.to_owned(),
         Ok((rows, _)) if rows == past.rows => SAME.to_owned(),
         Ok((rows, _)) => format!("DISORDER: {past:?} became {rows:?}"),
-        // No clock is further ahead of this one.
+        // Adding the maximum offset ensures that the protection has not expired on any node's clock.
         Err(KvError::BelowGcThreshold { threshold, .. })
             if past.kept.is_some_and(|until| now.plus(router.clock().max_offset()) < until) =>
         {
@@ -256,7 +266,7 @@ async fn again(router: &Router, past: &Past) -> Outcome {
     (Told::Nothing, true, router.clock().mono(), Some(why))
 }
 
-/// Who is told that a past is protected finds it again for so long.
+/// Protects a scan's timestamp. On success, records that the scan must stay repeatable until the protection expires.
 async fn protect(router: &Router, past: &Past, pasts: &Pasts) -> Outcome {
     let id = match router.request_id() {
         Ok(id) => id,
@@ -278,11 +288,12 @@ async fn protect(router: &Router, past: &Past, pasts: &Pasts) -> Outcome {
     (Told::Nothing, true, router.clock().mono(), Some(why))
 }
 
-/// Whether a scan shows one write of a batch and, at its neighbour of the same batch, something older.
+/// Returns whether a scan shows a partial batch: one of the batch's writes, and an older version of the batch's
+/// preceding key.
 fn torn(rows: &[Row]) -> bool {
     rows.iter().any(|row| {
         let text = String::from_utf8_lossy(&row.value);
-        // Only batches have parts beyond the first, and their keys are neighbours.
+        // Values have the form `n.part`. Only batches write parts above 0, and they write consecutive keys.
         let is_later_part = text.split_once('.').is_some_and(|(_, part)| part != "0");
         let before = (1..KEYS).find(|n| key(*n) == row.key).map(|n| key(n - 1));
         let neighbour = rows.iter().find(|other| Some(&other.key) == before.as_ref());
@@ -306,7 +317,8 @@ async fn write(router: &Router, write: &Write) -> Outcome {
             Ok((WriteResult::ConditionFailed { actual }, _)) if !doubt => {
                 return (failed(write, actual), true, now, None);
             }
-            // The first try may still come to pass: a failed condition leaves no trace that would stop it.
+            // The outcome stays unknown. A failed condition leaves no dedup record, so the earlier attempt may still
+            // take effect.
             Ok(_) => break,
             Err(error @ KvError::Ambiguous { .. }) => (doubt, why) = (true, Some(error.to_string())),
             Err(error) if !doubt => return nothing(router, &error),
@@ -319,13 +331,13 @@ async fn write(router: &Router, write: &Write) -> Outcome {
     (written(write, None), false, router.clock().mono(), why)
 }
 
-/// A condition that failed tells what was there instead.
+/// Converts a failed compare-and-swap into a read of the value that it found.
 fn failed(write: &Write, actual: Option<Bytes>) -> Told {
     match write {
         Write::CompareAndSwap { key, expected, .. } if *expected != actual => {
             Told::Keys(vec![(key.clone(), Seen::Read(actual))])
         }
-        // It says that the condition failed on the very value it expects: no register does that.
+        // The condition failed on the expected value. Record a failed swap, which the checker will reject.
         other => written(other, Some(false)),
     }
 }
@@ -346,7 +358,7 @@ async fn delete_range(router: &Router, op: &Op, span: &KeySpan) -> Outcome {
     match router.delete_range(id, span.clone(), 0, deadline).await {
         Ok(answer) if answer.resume.is_none() => (in_doubt(op), true, router.clock().mono(), None),
         Ok(_) => (in_doubt(op), false, router.clock().mono(), None),
-        // What it says holds for the piece that failed: others may be done.
+        // The error applies only to the range that failed. The delete may have taken effect on earlier ranges.
         Err(why) => (in_doubt(op), false, router.clock().mono(), Some(why.to_string())),
     }
 }

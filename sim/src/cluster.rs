@@ -1,4 +1,4 @@
-//! A simulated cluster in a test's hands: one thing goes wrong at a time, and the test says what must follow.
+//! A simulated cluster for scripted tests, which inject specific faults and assert specific outcomes.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -11,47 +11,52 @@ use crate::disk::Disk;
 use crate::time::lock;
 use crate::world::World;
 
-/// What a client was told, and when.
+/// The result of a client call and its completion time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer<T> {
-    /// The answer.
+    /// The call's result.
     pub result: Result<T, KvError>,
-    /// When it came.
+    /// Virtual time at which the call completed.
     pub at: Duration,
 }
 
-/// A client's call that is under way.
+/// A handle to a client call that was started with [`Cluster::start`].
 pub struct Pending<T>(Arc<Mutex<Option<Answer<T>>>>);
 
 impl<T> Pending<T> {
-    /// Whether the answer has come, and was not taken yet.
+    /// Returns whether the call has completed and its result has not been taken yet.
     #[must_use]
     pub fn is_answered(&self) -> bool {
         lock(&self.0).is_some()
     }
 
-    /// The answer, if it has come. It is there once.
+    /// Takes the result. Returns `None` if the call is still running or the result was already taken.
     #[must_use]
     pub fn take(&self) -> Option<Answer<T>> {
         lock(&self.0).take()
     }
 }
 
-/// See the module's page.
+/// A simulated cluster with no workload, no placement driver and no random faults.
+///
+/// Stores are identified by their number, starting at 1. Virtual time advances only inside methods that run the
+/// simulation or wait for a result. Invariants are checked throughout, so a test should assert at its end that
+/// [`Cluster::failures`] is empty.
 pub struct Cluster {
     world: World,
-    /// The id that the next range gets.
+    /// Range id for the right-hand side of the next split.
     next_range: u64,
 }
 
 impl Cluster {
-    /// Stores 1 to `stores`, healthy, every range on the first three and led somewhere.
+    /// Starts stores 1 to `stores`, with all ranges replicated on the first three, and runs until leaders are elected.
+    /// Each node enables a random subset of the commit optimisations.
     #[must_use]
     pub fn new(seed: u64, stores: u64) -> Self {
         Self::warmed_up(World::new(seed, stores, 3))
     }
 
-    /// The same, whose nodes carry out transactions in this way.
+    /// Starts a cluster like [`Cluster::new`], in which every node uses the given transaction configuration.
     #[must_use]
     pub fn committing(seed: u64, stores: u64, txn: TxnConfig) -> Self {
         let mut world = World::new(seed, stores, 3);
@@ -59,8 +64,10 @@ impl Cluster {
         Self::warmed_up(world)
     }
 
-    /// The same in as many datacenters: every message between two of them takes exactly `one_way`, every sync the same short
-    /// time, and the nodes are configured as the product is, so that what differs between two latencies is their messages.
+    /// Starts a cluster with one store per datacenter and the default transaction configuration.
+    ///
+    /// Every message between stores takes exactly `one_way` and every fsync takes the same short time, so the latency
+    /// of a request measures its number of round trips.
     #[must_use]
     pub fn over_datacenters(seed: u64, stores: u64, one_way: Duration) -> Self {
         let mut world = World::new(seed, stores, 3);
@@ -78,42 +85,43 @@ impl Cluster {
         cluster
     }
 
-    /// Virtual time since the beginning.
+    /// Returns the virtual time since the cluster was created.
     #[must_use]
     pub fn now(&self) -> Duration {
         self.world.now()
     }
 
-    /// Lets time pass.
+    /// Runs the simulation for the given virtual time.
     pub fn run_for(&mut self, time: Duration) {
         let limit = self.world.now() + time;
         while self.world.step(limit).is_some() {}
     }
 
-    /// Lets time pass until something is the case, at most until `limit`.
+    /// Runs the simulation until `done` returns true or the virtual time reaches `limit`.
     pub fn run_until(&mut self, limit: Duration, done: impl Fn() -> bool) {
         while !done() && self.world.step(limit).is_some() {}
     }
 
-    /// Lets so many messages of requests and of replication arrive, or a second pass.
+    /// Runs the simulation until `count` more messages have been delivered, for at most one second. Liveness messages
+    /// are not counted.
     pub fn run_messages(&mut self, count: u64) {
         let (until, limit) = (self.world.arrived + count, self.world.now() + Duration::from_secs(1));
         while self.world.arrived < until && self.world.step(limit).is_some() {}
     }
 
-    /// What went wrong so far that must never go wrong.
+    /// Returns the invariant violations found so far.
     #[must_use]
     pub fn failures(&self) -> &[String] {
         &self.world.failures
     }
 
-    /// How often something happened.
+    /// Returns the value of the named event counter, or 0 if the event has not occurred.
     #[must_use]
     pub fn count(&self, what: &str) -> u64 {
         self.world.trace.counts.get(what).copied().unwrap_or(0)
     }
 
-    /// The store that leads the range of a key.
+    /// Returns a running store that considers itself the leader of the range containing `key`.
     #[must_use]
     pub fn leader(&self, key: &Key) -> Option<u64> {
         let leads = |store: &StoreId| {
@@ -123,7 +131,7 @@ impl Cluster {
         self.world.up().into_iter().rev().find(leads).map(|store| store.0)
     }
 
-    /// Moves the leadership of a key's range. Says whether it came there.
+    /// Transfers the leadership of the range containing `key` to store `to`. Returns whether the transfer succeeded.
     pub fn transfer(&mut self, key: &Key, to: u64) -> bool {
         let key = key.clone();
         let done = self.ask(to, Duration::from_secs(10), move |router, deadline| async move {
@@ -132,7 +140,8 @@ impl Cluster {
         done.is_some_and(|answer| answer.result.is_ok())
     }
 
-    /// Cuts a key's range in two before the key. Says whether it was done.
+    /// Splits the range containing `key`, so that `key` starts the right-hand side. Returns whether the split
+    /// succeeded.
     pub fn split(&mut self, key: &Key) -> bool {
         let (key, right) = (key.clone(), RangeId(self.next_range));
         self.next_range += 1;
@@ -142,7 +151,8 @@ impl Cluster {
         done.is_some_and(|answer| answer.result.is_ok())
     }
 
-    /// Begins a client's call through the router of a node and lets no time pass. `None`: the node is down.
+    /// Starts a client call on a gateway without advancing time. `call` receives the gateway's router and a deadline
+    /// that is `timeout` from now. Returns `None` if the gateway is down.
     pub fn start<T: Send + 'static, F>(
         &mut self,
         gateway: u64,
@@ -163,7 +173,8 @@ impl Cluster {
         Some(Pending(told))
     }
 
-    /// Runs a client's call through the router of a node, at most for `patience` and a little. `None`: no answer came.
+    /// Starts a client call and waits for it like [`Cluster::wait`]. Returns `None` if the gateway is down or the call
+    /// does not complete.
     pub fn ask<T: Send + 'static, F>(
         &mut self,
         gateway: u64,
@@ -177,14 +188,14 @@ impl Cluster {
         self.wait(&pending, patience)
     }
 
-    /// The answer to a call that is under way, if it comes within `patience` and a little.
+    /// Runs the simulation until a call completes. Returns `None` if it has not completed two seconds after `timeout`.
     pub fn wait<T>(&mut self, pending: &Pending<T>, patience: Duration) -> Option<Answer<T>> {
         let limit = self.world.now() + patience + Duration::from_secs(2);
         self.run_until(limit, || pending.is_answered());
         pending.take()
     }
 
-    /// Writes through a node.
+    /// Writes a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
     pub fn put(&mut self, gateway: u64, key: &Key, value: &str, patience: Duration) -> Option<Answer<()>> {
         let write = Write::Put { key: key.clone(), value: Bytes::copy_from_slice(value.as_bytes()) };
         self.ask(gateway, patience, move |router, deadline| async move {
@@ -193,7 +204,7 @@ impl Cluster {
         })
     }
 
-    /// Deletes through a node.
+    /// Deletes a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
     pub fn delete(&mut self, gateway: u64, key: &Key, patience: Duration) -> Option<Answer<()>> {
         let write = Write::Delete { key: key.clone() };
         self.ask(gateway, patience, move |router, deadline| async move {
@@ -202,7 +213,7 @@ impl Cluster {
         })
     }
 
-    /// Reads through a node.
+    /// Reads a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
     pub fn get(&mut self, gateway: u64, key: &Key, patience: Duration) -> Option<Answer<Option<String>>> {
         let key = key.clone();
         self.ask(gateway, patience, move |router, deadline| async move {
@@ -211,12 +222,13 @@ impl Cluster {
         })
     }
 
-    /// Asks one store for a key, whoever leads: what a client with an old hint does. The reply, if one comes in time.
+    /// Sends a get directly to one store, as a router with a stale leader cache would. Returns `None` if the store is
+    /// down, has no replica for the key, or does not respond within `timeout`.
     pub fn get_at(&mut self, store: u64, key: &Key, patience: Duration) -> Option<Result<Option<String>, RangeError>> {
         self.world.ask_store(StoreId(store), key, patience)
     }
 
-    /// No fsync of a store's log ends for a while.
+    /// Blocks all fsyncs of a store's Raft log for the given time.
     pub fn stall_disk(&mut self, store: u64, time: Duration) {
         let until = self.world.now() + time;
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
@@ -224,28 +236,29 @@ impl Cluster {
         }
     }
 
-    /// Nothing passes from one store to another.
+    /// Drops all messages from store `from` to store `to`. The opposite direction is not affected.
     pub fn cut(&mut self, from: u64, to: u64) {
         self.world.network.cut_off(StoreId(from), StoreId(to));
     }
 
-    /// What was cut from one store to another passes again.
+    /// Restores the link from store `from` to store `to`.
     pub fn mend(&mut self, from: u64, to: u64) {
         self.world.network.cut.remove(&(StoreId(from), StoreId(to)));
     }
 
-    /// So many of all messages are lost, and so many come much later than the others. Until `heal`.
+    /// Drops each message with probability `loss` and delays it by up to 1.5 s with probability `lateness`, until
+    /// [`Cluster::heal`] is called.
     pub fn spoil_network(&mut self, loss: f64, lateness: f64) {
         self.world.network.loss = loss;
         self.world.network.lateness = lateness;
     }
 
-    /// The next requests to commit a record are refused, so many, as by a range that has too much to do.
+    /// Rejects the next `count` requests to commit a transaction record with `Overloaded`.
     pub fn refuse_commits(&mut self, count: u32) {
         self.world.refused_commits = count;
     }
 
-    /// Sets a store's wall clock.
+    /// Steps a store's wall clock by `by_ms` milliseconds, backwards if negative.
     pub fn step_clock(&mut self, store: u64, by_ms: i64) {
         let now = self.world.now();
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
@@ -253,19 +266,20 @@ impl Cluster {
         }
     }
 
-    /// The watermark of a store's disk is passed, one way or the other.
+    /// Sets whether a store's disk usage is above the watermark.
     pub fn fill_disk(&mut self, store: u64, is_full: bool) {
         self.world.fill(StoreId(store), is_full);
     }
 
-    /// Remembers a store's log as it is: `lose_log_tail` goes back there.
+    /// Saves an image of a store's Raft log for [`Cluster::lose_log_tail`].
     pub fn save_log(&mut self, store: u64) {
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
             host.disk.save();
         }
     }
 
-    /// A store's machine stops and starts again; everything that its log synced since `save_log` is gone.
+    /// Crashes a store, discards everything that its log has synced since [`Cluster::save_log`], and restarts it after
+    /// one second.
     pub fn lose_log_tail(&mut self, store: u64) {
         self.world.crash(StoreId(store));
         if let Some(host) = self.world.hosts.get_mut(&StoreId(store)) {
@@ -274,7 +288,8 @@ impl Cluster {
         self.world.restart(StoreId(store), Duration::from_secs(1));
     }
 
-    /// A store's machine stops, one entry of its log rots, and it starts again. Says whether there was one to rot.
+    /// Crashes a store, corrupts one entry of its Raft log, and restarts it after one second. Returns `false` if the
+    /// log had no entry to corrupt.
     pub fn damage_an_entry(&mut self, store: u64) -> bool {
         self.world.crash(StoreId(store));
         let hit = self.world.hosts.get(&StoreId(store)).and_then(|host| host.disk.damage_an_entry());
@@ -285,19 +300,19 @@ impl Cluster {
         hit.is_some()
     }
 
-    /// Why a store must not start as itself any more.
+    /// Returns the reason that a store is permanently barred from starting, or `None` if it is not.
     #[must_use]
     pub fn fenced(&self, store: u64) -> Option<&str> {
         self.world.hosts.get(&StoreId(store))?.fenced.as_deref()
     }
 
-    /// A crash, and a start after a while.
+    /// Crashes a store and restarts it after `down`.
     pub fn crash(&mut self, store: u64, down: Duration) {
         self.world.crash(StoreId(store));
         self.world.restart(StoreId(store), down);
     }
 
-    /// Everything is well again.
+    /// Removes all network, clock and disk faults and restarts the stores that are down. Lost data is not restored.
     pub fn heal(&mut self) {
         self.world.heal();
     }

@@ -1,8 +1,9 @@
-//! A store's disk: the engine and the log that survive a crash, and the log writer, which takes time and can be lost.
+//! A store's simulated disk: the in-memory engine, the Raft log, and a log writer with group commit and fsync latency.
 //!
 //! ```text
-//!  submit ──► waiting ──(the disk is free)──► writing ──(the sync took its time)──► log, submitters are told
-//!                │ crash: lost                    │ crash: whole or lost, nobody was told
+//!  submit ──► waiting ──(writer idle)──► writing ──(fsync completes)──► log; submitters are notified
+//!                │                          │
+//!              crash: lost                crash: written atomically or lost; no notification
 //! ```
 
 use std::sync::Arc;
@@ -18,10 +19,10 @@ use flotilla_types::{RangeId, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// Who is told that a submission is durable.
+/// The component to notify when a log write is durable.
 #[derive(Debug)]
 pub(crate) enum Submitter {
-    /// With what it sends then.
+    /// The raftstore, with the acknowledgements that the log writer sends to peers after the fsync.
     RaftStore(AppendSeq, Vec<(StoreId, PeerMessage)>),
     Liveness(LogWriteSeq),
 }
@@ -32,28 +33,29 @@ struct Batch {
     submitters: Vec<Submitter>,
 }
 
-/// See the module's page.
+/// A store's persistent state, its unsynced log writes, and its injected disk faults.
 pub(crate) struct Disk {
     pub(crate) engine: MemoryEngine,
     pub(crate) log: Arc<MemoryLog>,
     waiting: Batch,
     writing: Option<Batch>,
-    /// No sync ends before.
+    /// No fsync completes before this time.
     pub(crate) stalled_until: Duration,
-    /// A sync takes up to this long.
+    /// Upper bound on the latency of an fsync.
     pub(crate) sync_max: Duration,
-    /// The newest batch that was synced: what `log.mark` remembers (durability, "Log").
+    /// Sequence number of the last synced batch. Models the `log.mark` file, which detects a lost log tail
+    /// (docs/design/durability.md, "Log").
     pub(crate) mark: LogSeq,
-    /// The log as it was at some time: what is left of it when its tail rots.
+    /// Earlier image of the log, which `lose_tail` restores.
     saved: Option<MemoryLog>,
-    /// Starts so far.
+    /// Number of times the store has started.
     pub(crate) boot: u32,
 }
 
 impl Disk {
-    /// The shortest sync. With this as `sync_max` all take just as long.
+    /// Minimum fsync latency. Setting `sync_max` to this value makes the latency constant.
     pub(crate) const SYNC_MIN: Duration = Duration::from_micros(100);
-    /// The longest sync of a sound disk.
+    /// Maximum fsync latency of a healthy disk.
     const SYNC_MAX: Duration = Duration::from_millis(2);
 
     pub(crate) fn new() -> Self {
@@ -70,13 +72,13 @@ impl Disk {
         }
     }
 
-    /// Makes syncs and reads slow, or sound again.
+    /// Makes fsyncs and engine reads slow, or restores their normal latency.
     pub(crate) fn set_slow(&mut self, slow: bool) {
         self.sync_max = if slow { Duration::from_millis(700) } else { Self::SYNC_MAX };
         self.engine.set_read_time(if slow { Duration::from_millis(30) } else { Duration::ZERO });
     }
 
-    /// Queues a submission. If the writer was idle it begins at once and the end of its sync is the answer.
+    /// Queues a log write. If the writer was idle, starts an fsync and returns its completion time.
     pub(crate) fn submit(
         &mut self,
         ops: Vec<LogOp>,
@@ -100,7 +102,8 @@ impl Disk {
         Some((time + Duration::from_micros(took)).max(self.stalled_until))
     }
 
-    /// The sync ended: who is told, and when the next one ends.
+    /// Completes the current fsync. Returns the submitters to notify and, if more writes were queued, the completion
+    /// time of the next fsync.
     pub(crate) fn synced(
         &mut self,
         time: Duration,
@@ -111,27 +114,27 @@ impl Disk {
         Ok((batch.submitters, self.begin(time, random)))
     }
 
-    /// Remembers the log as it is.
+    /// Saves an image of the log for `lose_tail`.
     pub(crate) fn save(&mut self) {
         self.saved = Some(self.log.image());
     }
 
-    /// All that was synced since `save` is gone. Only while the process is down.
+    /// Discards everything that was synced since `save`. The store must be down.
     pub(crate) fn lose_tail(&mut self) {
         if let Some(saved) = self.saved.take() {
             self.log = Arc::new(saved);
         }
     }
 
-    /// A bit flips in an entry that a start will read, if there is one. Says of which range.
+    /// Corrupts the last log entry of one range and returns that range, or `None` if no range has an entry.
     pub(crate) fn damage_an_entry(&self) -> Option<RangeId> {
         let heads = self.log.heads();
         let unapplied = heads.iter().rev().find(|(range, head)| self.log.damage(*range, head.last.index));
         unapplied.map(|(range, _)| *range)
     }
 
-    /// The machine stops: a batch whose sync was under way is there whole or not at all, everything behind it is gone,
-    /// and of the engine remains what was flushed. Says whether a batch was lost.
+    /// Simulates a power loss. The batch being synced survives entirely or not at all, queued writes are lost, and the
+    /// engine keeps only flushed data. Returns whether any log write was lost.
     pub(crate) fn crash(&mut self, random: &mut ChaCha8Rng) -> bool {
         let lost = !self.waiting.submitters.is_empty();
         self.waiting = Batch::default();
@@ -140,7 +143,7 @@ impl Disk {
         if random.random_bool(0.5) {
             return true;
         }
-        // Written in time, and nobody was told.
+        // The batch reached the disk before the crash, but its submitters were not notified.
         if let Ok(seq) = self.log.write(&LogBatch { ops: batch.ops }) {
             self.mark = seq;
         }

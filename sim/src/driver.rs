@@ -1,5 +1,8 @@
-//! The placement driver, as the node runs it: where the system range is led, `placement`'s checker looks at the records and
-//! has done what ranges need. The world adds a fresh machine for one that must not start any more.
+//! The simulated placement driver.
+//!
+//! As in the node, the driver runs on the leader of the system range: it reads the meta records, passes them to the
+//! production placement checker, and executes the resulting operators. It also acts as the administrator who replaces a
+//! fenced store with a new machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -13,25 +16,26 @@ use crate::time::lock;
 use crate::world::{Changes, World};
 
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
-/// Short, so that replacement happens within a run, and longer than most faults.
+/// Time after which a down store counts as dead: longer than most faults, but short enough for its replicas to be
+/// replaced during a run.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 const OPERATOR_TIME: Duration = Duration::from_secs(30);
 
-/// Replicas that are out of order.
+/// Quarantined replicas, shared with the world.
 type Lost = Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>;
 type Pending = Arc<Mutex<BTreeMap<RangeId, ConfTarget>>>;
 
-/// See the module's page.
+/// The state of the placement driver between passes.
 #[derive(Default)]
 pub(crate) struct Driver {
-    /// Where it runs, and the operators under way there.
+    /// The store and boot count of the node that runs the driver, and that node's in-flight operators.
     runs: Option<(StoreId, u32, Pending)>,
-    /// Machines that have a successor.
+    /// Fenced stores that have already been replaced.
     replaced: BTreeSet<StoreId>,
 }
 
 impl Driver {
-    /// Once a second.
+    /// Starts one placement pass, if the system range has a leader. Called once a second.
     pub(crate) fn look(&mut self, world: &mut World) {
         self.replace_machines(world);
         let leads = |store: &StoreId| {
@@ -52,7 +56,7 @@ impl Driver {
             .spawn(here, operate(router, stores, lost, Arc::clone(pending), Arc::clone(&world.changes), world.seed));
     }
 
-    /// A machine whose disk lost something comes back under another name only.
+    /// Adds an empty store for each fenced store. A store that has lost synced data must not rejoin under its old id.
     fn replace_machines(&mut self, world: &mut World) {
         let fenced: Vec<_> = world.hosts.values().filter(|host| host.fenced.is_some()).map(|host| host.store).collect();
         for store in fenced {
@@ -80,7 +84,7 @@ fn states(world: &World) -> Vec<StoreView> {
     world.hosts.values().map(view).collect()
 }
 
-/// One look: reads the records, and begins what the checker wants.
+/// Reads the meta records and executes the operators that the placement checker proposes, one at a time.
 async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pending, changes: Changes, seed: u64) {
     let deadline = router.clock().mono() + Duration::from_secs(5);
     let Ok(ranges) = router.ranges(&KeySpan::ALL, deadline).await else { return };
@@ -97,13 +101,13 @@ async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pe
         });
         let view = ClusterView { stores, ranges: views.collect() };
         let config = CheckerConfig { seed, ..CheckerConfig::default() };
-        // Who has no replica any more, of whatever incarnation, has none that is out of order.
+        // Forget a quarantined replica once its range has no replica on that store.
         let mut lost = lock(&lost);
         let gone = |(store, id): &(StoreId, RangeId)| {
             ranges.iter().any(|range| range.range == *id && range.on_store(*store).is_none())
         };
         lost.retain(|entry| !gone(entry));
-        // Replicas that are out of order go first; the checker then finds too few.
+        // Remove quarantined replicas first. The checker then sees an under-replicated range and adds a replacement.
         for range in ranges.iter().filter(|range| pending(range).is_none()) {
             let good = |votes: bool| {
                 let some = range.replicas.iter().filter(move |replica| replica.kind.votes_incoming() == votes);
@@ -127,7 +131,7 @@ async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pe
     for (range, target) in wanted {
         lock(&pending).insert(range.range, target.clone());
         let deadline = router.clock().mono() + OPERATOR_TIME;
-        // What was not reached is decided anew at the next look.
+        // A failed operator is not retried here. The next pass plans the range again.
         let what = format!("{} to {:?}", range.range, target.voters);
         let done = router.change_replicas(&range.span.start, target, deadline).await;
         lock(&changes).push(("operators", what, done.map(drop)));

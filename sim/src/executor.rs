@@ -1,6 +1,6 @@
-//! A deterministic executor: tasks are polled one at a time, in the order in which they were woken.
+//! A deterministic async executor: tasks are polled one at a time, in the order in which they were woken.
 //!
-//! Every task has an owner, a start of a store, and ends with it: a crash drops what the process was doing.
+//! Every task belongs to a store and is dropped when that store crashes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -32,7 +32,7 @@ struct Task {
     waker: Waker,
 }
 
-/// All tasks of a run.
+/// The async tasks of all nodes and clients in a run.
 #[derive(Default)]
 pub(crate) struct Executor {
     tasks: BTreeMap<u64, Task>,
@@ -41,7 +41,7 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
-    /// Starts a task, which is polled first when `run` is called.
+    /// Adds a task. The next call to `run` polls it for the first time.
     pub(crate) fn spawn(&mut self, owner: StoreId, future: impl Future<Output = ()> + Send + 'static) {
         self.next += 1;
         let task = self.next;
@@ -50,7 +50,7 @@ impl Executor {
         lock(&self.ready).push_back(task);
     }
 
-    /// Polls until nobody can go on.
+    /// Polls tasks until none is ready.
     pub(crate) fn run(&mut self) {
         loop {
             let next = lock(&self.ready).pop_front();
@@ -62,7 +62,7 @@ impl Executor {
         }
     }
 
-    /// The owner died.
+    /// Drops all tasks of a crashed store.
     pub(crate) fn drop_tasks_of(&mut self, owner: StoreId) {
         self.tasks.retain(|_, task| task.owner != owner);
     }

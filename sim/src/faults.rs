@@ -1,4 +1,4 @@
-//! What goes wrong, when, and until when. Drawn from the seed; every fault ends by itself.
+//! Fault injection. The seed determines the kind, target and duration of each fault, and every fault is temporary.
 
 use std::time::Duration;
 
@@ -10,40 +10,41 @@ use rand_chacha::ChaCha8Rng;
 use crate::time::lock;
 use crate::world::World;
 
-/// Something that goes wrong.
+/// A fault that the simulator can inject.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Fault {
-    /// The machine stops, loses what was not durable, and comes back.
+    /// The machines crash, lose their unsynced data, and restart when the fault ends.
     Crash(Vec<StoreId>),
-    /// Nothing passes between these and the others.
+    /// These stores are partitioned from all others in both directions.
     Partition(Vec<StoreId>),
-    /// Nothing passes from the one to the other.
+    /// Messages from the first store to the second are dropped.
     OneWay(StoreId, StoreId),
-    /// The process stands still.
+    /// The process is paused, as by SIGSTOP.
     Pause(StoreId),
-    /// No fsync of the log ends.
+    /// No fsync of the Raft log completes.
     Stall(StoreId),
-    /// Every fsync of the log takes long, and a few reads use up a turn.
+    /// Fsyncs are slow, and engine reads are so slow that a few of them exhaust an iteration's read budget.
     SlowDisk(StoreId),
-    /// The wall clock is set by so many milliseconds.
+    /// The wall clock steps by this many milliseconds.
     Step(StoreId, i64),
-    /// The wall clock runs at another rate.
+    /// The wall clock runs at this rate relative to true time.
     Drift(StoreId, f64),
-    /// Messages are lost, doubled, late.
+    /// Messages are randomly dropped, duplicated and delayed.
     BadNetwork,
-    /// The disk's watermark is passed.
+    /// Disk usage is above the watermark.
     FullDisk(StoreId),
-    /// The log's files take too much room, and all ranges are asked to give up their entries.
+    /// The Raft log is too large, so all ranges must truncate their logs. Lagging followers then need snapshots.
     PinnedLog(StoreId),
-    /// What the log syncs from now on is gone when the fault ends, with a crash.
+    /// When the fault ends, the store crashes and loses everything that its log synced during the fault.
     LostTail(StoreId),
-    /// A crash, and an entry of the log cannot be read any more.
+    /// The store crashes and one entry of its Raft log is corrupted.
     DamagedEntry(StoreId),
-    /// Somebody dies in the moment in which a transaction takes a step.
+    /// A node crashes at a specific step of a transaction.
     Ambush(Ambush),
 }
 
-/// Waits for an answer to a transaction, and kills whom it reaches or who gave it.
+/// Crashes a node when the next response for a given transaction step arrives: either the gateway that receives the
+/// response or the leader that sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Ambush {
     step: Step,
@@ -68,16 +69,16 @@ impl Ambush {
     }
 }
 
-/// Which faults a seed knows.
+/// The fault settings of one seed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Profile {
-    /// Clocks may differ by more than the configured bound.
+    /// Whether clock skew may exceed the configured maximum offset.
     pub(crate) wild_clocks: bool,
-    /// One disk loses something that it had synced.
+    /// Whether one store loses synced data during the run.
     pub(crate) damage: bool,
-    /// So many requests of transactions come once more, some of them long after they were answered.
+    /// Base probability that a transactional request is duplicated or delayed.
     pub(crate) copies: f64,
-    /// How long after one fault the next begins.
+    /// Typical interval between the starts of two faults.
     pub(crate) every: Duration,
 }
 
@@ -93,7 +94,7 @@ fn some(random: &mut ChaCha8Rng, stores: &[StoreId]) -> StoreId {
     stores[random.random_range(0..stores.len())]
 }
 
-/// Draws a fault and how long it lasts.
+/// Chooses a random fault and its duration.
 pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]) -> (Fault, Duration) {
     let lasts = Duration::from_millis(random.random_range(100..7000));
     let one = some(random, stores);
@@ -122,7 +123,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
             Fault::Step(one, random.random_range(-most..most))
         }
         85..91 => {
-            // Within the bound even if it lasts: 7 s at 1 % are 70 ms.
+            // A drift of 1 % for the maximum of 7 s accumulates 70 ms, which is within the maximum offset.
             let rate =
                 if profile.wild_clocks { random.random_range(0.0..2.0) } else { random.random_range(0.99..1.01) };
             Fault::Drift(one, if profile.wild_clocks && random.random_bool(0.3) { 0.0 } else { rate })
@@ -133,7 +134,8 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
     (fault, lasts)
 }
 
-/// Draws how a disk goes bad. At most once in a run: two bad disks may hold the only two copies of something.
+/// Chooses a fault that destroys synced data, and its duration. A run injects at most one, because two damaged stores
+/// could hold the only copies of a committed entry.
 pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault, Duration) {
     let one = some(random, stores);
     let fault = if random.random_bool(0.5) { Fault::LostTail(one) } else { Fault::DamagedEntry(one) };
@@ -141,7 +143,7 @@ pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault
 }
 
 impl World {
-    /// It begins.
+    /// Starts a fault that will last for `lasts`.
     pub(crate) fn strike(&mut self, fault: &Fault, lasts: Duration) {
         let now = self.now();
         self.note(&format!("{fault:?} for {:.3} s", lasts.as_secs_f64()));
@@ -218,7 +220,7 @@ impl World {
         }
     }
 
-    /// It ends.
+    /// Ends a fault. Crashes, pauses and stalls need no action because `inject` scheduled their end.
     pub(crate) fn relent(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
@@ -238,7 +240,7 @@ impl World {
         }
     }
 
-    /// The watermark of a disk is passed, one way or the other.
+    /// Sets whether a store's disk usage is above the watermark.
     pub(crate) fn fill(&mut self, store: StoreId, is_full: bool) {
         self.on(store, |host| host.is_full = is_full);
         self.tell(store, Event::DiskFull(is_full));
@@ -250,7 +252,7 @@ impl World {
         }
     }
 
-    /// Everything is well from now on.
+    /// Ends all faults and restarts the stores that are down.
     pub(crate) fn heal(&mut self) {
         let now = self.now();
         self.note("everything is healed");

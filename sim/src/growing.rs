@@ -1,5 +1,11 @@
-//! What only grows: a set that is scanned, groups of keys that are written once each, and counters. Much follows from what
-//! single transactions see of them, whatever the others did (`check`'s judges of sets and counters).
+//! Workloads on data that only grows, checked by `flotilla_check::set` and `flotilla_check::counter`.
+//!
+//! - The *set* is scanned and inserted into, which detects lost inserts and phantoms.
+//! - A *group* has one key per client, written at most once. Readers that disagree on the order of these writes reveal
+//!   a long fork.
+//! - The *counters* are incremented, which detects lost and duplicated updates.
+//!
+//! These checks remain valid when the outcome of some transactions is unknown.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,18 +23,18 @@ use crate::time::lock;
 use crate::transactions::{Fate, Record, Session, key};
 
 pub(crate) const COUNTERS: u8 = 2;
-/// Clients that write to groups.
+/// Number of clients that write to each group.
 const WRITERS: u64 = TRANSACTORS as u64;
-/// The set's elements are spread so far, and over two ranges.
+/// Number of key prefixes for the set's elements. A split divides them between two ranges.
 const SPREAD: u8 = 4;
-/// Each client writes one key of a group, and then waits for the next one.
+/// Time after which the clients move on to a new group.
 const GROUP_LASTS: Duration = Duration::from_secs(2);
 
-/// What a transaction added to a counter.
+/// A transaction's total increment of one counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Added {
     pub(crate) by: i64,
-    /// What the counter held then, if that was told.
+    /// The counter's value after the increment, if the response included it.
     pub(crate) to: Option<i64>,
 }
 
@@ -40,12 +46,12 @@ pub(crate) fn counter(n: u8) -> Key {
     key(b'n', n)
 }
 
-/// What a counter holds.
+/// Decodes a counter. An absent key is 0; a malformed value becomes a large negative number, which fails the checks.
 pub(crate) fn number(value: Option<&Bytes>) -> i64 {
     value.map_or(0, |value| value[..].try_into().map_or(i64::MIN / 1000, i64::from_be_bytes))
 }
 
-/// The key of one thing among many, and back.
+/// Returns a workload key with the suffix `id`. `id_of` extracts the suffix.
 fn place(kind: u8, n: u8, of: u64) -> Key {
     Key::new([key(kind, n).as_bytes(), &of.to_be_bytes()].concat())
 }
@@ -54,7 +60,7 @@ fn of(key: &Key) -> u64 {
     key.as_bytes().last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
-/// Who writes a key of a group.
+/// Returns the client that writes the given key of a group.
 fn writer(member: &Key) -> u64 {
     member.as_bytes().iter().rev().nth(8).copied().unwrap_or_default().into()
 }
@@ -63,12 +69,12 @@ fn span(kind: u8) -> KeySpan {
     KeySpan { start: key(kind, 0), end: key(kind, 9) }
 }
 
-/// The key that a client writes in a group.
+/// Returns the key that a client writes in a group.
 fn member(client: u64, group: u64) -> Key {
     place(b'f', u8::try_from(client).unwrap_or(u8::MAX), group)
 }
 
-/// Notes an addition. The first of a transaction tells what others left.
+/// Records an increment. A transaction's first increment of a counter also counts as a read of the previous value.
 pub(crate) fn added(record: &mut Record, key: &Key, by: i64, to: Option<i64>) {
     if let Some(before) = record.added.get_mut(key) {
         *before = Added { by: before.by + by, to };
@@ -81,7 +87,7 @@ pub(crate) fn added(record: &mut Record, key: &Key, by: i64, to: Option<i64>) {
 }
 
 impl Session {
-    /// Looks at the set and perhaps puts something in, which rests on what was not there.
+    /// Optionally scans the set, then inserts up to two elements.
     pub(crate) async fn grow(&mut self) -> Result<(), KvError> {
         if self.random.random_bool(0.6) {
             let span = span(b's');
@@ -96,8 +102,8 @@ impl Session {
         Ok(())
     }
 
-    /// Writes the own key of the present group, if that was not done, or looks at those of all clients, one by one and in any
-    /// order: nobody may see two writes in one order and others in the other.
+    /// Either writes this client's key in the current group, or reads all keys of the group one by one, starting at a
+    /// random key. No two readers may observe the writes in different orders.
     pub(crate) async fn fork(&mut self) -> Result<(), KvError> {
         let group = self.record.began.as_secs() / GROUP_LASTS.as_secs();
         let own = member(self.record.client, group);
@@ -113,7 +119,7 @@ impl Session {
         Ok(())
     }
 
-    /// Counts, or looks at the counters.
+    /// Increments counters twice, or reads all counters.
     pub(crate) async fn count(&mut self) -> Result<(), KvError> {
         if self.random.random_bool(0.3) {
             for n in 0..COUNTERS {
@@ -131,7 +137,8 @@ impl Session {
     }
 }
 
-/// When a transaction began and ended. Where clocks differ by more than the bound, real time orders nothing.
+/// Returns a transaction's real-time interval. If `skewed`, all intervals overlap, because real-time order is not
+/// guaranteed beyond the maximum clock offset.
 fn times(record: &Record, timeless: bool) -> (u64, Outcome) {
     match record.fate {
         _ if timeless => (0, Outcome::Completed(u64::MAX)),
@@ -140,7 +147,7 @@ fn times(record: &Record, timeless: bool) -> (u64, Outcome) {
     }
 }
 
-/// What is wrong with the set, the groups and the counters.
+/// Checks the set, the groups and the counters. Returns at most five violations.
 pub(crate) fn judge(log: &[Record], timeless: bool) -> Vec<String> {
     let mut wrong = Vec::new();
     let mut sets: BTreeMap<Option<u64>, (Vec<Addition>, Vec<Reading>)> = BTreeMap::new();
@@ -154,7 +161,7 @@ pub(crate) fn judge(log: &[Record], timeless: bool) -> Vec<String> {
                 sets.entry(Some(of(key))).or_default().0.push(Addition { element: writer(key), began, ended });
             }
         }
-        // Under READ COMMITTED each step has a moment of its own.
+        // READ COMMITTED takes a new snapshot for each step, so its reads are not a consistent view.
         let looks = matches!(record.fate, Fate::Committed(_)) && record.isolation != Isolation::ReadCommitted;
         let Outcome::Completed(ended) = ended else { continue };
         if !looks {
@@ -182,7 +189,7 @@ pub(crate) fn judge(log: &[Record], timeless: bool) -> Vec<String> {
     wrong
 }
 
-/// What was done to one counter.
+/// Extracts the history of one counter from the transaction log.
 fn counted(log: &[Record], key: &Key, timeless: bool) -> Vec<Operation> {
     let mut history = Vec::new();
     for record in log.iter().filter(|record| record.fate != Fate::Aborted) {
@@ -194,7 +201,7 @@ fn counted(log: &[Record], key: &Key, timeless: bool) -> Vec<Operation> {
             let read = record.reads.iter().filter(|(read, _)| read == key);
             read.for_each(|(_, value)| push(Seen::Read(number(value.as_ref()))));
         } else if let Some((_, whole)) = &record.whole {
-            // It may have done either branch.
+            // The outcome is unknown, so either branch may have run.
             for step in whole.success.iter().chain(&whole.failure) {
                 if let ConditionalOp::Increment(counter, by) = step
                     && counter == key

@@ -1,4 +1,7 @@
-//! What the clients did and saw, cut by key, and judged.
+//! The history of key-value operations, and its linearizability check.
+//!
+//! Each key is checked as an independent register. A scan counts as a read of each key in its span, and a batch as a
+//! write of each of its keys. Every written value is unique, so a read identifies the write that it observed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,50 +9,50 @@ use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen, Verdict, linearizable};
 use flotilla_types::Key;
 
-/// States that the search for one key may visit.
+/// Maximum number of states that the linearizability search visits for one key.
 const STATES_MAX: usize = 2_000_000;
 
-/// One client operation, as the client saw it end. Values are unique: each is written by one operation only.
+/// An operation's contribution to the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Told {
-    /// Each key of the operation, and what it means for it.
+    /// The read or write that the operation performed on each key.
     Keys(Vec<(Key, Seen<Bytes>)>),
-    /// Nothing was done: no part of the history.
+    /// The operation had no effect and is left out of the history.
     Nothing,
 }
 
-/// See the module's page.
+/// The key-value operations that clients observed during a run, grouped by key.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     by_key: BTreeMap<Key, Vec<Operation<Bytes>>>,
-    /// Keys whose histories were too hard to judge.
+    /// Number of keys for which [`History::check`] reached its search limit without a verdict.
     pub undecided: u64,
 }
 
 impl History {
-    /// An operation ended, or will never be known to have ended.
+    /// Records an operation on `key` that has completed or whose outcome will remain unknown.
     pub fn push(&mut self, key: Key, operation: Operation<Bytes>) {
         self.by_key.entry(key).or_default().push(operation);
     }
 
-    /// What one key's clients did.
+    /// Returns the operations on `key`.
     #[must_use]
     pub fn of(&self, key: &Key) -> &[Operation<Bytes>] {
         self.by_key.get(key).map_or(&[], Vec::as_slice)
     }
 
-    /// The same, to be tampered with by those who test the judge.
+    /// Returns the operations on `key` for modification. Tests of the checker use this to inject anomalies.
     pub fn of_mut(&mut self, key: &Key) -> &mut Vec<Operation<Bytes>> {
         self.by_key.entry(key.clone()).or_default()
     }
 
-    /// The keys.
+    /// Returns all keys in the history, in order.
     #[must_use]
     pub fn keys(&self) -> Vec<Key> {
         self.by_key.keys().cloned().collect()
     }
 
-    /// Judges every key.
+    /// Checks every key for linearizability. Returns one message for each violating key, starting with that key.
     pub fn judge(&mut self) -> Vec<String> {
         let mut violations = Vec::new();
         for (key, operations) in &self.by_key {
@@ -67,7 +70,7 @@ impl History {
     }
 }
 
-/// A value that was read and that nobody wrote: the search would find it too, this names it.
+/// Finds a read of a value that no operation wrote. The search would reject it too, but with a less precise message.
 fn phantom(operations: &[Operation<Bytes>]) -> Option<String> {
     let written: BTreeSet<&Bytes> = operations
         .iter()

@@ -1,4 +1,7 @@
-//! What must hold after every turn of every fleet (docs/design/leases.md, "Invariants").
+//! Invariants that are checked while the simulation runs (docs/design/leases.md, "Invariants"):
+//!
+//! - Replicas of a range that have applied the same log index have the same running checksum.
+//! - The spans of the replicas on one store do not overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,19 +9,19 @@ use flotilla_types::{LogIndex, RangeId, StoreId};
 
 use crate::node::Node;
 
-/// Remembers so many running checksums per range.
+/// Number of recent checksums kept per range.
 const SUMS_MAX: usize = 4096;
 
-/// See the module's page.
+/// The state that the invariant checks accumulate across all stores.
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
-    /// What the first replica that applied up to there had for its checksum.
+    /// The first checksum that any replica reported, by range and applied index.
     sums: BTreeMap<RangeId, BTreeMap<LogIndex, u64>>,
-    /// Where each store's replica stood when it was last looked at.
+    /// Each replica's applied index at its previous check.
     seen: BTreeMap<(StoreId, RangeId), LogIndex>,
-    /// Replicas that slept when they were last looked at.
+    /// Replicas that were asleep at their previous check.
     asleep: BTreeSet<(StoreId, RangeId)>,
-    /// How many fell asleep and woke since they were counted.
+    /// Number of observed transitions, as (fell asleep, woke up).
     pub(crate) slept: (u64, u64),
     looks: u64,
 }
@@ -26,7 +29,7 @@ pub(crate) struct Invariants {
 impl Invariants {
     pub(crate) fn look(&mut self, store: StoreId, node: &Node) -> Result<(), String> {
         self.looks += 1;
-        // Every turn would cost more than the turn.
+        // A check costs more than a raftstore iteration, so only every fourth call performs one.
         if !self.looks.is_multiple_of(4) {
             return Ok(());
         }

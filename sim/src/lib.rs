@@ -1,15 +1,31 @@
-//! The cluster in one seeded thread: virtual time, faulty network, disks and clocks (docs/design/simulation.md).
+//! Deterministic simulation testing: a whole Flotilla cluster in one thread, in virtual time, with injected network,
+//! disk and clock faults (docs/design/simulation.md).
 //!
-//! The product's own parts run here unchanged: `range::fleet`, `range::liveness`, `kv::Router`. What the node's threads,
-//! sockets and disks do is done by this crate, in virtual time and with dice, so that a seed replays exactly.
+//! The simulator runs the production `RaftStore`, `Liveness`, `Router` and placement checker unchanged. It replaces
+//! only the node's I/O layer: threads, sockets, disks and clocks.
+//!
+//! There are two entry points:
+//!
+//! - [`run()`] executes one seed. It runs random workloads under random faults, heals the cluster, checks the results
+//!   and returns a [`Report`].
+//! - [`Cluster`] lets a test inject chosen faults and send chosen requests.
 //!
 //! ```text
-//!   run ── clients, faults, changes of ranges; then heals and verifies
-//!    └► world ── the queue of events
-//!         ├► node ── one store's shell: fleet, liveness      ├► executor ── tasks of the routers and clients
-//!         ├► disk ── engine, log, log writer                 ├► transport ── kv's way to the stores
-//!         └► time ── true time, wall clocks, HLCs            └► network ── who hears whom, and when
+//!   run          schedules everything that happens in one seed
+//!    ├► workload   random clients: key-value operations and transactions
+//!    ├► faults     crashes, partitions, clock skew, disk faults
+//!    ├► driver     the placement driver
+//!    ├► checks     linearizability, invariants, state after healing
+//!    └► world      the event queue, which connects the nodes
+//!        ├► node     one store's I/O layer around RaftStore and Liveness
+//!        └► runtime  virtual time, async executor, network, disk
 //! ```
+//!
+//! # Determinism
+//!
+//! The same seed and options always produce the same trace, so a seed is a complete bug report. To keep this true, all
+//! randomness must derive from the seed, all time must come from the virtual clock, and no decision may depend on the
+//! iteration order of a randomly seeded hash map. `tests/seeds.rs` checks this by comparing trace hashes.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,4 +1,7 @@
-//! `flotilla-sim`: runs seeds and says what came of them.
+//! `flotilla-sim` runs a range of simulation seeds in parallel.
+//!
+//! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
+//! ...` line. The exit status is nonzero if any seed failed. The library crate documents the simulator itself.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -9,23 +12,26 @@ use std::time::Duration;
 use clap::Parser;
 use flotilla_sim::{Options, Report, run};
 
-/// Runs simulated clusters with faults, each from one seed, and judges them.
+/// Run simulated Flotilla clusters under random faults and check their correctness.
+///
+/// Each seed is one deterministic run: the same seed always produces the same trace. The exit status is nonzero if any
+/// seed fails.
 #[derive(Debug, Parser)]
 #[command(name = "flotilla-sim", version)]
 struct Args {
-    /// How many seeds.
+    /// Number of consecutive seeds to run.
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
-    /// The first seed.
+    /// First seed to run.
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// Virtual seconds with clients and faults, per seed.
+    /// Duration of the workload and fault injection for each seed, in virtual seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u64,
-    /// Threads, each with seeds of its own.
+    /// Number of seeds to run in parallel.
     #[arg(long, default_value_t = 2)]
     threads: u64,
-    /// Print what happens.
+    /// Print every trace line to standard error. Use with `--seeds 1` to debug a failed seed.
     #[arg(long)]
     trace: bool,
 }
@@ -43,7 +49,8 @@ struct Totals {
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn main() -> ExitCode {
     let args = Args::parse();
-    // The raft library panics over a damaged entry; the range takes it as what it is, and this run counts it.
+    // raft-rs panics on a corrupt log entry. The range crate catches the panic and quarantines the replica. The
+    // simulator injects such corruption on purpose, so these panics are not printed.
     let usual = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !panic.location().is_some_and(|at| at.file().contains("/raft-")) {
@@ -80,7 +87,7 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Adds a seed to the totals, and says at once if it failed.
+/// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
 fn take(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
     let mut totals = totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner);

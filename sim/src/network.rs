@@ -1,4 +1,5 @@
-//! The network: links are cut one way or both, messages are lost, doubled, late and out of order.
+//! The simulated network. It partitions links in one or both directions, and drops, duplicates, delays and reorders
+//! messages.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,16 +11,16 @@ use flotilla_types::{RangeError, RangeReply, RangeRequest, StoreId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-/// Names a request that a gateway waits for.
+/// Identifies an RPC whose response a gateway awaits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CallId(pub(crate) u64);
 
 impl CallId {
-    /// No gateway waits for it.
+    /// Marks an injected duplicate of a request. Its response is discarded.
     pub(crate) const NOBODY: Self = Self(0);
 }
 
-/// What travels between two stores.
+/// A message between two stores.
 #[derive(Debug, Clone)]
 pub(crate) enum Post {
     Range(PeerMessage),
@@ -30,33 +31,34 @@ pub(crate) enum Post {
 }
 
 impl Post {
-    /// Whether a second copy may arrive. Snapshots and requests travel on streams that deliver once or break.
+    /// Returns whether the network may duplicate this message. Snapshots, requests and responses travel on streams,
+    /// which deliver at most once.
     const fn may_double(&self) -> bool {
         matches!(self, Self::Range(_) | Self::Liveness(_))
     }
 }
 
-/// What became of a message.
+/// The network's decision about one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It arrives after this time, and perhaps once more.
+    /// The message arrives after the first delay. A duplicate arrives after the second delay, if there is one.
     Arrives(Duration, Option<Duration>),
-    /// It does not arrive.
+    /// The message is dropped.
     Lost,
 }
 
-/// The state of all links.
+/// The current partitions and fault rates of the network. Rates are probabilities per message.
 #[derive(Debug, Clone)]
 pub(crate) struct Network {
-    /// Nothing passes from the one to the other.
+    /// Directed links `(from, to)` that drop all messages.
     pub(crate) cut: BTreeSet<(StoreId, StoreId)>,
     pub(crate) loss: f64,
     pub(crate) doubling: f64,
-    /// The longest way of a message that is not late.
+    /// Upper bound on the one-way delay of a message that is not late.
     pub(crate) delay_max: Duration,
-    /// Every message between two stores takes exactly this long instead, as between datacenters.
+    /// If set, the exact one-way delay between any two stores, replacing the random delay. Models a WAN.
     pub(crate) fixed: Option<Duration>,
-    /// How many come much later than that.
+    /// Probability that a message is delayed by a further 50 to 1,500 ms.
     pub(crate) lateness: f64,
 }
 
@@ -68,7 +70,7 @@ impl Default for Network {
 }
 
 impl Network {
-    /// Decides on one message.
+    /// Decides whether and when a message arrives. A store's messages to itself always arrive.
     pub(crate) fn fate(&self, from: StoreId, to: StoreId, post: &Post, random: &mut ChaCha8Rng) -> Fate {
         if from == to {
             return Fate::Arrives(Duration::from_micros(random.random_range(5..50)), None);
@@ -97,7 +99,7 @@ impl Network {
         self.cut.insert((from, to));
     }
 
-    /// All links work again. Stores that stand far apart still do.
+    /// Removes all network faults. A fixed WAN delay stays in effect.
     pub(crate) fn heal(&mut self) {
         *self = Self { fixed: self.fixed, ..Self::default() };
     }

@@ -1,4 +1,8 @@
-//! One store's shell: the fleet, its liveness and its log writer, as the node's threads run them, in virtual time.
+//! The simulated I/O layer of one store.
+//!
+//! A [`Host`] drives the production `RaftStore` and `Liveness` state machines and executes their effects, in place of
+//! the node's raftstore, liveness, log writer, flusher and I/O threads. It never accesses the world directly: each call
+//! appends [`HostOutput`]s to an [`Env`], and the world handles them afterwards.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -34,15 +38,15 @@ use crate::suspicion::Suspicion;
 use crate::time::{NodeClock, Time, WallClock, lock};
 use crate::transport::{Outbox, SimTransport};
 
-/// The times of store liveness. Shorter than a node's, so that more happens in a minute.
+/// Store liveness timing for all simulated stores.
 pub(crate) const TIMES: LivenessConfig =
     LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
-/// A fleet turns at least so often, to say that it does not hang.
+/// Maximum time between raftstore iterations. An idle raftstore must still report progress to store liveness.
 const IDLE_TURN: Duration = Duration::from_millis(200);
-/// Steps of one turn before the fleet is said to spin.
+/// Maximum number of steps in one iteration. A raftstore that needs more is considered to be livelocked.
 const STEPS_MAX: usize = 10_000;
 
-/// What a store wants of the world.
+/// An action that a host needs the world to perform.
 #[derive(Debug)]
 pub(crate) enum Want {
     Send { to: StoreId, sent: Timestamp, post: Post },
@@ -55,7 +59,7 @@ pub(crate) enum Want {
     Later(Duration, Work),
 }
 
-/// What a store does at a time of its own.
+/// Work that a host schedules for itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
     Turn,
@@ -66,9 +70,10 @@ pub(crate) enum Work {
     Ingest(SnapshotId),
 }
 
-/// How long a seed keeps old versions: two of three let them go within the run, often while somebody still asks for them.
+/// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that
+/// versions are collected during the run, often while clients still try to read them.
 const fn old_versions(seed: u64) -> GcConfig {
-    // Not in step with the number of stores.
+    // The number of stores is `3 + seed % 3`. Dividing first makes the TTL independent of it.
     let ttl = match seed / 3 % 3 {
         0 => GcConfig::TTL,
         1 => Duration::from_secs(8),
@@ -78,7 +83,7 @@ const fn old_versions(seed: u64) -> GcConfig {
     GcConfig { ttl, interval: Duration::from_millis(500 + seed % 7 * 500), min_garbage_bytes: 1, min_tombstones }
 }
 
-/// Reads the log for a fleet.
+/// Gives the raftstore read access to the in-memory Raft log.
 struct SharedLog(Arc<MemoryLog>);
 
 impl LogRead for SharedLog {
@@ -87,7 +92,7 @@ impl LogRead for SharedLog {
     }
 }
 
-/// A running store.
+/// The volatile state of a running store. A crash drops it.
 pub(crate) struct Node {
     pub(crate) fleet: RaftStore,
     pub(crate) liveness: Liveness,
@@ -95,42 +100,42 @@ pub(crate) struct Node {
     pub(crate) router: Router,
     pub(crate) events: Vec<Event>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
-    /// The newest descriptor of each range led here whose record is to be kept.
+    /// The newest descriptor of each range whose meta record this node still has to write.
     pub(crate) keeping: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
     pub(crate) suspicion: Suspicion,
     view: Arc<SupportView>,
-    /// Engine changes given out in this boot.
+    /// Number of engine changes (writes and ingestions) that the raftstore has issued since this boot.
     written: u64,
-    /// Those of them that are not carried out yet.
+    /// Unfinished snapshot ingestions, as (engine change number, files to ingest, files that clear old data).
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
     turn_at: Option<Duration>,
-    /// No turn begins before.
+    /// The raftstore is blocked on slow engine reads until this time.
     reads_until: Duration,
     liveness_at: Option<Duration>,
     flush_at: Option<Duration>,
 }
 
-/// A machine: what survives a crash, and the process while it runs.
+/// A simulated machine: its disk, its wall clock, its injected faults, and the node process if it is running.
 pub(crate) struct Host {
     pub(crate) store: StoreId,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
-    /// The process stands still until then.
+    /// The process is paused until this time.
     pub(crate) paused_until: Duration,
-    /// The disk's watermark is passed.
+    /// Whether disk usage is above the watermark.
     pub(crate) is_full: bool,
-    /// The log wants its old files back.
+    /// Whether the log reports all ranges as pinning old files, which forces log truncation.
     pub(crate) is_pinned: bool,
-    /// Since when the process does not run.
+    /// Time of the most recent crash.
     pub(crate) down_since: Duration,
-    /// It must not start as itself any more.
+    /// If set, the reason that the store must never start again under this id.
     pub(crate) fenced: Option<String>,
-    /// How its router carries out transactions, if not as the dice say.
+    /// The router's transaction configuration. If `None`, each start chooses one at random.
     pub(crate) txn: Option<TxnConfig>,
 }
 
-/// The time and the dice of one call.
+/// The context of one call into a host: the true time, the random number generator, and the outputs produced.
 pub(crate) struct Env<'a> {
     pub(crate) time: Duration,
     pub(crate) random: &'a mut ChaCha8Rng,
@@ -164,14 +169,15 @@ impl Host {
         host.store
     }
 
-    /// The durable bound of the clock, which a start has to wait for (leases 2.7).
+    /// Reads the durable HLC upper bound. The wall clock must reach it before the store starts (docs/design/leases.md,
+    /// 2.7).
     pub(crate) fn bound(&self) -> Result<Timestamp, String> {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: Duration::ZERO };
         let restored = Liveness::restore(TIMES, 0, Duration::ZERO, &self.disk.log.metas(), now);
         restored.map(|liveness| liveness.bound()).map_err(|why| why.to_string())
     }
 
-    /// Starts the process. The boot wait is over.
+    /// Starts the node process from the state on disk. The caller has already waited for the HLC upper bound.
     pub(crate) fn start(
         &mut self,
         env: &mut Env<'_>,
@@ -201,7 +207,7 @@ impl Host {
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
         let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
-        // Each way to commit alone, and all together.
+        // Enable each commit optimisation independently, so that all combinations are tested.
         let drawn = TxnConfig {
             one_phase: env.random.random_bool(0.7),
             parallel_commit: env.random.random_bool(0.7),
@@ -243,7 +249,7 @@ impl Host {
         Ok(())
     }
 
-    /// Something happened to the fleet.
+    /// Queues an event for the raftstore and schedules an iteration. Does nothing if the store is down.
     pub(crate) fn tell(&mut self, env: &mut Env<'_>, event: Event) {
         let Some(node) = &mut self.node else { return };
         node.events.push(event);
@@ -260,7 +266,7 @@ impl Host {
         }
     }
 
-    /// Time for work of its own. Plans that were overtaken are ignored.
+    /// Performs scheduled work. Timers that were superseded by an earlier one are ignored.
     pub(crate) fn work(&mut self, env: &mut Env<'_>, work: Work) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
         match work {
@@ -284,7 +290,7 @@ impl Host {
         Ok(())
     }
 
-    /// One turn of the fleet's loop.
+    /// Runs one iteration of the raftstore's event loop and schedules the next.
     fn turn(&mut self, env: &mut Env<'_>) -> Result<(), String> {
         let mut peers = None;
         for step in 0.. {
@@ -297,7 +303,8 @@ impl Host {
                 node.events.push(Event::Suspended(suspended));
                 env.wants.push(Want::Count(if suspended { "suspended" } else { "resumed" }, 1));
             }
-            // 1.3: beyond its durable bound a store decides nothing. It is woken when the bound rises.
+            // A store must not use a clock reading above its durable HLC upper bound (docs/design/leases.md, 1.3).
+            // Raising the bound schedules another iteration.
             let Ok(hlc) = node.clock.reading() else {
                 env.wants.push(Want::Count("turns beyond the bound", 1));
                 return Ok(());
@@ -312,7 +319,8 @@ impl Host {
             if node.events.is_empty() && !node.fleet.has_work() {
                 break;
             }
-            // What a slow disk has left over meets what happens meanwhile.
+            // The step blocked on slow reads. Defer the remaining work by that time, so that it interleaves with other
+            // events.
             if !spent.is_zero() {
                 (node.reads_until, node.turn_at) = (env.time + spent, None);
                 env.wants.push(Want::Count("turns that waited for reads", 1));
@@ -330,7 +338,7 @@ impl Host {
         Ok(())
     }
 
-    /// Carries out a fleet's effects, in order. The stores that liveness must know are the answer.
+    /// Executes the raftstore's effects in order. Returns the new set of peer stores for store liveness, if it changed.
     fn carry_out(&mut self, env: &mut Env<'_>, effects: Vec<Effect>, sent: Timestamp) -> Option<BTreeSet<StoreId>> {
         let mut peers = None;
         for effect in effects {
@@ -363,13 +371,13 @@ impl Host {
         peers
     }
 
-    /// Effects on the engine, and looks at it between them.
+    /// Executes an effect that writes or reads the engine.
     fn on_engine(&mut self, env: &mut Env<'_>, effect: Effect, sent: Timestamp) {
         let engine = &self.disk.engine;
         let Some(node) = &mut self.node else { return };
         match effect {
             Effect::Write(batch) => {
-                // The engine in memory refuses nothing.
+                // Writes to the in-memory engine do not fail.
                 if engine.write(&batch).is_ok() {
                     node.written += 1;
                 }
@@ -410,7 +418,7 @@ impl Host {
         }
     }
 
-    /// The IO thread: flushes, then takes the files in.
+    /// Flushes the engine and ingests a snapshot's files, as the node's I/O thread does.
     fn ingest(&mut self, env: &mut Env<'_>, id: SnapshotId) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
         let Some((_, files, cleared)) = node.ingesting.remove(&id) else { return Ok(()) };
@@ -434,7 +442,7 @@ impl Host {
         self.disk.engine.flush().map_err(|why| why.to_string())?;
         self.compact(env);
         let Some(node) = &self.node else { return Ok(()) };
-        // An ingest that is still under way holds the mark back: the fleet has counted it already.
+        // The raftstore has already numbered any unfinished ingestion, so the flush mark must stay below the first one.
         let first_open = node.ingesting.values().map(|(number, _, _)| number - 1).min();
         let mark = FlushMark(first_open.unwrap_or(node.written));
         self.tell(env, Event::Flushed(mark));
@@ -442,7 +450,8 @@ impl Host {
         Ok(())
     }
 
-    /// The flusher names the ranges that pin old files of the log, whatever the IO threads do meanwhile.
+    /// Tells the raftstore which ranges pin old log files, if that fault is active. As in the node, this is not ordered
+    /// with the work of the I/O threads.
     fn clear_log(&mut self, env: &mut Env<'_>) {
         if self.is_pinned {
             let ranges = self.disk.log.heads().into_iter().map(|(range, _)| range).collect();
@@ -450,7 +459,7 @@ impl Host {
         }
     }
 
-    /// The engine rewrites some of its files, all of them, or none.
+    /// Compacts all of the engine, a random part of it, or nothing.
     fn compact(&self, env: &mut Env<'_>) {
         let engine = &self.disk.engine;
         let before = engine.gc().collected().0;
@@ -475,7 +484,7 @@ impl Host {
         }
     }
 
-    /// The log writer's sync ended.
+    /// Completes the log writer's fsync, unless the disk is stalled, and notifies the submitters.
     fn synced(&mut self, env: &mut Env<'_>) -> Result<(), String> {
         if env.time < self.disk.stalled_until {
             let until = self.disk.stalled_until;
@@ -495,10 +504,11 @@ impl Host {
         Ok(())
     }
 
-    /// The log writer tells the others first, and the fleet when it wants to know.
+    /// Sends the acknowledgements for a durable append directly to the peers, then queues the event for the raftstore.
+    /// The raftstore is woken only if it is waiting for the log.
     fn persisted(&mut self, env: &mut Env<'_>, ticket: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
         let Some(node) = &mut self.node else { return };
-        // Without a clock reading nobody would take them.
+        // Every message must carry a clock reading. Without one the acknowledgements are dropped.
         if let Ok(sent) = node.clock.reading() {
             env.wants.extend(acks.into_iter().map(|(to, message)| Want::Send { to, sent, post: Post::Range(message) }));
         }
@@ -508,7 +518,7 @@ impl Host {
         node.events.push(Event::Persisted(ticket));
     }
 
-    /// One step of the liveness thread.
+    /// Passes an event to store liveness and executes the resulting effects.
     pub(crate) fn step_liveness(&mut self, env: &mut Env<'_>, event: LivenessEvent) {
         let mut events = VecDeque::from([event]);
         let mut changed = false;
@@ -554,7 +564,8 @@ impl Host {
         }
     }
 
-    /// The IO thread of a receiver: builds files from the frames, and tells the fleet. Says whether all came.
+    /// Builds SSTs from a snapshot's frames and passes them to the raftstore. Returns whether the snapshot was complete
+    /// and valid.
     pub(crate) fn receive_snapshot(&mut self, env: &mut Env<'_>, header: SnapshotHeader, frames: &[Bytes]) -> bool {
         let mut intake = SnapshotReceiver::new(&header);
         let taken = frames.iter().all(|frame| intake.accept(&self.disk.engine, frame).is_ok());
@@ -567,7 +578,7 @@ impl Host {
         }
     }
 
-    /// The machine stops. Says whether log batches were lost.
+    /// Crashes the machine. Returns whether any unsynced log write was lost.
     pub(crate) fn crash(&mut self, random: &mut ChaCha8Rng) -> bool {
         self.node = None;
         self.disk.crash(random)

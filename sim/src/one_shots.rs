@@ -1,6 +1,8 @@
-//! Transactions that are known as a whole, over registers that lie in several ranges: in one of them or over many, with
-//! comparisons and without, sent again with the same id when their outcome is in doubt, and now and then through two gateways
-//! at a time. Some of them count, too.
+//! The one-shot transaction workload: conditional transactions that are sent as a single request.
+//!
+//! They read and write registers and increment counters, in one range or several, with or without a comparison. A
+//! client retries an ambiguous request with the same request id, and sometimes sends it through two gateways at once.
+//! The transaction must take effect at most once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,10 +19,10 @@ use crate::time::lock;
 use crate::transactions::{Fate, Log, PATIENCE, Record, end, key, opened};
 
 pub(crate) const REGISTERS: u8 = 8;
-/// How often a client sends it again before somebody else does.
+/// Number of attempts that a client makes before it leaves the outcome to `settle`.
 const TRIES: u32 = 3;
 
-/// Where the registers are cut.
+/// Returns the split keys that spread the registers over three ranges.
 pub(crate) fn cuts() -> Vec<Key> {
     vec![register(2), register(5)]
 }
@@ -29,11 +31,11 @@ pub(crate) fn register(n: u8) -> Key {
     key(b'r', n)
 }
 
-/// Draws a transaction. `seen`: what some register was seen to hold.
+/// Generates a random transaction. `seen` is a register and its recently read value, used for the comparison.
 fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> ConditionalTxn {
     let mut values = 0;
     let mut branch = |random: &mut ChaCha8Rng, steps: u8| -> Vec<ConditionalOp> {
-        // Now and then a key comes twice.
+        // Adjacent keys usually share a range, and a branch with more than two steps then uses a key twice.
         let from = random.random_range(0..REGISTERS);
         let close = random.random_bool(0.4);
         let step = |n| {
@@ -62,7 +64,8 @@ fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> Co
     ConditionalTxn { compares: vec![Compare { key, expected }], success: then, failure: otherwise }
 }
 
-/// Runs one; its place in the log is `index`, and `seed` decides all that it does. `other`: a second gateway.
+/// Runs one random one-shot transaction, determined by `seed`, and stores its record at `log[index]`. `other` is a
+/// second gateway for duplicate requests.
 pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u64, log: Log, index: usize) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let mut record = opened(client, router.clock().mono(), Isolation::Serializable);
@@ -74,7 +77,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
     let value = seen.ok().and_then(|answer| answer.row).map(|row| row.value);
     let whole = draw(&mut random, index, (looked, value));
     record.whole = Some((id, whole.clone()));
-    // What the client will not hear of is in the log already.
+    // Save the record before sending, in case the gateway crashes and this task is dropped.
     lock(&log)[index] = record.clone();
     for _ in 0..TRIES {
         let hurries = random.random_bool(0.03);
@@ -91,7 +94,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
         } else {
             router.transact(id, &whole, deadline).await
         };
-        // What found nothing to do leaves no trace: an earlier try may still come and do something.
+        // A branch that writes nothing leaves no dedup record, so an earlier ambiguous attempt may still take effect.
         let may_change = |done: &TxnResult| {
             !whole.compares.is_empty() && !whole.branch(done.succeeded).iter().any(ConditionalOp::writes)
         };
@@ -105,7 +108,7 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
     end(&log, index, &router, Record { fate: Fate::Unknown, ..record });
 }
 
-/// What is known after both copies of a request were answered.
+/// Combines the results of two concurrent copies of a request. Records a violation if both wrote and they disagree.
 fn one_of(
     record: &mut Record,
     whole: &ConditionalTxn,
@@ -118,10 +121,10 @@ fn one_of(
             if wrote(&first) && wrote(&second) && (first.at, first.succeeded) != (second.at, second.succeeded) {
                 record.wrong = Some(format!("two copies were told {first:?} and {second:?}"));
             }
-            // Whoever did it knows what it read.
+            // Prefer the copy that executed the writes, because only that copy returns the rows it read.
             Ok(if wrote(&first) && !first.rows.is_empty() || !wrote(&second) { first } else { second })
         }
-        // A copy that found nothing to do does not stop the other one.
+        // A copy that wrote nothing does not prevent the ambiguous copy from taking effect.
         (Ok(done), Err(doubt @ KvError::Ambiguous { .. })) | (Err(doubt @ KvError::Ambiguous { .. }), Ok(done)) => {
             if wrote(&done) {
                 Ok(done)
@@ -134,7 +137,7 @@ fn one_of(
     }
 }
 
-/// Takes the answer in; says whether it settles the matter.
+/// Updates the record with an attempt's result. Returns whether the outcome is now known.
 fn note(record: &mut Record, whole: &ConditionalTxn, done: Result<TxnResult, KvError>) -> bool {
     match done {
         Ok(TxnResult { succeeded: held, rows, at }) => {
@@ -145,14 +148,14 @@ fn note(record: &mut Record, whole: &ConditionalTxn, done: Result<TxnResult, KvE
             record.doubted = true;
             return false;
         }
-        // An error says that this try did nothing, and nothing of an earlier one.
+        // This attempt had no effect, but the earlier ambiguous attempt may have had one.
         Err(_) if record.doubted => return false,
         Err(_) => record.fate = Fate::Aborted,
     }
     true
 }
 
-/// What a transaction that was done has read and written.
+/// Records the reads and writes of a committed one-shot transaction.
 fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<Row>]) {
     if held {
         record.reads.extend(whole.compares.iter().map(|compare| (compare.key.clone(), compare.expected.clone())));
@@ -161,7 +164,7 @@ fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<
     for (place, step) in branch.iter().enumerate() {
         match step {
             ConditionalOp::Get(key) => {
-                // Nothing is told of the reads of an earlier try.
+                // A deduplicated retry does not return the rows that the original attempt read.
                 let Some(row) = rows.get(place) else { continue };
                 let value = row.as_ref().map(|row| row.value.clone());
                 match record.writes.get(key) {
@@ -181,13 +184,13 @@ fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<
             }
         }
     }
-    // A comparison that came after a doubt may have met what an earlier try had written.
+    // The response is from a deduplicated retry, whose comparison may have seen the original attempt's writes.
     if rows.is_empty() && branch.iter().any(|step| !step.writes()) {
         record.reads.retain(|(key, _)| !record.writes.contains_key(key));
     }
 }
 
-/// Sends one again whose outcome is in doubt.
+/// Resends an ambiguous one-shot transaction with the same request id to determine its outcome.
 pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId, whole: ConditionalTxn) {
     let mut record = lock(&log)[index].clone();
     let done = router.transact(id, &whole, router.clock().mono() + PATIENCE).await;
@@ -197,7 +200,8 @@ pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId
     }
 }
 
-/// Keys that transactions of unknown outcome may have written: what they held at which time is not known.
+/// Returns the keys that one-shot transactions with an unknown outcome may have written. The serial replay cannot
+/// predict their values.
 pub(crate) fn doubtful(log: &[Record]) -> BTreeSet<Key> {
     let unknown = log.iter().filter(|record| matches!(record.fate, Fate::Unknown | Fate::Open));
     let wholes = unknown.filter_map(|record| record.whole.as_ref());
@@ -207,7 +211,7 @@ pub(crate) fn doubtful(log: &[Record]) -> BTreeSet<Key> {
     wholes.flat_map(|(_, whole)| written(whole)).collect()
 }
 
-/// How many were over several ranges is of interest, and how many were in doubt.
+/// Counts the one-shot transactions by outcome.
 pub(crate) fn count(log: &[Record]) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
     for record in log.iter().filter(|record| record.whole.is_some()) {

@@ -1,4 +1,8 @@
-//! One seed: clients, faults and changes of ranges for a while; then everything is healed and looked at.
+//! Runs one seed.
+//!
+//! A run has three phases. First, clients execute random operations and transactions while faults are injected and
+//! ranges are split and moved. Second, all faults are healed and the cluster must recover. Third, the histories that
+//! the clients recorded are checked. The simulation stops at the first failure.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -17,63 +21,65 @@ use crate::time::lock;
 use crate::transactions::{self, Fate};
 use crate::world::World;
 
-/// One more reads everything at the end.
+/// Number of key-value clients. One extra client, with this index, reads all keys at the end.
 const CLIENTS: usize = 6;
-/// Clients that run transactions.
+/// Number of transactional clients.
 pub(crate) const TRANSACTORS: usize = 4;
-/// A run of a minute or more goes on until so many operations were answered, and so many transactions committed.
+/// A run of 60 seconds or more is extended until it has completed this many operations and committed `COMMITTED_MIN`
+/// transactions. It fails if it never does.
 const OPERATIONS_MIN: u64 = 500;
 const COMMITTED_MIN: usize = 200;
 
-/// How long, and how loud.
+/// Options for one run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Options {
-    /// Virtual time with clients and faults; healing and looking come on top.
+    /// Duration of the workload in virtual seconds, excluding healing and verification. A run of 60 seconds or more is
+    /// extended, up to sixfold, if faults prevented too much of the workload.
     pub seconds: u64,
-    /// Every line of the trace goes to standard error.
+    /// Whether to print every trace line to standard error.
     pub trace: bool,
 }
 
-/// What came of a seed.
+/// The result of one run.
 #[derive(Debug, Clone, Default)]
 pub struct Report {
-    /// Which seed.
+    /// The seed that was run.
     pub seed: u64,
-    /// What went wrong; empty if nothing did.
+    /// The violations found. Empty if the run passed.
     pub failures: Vec<String>,
-    /// Operations that were answered.
+    /// Number of key-value operations in the history whose outcome is known.
     pub operations: u64,
-    /// Transactions that ended, and how many of them are committed.
+    /// Number of transactions, as (finished, committed).
     pub transactions: (u64, u64),
-    /// How long the cluster lived.
+    /// Total virtual time, including healing and verification.
     pub virtual_time: Duration,
-    /// How often each fault and each rare branch occurred.
+    /// Number of occurrences of each fault and each rare code path, by name.
     pub counts: BTreeMap<&'static str, u64>,
-    /// Equal for equal runs.
+    /// Hash of the trace. The same seed and options always give the same hash.
     pub trace_hash: u64,
     /// The last lines of the trace.
     pub tail: Vec<String>,
-    /// What the clients saw.
+    /// The key-value operations that the clients observed.
     pub history: History,
 }
 
-/// What the run does at a time of its own.
+/// An action that the run schedules for a later time.
 #[derive(Debug, Clone, PartialEq)]
 enum Plan {
     Client(usize),
-    /// A client begins a transaction.
+    /// Starts this client's next transaction.
     Transact(usize),
-    /// What became of transactions whose clients were not told.
+    /// Resolves transactions whose outcome is unknown.
     Settle,
     Fault,
     Damage,
-    /// The placement driver looks.
+    /// Runs one pass of the placement driver.
     Look,
     Ends(Fault),
     Change,
 }
 
-/// An operation under way.
+/// A key-value operation in flight.
 struct Open {
     gateway: StoreId,
     boot: u32,
@@ -81,10 +87,10 @@ struct Open {
     op: Op,
 }
 
-/// A transaction under way: its gateway, the gateway's start, its place in the log.
+/// A transaction in flight, as (gateway, gateway's boot count, index in the transaction log).
 type OpenTxn = (StoreId, u32, usize);
 
-/// A seed under way.
+/// The state of a run: the simulated cluster, its clients and their histories.
 pub(crate) struct Run {
     pub(crate) world: World,
     profile: Profile,
@@ -94,9 +100,9 @@ pub(crate) struct Run {
     answers: Answers,
     transacting: Vec<Option<OpenTxn>>,
     txns: transactions::Log,
-    /// Cuts that are still to be made for the transactions.
+    /// Initial split keys of the transactional workload that have not been used yet.
     cuts: Vec<Key>,
-    /// What scans showed, to be asked for again.
+    /// Results of earlier scans, which clients repeat as historical reads.
     pasts: Pasts,
     history: History,
     operations: u64,
@@ -104,21 +110,22 @@ pub(crate) struct Run {
     seconds: u64,
     driver: Driver,
     next_range: u64,
-    /// No faults begin any more.
+    /// Once set, no new faults are injected.
     calm: bool,
-    /// Clients rest meanwhile, so that ranges fall asleep.
+    /// Start and end of a period in which the key-value clients are idle, so that ranges fall asleep.
     lull: (Duration, Duration),
-    /// No faults, operations and changes begin any more.
+    /// Once set, no new faults, operations or range changes start.
     ending: bool,
 }
 
-/// Runs a seed.
+/// Runs one seed to completion. Violations are returned in [`Report::failures`].
 #[must_use]
 pub fn run(seed: u64, options: Options) -> Report {
     let mut run = Run::new(seed, options);
     let planned = Duration::from_secs(options.seconds);
     run.go_until(planned);
-    // Where faults leave little time to work, the clients get more of it, at last without any.
+    // If faults prevented too much of the workload, extend the run. After twice the planned duration, stop injecting
+    // faults.
     while options.seconds >= 60
         && run.lacks().is_some()
         && run.world.failures.is_empty()
@@ -179,7 +186,7 @@ impl Run {
         run
     }
 
-    /// What there was too little of to judge anything by.
+    /// Returns an error message if too little work has completed for the checks to be meaningful.
     fn lacks(&self) -> Option<String> {
         let committed = |record: &&transactions::Record| matches!(record.fate, Fate::Committed(_));
         let (operations, committed) = (self.operations, lock(&self.txns).iter().filter(committed).count());
@@ -238,7 +245,8 @@ impl Run {
             }
             Plan::Change => {
                 self.change_a_range();
-                // The first cuts come at once, so that transactions meet several ranges from the beginning.
+                // Perform the initial splits in quick succession, so that transactions span several ranges from the
+                // start.
                 let most = if self.cuts.is_empty() { 4000 } else { 501 };
                 let pause = Duration::from_millis(self.world.random.random_range(500..most));
                 self.plan(pause, Plan::Change);
@@ -246,7 +254,7 @@ impl Run {
         }
     }
 
-    /// A client begins its next operation, at whatever node it likes.
+    /// Starts a client's next operation on a random running gateway.
     fn operate(&mut self, client: usize) {
         let up = self.world.up();
         if up.is_empty() {
@@ -265,7 +273,7 @@ impl Run {
         self.world.executor.run();
     }
 
-    /// A client begins a transaction, at whatever node it likes.
+    /// Starts a client's next transaction on a random running gateway.
     fn transact(&mut self, client: usize) {
         let up = self.world.up();
         if up.is_empty() {
@@ -288,7 +296,7 @@ impl Run {
         self.world.executor.run();
     }
 
-    /// Clients whose transaction has ended, or whose gateway died, begin the next one.
+    /// Schedules the next transaction for each client whose transaction has finished or whose gateway has crashed.
     fn take_transactions(&mut self) {
         for client in 0..TRANSACTORS {
             let Some((gateway, boot, index)) = self.transacting[client] else { continue };
@@ -307,7 +315,8 @@ impl Run {
                     let record = &lock(&self.txns)[index];
                     (matches!(record.fate, Fate::Committed(_)), record.told.saturating_sub(record.began))
                 };
-                // What was to follow behind the client's back is left to others. If it sent heartbeats, some may still come.
+                // Sometimes crash the gateway right after it acknowledged a commit, so that other nodes must finish the
+                // asynchronous cleanup. Prefer long transactions, whose heartbeats may still be in flight.
                 let often = if lasted > Duration::from_secs(1) { 0.1 } else { 0.005 };
                 if committed && !self.calm && !self.ending && self.world.random.random_bool(often) {
                     self.world.trace.count("gateways that died with their answer");
@@ -323,8 +332,8 @@ impl Run {
         }
     }
 
-    /// In some runs all transactions are strict, and so have an order in real time. Nothing has one where clocks differ by more than
-    /// the bound.
+    /// Returns whether all transactions in this run are strict, so that the checker also verifies real-time order. That
+    /// order is not guaranteed if clock skew exceeds the maximum offset.
     fn all_strict(&self) -> bool {
         self.world.seed % 4 == 1 && !self.profile.wild_clocks
     }
@@ -334,7 +343,7 @@ impl Run {
         host.is_none_or(|host| host.node.is_none() || host.disk.boot != boot)
     }
 
-    /// Somebody else asks what became of transactions whose clients were not told.
+    /// Queries the outcome of up to 16 ambiguous transactions, each through a random gateway.
     fn settle_transactions(&mut self) {
         let up = self.world.up();
         let unknown: Vec<usize> = {
@@ -352,7 +361,7 @@ impl Run {
 
     fn draw(&mut self) -> Op {
         let pasts = lock(&self.pasts);
-        // Where clocks differ by more than the bound, scans over several ranges promise nothing.
+        // Multi-range scans have no guarantees if clock skew exceeds the maximum offset.
         if !pasts.is_empty() && !self.profile.wild_clocks && self.world.random.random_bool(0.15) {
             let kept: Vec<_> = pasts.iter().filter(|past| past.kept.is_some()).collect();
             return match self.world.random.random_range(0..10) {
@@ -405,7 +414,8 @@ impl Run {
         if let Told::Keys(keys) = ended.told {
             self.operations += u64::from(ended.known);
             let outcome = if ended.known { Outcome::Completed(nanoseconds(ended.at)) } else { Outcome::Unknown };
-            // Beyond the bound on offsets scans over several ranges promise nothing (leases 1, HAZARD offset).
+            // Multi-range scans have no guarantees if clock skew exceeds the maximum offset (docs/design/leases.md,
+            // section 1).
             let judged = !(self.profile.wild_clocks && matches!(open.op, Op::Scan(..)));
             for (key, seen) in keys.into_iter().filter(|_| judged) {
                 let began = nanoseconds(open.began);
@@ -420,7 +430,7 @@ impl Run {
         self.plan(pause, Plan::Client(client));
     }
 
-    /// Clients of a gateway that died never hear what became of their operation.
+    /// Records the in-flight operations of crashed gateways as ambiguous.
     fn forget_the_dead(&mut self) {
         for client in 0..=CLIENTS {
             let dead = self.clients[client].as_ref().is_some_and(|open| {
@@ -437,7 +447,7 @@ impl Run {
         }
     }
 
-    /// An operator, or the placement driver, does something to a range.
+    /// Starts a random split, leadership transfer or membership change, as an administrator would.
     fn change_a_range(&mut self) {
         let up = self.world.up();
         let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else { return };
@@ -491,11 +501,11 @@ impl Run {
         }
     }
 
-    /// Heals everything and looks at what is left.
+    /// Stops the workload, heals the cluster, runs all checks and builds the report.
     fn finish(mut self) -> Report {
         self.ending = true;
         if self.world.failures.is_empty() {
-            // What is open ends by itself or never.
+            // Give in-flight operations time to finish. Those that do not are recorded as ambiguous.
             self.go_until(self.world.now() + Duration::from_secs(8));
         }
         if self.world.failures.is_empty() {
@@ -537,7 +547,8 @@ impl Run {
         }
     }
 
-    /// The cluster is whole again: leased in time, all data readable, replicas equal, no hole in the records.
+    /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, no locks
+    /// remain, replicas are identical, and the meta records are correct.
     fn verify(&mut self) {
         self.world.heal();
         self.forget_the_dead();
@@ -548,7 +559,7 @@ impl Run {
         crate::verify::records_cover_all(self);
     }
 
-    /// Every key once more: what these reads see is judged with the rest.
+    /// Reads every key once more and adds the reads to the history, so that lost writes are detected.
     fn read_everything(&mut self) {
         for n in 0..crate::clients::KEYS {
             let Some(gateway) = self.world.up().first().copied() else { return };

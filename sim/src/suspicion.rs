@@ -1,4 +1,8 @@
-//! When a store distrusts its own clock (leases 1.4): its wall clock and its monotonic one parted, or most peers are far off.
+//! Decides when a simulated store suspends itself because its clock is unreliable (docs/design/leases.md, 1.4).
+//!
+//! A store suspends itself if its wall clock jumps by more than half the maximum offset, or if so many peers differ
+//! from it by more than 0.8 of the maximum offset that the rest are not a majority. It resumes when a majority is
+//! within half the maximum offset.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,15 +11,15 @@ use flotilla_types::StoreId;
 
 use crate::time::MAX_OFFSET;
 
-/// Watches one store's clock.
+/// Compares one store's wall clock with its monotonic clock and with its peers' clocks.
 #[derive(Debug)]
 pub(crate) struct Suspicion {
     wall: Duration,
     mono: Duration,
     suspended: bool,
-    /// Offsets to the peers, in milliseconds, measured since the last suspicion.
+    /// Each peer's latest clock offset in milliseconds. Cleared when the local clock jumps.
     offsets: BTreeMap<StoreId, i64>,
-    /// How many peers there are.
+    /// Number of peer stores, excluding this store.
     pub(crate) peers: usize,
 }
 
@@ -24,12 +28,13 @@ impl Suspicion {
         Self { wall, mono, suspended: false, offsets: BTreeMap::new(), peers: 0 }
     }
 
-    /// A round trip told how far off a peer's clock is.
+    /// Records the measured offset of a peer's clock.
     pub(crate) fn measured(&mut self, peer: StoreId, offset_ms: i64) {
         self.offsets.insert(peer, offset_ms);
     }
 
-    /// Before each turn. Says what changed.
+    /// Checks the clock before a raftstore step. Returns `Some(true)` if the store must suspend itself, `Some(false)`
+    /// if it may resume, and `None` if nothing changed.
     pub(crate) fn look(&mut self, wall: Duration, mono: Duration) -> Option<bool> {
         let (passed, true_passed) = (wall.saturating_sub(self.wall), mono.saturating_sub(self.mono));
         let parted = passed.abs_diff(true_passed) > MAX_OFFSET / 2 || wall + MAX_OFFSET / 2 < self.wall;

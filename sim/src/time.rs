@@ -1,4 +1,8 @@
-//! Virtual time: one true time for all, moved by the event queue, and the physical clock of each machine, which may differ.
+//! Virtual time and simulated clocks.
+//!
+//! [`Time`] is the true time, which only the event queue advances. It also serves as every node's monotonic clock. Each
+//! machine has its own [`WallClock`], which faults can step, drift or freeze, and each running node derives its HLC
+//! from that wall clock ([`NodeClock`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,20 +15,20 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
 
-/// The largest offset that the cluster is configured for.
+/// Maximum clock offset that the simulated cluster is configured to tolerate.
 pub(crate) const MAX_OFFSET: Duration = Duration::from_millis(250);
 
-/// When every run begins: far from zero, as real clocks are.
+/// Wall clock reading at the start of every run, as a realistic offset from the Unix epoch.
 const START: Duration = Duration::from_secs(1_700_000_000);
 
-/// Locks what only one thread ever locks.
+/// Locks a mutex, ignoring poisoning. A run is single-threaded; its mutexes exist only to satisfy `Send` bounds.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 type Timers = BTreeMap<(Duration, u64), oneshot::Sender<()>>;
 
-/// True time since the run began, and who waits for it.
+/// The true time since the start of the run, and the pending timers.
 #[derive(Debug, Default)]
 pub(crate) struct Time {
     nanoseconds: AtomicU64,
@@ -40,7 +44,7 @@ impl Time {
         self.nanoseconds.store(nanoseconds(now), Ordering::Relaxed);
     }
 
-    /// When the next sleeper wakes. Who does not wait any more is forgotten first.
+    /// Returns the deadline of the earliest timer, after discarding cancelled timers ahead of it.
     pub(crate) fn next_timer(&self) -> Option<Duration> {
         let mut timers = lock(&self.timers);
         while timers.1.first_key_value().is_some_and(|(_, sleeper)| sleeper.is_canceled()) {
@@ -49,13 +53,13 @@ impl Time {
         timers.1.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Wakes who is due.
+    /// Fires all timers that are due.
     pub(crate) fn fire(&self) {
         let now = self.now();
         let mut timers = lock(&self.timers);
         while timers.1.first_key_value().is_some_and(|((at, _), _)| *at <= now) {
             if let Some((_, sleeper)) = timers.1.pop_first() {
-                // Nobody waits any more: nothing to do.
+                // The send fails only if the sleep was cancelled.
                 let _ = sleeper.send(());
             }
         }
@@ -71,13 +75,13 @@ impl Time {
     }
 }
 
-/// A machine's wall clock: runs at a rate of its own, and can be set.
+/// A machine's wall clock, which can be stepped and can run at the wrong rate.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct WallClock {
-    /// Its reading at `set_at`.
+    /// The clock's reading at true time `set_at`.
     reading: Duration,
     set_at: Duration,
-    /// 1 for a good clock, 0 for a frozen one.
+    /// Speed relative to true time: 1 for an accurate clock, 0 for a frozen one.
     rate: f64,
 }
 
@@ -92,12 +96,12 @@ impl WallClock {
         self.reading + (time.saturating_sub(self.set_at)).mul_f64(self.rate)
     }
 
-    /// Runs at another rate from now on.
+    /// Changes the rate from true time `time` on, without a jump in the reading.
     pub(crate) fn run(&mut self, time: Duration, rate: f64) {
         *self = Self { reading: self.read(time), set_at: time, rate };
     }
 
-    /// Steps, forward or back.
+    /// Steps the clock by `by_ms` milliseconds, backwards if negative.
     pub(crate) fn step(&mut self, time: Duration, by_ms: i64) {
         let by = Duration::from_millis(by_ms.unsigned_abs());
         let reading = self.read(time);
@@ -105,19 +109,20 @@ impl WallClock {
         *self = Self { reading, set_at: time, rate: self.rate };
     }
 
-    /// Shows true time again, from now on.
+    /// Resets the clock to the true time and the correct rate.
     pub(crate) fn mend(&mut self, time: Duration) {
         *self = Self { reading: START + time, set_at: time, rate: 1.0 };
     }
 }
 
-/// A node's clock, shared by its store and its router.
+/// A node's hybrid logical clock, shared by its store and its router.
 #[derive(Debug)]
 pub(crate) struct NodeClock {
     time: Arc<Time>,
     wall: Arc<Mutex<WallClock>>,
     hlc: Mutex<Hlc>,
-    /// Leases 1.4: a store that distrusts its clock gives clients no timestamps.
+    /// While set, the router gets no timestamps: a store that distrusts its clock serves no clients
+    /// (docs/design/leases.md, 1.4).
     suspended: Mutex<bool>,
 }
 

@@ -1,35 +1,35 @@
-//! What happened in a run: counted, hashed, and its last lines kept. The same seed gives the same hash.
+//! The trace of a run: event counters, the most recent log lines, and a hash that detects nondeterminism.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use flotilla_types::nanoseconds;
 
-/// How many lines are shown of a failing run.
+/// Number of trace lines kept for the report of a failed run.
 const TAIL: usize = 120;
 
-/// See the module's page.
+/// Records the events of one run. Two runs of the same seed produce the same hash.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     hash: u64,
     tail: VecDeque<String>,
-    /// How often each fault and each rare branch occurred.
+    /// Number of occurrences of each fault and each rare code path, by name.
     pub(crate) counts: BTreeMap<&'static str, u64>,
-    /// Every line goes to standard error at once.
+    /// Whether to print every line to standard error as it is recorded.
     pub(crate) loud: bool,
 }
 
 impl Trace {
-    /// Something frequent: only hashed.
+    /// Adds an event to the hash without logging a line. Used for frequent events such as message deliveries.
     pub(crate) fn mix(&mut self, time: Duration, numbers: &[u64]) {
         let time = nanoseconds(time);
         for number in std::iter::once(&time).chain(numbers) {
-            // FNV-1a over words: collisions do not matter, only that a difference shows.
+            // FNV-1a over 64-bit words. The hash only has to reveal diverging runs, so a weak one is enough.
             self.hash = (self.hash ^ number).wrapping_mul(0x0100_0000_01b3).rotate_left(23);
         }
     }
 
-    /// Something rare: a line.
+    /// Logs a line and adds it to the hash.
     pub(crate) fn note(&mut self, time: Duration, line: &str) {
         let bytes = line.as_bytes().chunks(8);
         let words: Vec<u64> =

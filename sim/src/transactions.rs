@@ -1,6 +1,13 @@
-//! Random transactions, and what must be true of them: each serializable one, run alone in the order of the commit timestamps,
-//! reads what it read; what was told to be committed is there, and what was told to be aborted is not; money is neither made
-//! nor lost; and what the clients saw shows none of Adya's phenomena.
+//! The interactive transaction workload and the checks for all transactions.
+//!
+//! Clients append to lists, transfer money between accounts, and run the workloads of `one_shots` and `grow_only`, with
+//! random isolation levels, priorities, locks and savepoints. [`check`] verifies that:
+//!
+//! - each committed serializable transaction reads the same values when all transactions are replayed serially in
+//!   commit timestamp order;
+//! - the writes of committed transactions are visible and those of aborted transactions are not;
+//! - the total of all accounts is constant;
+//! - the history shows none of the phenomena in Adya's thesis that its isolation levels forbid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -19,20 +26,20 @@ use crate::growing::{self, Added, number};
 use crate::one_shots;
 use crate::time::lock;
 
-/// Lists and accounts of the workload.
+/// Number of lists in the list-append workload.
 const LISTS: u8 = 8;
 const ACCOUNTS: u8 = 6;
-/// What every account holds at first.
+/// Initial balance of every account.
 const OPENING: i64 = 100;
-/// How long one step of a transaction may take, and its commit.
+/// Timeout of one transaction step, including the commit.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
 
-/// A key of the workload: lists, accounts and counters lie apart, so that cuts between them make several ranges.
+/// Returns the `n`th key of a workload. Each `kind` has its own prefix, so splits can separate the workloads.
 pub(crate) fn key(kind: u8, n: u8) -> Key {
     keys::user(&[b't', kind, b'0' + n])
 }
 
-/// Where ranges are cut so that transactions meet several.
+/// Returns the split keys that make transactions span several ranges.
 pub(crate) fn cuts() -> Vec<Key> {
     let mut cuts = vec![key(b'b', 0), key(b'b', 3), key(b'l', 4)];
     cuts.extend(one_shots::cuts());
@@ -40,18 +47,18 @@ pub(crate) fn cuts() -> Vec<Key> {
     cuts
 }
 
-/// How far a transaction came, as its client was told.
+/// The status of a transaction, as far as its client knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// Its client works on it, or has died.
+    /// The transaction is still running.
     Open,
     Committed(Timestamp),
     Aborted,
-    /// The answer to its commit was lost.
+    /// The commit was ambiguous, or the gateway crashed.
     Unknown,
 }
 
-/// One transaction, as its client saw it.
+/// One transaction as its client observed it. `began` and `ended_at` are true times.
 #[derive(Debug, Clone)]
 pub(crate) struct Record {
     pub(crate) client: u64,
@@ -60,40 +67,40 @@ pub(crate) struct Record {
     pub(crate) fate: Fate,
     pub(crate) handle: Option<TxnHandle>,
     pub(crate) isolation: Isolation,
-    /// What it saw of others.
+    /// Point reads, excluding reads of the transaction's own writes.
     pub(crate) reads: Vec<(Key, Option<Bytes>)>,
-    /// What it saw of others in whole spans.
+    /// Scanned spans and the rows found in them.
     pub(crate) scans: Vec<(KeySpan, BTreeMap<Key, Bytes>)>,
-    /// What it wrote at last; `None`: it removed the key.
+    /// The last value written to each key. `None` is a deletion.
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
-    /// What it added to counters.
+    /// The total increment of each counter.
     pub(crate) added: BTreeMap<Key, Added>,
     pub(crate) acts: Vec<TxnOp>,
     pub(crate) wrong: Option<String>,
-    /// If it was known as a whole: its id, and what it was.
+    /// For a one-shot transaction, its request id and contents.
     pub(crate) whole: Option<(RequestId, ConditionalTxn)>,
-    /// An answer to it was lost.
+    /// Whether any attempt had an ambiguous result.
     pub(crate) doubted: bool,
 }
 
-/// All transactions of a run, shared with their clients.
+/// The records of all transactions in a run, shared between the run and its clients.
 pub(crate) type Log = Arc<Mutex<Vec<Record>>>;
 
-/// A transaction under way at its client.
+/// A client's running interactive transaction.
 pub(crate) struct Session {
     pub(crate) router: Router,
     pub(crate) txn: Txn,
     pub(crate) record: Record,
     pub(crate) random: ChaCha8Rng,
     pub(crate) log: Log,
-    /// The last one that it put anywhere. They name their transaction, so that nobody else uses them.
+    /// The last element generated. Elements include the transaction's log index, so they are unique within the run.
     element: u64,
-    /// It reads the past, wherever that is near.
+    /// Whether this is a read-only historical transaction, which followers may serve.
     past: bool,
 }
 
 impl Session {
-    /// How long the next step may take: now and then not long enough.
+    /// Returns the deadline for the next step. In 2 % of the steps it is so short that the step may time out.
     pub(crate) fn deadline(&mut self) -> Duration {
         let hurries = self.random.random_bool(0.02);
         let patience = if hurries { Duration::from_millis(self.random.random_range(1..300)) } else { PATIENCE };
@@ -127,7 +134,7 @@ impl Session {
             Some(strength) => self.txn.get_and_lock(key.clone(), strength, wait, deadline).await?,
         };
         let value = row.map(|row| row.value);
-        // A key that was skipped looks as if it were not there.
+        // A skipped key is indistinguishable from an absent one, so it is not recorded as a read.
         if wait != Wait::Skip || value.is_some() {
             self.saw(key, value.as_ref());
         }
@@ -141,7 +148,7 @@ impl Session {
         Ok(())
     }
 
-    /// Reads a span in pieces of any size.
+    /// Scans a span in a random direction, with a random chunk size.
     pub(crate) async fn scan(&mut self, span: &KeySpan) -> Result<BTreeMap<Key, Bytes>, KvError> {
         let (deadline, reverse) = (self.deadline(), self.random.random_bool(0.3));
         let (mut rest, mut found) = (span.clone(), BTreeMap::new());
@@ -158,14 +165,15 @@ impl Session {
         }
     }
 
-    /// How it locks what it reads before it writes, if it does. Under READ COMMITTED an update would be lost else.
+    /// Chooses the lock, if any, for the read of a read-modify-write. READ COMMITTED always locks, because it would
+    /// otherwise lose updates.
     fn lock(&mut self) -> Option<Strength> {
         let locks = self.random.random_bool(0.4) || self.record.isolation == Isolation::ReadCommitted;
         let strength = if self.random.random_bool(0.3) { Strength::Shared } else { Strength::Exclusive };
         locks.then_some(strength)
     }
 
-    /// Reads a list, and perhaps appends to it.
+    /// Reads a random list and may append to it.
     async fn list(&mut self) -> Result<(), KvError> {
         let n = self.random.random_range(0..LISTS);
         let appends = self.random.random_bool(0.6) && !self.past;
@@ -176,7 +184,7 @@ impl Session {
             _ => Wait::Block,
         };
         match self.list_with(n, appends, lock, wait).await {
-            // Others hold it: the transaction is as it was before, and goes on without.
+            // Another transaction holds the lock. The step had no effect, so the transaction can continue.
             Err(KvError::Locked(_)) => Ok(()),
             done => done,
         }
@@ -190,7 +198,7 @@ impl Session {
         }
         let mut list = value.unwrap_or_default().to_vec();
         self.record.acts.push(TxnOp::Read { key: name, list: elements(&list), by_predicate: false });
-        // Now and then in two steps, the second of which overwrites the first.
+        // Sometimes append twice, so that the first write is an intermediate version.
         let times = if appends { 1 + u32::from(self.random.random_bool(0.5)) } else { 0 };
         for _ in 0..times {
             let element = self.next_element();
@@ -216,7 +224,7 @@ impl Session {
         Ok(())
     }
 
-    /// Reads all accounts and adds them up.
+    /// Reads all accounts and checks their total, except under READ COMMITTED.
     async fn audit(&mut self) -> Result<(), KvError> {
         let span = KeySpan { start: key(b'b', 0), end: key(b'b', ACCOUNTS) };
         let mut found = BTreeMap::new();
@@ -239,7 +247,7 @@ impl Session {
         Ok(())
     }
 
-    /// Reads and writes what one-shots use.
+    /// Reads and writes the registers of the one-shot workload, to contend with one-shot transactions.
     async fn meddle(&mut self) -> Result<(), KvError> {
         for _ in 0..self.random.random_range(1..4) {
             let register = one_shots::register(self.random.random_range(0..one_shots::REGISTERS));
@@ -254,20 +262,20 @@ impl Session {
         Ok(())
     }
 
-    /// Does something and takes it back.
+    /// Performs two list operations and rolls them back to a savepoint.
     async fn regret(&mut self) -> Result<(), KvError> {
         let savepoint = self.txn.savepoint()?;
         let (writes, acts) = (self.record.writes.clone(), self.record.acts.clone());
         let done = self.list().await;
         let done = if done.is_ok() { self.list().await } else { done };
         self.txn.rollback_to(savepoint)?;
-        // What was read stays read, if it was not its own.
+        // The rollback undoes only the writes. Reads of other transactions' values must still be serializable.
         self.record.writes = writes;
         self.record.acts = acts;
         done
     }
 
-    /// Reads lists and accounts.
+    /// Runs a read-only transaction body over the lists and accounts.
     async fn look_back(&mut self) -> Result<(), KvError> {
         for _ in 0..self.random.random_range(1..5) {
             if self.random.random_bool(0.7) { self.list().await? } else { self.audit().await? }
@@ -286,7 +294,7 @@ impl Session {
                     if self.random.random_bool(0.1) {
                         self.regret().await?;
                     }
-                    // Long enough now and then that its heartbeats matter.
+                    // Sometimes pause for long enough that the transaction sends heartbeats.
                     if self.random.random_bool(0.04) {
                         let thinks = Duration::from_millis(self.random.random_range(1..1500));
                         self.router.clock().sleep(thinks).await;
@@ -312,8 +320,10 @@ fn money(value: Option<&Bytes>) -> i64 {
     value.map_or(OPENING, |value| String::from_utf8_lossy(value).parse().unwrap_or(i64::MIN / 1000))
 }
 
-/// Runs one transaction; its place in the log is `index`, and `seed` decides all that it does. `other`: a second gateway, for
-/// copies of a request. `strict`: all of the run are.
+/// Runs one random transaction, determined by `seed`, and stores its record at `log[index]`.
+///
+/// `other` is a second gateway, through which a one-shot may send a duplicate request. `strict` forces strict
+/// serializability.
 pub(crate) async fn perform(
     router: Router,
     other: Router,
@@ -333,7 +343,7 @@ pub(crate) async fn perform(
         1 => Isolation::Snapshot,
         _ => Isolation::Serializable,
     };
-    // The past has no place in an order of real time.
+    // Historical reads are stale by design, so they are excluded from runs that check real-time order.
     let past = (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
     let oldest = past.and_then(|ago| Some(router.clock().now().ok()?.minus(ago)));
     let isolation = if oldest.is_some() { Isolation::Serializable } else { isolation };
@@ -363,7 +373,7 @@ pub(crate) async fn perform(
         txn.rollback().await;
         return end(&log, index, &router, record);
     }
-    // What the client will not hear of is in the log already.
+    // Save the record before committing, in case the gateway crashes and this task is dropped.
     lock(&log)[index] = Record { fate: Fate::Open, ..record.clone() };
     record.fate = match txn.commit(deadline).await {
         Ok(committed) => {
@@ -378,7 +388,7 @@ pub(crate) async fn perform(
     end(&log, index, &router, record);
 }
 
-/// A transaction of which nothing is known yet.
+/// Returns an empty record for a transaction that has just begun.
 pub(crate) fn opened(client: u64, began: Duration, isolation: Isolation) -> Record {
     Record {
         client,
@@ -402,21 +412,23 @@ pub(crate) fn end(log: &Log, index: usize, router: &Router, record: Record) {
     lock(log)[index] = Record { told: router.clock().mono(), ..record };
 }
 
-/// Whether it is time to ask what became of a transaction. A conditional one may still be on its way, and a repetition that finds
-/// nothing to do would not stop it.
+/// Returns whether a transaction's outcome is unknown and can now be determined.
+///
+/// A one-shot with comparisons must wait 15 s. Its original request may still be in flight, and a retry that writes
+/// nothing would not prevent that request from taking effect later.
 pub(crate) fn may_settle(record: &Record, now: Duration) -> bool {
     let conditional = record.whole.as_ref().is_some_and(|(_, whole)| !whole.compares.is_empty());
     record.fate == Fate::Unknown && (!conditional || now > record.told + Duration::from_secs(15))
 }
 
-/// Asks what became of a transaction whose client was not told.
+/// Determines the outcome of an ambiguous transaction and updates its record. Leaves the record unchanged on failure.
 pub(crate) async fn settle(router: Router, log: Log, index: usize) {
     let whole = lock(&log)[index].whole.clone();
     if let Some((id, whole)) = whole {
         return one_shots::settle(router, log, index, id, whole).await;
     }
     let Some(handle) = lock(&log)[index].handle.clone() else {
-        // It locked nothing before its gateway died, so nothing of it is anywhere.
+        // Without a handle, the transaction either wrote nothing or never started to commit.
         lock(&log)[index].fate = Fate::Aborted;
         return;
     };
@@ -426,14 +438,16 @@ pub(crate) async fn settle(router: Router, log: Log, index: usize) {
             Outcome::Committed { at } => Fate::Committed(at),
             Outcome::Aborted => Fate::Aborted,
         };
-        // Told now, and not when its client gave up.
+        // The transaction's end time is now, because it may have committed after its client gave up.
         let record = lock(&log)[index].clone();
         end(&log, index, &router, Record { fate, ..record });
     }
 }
 
-/// Judges all transactions of a run; in `strict` ones also the order in real time; where clocks differ by more than the bound
-/// (`timeless`) nothing has one. Says what is wrong, and how many committed.
+/// Checks all transactions of a run. Returns the violations and the number of committed transactions.
+///
+/// `strict` adds real-time order to the isolation check. `skewed` means that clock skew may have exceeded the maximum
+/// offset, and disables the real-time checks of the set and the counters.
 pub(crate) fn judge(log: &[Record], strict: bool, timeless: bool) -> (Vec<String>, u64) {
     let mut wrong: Vec<String> = Vec::new();
     let committed = log.iter().filter_map(|record| match record.fate {
@@ -457,7 +471,8 @@ pub(crate) fn judge(log: &[Record], strict: bool, timeless: bool) -> (Vec<String
     (wrong, in_order.len() as u64)
 }
 
-/// Runs the committed transactions one after the other.
+/// Replays the committed transactions serially and compares each serializable transaction's reads with the replayed
+/// state. Keys in `ambiguous_keys` are skipped.
 fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec<String> {
     let mut values: BTreeMap<&Key, Option<Bytes>> = BTreeMap::new();
     let written: BTreeSet<&Key> = in_order.iter().flat_map(|(_, record)| record.writes.keys()).collect();
@@ -477,7 +492,7 @@ fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec
             let read = record.reads.iter().map(|(key, seen)| (key, seen.as_ref()));
             for (key, seen) in read.chain(scanned).filter(|(key, _)| !doubtful.contains(key)) {
                 let expected = values.get(key).and_then(Option::as_ref);
-                // Others may have committed at the same timestamp, and their order is not known.
+                // Transactions with the same commit timestamp have no known order, so accept any of their writes.
                 let beside = in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != place);
                 let mut beside = beside.map(|(_, (_, other))| other);
                 let by_another = |other: &&Record| {
@@ -499,7 +514,7 @@ fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec
     wrong
 }
 
-/// Nothing of an aborted transaction was seen.
+/// Finds list elements that an aborted transaction wrote and a committed transaction read.
 fn outcomes(log: &[Record]) -> Vec<String> {
     let appended = |record: &Record| -> Vec<u64> {
         record
@@ -519,7 +534,7 @@ fn outcomes(log: &[Record]) -> Vec<String> {
     .collect()
 }
 
-/// What a transaction was promised.
+/// Returns the isolation level that the checker must enforce for a transaction.
 const fn level(record: &Record, strict: bool) -> Level {
     match record.isolation {
         Isolation::ReadCommitted => Level::ReadCommitted,
@@ -529,7 +544,7 @@ const fn level(record: &Record, strict: bool) -> Level {
     }
 }
 
-/// A transaction as the judge of phenomena takes it.
+/// Converts a record into the input of the isolation checker.
 fn told(record: &Record) -> Transaction {
     let ended = match record.fate {
         Fate::Committed(_) => Ended::Committed(nanoseconds(record.told.max(record.began))),

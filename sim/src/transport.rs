@@ -1,5 +1,7 @@
-//! kv's way to the stores, through the simulated network. The futures leave their wish in an outbox, which the world
-//! empties after every round of polls.
+//! Implements the router's `Transport` and `Tasks` traits on the simulated network.
+//!
+//! Async tasks cannot borrow the world, so they put their outputs in a shared [`Outbox`]. The world drains the outbox
+//! in every step, after it has run the executor.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -15,10 +17,10 @@ use futures::future::BoxFuture;
 use crate::network::CallId;
 use crate::time::lock;
 
-/// What a store answers, or why nothing came.
+/// A store's response to an RPC, or the reason that the RPC failed.
 pub(crate) type Answer = Result<RangeReply, SendError>;
 
-/// What routers want of the world.
+/// An action that an async task on `gateway` needs the world to perform.
 pub(crate) enum Wish {
     Send {
         gateway: StoreId,
@@ -26,20 +28,20 @@ pub(crate) enum Wish {
         call: CallId,
         request: Box<RangeRequest>,
     },
-    /// A record was read for a range of the gateway's store.
+    /// Delivers the result of a descriptor lookup to the gateway's raftstore.
     Confirmed {
         gateway: StoreId,
         range: RangeId,
         current: Box<RangeDescriptor>,
     },
-    /// A transaction's record was asked for a request that waits in a range of the gateway's store.
+    /// Delivers the result of a transaction push to the gateway's raftstore. `None` means that the push failed.
     Pushed {
         gateway: StoreId,
         range: RangeId,
         number: u64,
         result: Option<PushResult>,
     },
-    /// The protected timestamps were read for the gateway's store.
+    /// Delivers the current protected timestamps to the gateway's raftstore.
     Protections {
         gateway: StoreId,
         protections: Protections,
@@ -61,7 +63,7 @@ struct Inner {
     next: u64,
 }
 
-/// Shared by all routers and the world.
+/// Pending outputs and in-flight RPCs, shared by all routers and the world.
 #[derive(Clone, Default)]
 pub(crate) struct Outbox(Arc<Mutex<Inner>>);
 
@@ -70,12 +72,12 @@ impl Outbox {
         std::mem::take(&mut lock(&self.0).wishes)
     }
 
-    /// Something for the world.
+    /// Queues an output for the world.
     pub(crate) fn wish(&self, wish: Wish) {
         lock(&self.0).wishes.push(wish);
     }
 
-    /// A call that a test makes itself.
+    /// Registers an RPC from `gateway`. Returns its id and the receiver for its response.
     pub(crate) fn call(&self, gateway: StoreId) -> (CallId, oneshot::Receiver<Answer>) {
         let (sender, receiver) = oneshot::channel();
         let mut inner = lock(&self.0);
@@ -85,22 +87,22 @@ impl Outbox {
         (call, receiver)
     }
 
-    /// Answers a call, if somebody still waits.
+    /// Completes an RPC. Does nothing if the RPC is unknown or already complete.
     pub(crate) fn answer(&self, call: CallId, answer: Answer) {
         let found = lock(&self.0).calls.remove(&call);
         if let Some((_, waiting)) = found {
-            // The router may have given up.
+            // The send fails if the router has stopped waiting.
             let _ = waiting.send(answer);
         }
     }
 
-    /// A gateway died, and its calls with it.
+    /// Drops the in-flight RPCs of a crashed gateway.
     pub(crate) fn forget(&self, gateway: StoreId) {
         lock(&self.0).calls.retain(|_, (of, _)| *of != gateway);
     }
 }
 
-/// One gateway's transport.
+/// The transport of one gateway's router.
 pub(crate) struct SimTransport {
     pub(crate) gateway: StoreId,
     pub(crate) outbox: Outbox,
@@ -119,7 +121,7 @@ impl Transport for SimTransport {
         receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has ended".to_owned())))).boxed()
     }
 
-    /// Stores with odd numbers stand in one place, those with even ones in another.
+    /// Models two localities: one for odd store ids and one for even store ids.
     fn distance(&self, to: StoreId) -> usize {
         if to == self.gateway { 0 } else { 1 + usize::from(to.0 % 2 != self.gateway.0 % 2) }
     }

@@ -1,4 +1,5 @@
-//! What must be true once everything is healed.
+//! Checks that the cluster recovers after all faults are healed. Each check runs the simulation until its condition
+//! holds, and records a failure if a time limit passes first.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -14,13 +15,14 @@ use crate::run::Run;
 use crate::time::lock;
 use crate::world::World;
 
-/// Every range is led again so soon after healing.
+/// Time after healing within which every range must have a leader.
 const LEASED_WITHIN: Duration = TIMES.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
-/// An abandoned transaction is taken for dead after five seconds; it is looked for every five, when it is ten seconds old.
+/// Time within which all locks must be resolved. A transaction is abandoned after 5 s without a heartbeat, and leaders
+/// look every 5 s for locks that are more than 10 s old.
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(60);
 
-/// The newest descriptor of every range that lives somewhere.
+/// Returns the newest descriptor of every range that has a replica on a running store.
 fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     let mut newest: BTreeMap<RangeId, RangeDescriptor> = BTreeMap::new();
     for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.fleet.status()) {
@@ -39,7 +41,7 @@ fn led(world: &World) -> BTreeMap<RangeId, StoreId> {
     leading.filter(|(_, status)| status.leads).map(|(store, status)| (status.descriptor.range, store)).collect()
 }
 
-/// Goes on until it holds, or the time is over.
+/// Runs the simulation until `holds` returns true. Returns `false` if `time` passes or the run fails first.
 fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) -> bool {
     let limit = run.world.now() + time;
     loop {
@@ -54,7 +56,7 @@ fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) 
     }
 }
 
-/// Every range has a leader again, in time.
+/// Checks that every range gets a leader within `LEADERS_WITHIN`.
 pub(crate) fn leased_in_time(run: &mut Run) {
     let all_led = |world: &World| {
         let led = led(world);
@@ -73,7 +75,7 @@ pub(crate) fn leased_in_time(run: &mut Run) {
     }
 }
 
-/// Applied index and hash of a range's replicas, by store; `None` where there is none.
+/// Returns the applied index and content hash of each replica of a range, or `None` for a replica that is unavailable.
 fn hashes(world: &World, range: &RangeDescriptor) -> BTreeMap<StoreId, Option<(LogIndex, u64)>> {
     let of = |replica: &ReplicaDescriptor| {
         let host = world.hosts.get(&replica.store)?;
@@ -86,7 +88,7 @@ fn hashes(world: &World, range: &RangeDescriptor) -> BTreeMap<StoreId, Option<(L
     range.replicas.iter().map(|replica| (replica.store, of(replica))).collect()
 }
 
-/// All replicas of each range hold the same.
+/// Checks that all replicas of each range reach the same applied index and content hash.
 pub(crate) fn replicas_equal(run: &mut Run) {
     let mut last = Vec::new();
     let equal = within(run, Duration::from_secs(40), |world| {
@@ -105,7 +107,7 @@ pub(crate) fn replicas_equal(run: &mut Run) {
     }
 }
 
-/// What dead coordinators left is found and cleared, although nobody asks for it.
+/// Checks that the locks of crashed coordinators are resolved even though no request encounters them.
 pub(crate) fn no_lock_left(run: &mut Run) {
     let mut left = Vec::new();
     let clear = within(run, LOCKS_GONE_WITHIN, |world| {
@@ -125,7 +127,7 @@ pub(crate) fn no_lock_left(run: &mut Run) {
     }
 }
 
-/// The addressing records name an owner for every key, and no key twice.
+/// Checks that the meta records cover the keyspace without gaps or overlaps and match the current descriptors.
 pub(crate) fn records_cover_all(run: &mut Run) {
     for _ in 0..20 {
         let Some(answer) = read_records(run) else { continue };

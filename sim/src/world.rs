@@ -1,10 +1,13 @@
-//! The world: one queue of what will happen, and everything it happens to.
+//! The discrete-event core of the simulator: the event queue, the machines, and the network between them.
 //!
 //! ```text
-//!   queue ──► dispatch ──► host (fleet, liveness, log) ──► wants ──► network ──► queue
-//!   timers ─► executor (routers, clients) ──► outbox ─────────────► network ──► queue
+//!   queue ──► dispatch ──► host (raftstore, liveness, log) ──► outputs ──► network ──► queue
+//!   timers ─► executor (routers, clients) ───────────────────► outbox ───► network ──► queue
 //! ```
-//! Time jumps from one event to the next, so that quiet minutes cost nothing.
+//!
+//! Events run in order of time, and in order of scheduling if their times are equal. Virtual time jumps from one event
+//! to the next, so idle periods cost nothing. The world also performs the node's background RPCs for the raftstore:
+//! descriptor lookups, transaction pushes, meta record updates and protected timestamp reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -34,11 +37,12 @@ use crate::time::Time;
 use crate::trace::Trace;
 use crate::transport::{Outbox, Wish};
 
-/// A message that is above the receiver's durable bound is looked at again after this time, a few times.
+/// A message whose timestamp exceeds the receiver's durable HLC upper bound is redelivered after this delay, at most
+/// `REDELIVERIES_MAX` times.
 const HELD: Duration = Duration::from_millis(50);
 const HELD_MAX: u32 = 20;
 
-/// What will happen.
+/// An entry in the event queue.
 #[derive(Debug)]
 enum Happening {
     Work(StoreId, u32, Work),
@@ -55,49 +59,50 @@ enum Happening {
     SnapshotSent(SnapshotId, bool),
     CallEnds(CallId, Result<RangeReply, SendError>),
     Root(oneshot::Sender<Result<RangeDescriptor, String>>, Result<RangeDescriptor, String>),
-    /// Something that the run planned: see `Run`.
+    /// A callback that `Run` scheduled with `call_back`.
     Planned(u64),
 }
 
-/// What became of changes of ranges: their kind, what was wanted, and how they ended.
+/// Finished splits, transfers and membership changes, as (kind, description, result).
 pub(crate) type Changes = Arc<Mutex<Vec<(&'static str, String, Result<(), KvError>)>>>;
 
-/// See the module's page.
+/// All state of a simulated cluster.
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) time: Arc<Time>,
     pub(crate) random: ChaCha8Rng,
     pub(crate) hosts: BTreeMap<StoreId, Host>,
     pub(crate) network: Network,
-    /// So many requests of transactions come once more, or late.
+    /// Base probability that a transactional request is duplicated or delayed (see `send_request`).
     pub(crate) copies: f64,
     pub(crate) ambush: Option<Ambush>,
-    /// So many requests to commit a record are refused, as by a range that has too much to do.
+    /// Number of upcoming commit requests to reject with `Overloaded`.
     pub(crate) refused_commits: u32,
     pub(crate) executor: Executor,
     pub(crate) trace: Trace,
     pub(crate) invariants: Invariants,
-    /// Stores whose log was damaged on purpose: of the range, or of the parent that it was to be born from.
+    /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
+    /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
-    /// Replicas that are out of order and have to be replaced.
+    /// Quarantined replicas, which the placement driver must replace.
     pub(crate) lost: Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>,
-    /// How changes of ranges ended, by kind.
+    /// Finished range changes that have not been counted yet.
     pub(crate) changes: Changes,
-    /// What went wrong, first things first.
+    /// Correctness violations found so far, oldest first.
     pub(crate) failures: Vec<String>,
     outbox: Outbox,
     queue: BTreeMap<(Duration, u64), Happening>,
     numbers: u64,
-    /// Requests that a store has not answered yet: who asked.
+    /// Requests that await a store's response, as (gateway, serving store, RPC id).
     open: BTreeMap<CallerId, (StoreId, StoreId, CallId)>,
-    /// Plans of the run that are due.
+    /// Ids of the callbacks that are due in the current step.
     due: Vec<u64>,
-    /// Messages of requests and of replication that have arrived.
+    /// Number of messages delivered so far, excluding liveness messages.
     pub(crate) arrived: u64,
 }
 
 impl World {
-    /// Stores 1 to `stores`, the first ranges on the first `replicas` of them.
+    /// Creates stores 1 to `stores` and bootstraps the initial ranges on stores 1 to `replicas`.
     pub(crate) fn new(seed: u64, stores: u64, replicas: u64) -> Self {
         let mut world = Self {
             seed,
@@ -129,7 +134,8 @@ impl World {
         world
     }
 
-    /// A new machine with an empty disk, or one of the first.
+    /// Adds a machine and schedules its start. Its disk is empty unless `first`, the set of bootstrap stores, contains
+    /// it.
     pub(crate) fn add_store(&mut self, store: StoreId, first: &[StoreId]) {
         let mut host = Host::new(store);
         if first.contains(&store) {
@@ -153,7 +159,7 @@ impl World {
         self.trace.note(self.time.now(), line);
     }
 
-    /// The run has failed; it goes on, so that one sees what follows.
+    /// Records a correctness violation. The first 20 are kept for the report.
     pub(crate) fn fail(&mut self, why: String) {
         self.note(&format!("FAILED: {why}"));
         if self.failures.len() < 20 {
@@ -171,13 +177,14 @@ impl World {
         self.queue.insert((at.max(self.now()), self.numbers), what);
     }
 
-    /// The run is called back with this number.
+    /// Schedules a callback: after the delay, `step` returns `number`.
     pub(crate) fn call_back(&mut self, after: Duration, number: u64) {
         self.plan(after, Happening::Planned(number));
     }
 
-    /// Lets the next thing happen, unless it lies beyond `limit`; then time goes on to there. The answer is what the run
-    /// planned for this moment.
+    /// Advances to the next event or timer, processes it, and returns the ids of the callbacks that became due.
+    ///
+    /// If nothing is scheduled at or before `limit`, advances time to `limit` and returns `None`.
     pub(crate) fn step(&mut self, limit: Duration) -> Option<Vec<u64>> {
         let queued = self.queue.first_key_value().map(|((at, _), _)| *at);
         let next = queued.into_iter().chain(self.time.next_timer()).min();
@@ -206,14 +213,15 @@ impl World {
             Happening::SnapshotSent(id, delivered) => self.tell(id.from, Event::SnapshotSent { id, delivered }),
             Happening::CallEnds(call, answer) => self.outbox.answer(call, answer),
             Happening::Root(asker, found) => {
-                // The router may have ended.
+                // The send fails if the router has stopped waiting.
                 let _ = asker.send(found);
             }
             Happening::Planned(number) => self.due.push(number),
         }
     }
 
-    /// Calls into a host with the time and the dice, and carries out what it wants.
+    /// Calls `call` on a host and then handles the outputs that it produced. Returns `None` if the store does not
+    /// exist.
     pub(crate) fn with<R>(&mut self, store: StoreId, call: impl FnOnce(&mut Host, &mut Env<'_>) -> R) -> Option<R> {
         let host = self.hosts.get_mut(&store)?;
         let mut env = Env { time: self.time.now(), random: &mut self.random, wants: Vec::new() };
@@ -246,7 +254,7 @@ impl World {
         }
     }
 
-    /// What must hold after every turn.
+    /// Checks a store's invariants after a raftstore iteration.
     fn look_at(&mut self, store: StoreId) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
         if let Err(why) = self.invariants.look(store, node) {
@@ -300,7 +308,8 @@ impl World {
         }
     }
 
-    /// A message did not arrive. `refused`: the sender learns at once that nobody is there.
+    /// Reports an undelivered message to its sender, if a real sender would notice. `refused` means that the connection
+    /// was refused, so the sender knows that the message was not received.
     fn not_delivered(&mut self, from: StoreId, to: StoreId, post: Post, refused: bool) {
         let soon = Duration::from_millis(self.random.random_range(1..40));
         match post {
@@ -308,7 +317,7 @@ impl World {
                 self.note(&format!("a snapshot of {} from {from} to {to} breaks", header.descriptor.range));
                 self.plan(soon * 10, Happening::SnapshotSent(header.id, false));
             }
-            // Nobody hears of a request that is lost: the router's patience ends first.
+            // Only a refused connection is reported. For any other lost request, the router times out.
             Post::Request(call, _) if refused => {
                 let answer = Err(SendError::NotSent(format!("{to} refuses the connection")));
                 self.plan(soon, Happening::CallEnds(call, answer));
@@ -382,7 +391,7 @@ impl World {
         }
     }
 
-    /// A store crashes and comes back by itself. What it has just sent to other replicas may be lost with its connections.
+    /// Crashes a store and schedules its restart. With probability 0.5, its in-flight Raft messages are lost too.
     pub(crate) fn dies_for_a_while(&mut self, store: StoreId) {
         if self.random.random_bool(0.5) {
             let sent = |what: &Happening| matches!(what, Happening::Arrival { from, post: Post::Range(_), .. } if *from == store);
@@ -393,8 +402,11 @@ impl World {
         self.restart(store, down);
     }
 
-    /// A request of a transaction on its way. It may come once more, as if its gateway had not waited for the answer: a moment
-    /// later, or when the transaction is long over, and nobody hears what becomes of that copy. Or it is held up itself.
+    /// Sends a request from a router to a store.
+    ///
+    /// A transactional request may be delayed by up to 300 ms. It may also be duplicated, as if the gateway had retried
+    /// it. The duplicate arrives up to 10 s later, possibly long after the transaction has ended, and its response is
+    /// discarded.
     fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, request: RangeRequest) {
         if self.refused_commits > 0 && commits(&request.command) {
             self.refused_commits -= 1;
@@ -403,7 +415,7 @@ impl World {
             return self.plan(retry_after, Happening::CallEnds(call, Err(SendError::Range(refused))));
         }
         let often = match &request.command {
-            // There are few of them, and most are answered before anything else happens.
+            // Heartbeats and recoveries are rare and rarely race with anything, so they are disturbed more often.
             Command::Record(op) if matches!(**op, RecordOp::Heartbeat { .. } | RecordOp::Recover { .. }) => 5.0,
             Command::Txn { .. } | Command::Record(_) | Command::Resolve(_) => 1.0,
             _ => 0.0,
@@ -412,7 +424,7 @@ impl World {
         if rate == 0.0 {
             return self.send(from, to, sent, Post::Request(call, request));
         }
-        // Each order of magnitude is as likely as the others.
+        // The delay is log-uniform: every order of magnitude is equally likely.
         let mut delay = |most: f64| Duration::from_micros(300).mul_f64(10f64.powf(self.random.random_range(0.0..most)));
         let (again, held_up) = (delay(4.5), delay(3.0));
         if self.random.random_bool(rate) {
@@ -450,7 +462,7 @@ impl World {
                     self.tell(gateway, Event::Pushed { range, number, result });
                 }
                 Wish::Protections { gateway, protections } => self.tell(gateway, Event::Protections(protections)),
-                // What a dying process leaves behind does not run.
+                // Tasks spawned during a crash, for example by destructors, do not run.
                 Wish::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
                 Wish::Spawn { gateway, task } => self.executor.spawn(gateway, task),
                 Wish::Root { gateway, answer } => {
@@ -461,7 +473,7 @@ impl World {
         }
     }
 
-    /// The newest descriptor of the first range among those whom a gateway reaches.
+    /// Returns the newest descriptor of the first range on any store that the gateway can reach.
     fn find_root(&self, gateway: StoreId) -> Option<RangeDescriptor> {
         let reached = |store: &StoreId| {
             *store == gateway
@@ -476,12 +488,14 @@ impl World {
         self.hosts.get(&store)?.node.as_ref()
     }
 
-    /// Stores whose process runs.
+    /// Returns the stores that are running.
     pub(crate) fn up(&self) -> Vec<StoreId> {
         self.hosts.iter().filter(|(_, host)| host.node.is_some()).map(|(store, _)| *store).collect()
     }
 
-    /// Asks a store for a key, past every router, and waits for its answer.
+    /// Sends a get directly to a store, bypassing the router, and runs the simulation until it responds.
+    ///
+    /// Returns `None` if the store is down, has no replica for the key, or does not respond within `timeout`.
     pub(crate) fn ask_store(
         &mut self,
         store: StoreId,
@@ -515,13 +529,13 @@ impl World {
         }
     }
 
-    /// The sync that a stalled disk holds up ends now.
+    /// Schedules the completion of an fsync that a disk stall has blocked.
     pub(crate) fn end_sync(&mut self, store: StoreId) {
         let boot = self.hosts.get(&store).map_or(0, |host| host.disk.boot);
         self.plan(Duration::from_millis(1), Happening::Work(store, boot, Work::Synced));
     }
 
-    /// A crash of the machine.
+    /// Crashes a store's machine. Does nothing if the store is already down.
     pub(crate) fn crash(&mut self, store: StoreId) {
         let Some(host) = self.hosts.get_mut(&store).filter(|host| host.node.is_some()) else { return };
         if host.crash(&mut self.random) {
@@ -532,7 +546,8 @@ impl World {
         self.executor.drop_tasks_of(store);
         self.outbox.forget(store);
         self.note(&format!("{store} crashes"));
-        // Peers see the connection break, and what was asked there is in doubt.
+        // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
+        // immediately; the others time out.
         let asked: Vec<_> = self.open.iter().filter(|(_, (_, by, _))| *by == store).map(|(token, _)| *token).collect();
         for token in asked {
             let Some((_, _, call)) = self.open.remove(&token) else { continue };
@@ -546,19 +561,21 @@ impl World {
         }
     }
 
-    /// Starts a store after a while.
+    /// Schedules a start of the store after the given delay.
     pub(crate) fn restart(&mut self, store: StoreId, after: Duration) {
         self.plan(after, Happening::Start(store));
     }
 
-    /// A start, or a look whether the boot wait is over.
+    /// Starts a store. If its wall clock is still below its durable HLC upper bound, tries again later
+    /// (docs/design/leases.md, 2.7).
     fn start(&mut self, store: StoreId) {
         let (now, time, outbox, seed) = (self.now(), Arc::clone(&self.time), self.outbox.clone(), self.seed);
         let Some(host) = self.hosts.get_mut(&store) else { return };
         if host.node.is_some() || host.fenced.is_some() {
             return;
         }
-        // Durability, "Log": less than was synced once is a lost tail.
+        // A log that ends before the sync mark has lost acknowledged writes, so the store must never start again
+        // (docs/design/durability.md, "Log").
         if host.disk.log.seq() < host.disk.mark {
             let why = format!("its log ends at {:?} and was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
             self.trace.count("stores fenced");
@@ -584,7 +601,7 @@ impl World {
         self.follow_protections(store);
     }
 
-    /// What a node does for its leaders: reads what is protected, now and then.
+    /// Spawns the task that periodically reads the protected timestamps and passes them to the raftstore.
     fn follow_protections(&mut self, store: StoreId) {
         let every = Duration::from_millis(self.random.random_range(200..4000));
         let Some(node) = self.node(store) else { return };
@@ -599,7 +616,7 @@ impl World {
         });
     }
 
-    /// Counts the changes of ranges that ended, by how.
+    /// Logs and counts the range changes that have finished since the last call.
     pub(crate) fn count_changes(&mut self) {
         let ended = std::mem::take(&mut *crate::time::lock(&self.changes));
         for (kind, what, result) in ended {
@@ -620,7 +637,7 @@ impl World {
         }
     }
 
-    /// A replica gave up. Only a disk that lost something may be the cause.
+    /// Records a quarantined replica. The run fails unless the store's log was corrupted on purpose.
     fn replica_lost(&mut self, store: StoreId, range: RangeId, why: &str) {
         self.trace.count("replicas lost");
         self.note(&format!("{range} is lost on {store}: {why}"));
@@ -630,7 +647,7 @@ impl World {
         crate::time::lock(&self.lost).insert((store, range));
     }
 
-    /// Reads the record of a range for one of its replicas that hears nothing any more.
+    /// Looks up the current descriptor for `key` on behalf of a replica that may have been removed from its range.
     fn confirm(&mut self, store: StoreId, range: RangeId, key: Key) {
         let Some(node) = self.node(store) else { return };
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
@@ -642,7 +659,7 @@ impl World {
         });
     }
 
-    /// Asks the record of a transaction in the way of a request.
+    /// Pushes a transaction whose lock blocks a request, and reports the result to the raftstore.
     fn push(&mut self, store: StoreId, range: RangeId, number: u64, keys: Vec<Key>, push: PushTxn) {
         let Some(node) = self.node(store) else { return };
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
@@ -652,7 +669,8 @@ impl World {
         });
     }
 
-    /// What the keeper of a node does: writes the newest descriptor's record until it is there.
+    /// Writes a range's newest descriptor to its meta record, retrying until it succeeds, as the node's `RangeWorker`
+    /// does.
     fn keep_meta(&mut self, store: StoreId, descriptor: RangeDescriptor) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
         let range = descriptor.range;
@@ -661,7 +679,7 @@ impl World {
             return;
         }
         if keeping.insert(range, descriptor).is_some() {
-            // The task that keeps it takes the newest each time.
+            // A task for this range is already running and will pick up the new descriptor.
             return;
         }
         let (router, kept) = (node.router.clone(), Arc::clone(&node.keeping));
@@ -679,13 +697,14 @@ impl World {
     }
 }
 
-/// Whether it has a record say that its transaction is committed.
+/// Returns whether the command marks a transaction record as committed.
 fn commits(command: &Command) -> bool {
     let Command::Record(op) = command else { return false };
     matches!(&**op, RecordOp::End(EndTxn { kind: EndKind::Commit(_), .. }))
 }
 
-/// A record was written: forgets the range unless a newer descriptor came meanwhile.
+/// Removes a range from the unpublished set after its meta record was written. Returns `false`, and keeps the range, if
+/// a newer descriptor has arrived in the meantime.
 fn is_kept(keeping: &Mutex<BTreeMap<RangeId, RangeDescriptor>>, written: &RangeDescriptor) -> bool {
     let mut keeping = crate::time::lock(keeping);
     let kept = keeping.get(&written.range).is_none_or(|newest| newest.generation == written.generation);

@@ -1,4 +1,5 @@
-//! What an adversary would try against transactions of a whole cluster.
+//! Transaction edge cases that the random workloads rarely or never produce: duplicate and invalid request ids, crashes
+//! during a parallel commit, and reads implied by failed operations.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -18,7 +19,7 @@ fn key(name: &str) -> Key {
     keys::user(name.as_bytes())
 }
 
-/// Three stores; keys below m lie in one range, the others in another, both led by store 1.
+/// Starts three stores with a split at `m`. Store 1 leads both ranges.
 fn cluster(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(seed, 3);
     assert!(cluster.split(&key("m")));
@@ -48,7 +49,7 @@ fn id(cluster: &mut Cluster, born_later_ms: u64) -> RequestId {
 fn transact(cluster: &mut Cluster, gateway: u64, id: RequestId, whole: &ConditionalTxn) -> Pending<TxnResult> {
     let whole = whole.clone();
     let call = move |router: Router, deadline| async move { router.transact(id, &whole, deadline).await };
-    // If it is down, through another one.
+    // Fall back to another gateway if this one is down.
     let begin = |gateway| cluster.start(gateway, LONG, call.clone());
     [gateway, 1, 2, 3].into_iter().find_map(begin).unwrap()
 }
@@ -73,7 +74,7 @@ fn both() -> ConditionalTxn {
 fn a_parallel_commit_that_was_acknowledged_is_there_although_its_gateway_dies_in_the_same_moment() {
     for seed in 0..12 {
         let mut cluster = cluster(seed);
-        // Nobody hears that it is committed.
+        // The gateway crashes before it can change the staged record to committed.
         let id = id(&mut cluster, 0);
         let first = transact(&mut cluster, 2, id, &both());
         assert!(matches!(wait(&mut cluster, &first), Some(Ok(_))), "seed {seed}");
@@ -97,7 +98,7 @@ fn a_parallel_commit_one_of_whose_writes_never_arrived_is_undone() {
         }
         assert_eq!(cluster.leader(&key("z")), Some(3));
         let id = id(&mut cluster, 0);
-        // Its gateway knows where everything lies.
+        // Warm the gateway's range cache.
         for name in ["a", "z"] {
             assert_eq!(cluster.put(2, &key(&format!("{name}-known")), "x", LONG).unwrap().result, Ok(()));
         }
@@ -111,9 +112,10 @@ fn a_parallel_commit_one_of_whose_writes_never_arrived_is_undone() {
     }
 }
 
-/// Copies of one request through several gateways, some of which die, while messages come late and get lost.
+/// Sends copies of one request through several gateways under crashes, partitions and message loss, and checks that it
+/// takes effect exactly once.
 fn copies(seed: u64) {
-    // Of those that keep old versions for hours: else the request grows too old meanwhile.
+    // Use only seeds with the long GC TTL. With a short TTL, the request id would expire during the test.
     let mut cluster = cluster(seed / 3 * 9 + seed % 3);
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut roll = move |below: u64| {
@@ -129,14 +131,14 @@ fn copies(seed: u64) {
     assert_eq!(cluster.put(1, &key("guard"), "x", LONG).unwrap().result, Ok(()));
     let mut done = 0;
     for round in 0..6 {
-        // What has comparisons is known again by its record, what has none by its versions.
+        // A transaction with comparisons is deduplicated by its dedup record, and one without by the versions it wrote.
         let compares = vec![Compare { key: key("guard"), expected: Some(Bytes::from_static(b"x")) }];
         let whole = if roll(2) == 0 { both() } else { ConditionalTxn { compares, ..both() } };
         let id = id(&mut cluster, 0);
         let id = RequestId::new(id.issued_ms(), 77, round);
         let mut calls: Vec<_> =
             (0..=roll(3)).map(|_| (roll(4000), 1 + roll(3))).map(|(at, gateway)| (at, Some(gateway))).collect();
-        // One gateway dies or loses its way to a leader, at some step.
+        // `None` injects one fault at a random point.
         calls.push((roll(9000), None));
         calls.sort_unstable();
         let (mut began, mut pending) = (0, Vec::new());
@@ -158,7 +160,7 @@ fn copies(seed: u64) {
         cluster.run_for(Duration::from_millis(roll(12_000)));
         cluster.heal();
         cluster.run_for(Duration::from_secs(2));
-        // It must go through in the end; that it takes effect once is what this is about.
+        // Retry until the request succeeds. The counters then show whether it took effect more than once.
         let mut last = None;
         for _ in 0..20 {
             let asked = transact(&mut cluster, 1 + roll(3), id, &whole);
@@ -190,7 +192,7 @@ fn a_request_id_of_a_client_whose_clock_is_ahead_is_refused_also_over_several_ra
     for micros in (0..40).map(|step| 250 * step) {
         let mut cluster = cluster(micros % 7);
         let id = id(&mut cluster, 20_000);
-        // Its gateway dies at some step, and its client comes again through another one.
+        // The gateway crashes at a varying step, and the client retries through another gateway.
         let first = transact(&mut cluster, 2, id, &both());
         cluster.run_for(Duration::from_micros(micros));
         cluster.crash(2, Duration::from_secs(60));
@@ -209,7 +211,7 @@ fn two_answers_to_one_request_name_the_same_branch() {
     let mut cluster = cluster(3);
     assert_eq!(cluster.put(1, &key("a"), "x", LONG).unwrap().result, Ok(()));
     let id = id(&mut cluster, 0);
-    // The first try waits for a lock on what it is to write.
+    // Hold a lock on `z`, so that the first attempt blocks after its comparison.
     let hold = |router: Router, deadline: Duration| async move {
         let mut txn = router.begin(TxnOptions::default())?;
         txn.write(key("z"), Some(Bytes::from_static(b"held")), Wait::Block, deadline).await?;
@@ -227,7 +229,7 @@ fn two_answers_to_one_request_name_the_same_branch() {
     let first = transact(&mut cluster, 2, id, &whole);
     cluster.run_for(Duration::from_millis(40));
     assert!(!first.is_answered());
-    // Meanwhile the comparison does not hold any more, and its client, out of patience, comes again through another gateway.
+    // The comparison becomes false, and the client retries through another gateway.
     assert_eq!(cluster.put(3, &key("a"), "y", LONG).unwrap().result, Ok(()));
     let second = transact(&mut cluster, 3, id, &whole);
     let second = wait(&mut cluster, &second).unwrap();
@@ -241,7 +243,7 @@ fn two_answers_to_one_request_name_the_same_branch() {
 
 #[test]
 fn a_request_that_is_too_old_to_be_known_is_not_tried_again_and_again() {
-    // Of those that keep old versions for seconds only.
+    // Seed 3 has a GC TTL of 8 s.
     let mut cluster = cluster(3);
     let old = id(&mut cluster, 0);
     for _ in 0..20 {
@@ -250,7 +252,7 @@ fn a_request_that_is_too_old_to_be_known_is_not_tried_again_and_again() {
         }
         cluster.run_for(Duration::from_secs(1));
     }
-    // Twice the same key: step by step.
+    // Writing a key twice makes the router execute the transaction step by step.
     let steps = ["a", "z", "z"].map(|name| ConditionalOp::Write(key(name), Some(Bytes::from_static(b"old")))).to_vec();
     let (began, whole) = (cluster.now(), ConditionalTxn { success: steps, ..ConditionalTxn::default() });
     let asked = transact(&mut cluster, 1, old, &whole);
@@ -268,7 +270,7 @@ fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
             assert_eq!(cluster.put(gateway, &key(name), "x", LONG).unwrap().result, Ok(()));
         }
     }
-    // Somebody reads a little ahead, as a causality token of a clock that is ahead makes him.
+    // A causality token from a fast clock makes this transaction read at a future timestamp.
     let ahead = |router: Router, deadline: Duration| async move {
         let token = Some(router.clock().now()?.plus(Duration::from_millis(220)));
         let mut txn = router.begin(TxnOptions { causality_token: token, ..TxnOptions::default() })?;
@@ -276,8 +278,8 @@ fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
     };
     let _reader = cluster.start(1, LONG, ahead).unwrap();
     cluster.run_for(Duration::from_millis(5));
-    // What is written now commits above; whichever of the two copies commits waits for its clock before it tells, and the
-    // other one finds it done.
+    // The write must commit above that read. The copy that commits performs a commit wait. The other copy finds the
+    // transaction committed and must wait too.
     let copy = || {
         let whole = both();
         move |router: Router, deadline| async move {
@@ -300,12 +302,12 @@ fn a_key_that_was_skipped_is_no_matter_of_whoever_skipped_it() {
     for name in ["q1", "q2"] {
         assert_eq!(cluster.put(1, &key(name), "job", LONG).unwrap().result, Ok(()));
     }
-    // Two workers take jobs from a queue.
+    // Two workers take jobs from a queue with SKIP LOCKED.
     let other = |router: Router, deadline: Duration| async move {
         let mut txn = router.begin(TxnOptions::default())?;
         txn.get_and_lock(key("q1"), Strength::Exclusive, Wait::Skip, deadline).await?;
         router.clock().sleep(Duration::from_millis(100)).await;
-        // Somebody looks at the job, so that its removal lies above.
+        // Read the job outside the transaction, which pushes the delete to a higher timestamp and forces a refresh.
         assert!(router.get(key("q1"), deadline).await?.row.is_some());
         txn.write(key("q1"), None, Wait::Block, deadline).await?;
         txn.commit(deadline).await.map(drop)
@@ -329,7 +331,7 @@ fn a_key_that_was_skipped_is_no_matter_of_whoever_skipped_it() {
 #[test]
 fn what_a_refused_compare_tells_was_read_also_by_who_skips_locked_keys() {
     let mut cluster = cluster(3);
-    // Each writes its own key, because the other's is not there.
+    // Write skew: each transaction writes its own key because the other's key is absent.
     let one = |mine: &'static str, others: &'static str| {
         move |router: Router, deadline: Duration| async move {
             let mut txn = router.begin(TxnOptions::default())?;
@@ -361,7 +363,7 @@ fn who_asks_for_the_outcome_of_a_strict_transaction_is_told_when_all_clocks_have
         }
     };
     let committed = cluster.start(1, LONG, commit).unwrap();
-    // Its record is written by then, and its own gateway waits.
+    // After 100 ms the record is committed and the gateway is in its commit wait.
     cluster.run_for(Duration::from_millis(100));
     let handle = known.lock().unwrap().clone().unwrap();
     let ask = move |router: Router, deadline: Duration| {
@@ -400,7 +402,7 @@ fn what_a_refused_increment_tells_was_read() {
     for name in ["a", "b"] {
         assert_eq!(cluster.put(1, &key(name), "off", LONG).unwrap().result, Ok(()));
     }
-    // Each makes its own key a counter, because the other's is none.
+    // Write skew: each transaction turns its own key into a counter because the other's key is not one.
     let one = |mine: &'static str, others: &'static str| {
         move |router: Router, deadline: Duration| async move {
             let mut txn = router.begin(TxnOptions::default())?;
@@ -422,14 +424,15 @@ fn of_very_many_keys_that_were_read_also_the_last_is_looked_at_again() {
     let mut cluster = cluster(3);
     let put = |name: &str| BatchOp::Put { key: key(name), value: Bytes::from_static(b"x") };
     let reader = move |router: Router, deadline: Duration| async move {
-        // More than a range looks at in one step.
+        // Write more keys than a range refreshes in one request.
         let ops = (0..5000).map(|n| put(&format!("b{n:04}"))).collect();
         router.write(router.request_id()?, Write::Batch { ops }, deadline).await?;
         let mut txn = router.begin(TxnOptions::default())?;
         let span = KeySpan::new(key("b"), key("c")).unwrap();
         let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
         assert_eq!(txn.scan(request, Wait::Block, deadline).await?.rows.len(), 5000);
-        // It has to commit above this.
+        // Overwriting `a` pushes the transaction's commit timestamp above this batch, which also changes the last key
+        // read.
         let ops = vec![put("a"), put("b4999")];
         router.write(router.request_id()?, Write::Batch { ops }, deadline).await?;
         txn.write(key("a"), None, Wait::Block, deadline).await?;

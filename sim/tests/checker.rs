@@ -1,5 +1,5 @@
-//! The judge is put to the test: histories of simulated clusters are accepted as they are, and rejected once they are
-//! tampered with as a broken store would.
+//! Tests of the linearizability checker. It must accept histories from the simulator, and reject them after an anomaly
+//! is injected.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -26,8 +26,8 @@ fn ended(operation: &Op) -> u64 {
     }
 }
 
-/// Tampers with the first key that serves the purpose, of the first of some histories that has one, and expects that it is rejected,
-/// and no other.
+/// Applies `tamper` to one key and asserts that the checker rejects exactly that key. `tamper` returns `false` for an
+/// unsuitable key; up to five seeds are searched for a suitable one.
 fn rejected(seed: u64, tamper: impl Fn(&mut Vec<Op>) -> bool) {
     let found = (seed..seed + 5).map(history).find_map(|history| {
         history.keys().into_iter().find_map(|key| {
@@ -41,13 +41,13 @@ fn rejected(seed: u64, tamper: impl Fn(&mut Vec<Op>) -> bool) {
     assert!(violations[0].starts_with(&key.to_string()), "{violations:#?}");
 }
 
-/// The index of a read that saw a value, and of an answered write of another value that lies wholly between the write of
-/// that value and the read... so that what was there before is stale.
+/// Finds a read that follows two acknowledged, non-overlapping writes and observed the second. Returns the read's index
+/// and the first write's value, which would be stale.
 fn read_after_two_writes(operations: &[Op]) -> Option<(usize, Option<Bytes>)> {
     operations.iter().enumerate().find_map(|(at, read)| {
         let Seen::Read(Some(seen)) = &read.seen else { return None };
         let wrote = operations.iter().find(|op| matches!(&op.seen, Seen::Wrote(Some(value)) if value == seen))?;
-        // Something else that was there and acknowledged before this write began.
+        // Find a different value that was acknowledged before this write began.
         let older = operations.iter().find(|op| {
             is_answered(op) && ended(op) < wrote.began && matches!(&op.seen, Seen::Wrote(Some(value)) if value != seen)
         })?;
@@ -80,7 +80,7 @@ fn a_stale_read_is_rejected() {
 #[test]
 fn a_lost_write_is_rejected() {
     rejected(20_001, |operations| {
-        // Where a removal of unknown outcome may still come, nothing that is missing proves anything.
+        // An ambiguous delete could take effect at any time and would explain the missing value.
         let removes = |op: &Op| matches!(op.seen, Seen::Wrote(None) | Seen::CompareAndSwap { new: None, .. });
         if operations.iter().any(|op| removes(op) && !is_answered(op)) {
             return false;
@@ -95,7 +95,7 @@ fn a_lost_write_is_rejected() {
 
 #[test]
 fn an_effect_that_comes_twice_is_rejected() {
-    // A value is read, then another one that was written later, then the first again: its write took effect twice.
+    // Append a final read of an overwritten value, as if its write had been applied a second time.
     rejected(20_002, |operations| {
         let Some((_, stale)) = read_after_two_writes(operations) else { return false };
         let last = operations.iter().filter(|op| is_answered(op)).map(ended).max().unwrap_or(0);
@@ -120,7 +120,7 @@ fn a_swap_that_happened_twice_is_rejected() {
         let swapped =
             |op: &&Op| matches!(&op.seen, Seen::CompareAndSwap { expected: None, swapped: Some(true), new: Some(_) });
         let Some(swap) = operations.iter().find(swapped).cloned() else { return false };
-        // Right behind the first, before anybody can have removed the value.
+        // Repeat the swap immediately after the original, before any other operation can delete the value.
         let (began, client) = (ended(&swap), 99);
         let quiet = operations.iter().all(|op| op.began > began + 2 || ended(op) < began || *op == swap);
         operations.push(Operation { client, began: began + 1, ended: Outcome::Completed(began + 2), ..swap });

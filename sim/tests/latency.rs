@@ -1,6 +1,8 @@
-//! What transactions cost between datacenters, in virtual time: nothing else runs and messages take exactly as long as they
-//! are told to, so that a latency counts the ways in a row that a client waits for. That is a property of the protocol, so it
-//! is asserted; speed on real machines is measured by `make e2e SCENARIO=latency` and `make bench`.
+//! Counts the WAN round trips that each kind of transaction needs.
+//!
+//! The cluster is otherwise idle and every message has a fixed delay, so latency in virtual time measures sequential
+//! round trips. That number is a property of the protocol, so it is asserted. Use `make bench` to measure real
+//! machines.
 //!
 //! `cargo test --release -p flotilla-sim --test latency -- --nocapture` prints the table.
 
@@ -14,32 +16,32 @@ use flotilla_kv::{KvError, Router, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Key, Wait, Write, WriteResult, keys};
 
-/// From one datacenter to another; there and back is twice that.
+/// One-way delay between datacenters.
 const ONE_WAY: Duration = Duration::from_millis(10);
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Until nothing of the last transaction is left: its record ends and its locks are resolved behind the client's back.
+/// Pause between measurements, long enough for the previous transaction's asynchronous cleanup to finish.
 const REST: Duration = Duration::from_millis(400);
 const ROUNDS: usize = 21;
-/// Where the client is.
+/// The store in the client's datacenter.
 const GATEWAY: u64 = 1;
-/// The first keys of six ranges. The first is for what stays in one range, the others for what does not.
+/// Start keys of six ranges. Single-range requests use the first, and multi-range requests use the other five.
 const RANGES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 fn key(range: &str, n: usize) -> Key {
     keys::user(format!("{range}/{n}").as_bytes())
 }
 
-/// Ten keys of one range.
+/// Returns ten keys in one range.
 fn close() -> Vec<Key> {
     (0..10).map(|n| key(RANGES[0], n)).collect()
 }
 
-/// Ten keys over five ranges.
+/// Returns ten keys spread over five ranges.
 fn far() -> Vec<Key> {
     (0..10).map(|n| key(RANGES[1 + n % 5], n)).collect()
 }
 
-/// What a client asks for.
+/// A kind of request whose latency is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Deed {
     Put,
@@ -50,25 +52,25 @@ enum Deed {
     ComparedOverRanges,
     InteractiveOnePut,
     InteractiveTenPuts,
-    /// Over five ranges, while the locks of the one before are still there.
+    /// A batch over five ranges, sent while the previous batch still holds its locks on the same keys.
     BatchAgainAtOnce,
 }
 
-/// Each with its name, and how often a client waits for a way there and back: with all ranges led in its datacenter, with all
-/// led in another one, and with ranges led in all three.
+/// Each request kind, its label, and its maximum round trips with the leaders in (1) the client's datacenter, (2) one
+/// remote datacenter, (3) all three datacenters.
 const DEEDS: [(Deed, &str, [f64; 3]); 9] = [
     (Deed::Put, "one put", [1.0, 2.0, 1.0]),
     (Deed::BatchInOneRange, "batch: 10 keys, one range", [1.0, 2.0, 1.0]),
     (Deed::ComparedInOneRange, "comparison and 10 puts, one range", [1.0, 2.0, 1.0]),
     (Deed::BatchOverRanges, "batch: 10 keys, 5 ranges", [1.0, 2.0, 2.0]),
     (Deed::ReadsBeside, "5 gets and 10 puts, 5 ranges", [1.0, 3.0, 3.0]),
-    // The one before tells its record, which resolves its locks, and then they are its own.
+    // The batch waits until the previous one has committed its record and resolved its locks.
     (Deed::BatchAgainAtOnce, "batch: 10 keys, 5 ranges, the same keys again at once", [3.0, 4.0, 6.0]),
     (Deed::ComparedOverRanges, "5 comparisons and 10 puts, 5 ranges", [2.0, 5.0, 5.0]),
     (Deed::InteractiveOnePut, "interactive: one put", [2.0, 4.0, 2.0]),
     (Deed::InteractiveTenPuts, "interactive: 10 puts, 5 ranges", [11.0, 22.0, 20.0]),
 ];
-/// What is not waiting for messages: syncs, turns of loops, ways within a machine.
+/// Allowance, in round trips, for local work: fsyncs, raftstore iterations and messages within a node.
 const WORK: f64 = 0.2;
 
 fn value(round: usize) -> Bytes {
@@ -141,10 +143,10 @@ async fn interactive(router: &Router, keys: Vec<Key>, round: usize, deadline: Du
     txn.commit(deadline).await.map(drop)
 }
 
-/// How long a client at the gateway waits for a deed.
+/// Executes one request at the gateway and returns its latency.
 fn time(cluster: &mut Cluster, deed: Deed, round: usize) -> Duration {
     let call = move |router: Router, deadline| async move {
-        // Not when it was asked for: the simulator begins it with its next event.
+        // Measure inside the task, because the simulator does not poll it until the next event.
         let begun = router.clock().mono();
         deed.perform(&router, round, deadline).await?;
         Ok(router.clock().mono() - begun)
@@ -153,14 +155,14 @@ fn time(cluster: &mut Cluster, deed: Deed, round: usize) -> Duration {
     answer.result.unwrap_or_else(|error| panic!("{deed:?}: {error}"))
 }
 
-/// Three datacenters, and six ranges whose leaders are where they should be.
+/// Starts three datacenters with six ranges. `leader` maps a range's index to the store that must lead it.
 fn cluster(seed: u64, leader: impl Fn(usize) -> u64) -> Cluster {
     let mut cluster = Cluster::over_datacenters(seed, 3, ONE_WAY);
     for range in RANGES {
         assert!(cluster.split(&keys::user(range.as_bytes())), "no range begins at {range}");
     }
     for (place, range) in RANGES.iter().enumerate() {
-        // Who has led for a moment only may not hand over yet.
+        // A newly elected leader may reject a transfer, so retry.
         for _ in 0..10 {
             if cluster.leader(&key(range, 0)) != Some(leader(place)) {
                 cluster.transfer(&key(range, 0), leader(place));
@@ -169,7 +171,7 @@ fn cluster(seed: u64, leader: impl Fn(usize) -> u64) -> Cluster {
         }
         assert_eq!(cluster.leader(&key(range, 0)), Some(leader(place)), "the leader of {range}");
     }
-    // The gateway finds out where the ranges are.
+    // Warm the gateway's range cache.
     for deed in [Deed::Put, Deed::BatchOverRanges] {
         time(&mut cluster, deed, 0);
     }
@@ -177,7 +179,7 @@ fn cluster(seed: u64, leader: impl Fn(usize) -> u64) -> Cluster {
     cluster
 }
 
-/// Sorted latencies by deed. The deeds take turns.
+/// Measures all request kinds in rotation and returns the sorted latencies of each.
 fn measure(cluster: &mut Cluster) -> BTreeMap<Deed, Vec<Duration>> {
     let mut latencies: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for round in 0..ROUNDS {
@@ -186,7 +188,7 @@ fn measure(cluster: &mut Cluster) -> BTreeMap<Deed, Vec<Duration>> {
                 time(cluster, deed, round);
             }
             latencies.entry(deed).or_default().push(time(cluster, deed, round));
-            // Not in step with what nodes do at regular times.
+            // Vary the pause, so that requests do not align with the nodes' periodic work.
             cluster.run_for(REST + Duration::from_millis(7) * u32::try_from(round).unwrap());
         }
     }
@@ -209,7 +211,7 @@ fn print(title: &str, latencies: &BTreeMap<Deed, Vec<Duration>>) {
     }
 }
 
-/// A median may take as many ways as the table says; fewer are welcome.
+/// Asserts that no median latency exceeds its round trip limit in the given column of `REQUESTS`.
 fn assert_ways(latencies: &BTreeMap<Deed, Vec<Duration>>, place: usize) {
     for (deed, name, ways) in DEEDS {
         let taken = latencies[&deed][ROUNDS / 2].as_secs_f64() / (2 * ONE_WAY).as_secs_f64();
@@ -224,7 +226,7 @@ fn one_shots_that_are_led_in_the_clients_datacenter_cost_about_as_much_as_one_pu
         if seed == 0 {
             print("10 ms one way, all ranges led in the client's datacenter", &latencies);
         }
-        // The worst of its kind against the best put.
+        // Compare the slowest request of each kind with the fastest put.
         let ratio = |deed: Deed| latencies[&deed][ROUNDS - 1].as_secs_f64() / latencies[&Deed::Put][0].as_secs_f64();
         for deed in [Deed::BatchInOneRange, Deed::ComparedInOneRange] {
             assert!(ratio(deed) <= 1.1, "seed {seed}, {deed:?}: {}", ratio(deed));

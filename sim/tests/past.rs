@@ -1,4 +1,4 @@
-//! What closed timestamps give to readers of the past, and what they take from transactions that live long.
+//! Cluster tests of closed timestamps: follower reads, and the effect on long-running transactions.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
 
@@ -15,7 +15,7 @@ fn key(name: &str) -> Key {
     keys::user(name.as_bytes())
 }
 
-/// Keys below m lie in one range, the others in another, both led by the first store.
+/// Splits at `m` and makes store 1 the leader of both ranges.
 fn in_two_ranges(mut cluster: Cluster) -> Cluster {
     assert!(cluster.split(&key("m")));
     for name in ["a", "z"] {
@@ -27,7 +27,7 @@ fn in_two_ranges(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// One client's call through a node, and how long it took.
+/// Runs a client call on a gateway. Returns its result and latency.
 fn call<T: Send + 'static, F>(
     cluster: &mut Cluster,
     gateway: u64,
@@ -42,7 +42,7 @@ where
     (answer.result, answer.at - began)
 }
 
-/// Others write in both ranges, so that they close.
+/// Writes to both ranges for the given time, so that their closed timestamps advance.
 fn others_write(cluster: &mut Cluster, time: Duration) {
     let until = cluster.now() + time;
     while cluster.now() < until {
@@ -77,7 +77,7 @@ fn number(cluster: &mut Cluster, name: &str) -> i64 {
     answer.unwrap().row.map_or(0, |row| i64::from_be_bytes(row.value[..].try_into().unwrap()))
 }
 
-/// Each seed switches the ways to commit another way. (Those that are left out keep old versions for too short a time.)
+/// The seeds enable different commit optimisations. Seeds 3 to 5 are skipped because their GC TTL is too short.
 #[test]
 fn a_transaction_that_lives_long_commits_above_what_was_closed_if_nothing_that_it_read_has_changed() {
     for (seed, changes) in (0..3).chain(6..12).zip([false, false, true].into_iter().cycle()) {
@@ -108,8 +108,8 @@ fn a_transaction_that_lives_long_commits_above_what_was_closed_if_nothing_that_i
     }
 }
 
-/// The second write of a key lies above what was closed meanwhile, and the transaction does not know how high: its answer was
-/// lost. Committed lower, it would lose the first one.
+/// The second write to `z` is pushed above the closed timestamp, but its response is lost, so the coordinator does not
+/// learn the new timestamp. Committing below that timestamp would lose the first write to `z`.
 #[test]
 fn nothing_is_lost_when_a_savepoint_takes_back_a_write_whose_answer_was_lost() {
     for seed in 0..6 {
@@ -139,7 +139,7 @@ fn nothing_is_lost_when_a_savepoint_takes_back_a_write_whose_answer_was_lost() {
     }
 }
 
-/// Ten milliseconds lie between any two stores.
+/// The one-way delay between stores is 10 ms, so a read that takes less than 2 ms was served locally.
 #[test]
 fn a_read_of_the_past_waits_for_no_other_datacenter() {
     let mut cluster = in_two_ranges(Cluster::over_datacenters(1, 3, Duration::from_millis(10)));
@@ -159,7 +159,7 @@ fn a_read_of_the_past_waits_for_no_other_datacenter() {
     let now = |cluster: &mut Cluster| -> Timestamp {
         call(cluster, 2, |router, _| async move { Ok(router.clock().now()?) }).0.unwrap()
     };
-    // It learns where the ranges lie.
+    // Warm the gateway's range cache.
     call(&mut cluster, 2, reads(None)).0.unwrap();
     let (present, took_present) = call(&mut cluster, 2, reads(None));
     let began = now(&mut cluster);

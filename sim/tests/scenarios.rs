@@ -1,4 +1,4 @@
-//! One thing goes wrong, and the test says what must follow.
+//! Injects one disk, network or clock fault at a time and checks the cluster's response.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -8,7 +8,7 @@ use flotilla_kv::KvError;
 use flotilla_sim::Cluster;
 use flotilla_types::{Key, RangeError, keys};
 
-/// The support duration of the product: so long a lease can last without being renewed.
+/// The support duration: the longest time that a lease lasts without renewal.
 const LEASE: Duration = Duration::from_millis(2500);
 const SOON: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(15);
@@ -17,7 +17,7 @@ fn key() -> Key {
     keys::user(b"k")
 }
 
-/// Three stores, one acknowledged value, led by store 1.
+/// Starts three stores, makes store 1 the leader, and writes the value `old`.
 fn cluster(seed: u64) -> Cluster {
     let mut cluster = Cluster::new(seed, 3);
     for _ in 0..5 {
@@ -46,13 +46,13 @@ fn a_store_whose_log_stalls_loses_its_leaderships_within_the_lease_and_acknowled
         let mut cluster = cluster(seed);
         cluster.stall_disk(1, Duration::from_secs(30));
         let stalled = cluster.now();
-        // A client that insists on this store hears of no success; one that asks the others is served in time.
+        // The stalled store cannot acknowledge the write, so it succeeds only after another store takes over.
         let written = cluster.put(2, &key(), "new", LONG).expect("an answer");
         assert_eq!(written.result, Ok(()), "seed {seed}");
         let took = written.at - stalled;
         assert!(took > Duration::from_millis(500) && took < LEASE + Duration::from_secs(3), "seed {seed}: {took:?}");
         assert_ne!(cluster.leader(&key()), None);
-        // From here on the stalled store may serve nothing: its lease has ended, at its own clock too.
+        // Wait until the lease has expired on the stalled store's own clock. It must then serve no reads.
         let at = cluster.now();
         cluster.run_for((stalled + LEASE + Duration::from_millis(250)).saturating_sub(at));
         let stale = cluster.get_at(1, &key(), Duration::from_secs(1));
@@ -69,10 +69,10 @@ fn a_store_whose_log_stalls_loses_its_leaderships_within_the_lease_and_acknowled
 fn a_store_that_hears_nobody_gives_its_leases_up_and_serves_nothing_stale() {
     for seed in 0..10 {
         let mut cluster = cluster(seed);
-        // Its messages still arrive: for the others it looks alive.
+        // Cut only inbound links. The store's own messages still arrive, so it appears alive to the others.
         cluster.cut(2, 1);
         cluster.cut(3, 1);
-        // Its lease ends, and it steps down at its second look at its quorum at the latest.
+        // The lease expires, and the leader steps down by its second quorum check at the latest.
         cluster.run_for(LEASE * 3 + Duration::from_secs(1));
         assert!(matches!(cluster.leader(&key()), Some(2 | 3)), "seed {seed}: {:?}", cluster.leader(&key()));
         assert_eq!(cluster.put(2, &key(), "new", LONG).expect("an answer").result, Ok(()), "seed {seed}");
@@ -96,7 +96,7 @@ fn a_clock_that_jumps_past_the_bound_takes_its_store_out_of_service_and_nobody_e
             None | Some(Err(RangeError::StoreNotServing { .. } | RangeError::NotLeaseholder { .. })) => {}
             other => panic!("{jump_ms} ms: {other:?}"),
         }
-        // Messages from a clock far ahead move nobody's clock, and the others go on.
+        // The other stores ignore timestamps that are too far ahead, and keep serving.
         let written = cluster.put(2, &key(), "new", LONG).expect("an answer");
         assert_eq!(written.result, Ok(()), "{jump_ms} ms");
         assert_eq!(read(&mut cluster, 3).as_deref(), Some("new"));
@@ -111,7 +111,7 @@ fn a_full_disk_refuses_what_adds_data_and_still_reads_and_deletes() {
     for store in 1..=3 {
         cluster.fill_disk(store, true);
     }
-    // They hear of it from each other.
+    // Stores learn of each other's full disks through liveness heartbeats.
     cluster.run_for(Duration::from_secs(1));
     let refused = cluster.put(2, &key(), "more", SOON).expect("an answer").result;
     assert!(matches!(refused, Err(KvError::DiskFull { .. })), "{refused:?}");
@@ -154,7 +154,7 @@ fn a_damaged_entry_costs_its_replica_and_nothing_else() {
     assert_eq!(cluster.count("replicas lost"), 1, "it is noticed");
     assert_eq!(cluster.put(2, &key(), "later", LONG).unwrap().result, Ok(()));
     assert_eq!(read(&mut cluster, 1).as_deref(), Some("later"));
-    // The store lives and serves its other ranges; of this one it says nothing stale.
+    // The store keeps running, but its quarantined replica must not serve reads.
     let asked = cluster.get_at(3, &key(), Duration::from_secs(1));
     assert!(!matches!(asked, Some(Ok(_))), "{asked:?}");
     assert_sound(&cluster);

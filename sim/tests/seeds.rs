@@ -1,4 +1,4 @@
-//! A short set of seeds, judged; and that a seed replays.
+//! Runs a small set of seeds, and checks that they exercise the main faults and that runs are deterministic.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -35,7 +35,8 @@ fn a_short_set_of_seeds_is_clean() {
     }
 }
 
-/// Each of these found a bug once (docs/design/simulation.md). What they do has changed since; they cost nothing.
+/// Each of these seeds once found a bug (docs/design/simulation.md). Their schedules have changed since, so they may no
+/// longer reproduce it, but they are cheap to run.
 #[test]
 fn seeds_that_failed_once_are_clean() {
     for seed in [50, 73, 77, 79, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {

@@ -1,6 +1,8 @@
-//! Something happens at every step of a commit, on every way to commit: its gateway or a leader dies, a range's leadership moves,
-//! a range is cut. A step is the arrival of a message. Whatever happens, the transaction is there as a whole or not at all, what
-//! its client was told is true, and a repetition does it once.
+//! Injects a fault after every message of every commit path: a gateway crash, a leader crash, a leadership transfer or
+//! a split.
+//!
+//! In every case the transaction must be atomic, the result reported to the client must be correct, and a retry with
+//! the same request id must take effect exactly once.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -13,21 +15,21 @@ use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Wait, keys};
 
 const LONG: Duration = Duration::from_secs(20);
-/// After the answer it is gone on for so many steps: what follows behind the client's back is disturbed, too.
+/// Number of steps to keep testing after the client has its response, so that asynchronous cleanup is also disrupted.
 const AFTERWARDS: u64 = 12;
 
-/// A way to commit, and how a transaction is made to take it.
+/// A commit path (docs/design/transactions.md, "Ways to commit").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Path {
-    /// One request, one range.
+    /// A one-shot transaction on a single range.
     OnePhase,
-    /// Locks in one range, resolved with the record.
+    /// An interactive transaction on a single range. Its locks are resolved together with its record.
     Local,
-    /// One request, two ranges: the record beside the writes.
+    /// A one-shot transaction on two ranges. Its record is staged in parallel with its writes.
     Parallel,
-    /// Writes that were answered early, proven beside the record.
+    /// An interactive transaction with pipelined writes, which are verified in parallel with staging the record.
     Pipelined,
-    /// The record after the writes.
+    /// An interactive transaction whose record is committed after all its writes have been replicated.
     Explicit,
 }
 
@@ -35,9 +37,9 @@ enum Path {
 enum Event {
     GatewayDies,
     LeaderDies,
-    /// The leadership of the record's range moves, or that of the other key.
+    /// The leadership of the range containing the anchor key, or the other key, is transferred.
     Moves(Side),
-    /// A range is cut right before one of the keys.
+    /// A range is split at one of the two keys.
     IsCut(Side),
 }
 
@@ -53,7 +55,7 @@ impl Path {
         TxnConfig { parallel_commit: fast, pipelining: self == Self::Pipelined, ..TxnConfig::default() }
     }
 
-    /// Its two keys, of which nobody has written the like before.
+    /// Returns the two keys for the `n`th transaction. Each transaction uses new keys.
     fn keys(self, n: u64) -> [Key; 2] {
         let other = if matches!(self, Self::OnePhase | Self::Local) { "a" } else { "z" };
         [format!("a{n:04}-1"), format!("{other}{n:04}-2")].map(|name| keys::user(name.as_bytes()))
@@ -64,15 +66,15 @@ impl Path {
     }
 }
 
-/// What a client knows of its transaction when its gateway is gone.
+/// Holds the transaction handle, with which the client can query the outcome after its gateway has crashed.
 type Handle = Arc<Mutex<Option<TxnHandle>>>;
 
-/// What an interactive transaction writes beside them and takes back.
+/// Returns the key that an interactive transaction writes and then rolls back to a savepoint.
 fn regretted(keys: &[Key; 2]) -> Key {
     Key::new([keys[1].as_bytes(), b"-regretted"].concat())
 }
 
-/// A transaction that writes both keys, and something else that it takes back.
+/// Writes both keys. Between them, writes a third key and rolls that write back to a savepoint.
 async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle: Handle) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions::default())?;
     let value = Some(Bytes::from_static(b"1"));
@@ -99,7 +101,7 @@ impl Case {
         Self { cluster, path, event, leader: 1 }
     }
 
-    /// Asks through some node that is up.
+    /// Runs a call on the first gateway that is up.
     fn ask<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> Option<Result<T, KvError>>
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
@@ -112,7 +114,7 @@ impl Case {
         self.cluster.wait(pending, LONG).map(|answer| answer.result)
     }
 
-    /// All is well: the first store leads both ranges, or the third, and the second knows where they are.
+    /// Waits until `self.leader` (store 1 or 3) leads both ranges and the gateway, store 2, has cached their locations.
     fn prepare(&mut self, keys: &[Key; 2]) {
         for key in keys {
             let limit = self.cluster.now() + Duration::from_secs(60);
@@ -140,8 +142,8 @@ impl Case {
         }
     }
 
-    /// Sends a transaction, lets the event happen after so many steps, and looks at what came of both. Says whether its client
-    /// had been answered before.
+    /// Starts a transaction, injects the fault after `step` messages, and checks the outcome. Returns whether the
+    /// client had its response before the fault.
     fn run(&mut self, step: u64) -> bool {
         let keys = self.path.keys(step);
         self.prepare(&keys);
@@ -164,7 +166,7 @@ impl Case {
         let told =
             if self.event == Event::GatewayDies { asked.take().map(|answer| answer.result) } else { self.wait(&asked) };
         if !is_whole {
-            // Whoever comes first finds out for all what became of it.
+            // Read the rolled-back key first, so that this read is the one that recovers the transaction.
             let taken_back = self.hold(&[regretted(&keys)]);
             assert_eq!(taken_back, [false], "{:?}, {:?} at step {step}: taken back", self.path, self.event);
         }
@@ -172,7 +174,7 @@ impl Case {
         let expected = if is_whole { there[0] } else { self.committed(&told, &handle) };
         assert_eq!(there, [expected; 2], "{:?}, {:?} at step {step}: told {told:?}", self.path, self.event);
         if is_whole {
-            // Its client sends it again, through another gateway.
+            // Retry with the same request id, through another gateway.
             let done = self.ask(|router, deadline| {
                 let whole = whole.clone();
                 async move { router.transact(id, &whole, deadline).await }
@@ -190,7 +192,7 @@ impl Case {
         (id, ConditionalTxn { success: then, ..ConditionalTxn::default() })
     }
 
-    /// Asks until somebody can answer: a node that has just started waits for its clock.
+    /// Retries a call until it succeeds. A restarted node rejects calls until its clock is usable.
     fn ask_on<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> T
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
@@ -205,7 +207,8 @@ impl Case {
         }
     }
 
-    /// Whether a transaction is committed: as its client was told, or as the record says.
+    /// Returns whether the transaction committed, according to the client's result or, if that is ambiguous, the
+    /// transaction record.
     fn committed(&mut self, told: &Option<Result<(), KvError>>, handle: &Handle) -> bool {
         let handle = match told {
             Some(Ok(())) => return true,
@@ -221,7 +224,8 @@ impl Case {
         matches!(outcome, Some(Ok(Some(Outcome::Committed { .. }))))
     }
 
-    /// Whether keys were written, and once, at one moment: the transaction may still be on its way.
+    /// Returns whether each key exists, and asserts that none was incremented twice. The keys are read in one
+    /// transaction because the transaction under test may still be in flight.
     fn hold<const N: usize>(&mut self, keys: &[Key; N]) -> [bool; N] {
         let rows = self.ask_on(|router, deadline| {
             let keys = keys.clone();
@@ -288,14 +292,14 @@ fn a_parallel_commit_is_finished_at_once_although_its_record_is_refused_for_a_wh
     let (mut case, keys) = (Case::new(path, Event::GatewayDies), path.keys(0));
     case.prepare(&keys);
     let (id, whole) = case.whole(&keys);
-    // More than one request puts up with.
+    // Reject more attempts than the router makes for a single request.
     case.cluster.refuse_commits(6);
     let done = case.ask(|router, deadline| {
         let whole = whole.clone();
         async move { router.transact(id, &whole, deadline).await }
     });
     assert!(matches!(done, Some(Ok(_))), "{done:?}");
-    // Nobody has to wait until its coordinator is taken for dead, after five seconds.
+    // The locks must be released well before the 5 s after which the transaction would count as abandoned.
     for key in &keys {
         let written = case.cluster.put(1, key, "1", Duration::from_secs(3));
         assert_eq!(written.unwrap().result, Ok(()), "{key}");

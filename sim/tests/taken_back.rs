@@ -1,4 +1,4 @@
-//! What transactions take back, by themselves or because a step was not done.
+//! Cluster tests of partial rollbacks: savepoints, and failed steps that must leave no effect.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -56,7 +56,7 @@ fn a_range_delete_that_meets_a_lock_removes_nothing_in_the_ranges_before_it() {
         let mut other = router.begin(TxnOptions::default())?;
         other.write(key("z"), value("other"), Wait::Block, deadline).await?;
         let mut txn = router.begin(TxnOptions::default())?;
-        // The lock is still remembered beside the write, and must not be taken for it.
+        // The unreplicated lock remains alongside the intent and must not be mistaken for it.
         txn.get_and_lock(key("b"), Strength::Exclusive, Wait::Block, deadline).await?;
         txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
         let span = KeySpan::new(key("a"), key("zz")).unwrap();
@@ -84,7 +84,7 @@ fn a_transaction_whose_first_lock_was_refused_keeps_the_place_of_its_record() {
         let refused = txn.write(key("a"), value("new"), Wait::Error, deadline).await;
         assert!(matches!(refused, Err(KvError::Locked(_))), "{refused:?}");
         txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
-        // A late copy of the refused request would lay a lock that names this place.
+        // A delayed copy of the rejected request would create a lock that points to this anchor.
         assert_eq!(txn.handle().unwrap().anchor, key("a"));
         txn.commit(deadline).await?;
         other.rollback().await;

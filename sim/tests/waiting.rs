@@ -1,4 +1,4 @@
-//! Transactions that wait, for each other's locks or for the clock, in a whole cluster.
+//! Cluster tests of transactions that encounter each other's locks: long waits, deadlocks and non-blocking reads.
 
 #![allow(clippy::unwrap_used, missing_docs)]
 
@@ -22,7 +22,7 @@ fn answer<T>(cluster: &mut Cluster, pending: &Pending<T>) -> Result<T, KvError> 
     cluster.wait(pending, LONG).unwrap().result
 }
 
-/// Locks the key, thinks, writes it and commits.
+/// Returns a transaction that locks the key, sleeps for `think_time`, writes the key and commits.
 fn locker(
     strength: Strength,
     thinks: Duration,
@@ -42,7 +42,8 @@ fn locker(
 fn who_waited_long_for_its_first_lock_is_not_taken_for_dead_when_it_has_it() {
     let mut cluster = Cluster::new(5, 3);
     assert_eq!(cluster.put(1, &key(), "x", LONG).unwrap().result, Ok(()));
-    // A transaction has no heartbeats before its first lock. The second and third get theirs after more than their five seconds.
+    // A transaction sends no heartbeats before its first lock. The second and third transactions wait for that lock for
+    // longer than the 5 s heartbeat timeout.
     let mut waiting = Vec::new();
     for (gateway, thinks) in [(1, 7000), (2, 500), (3, 500)] {
         waiting.push(cluster.start(gateway, LONG, locker(Strength::Exclusive, Duration::from_millis(thinks))).unwrap());
@@ -53,7 +54,7 @@ fn who_waited_long_for_its_first_lock_is_not_taken_for_dead_when_it_has_it() {
     }
 }
 
-/// Writes the key, thinks and commits.
+/// Writes the key, holds the lock for 75 s and commits.
 async fn writer(router: Router, deadline: Duration) -> Result<(), KvError> {
     let mut txn = router.begin(TxnOptions::default())?;
     txn.write(key(), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;
@@ -91,7 +92,7 @@ fn waits_for_long<A, B>(
     let holder = cluster.start(1, long, holds).unwrap();
     cluster.run_for(Duration::from_millis(50));
     let waiting = cluster.start(2, long, waits).unwrap();
-    // Others leave records, which are forgotten after a minute.
+    // Other transactions create dedup records. These expire after a minute, which raises the dedup floor.
     for _ in 0..80 {
         let other = |router: Router, deadline: Duration| async move {
             let compares = vec![Compare { key: keys::user(b"a"), expected: None }];
@@ -172,7 +173,7 @@ fn who_came_past_a_lock_does_not_wait_for_its_holder() {
                 first.increment(done.clone(), 1, Wait::Block, deadline).await?;
                 first.commit(deadline).await
             };
-            // Long enough for the first one to look for a circle.
+            // Stay open long enough for the first transaction to run deadlock detection.
             let thinks = async {
                 router.clock().sleep(Duration::from_millis(500)).await;
                 second.commit(deadline).await
@@ -202,7 +203,7 @@ fn a_scan_in_chunks_shows_one_moment_while_others_write() {
     for isolation in [Isolation::ReadCommitted, Isolation::Snapshot, Isolation::Serializable] {
         let reader = move |router: Router, deadline: Duration| async move {
             let mut txn = router.begin(TxnOptions { isolation, ..TxnOptions::default() })?;
-            // What it has written binds its snapshot to nothing.
+            // Under READ COMMITTED, an earlier write must not pin the transaction's snapshot.
             txn.write(key(), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;
             let (mut span, mut values) = (KeySpan { start: keys::user(b"a"), end: keys::user(b"e") }, Vec::new());
             loop {

@@ -1,9 +1,9 @@
-//! The known anomalies of isolation, as scripts, at each level: which can happen, and what happens instead. In the manner of
-//! Martin Kleppmann's Hermitage (github.com/ept/hermitage), against whole stores in virtual time.
+//! Tests which isolation anomalies each isolation level allows, and how it prevents the others. The approach follows
+//! Martin Kleppmann's Hermitage (github.com/ept/hermitage), applied to a simulated cluster.
 //!
-//! Each file of `scripts` is a script with the traces that it left. The table of `docs/reference/isolation.md` is made of them. When
-//! behaviour has changed on purpose, `UPDATE=1 cargo test --release -p flotilla-sim --test anomalies` writes both anew; the
-//! difference is for review.
+//! Each file in `scripts/` contains one script followed by its expected traces. The table in
+//! `docs/reference/isolation.md` is generated from the same runs. After an intended change of behaviour, regenerate
+//! both with `UPDATE=1 cargo test --release -p flotilla-sim --test anomalies` and review the diff.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,10 +20,10 @@ use play::{ALONE, FIRST_SEED, LEVELS, Level, Pace, Played, SERIALIZABLE, STRICT,
 use script::{Script, parse};
 use table::{Shown, page_with_table};
 
-/// What only `strict` must prevent.
+/// The only anomaly that SERIALIZABLE allows and `strict` prevents.
 const CAUSAL_REVERSE: &str = "causal reverse over several keys";
 
-/// All scripts, in the order of the table. Read once: an update writes to their files.
+/// Returns all scripts in table order. They are read only once, because `UPDATE=1` rewrites the files.
 fn scripts() -> &'static [(PathBuf, Script)] {
     static ALL: OnceLock<Vec<(PathBuf, Script)>> = OnceLock::new();
     ALL.get_or_init(|| {
@@ -38,7 +38,7 @@ fn scripts() -> &'static [(PathBuf, Script)] {
     })
 }
 
-/// A script at a level, at each of its paces.
+/// Runs a script at one isolation level, once for each pace that the script allows.
 fn paces(script: &Script, level: Level, seed: u64) -> Vec<(Pace, Played)> {
     let paces: &[Pace] = if script.only_at_once { &[Pace::AtOnce] } else { &[Pace::AtOnce, Pace::WithPauses] };
     paces.iter().map(|pace| (*pace, play(script, level, *pace, seed))).collect()
@@ -48,12 +48,13 @@ fn is_possible(paces: &[(Pace, Played)]) -> bool {
     paces.iter().any(|(_, played)| played.possible)
 }
 
-/// The promise of the strong levels. The others promise less; what they do is in the table.
+/// Returns whether a level guarantees to prevent a script's anomaly. The weaker levels are checked only against the
+/// recorded traces and the table.
 fn must_prevent(level: Level, script: &Script) -> bool {
     level == STRICT || (level == SERIALIZABLE && script.name != CAUSAL_REVERSE)
 }
 
-/// All scripts at all levels, played once for all tests.
+/// Returns the results of all scripts at all levels. They are computed once and shared by the tests.
 fn all() -> &'static [Shown] {
     static ALL: OnceLock<Vec<Shown>> = OnceLock::new();
     ALL.get_or_init(|| {
@@ -66,7 +67,7 @@ fn all() -> &'static [Shown] {
     })
 }
 
-/// Compares a file with what it should hold, or writes that.
+/// Asserts that a file has the expected contents. If `UPDATE` is set, writes the file instead.
 fn assert_file(file: &Path, wanted: &str) {
     if std::env::var_os("UPDATE").is_some() {
         fs::write(file, wanted).unwrap();
@@ -115,7 +116,7 @@ fn where_nothing_isolates_each_script_shows_what_it_looks_for() {
     }
 }
 
-/// One more seed, or as many as `ANOMALY_SEEDS` says. They have other delays and other gateways.
+/// Other seeds vary the message delays and gateways. `ANOMALY_SEEDS` sets their number; the default is 1.
 #[test]
 fn other_seeds_show_nothing_that_serializable_and_strict_must_prevent() {
     let seeds = std::env::var("ANOMALY_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());

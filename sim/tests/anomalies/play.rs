@@ -1,5 +1,5 @@
-//! Plays a script at a level, step by step, in a cluster of three stores whose keys lie in four ranges, and says whether the
-//! anomaly happened.
+//! Executes a script step by step at one isolation level and reports whether the anomaly occurred. The cluster has
+//! three stores, and the scripts' keys span four ranges.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,24 +11,26 @@ use flotilla_types::{Isolation, Timestamp, Write, WriteResult};
 use crate::script::{Condition, Deed, Event, Script, Step};
 use crate::session::{Asked, Said, Session, Told, encoded, key};
 
-/// A step that was not answered for so long waits for somebody.
+/// A step that has not completed after this time counts as blocked.
 const WAITS: Duration = Duration::from_secs(3);
-/// What waited is answered within this time after the other has ended.
+/// Time allowed after each step for blocked steps to resume.
 const RESUMES: Duration = Duration::from_millis(500);
-/// When the script is over, what still waits may go on for so long: others expire meanwhile, and deadlocks are broken.
+/// Time allowed at the end of a script for blocked steps to finish. It covers transaction expiry and deadlock
+/// detection.
 const LAST_WAIT: Duration = Duration::from_secs(30);
-/// The seed of the traces that are written down.
+/// The seed of the recorded traces.
 pub(crate) const FIRST_SEED: u64 = 1;
-/// Longer than clocks may differ: what was written before a pause is never uncertain after it.
+/// Pause between steps. It exceeds the maximum clock offset, so earlier writes fall outside the uncertainty interval of
+/// later transactions.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// What a transaction may see of others.
+/// An isolation level under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Level {
     pub(crate) name: &'static str,
     isolation: Isolation,
     strict: bool,
-    /// Each step is a transaction of its own.
+    /// Whether each step runs as its own transaction.
     alone: bool,
 }
 
@@ -36,7 +38,7 @@ const fn level(name: &'static str, isolation: Isolation, strict: bool) -> Level 
     Level { name, isolation, strict, alone: false }
 }
 
-/// The columns of the table.
+/// The levels that form the columns of the table.
 pub(crate) const LEVELS: [Level; 4] = [
     level("READ COMMITTED", Isolation::ReadCommitted, false),
     level("SNAPSHOT", Isolation::Snapshot, false),
@@ -45,25 +47,25 @@ pub(crate) const LEVELS: [Level; 4] = [
 ];
 pub(crate) const SERIALIZABLE: Level = level("SERIALIZABLE", Isolation::Serializable, false);
 pub(crate) const STRICT: Level = level("strict", Isolation::Serializable, true);
-/// Nothing isolates: here a script must show what it looks for.
+/// The control case without isolation between steps. It shows that a script can detect its anomaly.
 pub(crate) const ALONE: Level = Level { alone: true, ..level("each step alone", Isolation::Serializable, false) };
 
-/// How fast the steps follow each other. At once, what others wrote before is uncertain and snapshots move up to it; with
-/// pauses, they stay where they are.
+/// The timing of a script's steps. Without pauses, other transactions' writes fall into a reader's uncertainty interval
+/// and move its read timestamp forward. With pauses they do not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
     AtOnce,
     WithPauses,
 }
 
-/// What came of a script.
+/// The result of one execution of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Played {
-    /// The anomaly happened.
+    /// Whether the anomaly occurred.
     pub(crate) possible: bool,
-    /// How the store kept it away, in single words.
+    /// The mechanisms that intervened: `wait`, `restart`, `abort` or `error`.
     pub(crate) means: BTreeSet<&'static str>,
-    /// The steps with their answers.
+    /// The steps and their results, one per line.
     pub(crate) trace: String,
 }
 
@@ -73,19 +75,19 @@ struct Play<'a> {
     pace: Pace,
     cluster: Cluster,
     sessions: BTreeMap<usize, Session>,
-    /// Whose step is known to wait.
+    /// Transactions whose current step is blocked.
     waiting: BTreeSet<usize>,
-    /// By how many stores the gateways are moved on: other seeds try other ways.
+    /// Offset added to each transaction's gateway, so that different seeds use different gateways.
     shift: u64,
-    /// Who read what where, in this order.
+    /// All reads in order of completion, as (transaction, key or span, result).
     reads: Vec<(usize, String, String)>,
-    /// Who committed, in the order in which they were told, and at what timestamp.
+    /// Committed transactions in order of acknowledgement, with their commit timestamps.
     committed: Vec<(usize, Timestamp)>,
     means: BTreeSet<&'static str>,
     trace: String,
 }
 
-/// Plays a script.
+/// Executes a script on a new cluster.
 pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Played {
     let mut play = Play {
         script,
@@ -94,7 +96,7 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Play
         cluster: prepared(seed, &script.given),
         sessions: BTreeMap::new(),
         waiting: BTreeSet::new(),
-        // Where clocks and links of single stores matter, it also matters who is where.
+        // Scripts that manipulate specific clocks and links need fixed gateways.
         shift: if script.only_at_once { 0 } else { seed - FIRST_SEED },
         reads: Vec::new(),
         committed: Vec::new(),
@@ -109,7 +111,8 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Play
     Played { possible, means: play.means, trace: play.trace }
 }
 
-/// Three stores; the keys below `b`, from `b`, from `p` and from `p5` on lie in ranges of their own, led by different stores.
+/// Starts three stores, splits at `b`, `p` and `p5`, spreads the leaders over the stores, and writes the initial
+/// values.
 fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     let mut cluster = Cluster::new(seed, 3);
     for cut in ["b", "p", "p5"] {
@@ -126,7 +129,7 @@ fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
         });
         assert_eq!(written, WriteResult::Done);
     }
-    // Every gateway knows where the ranges are, so that a cut between two stores costs a script nothing else.
+    // Warm every gateway's range cache, so that a partition does not also block range lookups.
     for gateway in 1..=3 {
         for name in ["a", "b", "p", "p5"] {
             let read = cluster.get(gateway, &key(name), WAITS);
@@ -137,9 +140,9 @@ fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     cluster
 }
 
-/// Makes a store the leader of a key's range.
+/// Makes `store` the leader of the range containing the named key.
 fn lead(cluster: &mut Cluster, name: &str, store: u64) {
-    // Who has led for a moment only may not hand over yet.
+    // A newly elected leader may reject a transfer, so retry.
     for _ in 0..5 {
         if cluster.leader(&key(name)) != Some(store) {
             cluster.transfer(&key(name), store);
@@ -149,7 +152,7 @@ fn lead(cluster: &mut Cluster, name: &str, store: u64) {
     assert_eq!(cluster.leader(&key(name)), Some(store), "{name} is not led there");
 }
 
-/// A call of the test itself, which must succeed.
+/// Runs a setup call on store 1. Panics if it fails.
 fn call<T: Send + 'static, F>(cluster: &mut Cluster, ask: impl FnOnce(flotilla_kv::Router, Duration) -> F) -> T
 where
     F: Future<Output = Result<T, KvError>> + Send + 'static,
@@ -193,7 +196,8 @@ impl Play<'_> {
         }
     }
 
-    /// Sends a step on its way, and waits for its answer or until it is clear that it waits.
+    /// Starts a step and runs until it completes or counts as blocked. If the transaction is already blocked, queues
+    /// the step.
     fn ask(&mut self, who: usize, asked: Asked) {
         let options = self.options(who);
         let (alone, gateway) = (self.level.alone, (who as u64 - 1 + self.shift) % 3 + 1);
@@ -228,7 +232,7 @@ impl Play<'_> {
         }
     }
 
-    /// Steps that waited may be answered now.
+    /// Runs for at most `within`, so that blocked steps can complete.
     fn resume(&mut self, within: Duration) {
         let limit = self.cluster.now() + within;
         while self.sessions.values().any(Session::is_busy) && self.cluster.now() < limit {
@@ -238,7 +242,7 @@ impl Play<'_> {
         }
     }
 
-    /// Takes what answers there are, in the order in which they came, and sends what stood behind these steps.
+    /// Records the completed steps in order of completion, and starts the steps that were queued behind them.
     fn take_answers(&mut self) {
         let told = self.sessions.iter_mut().filter_map(|(who, session)| session.take().map(|told| (*who, told)));
         let mut told: Vec<_> = told.collect();
@@ -270,7 +274,7 @@ impl Play<'_> {
 
     fn refused(&mut self, error: &KvError) -> String {
         let (word, shown) = match error {
-            // All that it read is looked at at once, and the first to answer is named.
+            // Spans are refreshed in parallel and the error names the first to fail. Omit it to keep the trace stable.
             KvError::RetryTxn { reason: RetryReason::RefreshFailed, .. } => {
                 ("restart", "RESTART: what it read was written since".to_owned())
             }
@@ -288,7 +292,7 @@ impl Play<'_> {
         self.trace.push('\n');
     }
 
-    /// All that is there in the end.
+    /// Scans and formats the final contents of the database.
     fn rows(&mut self) -> String {
         let mut last = Session::new(1, TxnOptions::default(), true);
         let deed = Deed::Scan("a".to_owned(), "z".to_owned());

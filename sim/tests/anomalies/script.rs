@@ -1,7 +1,7 @@
-//! The language of the scripts. Each file is one anomaly:
+//! Parser for anomaly scripts. Each file describes one anomaly:
 //!
 //! ```text
-//! # What happens here, and why it would be wrong.
+//! # Both transactions increment a, and one increment is lost.
 //! name: lost update (P4)
 //! given: a=10 b=20
 //!
@@ -13,53 +13,63 @@
 //!
 //! anomaly if T1 committed, T2 committed, finally a = 11
 //! ```
-//! All values are numbers, so that each key can be counted up; `=a+1` is one more than what the transaction read last at `a`.
-//! The transactions begin with their first step; T1 works through store 1, T2 through store 2 and so on, modulo 3
-//! (other seeds begin elsewhere).
 //!
-//! Steps: `get K`, `lock K` (get for update), `share K` (get for share), `put K V`, `delete K`, `increment K N`, `cas K OLD NEW`,
-//! `scan K..K`, `delete-range K..K`, `savepoint`, `rollback-to` (the last savepoint), `commit`, `rollback`. Beside them the world moves: `cut S S` and `mend S S` (messages from
-//! one store to another), `clock S MS` (a store's wall clock steps), `pause MS`,
-//! `lead K S` (a store becomes the leader of a key's range), `split K`.
+//! All values are integers. `=a+1` is the value that the transaction last read from `a`, plus one. A transaction begins
+//! with its first step. With the first seed, T1 uses store 1 as its gateway, T2 uses store 2, and so on, modulo 3.
 //!
-//! The heads `pace: at once` (only without pauses between the steps), `token: T2 of T1` (a transaction begins with another's
-//! causality token) are for the scripts about real time, and `alone: prevented` says that steps which are transactions of their
-//! own cannot show the anomaly either.
+//! Transaction steps: `get K`, `lock K` (get for update), `share K` (get for share), `put K V`, `delete K`, `increment
+//! K N`, `cas K OLD NEW`, `scan K..K`, `delete-range K..K`, `savepoint`, `rollback-to` (the last savepoint), `commit`
+//! and `rollback`.
 //!
-//! Conditions, all of which must hold; several lines are alternatives: `T1 committed`, `T1 committed before T2`,
-//! `T1 read a = 10 then b = none` (answers in this order, others between them), `finally a = 11`.
+//! Cluster events:
+//!
+//! - `cut S S` and `reconnect S S` drop and restore messages from the first store to the second.
+//! - `clock S MS` steps a store's wall clock.
+//! - `pause MS` advances time.
+//! - `lead K S` transfers the leadership of a key's range to a store.
+//! - `split K` splits a range at a key.
+//!
+//! Optional headers:
+//!
+//! - `pace: no pauses` skips the run with pauses between steps. Scripts about real-time order need this.
+//! - `token: T2 of T1` begins T2 with T1's commit timestamp as its causality token.
+//! - `autocommit: prevented` declares that the anomaly cannot occur even if each step is its own transaction.
+//!
+//! The anomaly has occurred if all conditions on any one `anomaly if` line hold. The conditions are `T1 committed`, `T1
+//! committed before T2`, `T1 read a = 10 then b = none` (in this order, possibly with other reads in between) and
+//! `finally a = 11`.
 
 use std::collections::BTreeMap;
 
-/// What separates the script from the traces it left.
+/// The line that separates a script from its recorded traces.
 pub(crate) const TRACES: &str = "==== traces ====";
 
-/// One anomaly.
+/// A parsed script.
 #[derive(Debug)]
 pub(crate) struct Script {
     pub(crate) name: String,
     pub(crate) given: Vec<(String, i64)>,
     pub(crate) steps: Vec<Step>,
-    /// It happened if all conditions of one of these hold.
+    /// The anomaly has occurred if all conditions in any one of these lists hold.
     pub(crate) anomaly: Vec<Vec<Condition>>,
-    /// Pauses between the steps would spoil it.
+    /// Whether the script must run without pauses between its steps.
     pub(crate) only_at_once: bool,
-    /// Who begins with whose token.
+    /// Maps a transaction to the transaction whose causality token it begins with.
     pub(crate) tokens: BTreeMap<usize, usize>,
-    /// Even steps that are transactions of their own do not show it.
+    /// Whether the anomaly is prevented even if each step is its own transaction.
     pub(crate) prevented_alone: bool,
-    /// The text itself, without the traces behind it.
+    /// The script's source text, without the traces.
     pub(crate) head: String,
 }
 
-/// One line.
+/// One step of a script, with its source text.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
     Txn { who: usize, deed: Deed, text: String },
     World(Event, String),
 }
 
-/// What happens beside the transactions.
+/// A change to the cluster between transaction steps.
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
     Cut(u64, u64),
@@ -70,7 +80,7 @@ pub(crate) enum Event {
     Pause(u64),
 }
 
-/// What a transaction does.
+/// An operation within a transaction.
 #[derive(Debug, Clone)]
 pub(crate) enum Deed {
     Get(String),
@@ -89,21 +99,21 @@ pub(crate) enum Deed {
     Scan(String, String),
     DeleteRange(String, String),
     Savepoint,
-    /// To the last savepoint.
+    /// Rolls back to the last savepoint.
     RollbackTo,
     Commit,
     Rollback,
 }
 
-/// What is written.
+/// The value of a put.
 #[derive(Debug, Clone)]
 pub(crate) enum Value {
     Number(i64),
-    /// What the transaction read last at a key, and so much more.
+    /// The value that the transaction last read from a key, plus a delta.
     Read(String, i64),
 }
 
-/// Something to be seen when all is over.
+/// A condition that is evaluated after the script has finished.
 #[derive(Debug, Clone)]
 pub(crate) enum Condition {
     Committed(usize),
@@ -112,7 +122,7 @@ pub(crate) enum Condition {
     Finally(String, String),
 }
 
-/// Reads a script. Panics with the line that makes no sense: scripts are part of the test.
+/// Parses a script. Panics on an invalid line, or if the name or the condition is missing.
 pub(crate) fn parse(text: &str) -> Script {
     let head = text.split_once(TRACES).map_or(text, |(head, _)| head);
     let mut script = Script {
@@ -157,7 +167,7 @@ fn take_line(script: &mut Script, line: &str) -> Option<()> {
     Some(())
 }
 
-/// `T1` is 1.
+/// Parses a transaction name: `T1` is 1.
 fn who(word: &str) -> Option<usize> {
     word.strip_prefix('T')?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! One transaction of a script at its gateway: steps that are answered, steps that wait, and steps behind those.
+//! Executes the steps of one scripted transaction on its gateway, one at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,15 +10,15 @@ use flotilla_types::{Key, KeySpan, Row, Strength, Timestamp, Wait, keys};
 
 use crate::script::{Deed, Value};
 
-/// A step may wait for others as long as any script takes.
+/// Timeout of a step. It is long enough for a step to stay blocked for a whole script.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The key of a name.
+/// Returns the user key for a key name in a script.
 pub(crate) fn key(name: &str) -> Key {
     keys::user(name.as_bytes())
 }
 
-/// A number as the store counts it.
+/// Encodes a number in the format that `increment` uses.
 pub(crate) fn encoded(number: i64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
@@ -32,18 +32,18 @@ fn shown(value: Option<&Bytes>) -> String {
     }
 }
 
-/// What a step brought.
+/// The result of a successful step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Said {
     Done,
-    /// What was read where.
+    /// A read, as (key or span, formatted result).
     Saw(String, String),
     Committed(Timestamp),
     RolledBack,
 }
 
 impl Said {
-    /// As traces show it.
+    /// Formats the result for a trace.
     pub(crate) fn shown(&self) -> String {
         match self {
             Self::Done => "done".to_owned(),
@@ -54,26 +54,26 @@ impl Said {
     }
 }
 
-/// A step that was asked for.
+/// A step to execute, with its source text.
 #[derive(Debug, Clone)]
 pub(crate) struct Asked {
     pub(crate) deed: Deed,
     pub(crate) text: String,
 }
 
-/// The answer to a step.
+/// A completed step and its result.
 #[derive(Debug)]
 pub(crate) struct Told {
-    /// When it came.
+    /// Virtual time of completion.
     pub(crate) at: Duration,
     pub(crate) asked: Asked,
     pub(crate) said: Result<Said, KvError>,
 }
 
-/// A transaction under way.
+/// An open transaction.
 struct Open {
     txn: Box<Txn>,
-    /// Where it may go back to.
+    /// The most recent savepoint.
     savepoint: Option<Savepoint>,
 }
 
@@ -83,11 +83,11 @@ impl Open {
     }
 }
 
-/// What comes back from a step: the transaction, if it lives on, and the answer.
+/// The transaction, if it is still open after a step, and the step's result.
 type Returned = (Option<Open>, Result<Said, KvError>);
 
 enum State {
-    /// Nothing is under way; `None` before the first step.
+    /// No step is running. The transaction is `None` before the first step.
     Idle(Option<Open>),
     Busy {
         asked: Asked,
@@ -96,16 +96,16 @@ enum State {
     Ended,
 }
 
-/// See the module's page.
+/// The client of one scripted transaction.
 pub(crate) struct Session {
     gateway: u64,
     pub(crate) options: TxnOptions,
-    /// Each step is a transaction of its own.
+    /// Whether each step runs as its own transaction.
     alone: bool,
     state: State,
-    /// Steps behind the one that waits.
+    /// Steps queued behind the running step.
     pub(crate) behind: VecDeque<Asked>,
-    /// What it read last.
+    /// The last value read from each key.
     last: BTreeMap<String, i64>,
 }
 
@@ -127,7 +127,7 @@ impl Session {
         matches!(&self.state, State::Busy { pending, .. } if pending.is_answered())
     }
 
-    /// Sends a step on its way.
+    /// Starts a step. Panics if a step is running or the transaction has ended.
     pub(crate) fn begin(&mut self, cluster: &mut Cluster, asked: Asked) {
         let State::Idle(open) = std::mem::replace(&mut self.state, State::Ended) else {
             panic!("{}: the transaction is busy or has ended", asked.text);
@@ -148,7 +148,7 @@ impl Session {
         self.state = State::Busy { asked, pending: pending.expect("the gateway is up") };
     }
 
-    /// The answer, if it has come.
+    /// Takes the result of the running step, if it has completed.
     pub(crate) fn take(&mut self) -> Option<Told> {
         let State::Busy { pending, .. } = &self.state else { return None };
         let answer = pending.take()?;
@@ -165,7 +165,7 @@ impl Session {
         Some(Told { at: answer.at, asked, said })
     }
 
-    /// With the values that depend on what was read.
+    /// Replaces a value such as `=a+1` with the number that it denotes.
     fn resolved(&self, deed: &Deed) -> Deed {
         match deed {
             Deed::Put(key, Value::Read(of, more)) => {
@@ -177,7 +177,7 @@ impl Session {
     }
 }
 
-/// Carries a step out as a transaction of its own. What ends the script's transaction or goes back in it does nothing.
+/// Executes a step as its own transaction. Commit, rollback and savepoint steps have no effect on the data.
 async fn perform_alone(router: Router, open: Open, deed: Deed, deadline: Duration) -> Returned {
     match deed {
         Deed::Commit => (None, router.clock().now().map(Said::Committed).map_err(KvError::from)),
@@ -198,7 +198,7 @@ async fn perform_alone(router: Router, open: Open, deed: Deed, deadline: Duratio
     }
 }
 
-/// Carries a step out. A transaction that cannot go on is rolled back, as a client would.
+/// Executes a step. On an error, rolls the transaction back, as a client would.
 async fn perform(mut open: Open, deed: Deed, deadline: Duration) -> Returned {
     let said = match deed {
         Deed::Commit => return (None, open.txn.commit(deadline).await.map(|committed| Said::Committed(committed.at))),

@@ -1,4 +1,4 @@
-//! What the scripts say, as text: the traces behind each script, and the table of the docs.
+//! Formats the results: the traces in each script file, and the table in `docs/reference/isolation.md`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::path::Path;
 use crate::play::{LEVELS, Pace, Played};
 use crate::script::{Script, TRACES};
 
-/// The table lies between these lines of the page.
+/// Markers that delimit the generated table in the page.
 const BEGIN: &str = "<!-- anomalies -->";
 const END: &str = "<!-- /anomalies -->";
 
-/// A script with what came of it at each level, at each of its paces.
+/// A script and its results, by isolation level and pace.
 pub(crate) struct Shown {
     pub(crate) file: &'static Path,
     pub(crate) script: &'static Script,
@@ -18,7 +18,7 @@ pub(crate) struct Shown {
 }
 
 impl Shown {
-    /// The file as it should be: the script, and its traces. Levels with equal traces share one.
+    /// Returns the expected contents of the script file: the script, then its traces. Identical traces are merged.
     pub(crate) fn text(&self) -> String {
         let mut groups: Vec<(Vec<String>, &Played)> = Vec::new();
         for (level, paces) in LEVELS.iter().zip(&self.levels) {
@@ -50,7 +50,7 @@ impl Shown {
     }
 }
 
-/// `possible` if it happened at any pace; else what kept it away.
+/// Formats a table cell: `possible` if the anomaly occurred at any pace, otherwise the mechanisms that prevented it.
 fn cell(paces: &[(Pace, Played)]) -> String {
     if paces.iter().any(|(_, played)| played.possible) {
         return "**possible**".to_owned();
@@ -63,7 +63,7 @@ fn cell(paces: &[(Pace, Played)]) -> String {
     format!("– {}", all.into_iter().collect::<Vec<_>>().join(" / "))
 }
 
-/// The page with the table that the scripts produce.
+/// Returns `page` with the table between the markers regenerated.
 pub(crate) fn page_with_table(page: &str, all: &[Shown]) -> String {
     let (before, rest) = page.split_once(BEGIN).expect("the page has no place for the table");
     let (_, after) = rest.split_once(END).expect("the place for the table has no end");
