@@ -15,13 +15,13 @@ use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, Wr
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::history::Told;
+use crate::history::Observation;
 use crate::time::lock;
 
 /// Number of keys. It is small so that clients contend.
 pub(crate) const KEYS: u8 = 12;
 /// Timeout of one attempt at an operation.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of retries, with the same request id, after an ambiguous result.
 const RETRIES: u32 = 2;
 
@@ -29,21 +29,21 @@ const RETRIES: u32 = 2;
 const CHUNKS: [u64; 4] = [1 << 16, 8, 16, 24];
 
 /// Remark: a retry with the same request id resolved an ambiguous write.
-pub(crate) const SETTLED: &str = "settled by a retry";
+pub(crate) const RESOLVED_BY_RETRY: &str = "resolved by a retry";
 /// Remark: a repeated scan returned the original rows.
-pub(crate) const SAME: &str = "the past is the same";
+pub(crate) const SCAN_MATCHED: &str = "historical scan matched";
 /// Remark: a repeated scan was rejected because its timestamp is below the GC threshold.
-pub(crate) const PASSED: &str = "the past has passed";
+pub(crate) const SCAN_TOO_OLD: &str = "historical scan is below the GC threshold";
 /// Remark: a repeated scan at a protected timestamp returned the original rows after more than `BEYOND_TTL`.
-pub(crate) const KEPT: &str = "the past was kept";
+pub(crate) const SCAN_MATCHED_BEYOND_TTL: &str = "historical scan matched beyond the TTL";
 /// Remark: a scan's timestamp was protected.
-pub(crate) const PROTECTED: &str = "the past is protected";
+pub(crate) const PROTECTED: &str = "timestamp protected";
 /// Lifetime of a protected timestamp. It covers most of a run.
 const PROTECTED_FOR: Duration = Duration::from_secs(40);
 /// An age that exceeds the GC TTL of every seed with a short TTL.
-const LONG_AGO: Duration = Duration::from_secs(22);
+const BEYOND_TTL: Duration = Duration::from_secs(22);
 /// Number of scans kept for repetition. It covers more than a minute of the workload.
-const PASTS_MAX: usize = 256;
+const PAST_SCANS_MAX: usize = 256;
 
 /// Returns the workload's `n`th key.
 pub(crate) fn key(n: u8) -> Key {
@@ -59,39 +59,39 @@ pub(crate) enum Op {
     Scan(KeySpan, bool, u64),
     DeleteRange(KeySpan),
     /// Repeats an earlier scan at its original timestamp.
-    Again(Past),
+    RepeatScan(PastScan),
     /// Protects the timestamp of an earlier scan from garbage collection.
-    Protect(Past),
+    Protect(PastScan),
 }
 
 /// The result of a scan, in key order. Repeating the scan at `at` must return the same rows or fail.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Past {
+pub(crate) struct PastScan {
     span: KeySpan,
     at: Timestamp,
     rows: Vec<Row>,
     /// If the timestamp is protected, the expiry of the protection.
-    pub(crate) kept: Option<Timestamp>,
+    pub(crate) protected_until: Option<Timestamp>,
 }
 
 /// Recent scans that clients may repeat.
-pub(crate) type Pasts = Arc<Mutex<VecDeque<Past>>>;
+pub(crate) type PastScans = Arc<Mutex<VecDeque<PastScan>>>;
 
 /// A finished operation.
 ///
 /// `known` is false if the outcome is ambiguous. `at` is the true time of completion. `remark` is an error message, one
 /// of the remark constants, or a violation that starts with `VIOLATION`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct Completion {
     pub(crate) client: usize,
-    pub(crate) told: Told,
+    pub(crate) observation: Observation,
     pub(crate) known: bool,
     pub(crate) at: Duration,
-    pub(crate) why: Option<String>,
+    pub(crate) remark: Option<String>,
 }
 
 /// Finished operations that the run has not collected yet.
-pub(crate) type Answers = Arc<Mutex<Vec<Ended>>>;
+pub(crate) type Completions = Arc<Mutex<Vec<Completion>>>;
 
 /// Chooses a random operation. `n` must be unique within the run; it makes the written values unique.
 pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
@@ -107,8 +107,8 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
         55..63 => Op::Write(Write::Delete { key: any(random) }),
         63..78 => {
             // Expect either no value or one that a recent operation may have written.
-            let lately = n.saturating_sub(random.random_range(1..40));
-            let expected = random.random_bool(0.6).then(|| Bytes::from(format!("{lately}.0")));
+            let recent = n.saturating_sub(random.random_range(1..40));
+            let expected = random.random_bool(0.6).then(|| Bytes::from(format!("{recent}.0")));
             Op::Write(Write::CompareAndSwap { key: any(random), expected, new: Some(value(0)) })
         }
         78..86 => {
@@ -123,12 +123,12 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
 }
 
 /// Returns the writes that an operation performs if it takes effect. Used for ambiguous operations and range deletes.
-pub(crate) fn in_doubt(op: &Op) -> Told {
+pub(crate) fn possible_writes(op: &Op) -> Observation {
     let wrote = |keys: Vec<(Key, Option<Bytes>)>| {
-        Told::Keys(keys.into_iter().map(|(key, value)| (key, Seen::Wrote(value))).collect())
+        Observation::Keys(keys.into_iter().map(|(key, value)| (key, Seen::Wrote(value))).collect())
     };
     match op {
-        Op::Get(_) | Op::Scan(..) | Op::Again(_) | Op::Protect(_) => Told::Nothing,
+        Op::Get(_) | Op::Scan(..) | Op::RepeatScan(_) | Op::Protect(_) => Observation::Nothing,
         Op::Write(write) => written(write, None),
         Op::DeleteRange(span) => wrote(keys_of(span).into_iter().map(|key| (key, None)).collect()),
     }
@@ -139,8 +139,8 @@ fn keys_of(span: &KeySpan) -> Vec<Key> {
 }
 
 /// Converts a write into history entries. `swapped` is the result of a compare-and-swap, or `None` if it is unknown.
-fn written(write: &Write, swapped: Option<bool>) -> Told {
-    Told::Keys(match write {
+fn written(write: &Write, swapped: Option<bool>) -> Observation {
+    Observation::Keys(match write {
         Write::Put { key, value } => vec![(key.clone(), Seen::Wrote(Some(value.clone())))],
         Write::Delete { key } => vec![(key.clone(), Seen::Wrote(None))],
         Write::CompareAndSwap { key, expected, new } => {
@@ -161,31 +161,31 @@ fn written(write: &Write, swapped: Option<bool>) -> Told {
 }
 
 /// Executes one operation and appends its result to `completions`.
-pub(crate) async fn perform(router: Router, client: usize, op: Op, answers: Answers, pasts: Pasts) {
-    let (told, known, at, why) = match &op {
+pub(crate) async fn perform(router: Router, client: usize, op: Op, completions: Completions, past_scans: PastScans) {
+    let (observation, known, at, remark) = match &op {
         Op::Get(key) => get(&router, key).await,
-        Op::Scan(span, reverse, bytes) => scan(&router, span, *reverse, *bytes, &pasts).await,
-        Op::Again(past) => again(&router, past).await,
-        Op::Protect(past) => protect(&router, past, &pasts).await,
+        Op::Scan(span, reverse, bytes) => scan(&router, span, *reverse, *bytes, &past_scans).await,
+        Op::RepeatScan(past) => repeat_scan(&router, past).await,
+        Op::Protect(past) => protect(&router, past, &past_scans).await,
         Op::Write(write) => self::write(&router, write).await,
         Op::DeleteRange(span) => delete_range(&router, &op, span).await,
     };
-    lock(&answers).push(Ended { client, told, known, at, why });
+    lock(&completions).push(Completion { client, observation, known, at, remark });
 }
 
-type Outcome = (Told, bool, Duration, Option<String>);
+type Outcome = (Observation, bool, Duration, Option<String>);
 
-fn nothing(router: &Router, why: &KvError) -> Outcome {
-    (Told::Nothing, true, router.clock().mono(), Some(why.to_string()))
+fn no_effect(router: &Router, error: &KvError) -> Outcome {
+    (Observation::Nothing, true, router.clock().mono(), Some(error.to_string()))
 }
 
 async fn get(router: &Router, key: &Key) -> Outcome {
-    match router.get(key.clone(), router.clock().mono() + PATIENCE).await {
-        Ok(answer) => {
-            let seen = Seen::Read(answer.row.map(|row| row.value));
-            (Told::Keys(vec![(key.clone(), seen)]), true, router.clock().mono(), None)
+    match router.get(key.clone(), router.clock().mono() + TIMEOUT).await {
+        Ok(result) => {
+            let seen = Seen::Read(result.row.map(|row| row.value));
+            (Observation::Keys(vec![(key.clone(), seen)]), true, router.clock().mono(), None)
         }
-        Err(why) => nothing(router, &why),
+        Err(error) => no_effect(router, &error),
     }
 }
 
@@ -193,10 +193,10 @@ async fn get(router: &Router, key: &Key) -> Outcome {
 ///
 /// All chunks read at one timestamp. The history uses the arrival of the last chunk as the scan's end, because a
 /// leaseholder with a slow clock can still write below that timestamp until the scan reaches it.
-async fn scan(router: &Router, span: &KeySpan, reverse: bool, bytes_max: u64, pasts: &Pasts) -> Outcome {
+async fn scan(router: &Router, span: &KeySpan, reverse: bool, bytes_max: u64, past_scans: &PastScans) -> Outcome {
     let (rows, at) = match chunks(router, span, reverse, bytes_max, None).await {
         Ok(scanned) => scanned,
-        Err(why) => return nothing(router, &why),
+        Err(error) => return no_effect(router, &error),
     };
     let sorted =
         rows.windows(2).all(|pair| if reverse { pair[0].key > pair[1].key } else { pair[0].key < pair[1].key });
@@ -204,10 +204,10 @@ async fn scan(router: &Router, span: &KeySpan, reverse: bool, bytes_max: u64, pa
         let value = rows.iter().find(|row| row.key == key).map(|row| row.value.clone());
         (key, Seen::Read(value))
     };
-    let wrong = !sorted || torn(&rows);
-    let why = wrong.then(|| format!("DISORDER: a scan of {span} returned {rows:?}"));
-    remember(pasts, span, at, &rows);
-    (Told::Keys(keys_of(span).into_iter().map(seen).collect()), true, router.clock().mono(), why)
+    let invalid = !sorted || has_partial_batch(&rows);
+    let remark = invalid.then(|| format!("VIOLATION: scan of {span} is unsorted or shows a partial batch: {rows:?}"));
+    remember(past_scans, span, at, &rows);
+    (Observation::Keys(keys_of(span).into_iter().map(seen).collect()), true, router.clock().mono(), remark)
 }
 
 /// Reads all chunks of a scan. Returns the rows and the read timestamp.
@@ -218,7 +218,7 @@ async fn chunks(
     bytes_max: u64,
     mut at: Option<Timestamp>,
 ) -> Result<(Vec<Row>, Timestamp), KvError> {
-    let deadline = router.clock().mono() + PATIENCE;
+    let deadline = router.clock().mono() + TIMEOUT;
     let (mut rest, mut rows) = (span.clone(), Vec::new());
     loop {
         let request = ScanRequest { span: rest.clone(), reverse, rows_max: 0, bytes_max, at };
@@ -233,64 +233,64 @@ async fn chunks(
     }
 }
 
-fn remember(pasts: &Pasts, span: &KeySpan, at: Timestamp, rows: &[Row]) {
+fn remember(past_scans: &PastScans, span: &KeySpan, at: Timestamp, rows: &[Row]) {
     let mut rows = rows.to_vec();
     rows.sort_by(|a, b| a.key.cmp(&b.key));
-    let mut pasts = lock(pasts);
-    pasts.push_back(Past { span: span.clone(), at, rows, kept: None });
-    if pasts.len() > PASTS_MAX {
-        pasts.pop_front();
+    let mut past_scans = lock(past_scans);
+    past_scans.push_back(PastScan { span: span.clone(), at, rows, protected_until: None });
+    if past_scans.len() > PAST_SCANS_MAX {
+        past_scans.pop_front();
     }
 }
 
 /// Repeats a scan at its original timestamp. It must return the same rows, or be rejected as below the GC threshold if
 /// it is not protected. The read is not added to the history.
-async fn again(router: &Router, past: &Past) -> Outcome {
-    let answer = chunks(router, &past.span, false, CHUNKS[0], Some(past.at)).await;
+async fn repeat_scan(router: &Router, past: &PastScan) -> Outcome {
+    let result = chunks(router, &past.span, false, CHUNKS[0], Some(past.at)).await;
     let now = router.clock().now().unwrap_or(Timestamp::MAX);
-    let why = match answer {
-        Ok((rows, _)) if rows == past.rows && past.kept.is_some() && now.since(past.at) > LONG_AGO => KEPT.to_owned(),
-        Ok((rows, _)) if rows == past.rows => SAME.to_owned(),
-        Ok((rows, _)) => format!("DISORDER: {past:?} became {rows:?}"),
+    let remark = match result {
+        Ok((rows, _)) if rows == past.rows && past.protected_until.is_some() && now.since(past.at) > BEYOND_TTL => SCAN_MATCHED_BEYOND_TTL.to_owned(),
+        Ok((rows, _)) if rows == past.rows => SCAN_MATCHED.to_owned(),
+        Ok((rows, _)) => format!("VIOLATION: repeating {past:?} returned different rows: {rows:?}"),
         // Adding the maximum offset ensures that the protection has not expired on any node's clock.
         Err(KvError::BelowGcThreshold { threshold, .. })
-            if past.kept.is_some_and(|until| now.plus(router.clock().max_offset()) < until) =>
+            if past.protected_until.is_some_and(|until| now.plus(router.clock().max_offset()) < until) =>
         {
-            format!("DISORDER: {past:?} was let go by the threshold {threshold}")
+            format!("VIOLATION: {past:?} is protected but below the GC threshold {threshold}")
         }
         Err(KvError::BelowGcThreshold { timestamp, threshold }) if timestamp == past.at && timestamp <= threshold => {
-            PASSED.to_owned()
+            SCAN_TOO_OLD.to_owned()
         }
         Err(other) => other.to_string(),
     };
-    (Told::Nothing, true, router.clock().mono(), Some(why))
+    (Observation::Nothing, true, router.clock().mono(), Some(remark))
 }
 
 /// Protects a scan's timestamp. On success, records that the scan must stay repeatable until the protection expires.
-async fn protect(router: &Router, past: &Past, pasts: &Pasts) -> Outcome {
+async fn protect(router: &Router, past: &PastScan, past_scans: &PastScans) -> Outcome {
     let id = match router.request_id() {
         Ok(id) => id,
-        Err(why) => return nothing(router, &why),
+        Err(error) => return no_effect(router, &error),
     };
     let (spans, owner) = (vec![past.span.clone()], String::new());
-    let asked = ProtectRequest { id, spans, timestamp: Some(past.at), lifetime: PROTECTED_FOR, owner };
-    let mut why = String::new();
+    let request = ProtectRequest { id, spans, timestamp: Some(past.at), lifetime: PROTECTED_FOR, owner };
+    let mut remark = String::new();
     for _ in 0..=RETRIES {
-        match router.protect(asked.clone(), router.clock().mono() + PATIENCE).await {
+        match router.protect(request.clone(), router.clock().mono() + TIMEOUT).await {
             Ok(protection) => {
-                lock(pasts).push_back(Past { kept: Some(protection.expires), ..past.clone() });
-                why = PROTECTED.to_owned();
+                lock(past_scans).push_back(PastScan { protected_until: Some(protection.expires), ..past.clone() });
+                remark = PROTECTED.to_owned();
                 break;
             }
-            Err(error) => why = error.to_string(),
+            Err(error) => remark = error.to_string(),
         }
     }
-    (Told::Nothing, true, router.clock().mono(), Some(why))
+    (Observation::Nothing, true, router.clock().mono(), Some(remark))
 }
 
 /// Returns whether a scan shows a partial batch: one of the batch's writes, and an older version of the batch's
 /// preceding key.
-fn torn(rows: &[Row]) -> bool {
+fn has_partial_batch(rows: &[Row]) -> bool {
     rows.iter().any(|row| {
         let text = String::from_utf8_lossy(&row.value);
         // Values have the form `n.part`. Only batches write parts above 0, and they write consecutive keys.
@@ -304,38 +304,38 @@ fn torn(rows: &[Row]) -> bool {
 async fn write(router: &Router, write: &Write) -> Outcome {
     let id = match router.request_id() {
         Ok(id) => id,
-        Err(why) => return nothing(router, &why),
+        Err(error) => return no_effect(router, &error),
     };
-    let (mut doubt, mut why) = (false, None);
+    let (mut ambiguous, mut remark) = (false, None);
     for _ in 0..=RETRIES {
-        let answer = router.write(id, write.clone(), router.clock().mono() + PATIENCE).await;
+        let result = router.write(id, write.clone(), router.clock().mono() + TIMEOUT).await;
         let now = router.clock().mono();
-        match answer {
+        match result {
             Ok((WriteResult::Done, _)) => {
-                return (written(write, Some(true)), true, now, doubt.then(|| SETTLED.to_owned()));
+                return (written(write, Some(true)), true, now, ambiguous.then(|| RESOLVED_BY_RETRY.to_owned()));
             }
-            Ok((WriteResult::ConditionFailed { actual }, _)) if !doubt => {
+            Ok((WriteResult::ConditionFailed { actual }, _)) if !ambiguous => {
                 return (failed(write, actual), true, now, None);
             }
             // The outcome stays unknown. A failed condition leaves no dedup record, so the earlier attempt may still
             // take effect.
             Ok(_) => break,
-            Err(error @ KvError::Ambiguous { .. }) => (doubt, why) = (true, Some(error.to_string())),
-            Err(error) if !doubt => return nothing(router, &error),
+            Err(error @ KvError::Ambiguous { .. }) => (ambiguous, remark) = (true, Some(error.to_string())),
+            Err(error) if !ambiguous => return no_effect(router, &error),
             Err(error) => {
-                why = Some(error.to_string());
+                remark = Some(error.to_string());
                 break;
             }
         }
     }
-    (written(write, None), false, router.clock().mono(), why)
+    (written(write, None), false, router.clock().mono(), remark)
 }
 
 /// Converts a failed compare-and-swap into a read of the value that it found.
-fn failed(write: &Write, actual: Option<Bytes>) -> Told {
+fn failed(write: &Write, actual: Option<Bytes>) -> Observation {
     match write {
         Write::CompareAndSwap { key, expected, .. } if *expected != actual => {
-            Told::Keys(vec![(key.clone(), Seen::Read(actual))])
+            Observation::Keys(vec![(key.clone(), Seen::Read(actual))])
         }
         // The condition failed on the expected value. Record a failed swap, which the checker will reject.
         other => written(other, Some(false)),
@@ -345,20 +345,20 @@ fn failed(write: &Write, actual: Option<Bytes>) -> Told {
 async fn delete_range(router: &Router, op: &Op, span: &KeySpan) -> Outcome {
     let id: RequestId = match router.request_id() {
         Ok(id) => id,
-        Err(why) => return nothing(router, &why),
+        Err(error) => return no_effect(router, &error),
     };
-    let deadline = router.clock().mono() + PATIENCE * 2;
+    let deadline = router.clock().mono() + TIMEOUT * 2;
     if id.0[15].is_multiple_of(2) {
         return match router.delete_range_atomically(id, span.clone(), 0, deadline).await {
-            Ok(_) => (in_doubt(op), true, router.clock().mono(), None),
-            Err(why @ KvError::Ambiguous { .. }) => (in_doubt(op), false, router.clock().mono(), Some(why.to_string())),
-            Err(why) => nothing(router, &why),
+            Ok(_) => (possible_writes(op), true, router.clock().mono(), None),
+            Err(error @ KvError::Ambiguous { .. }) => (possible_writes(op), false, router.clock().mono(), Some(error.to_string())),
+            Err(error) => no_effect(router, &error),
         };
     }
     match router.delete_range(id, span.clone(), 0, deadline).await {
-        Ok(answer) if answer.resume.is_none() => (in_doubt(op), true, router.clock().mono(), None),
-        Ok(_) => (in_doubt(op), false, router.clock().mono(), None),
+        Ok(result) if result.resume.is_none() => (possible_writes(op), true, router.clock().mono(), None),
+        Ok(_) => (possible_writes(op), false, router.clock().mono(), None),
         // The error applies only to the range that failed. The delete may have taken effect on earlier ranges.
-        Err(why) => (in_doubt(op), false, router.clock().mono(), Some(why.to_string())),
+        Err(error) => (possible_writes(op), false, router.clock().mono(), Some(error.to_string())),
     }
 }

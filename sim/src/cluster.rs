@@ -13,7 +13,7 @@ use crate::world::World;
 
 /// The result of a client call and its completion time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer<T> {
+pub struct Completion<T> {
     /// The call's result.
     pub result: Result<T, KvError>,
     /// Virtual time at which the call completed.
@@ -21,18 +21,18 @@ pub struct Answer<T> {
 }
 
 /// A handle to a client call that was started with [`Cluster::start`].
-pub struct Pending<T>(Arc<Mutex<Option<Answer<T>>>>);
+pub struct Pending<T>(Arc<Mutex<Option<Completion<T>>>>);
 
 impl<T> Pending<T> {
     /// Returns whether the call has completed and its result has not been taken yet.
     #[must_use]
-    pub fn is_answered(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         lock(&self.0).is_some()
     }
 
     /// Takes the result. Returns `None` if the call is still running or the result was already taken.
     #[must_use]
-    pub fn take(&self) -> Option<Answer<T>> {
+    pub fn take(&self) -> Option<Completion<T>> {
         lock(&self.0).take()
     }
 }
@@ -58,7 +58,7 @@ impl Cluster {
 
     /// Starts a cluster like [`Cluster::new`], in which every node uses the given transaction configuration.
     #[must_use]
-    pub fn committing(seed: u64, stores: u64, txn: TxnConfig) -> Self {
+    pub fn with_txn_config(seed: u64, stores: u64, txn: TxnConfig) -> Self {
         let mut world = World::new(seed, stores, 3);
         world.hosts.values_mut().for_each(|host| host.txn = Some(txn));
         Self::warmed_up(world)
@@ -125,7 +125,7 @@ impl Cluster {
     #[must_use]
     pub fn leader(&self, key: &Key) -> Option<u64> {
         let leads = |store: &StoreId| {
-            let status = self.world.node(*store).map(|node| node.fleet.status()).unwrap_or_default();
+            let status = self.world.node(*store).map(|node| node.raftstore.status()).unwrap_or_default();
             status.iter().any(|status| status.leads && status.descriptor.span.contains(key))
         };
         self.world.up().into_iter().rev().find(leads).map(|store| store.0)
@@ -134,10 +134,10 @@ impl Cluster {
     /// Transfers the leadership of the range containing `key` to store `to`. Returns whether the transfer succeeded.
     pub fn transfer(&mut self, key: &Key, to: u64) -> bool {
         let key = key.clone();
-        let done = self.ask(to, Duration::from_secs(10), move |router, deadline| async move {
+        let done = self.call(to, Duration::from_secs(10), move |router, deadline| async move {
             router.transfer(&key, StoreId(to), deadline).await
         });
-        done.is_some_and(|answer| answer.result.is_ok())
+        done.is_some_and(|response| response.result.is_ok())
     }
 
     /// Splits the range containing `key`, so that `key` starts the right-hand side. Returns whether the split
@@ -145,10 +145,10 @@ impl Cluster {
     pub fn split(&mut self, key: &Key) -> bool {
         let (key, right) = (key.clone(), RangeId(self.next_range));
         self.next_range += 1;
-        let done = self.ask(1, Duration::from_secs(10), move |router, deadline| async move {
+        let done = self.call(1, Duration::from_secs(10), move |router, deadline| async move {
             router.split(&key, right, deadline).await
         });
-        done.is_some_and(|answer| answer.result.is_ok())
+        done.is_some_and(|response| response.result.is_ok())
     }
 
     /// Starts a client call on a gateway without advancing time. `call` receives the gateway's router and a deadline
@@ -156,76 +156,76 @@ impl Cluster {
     pub fn start<T: Send + 'static, F>(
         &mut self,
         gateway: u64,
-        patience: Duration,
+        timeout: Duration,
         call: impl FnOnce(Router, Duration) -> F,
     ) -> Option<Pending<T>>
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
     {
         let router = self.world.node(StoreId(gateway))?.router.clone();
-        let deadline = self.world.now() + patience;
-        let (told, clock) = (Arc::new(Mutex::new(None)), Arc::clone(router.clock()));
-        let (tell, future) = (Arc::clone(&told), call(router, deadline));
+        let deadline = self.world.now() + timeout;
+        let (slot, clock) = (Arc::new(Mutex::new(None)), Arc::clone(router.clock()));
+        let (task_slot, future) = (Arc::clone(&slot), call(router, deadline));
         self.world.executor.spawn(StoreId(gateway), async move {
             let result = future.await;
-            *lock(&tell) = Some(Answer { result, at: clock.mono() });
+            *lock(&task_slot) = Some(Completion { result, at: clock.mono() });
         });
-        Some(Pending(told))
+        Some(Pending(slot))
     }
 
     /// Starts a client call and waits for it like [`Cluster::wait`]. Returns `None` if the gateway is down or the call
     /// does not complete.
-    pub fn ask<T: Send + 'static, F>(
+    pub fn call<T: Send + 'static, F>(
         &mut self,
         gateway: u64,
-        patience: Duration,
+        timeout: Duration,
         call: impl FnOnce(Router, Duration) -> F,
-    ) -> Option<Answer<T>>
+    ) -> Option<Completion<T>>
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
     {
-        let pending = self.start(gateway, patience, call)?;
-        self.wait(&pending, patience)
+        let pending = self.start(gateway, timeout, call)?;
+        self.wait(&pending, timeout)
     }
 
     /// Runs the simulation until a call completes. Returns `None` if it has not completed two seconds after `timeout`.
-    pub fn wait<T>(&mut self, pending: &Pending<T>, patience: Duration) -> Option<Answer<T>> {
-        let limit = self.world.now() + patience + Duration::from_secs(2);
-        self.run_until(limit, || pending.is_answered());
+    pub fn wait<T>(&mut self, pending: &Pending<T>, timeout: Duration) -> Option<Completion<T>> {
+        let limit = self.world.now() + timeout + Duration::from_secs(2);
+        self.run_until(limit, || pending.is_complete());
         pending.take()
     }
 
     /// Writes a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
-    pub fn put(&mut self, gateway: u64, key: &Key, value: &str, patience: Duration) -> Option<Answer<()>> {
+    pub fn put(&mut self, gateway: u64, key: &Key, value: &str, timeout: Duration) -> Option<Completion<()>> {
         let write = Write::Put { key: key.clone(), value: Bytes::copy_from_slice(value.as_bytes()) };
-        self.ask(gateway, patience, move |router, deadline| async move {
+        self.call(gateway, timeout, move |router, deadline| async move {
             let id = router.request_id()?;
             router.write(id, write, deadline).await.map(|(result, _)| debug_assert_eq!(result, WriteResult::Done))
         })
     }
 
     /// Deletes a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
-    pub fn delete(&mut self, gateway: u64, key: &Key, patience: Duration) -> Option<Answer<()>> {
+    pub fn delete(&mut self, gateway: u64, key: &Key, timeout: Duration) -> Option<Completion<()>> {
         let write = Write::Delete { key: key.clone() };
-        self.ask(gateway, patience, move |router, deadline| async move {
+        self.call(gateway, timeout, move |router, deadline| async move {
             let id = router.request_id()?;
             router.write(id, write, deadline).await.map(drop)
         })
     }
 
     /// Reads a key through a gateway. Returns `None` in the same cases as [`Cluster::call`].
-    pub fn get(&mut self, gateway: u64, key: &Key, patience: Duration) -> Option<Answer<Option<String>>> {
+    pub fn get(&mut self, gateway: u64, key: &Key, timeout: Duration) -> Option<Completion<Option<String>>> {
         let key = key.clone();
-        self.ask(gateway, patience, move |router, deadline| async move {
-            let answer = router.get(key, deadline).await?;
-            Ok(answer.row.map(|row| String::from_utf8_lossy(&row.value).into_owned()))
+        self.call(gateway, timeout, move |router, deadline| async move {
+            let response = router.get(key, deadline).await?;
+            Ok(response.row.map(|row| String::from_utf8_lossy(&row.value).into_owned()))
         })
     }
 
     /// Sends a get directly to one store, as a router with a stale leader cache would. Returns `None` if the store is
     /// down, has no replica for the key, or does not respond within `timeout`.
-    pub fn get_at(&mut self, store: u64, key: &Key, patience: Duration) -> Option<Result<Option<String>, RangeError>> {
-        self.world.ask_store(StoreId(store), key, patience)
+    pub fn get_at(&mut self, store: u64, key: &Key, timeout: Duration) -> Option<Result<Option<String>, RangeError>> {
+        self.world.get_from_store(StoreId(store), key, timeout)
     }
 
     /// Blocks all fsyncs of a store's Raft log for the given time.
@@ -242,20 +242,20 @@ impl Cluster {
     }
 
     /// Restores the link from store `from` to store `to`.
-    pub fn mend(&mut self, from: u64, to: u64) {
+    pub fn reconnect(&mut self, from: u64, to: u64) {
         self.world.network.cut.remove(&(StoreId(from), StoreId(to)));
     }
 
     /// Drops each message with probability `loss` and delays it by up to 1.5 s with probability `lateness`, until
     /// [`Cluster::heal`] is called.
-    pub fn spoil_network(&mut self, loss: f64, lateness: f64) {
+    pub fn degrade_network(&mut self, loss: f64, lateness: f64) {
         self.world.network.loss = loss;
         self.world.network.lateness = lateness;
     }
 
     /// Rejects the next `count` requests to commit a transaction record with `Overloaded`.
-    pub fn refuse_commits(&mut self, count: u32) {
-        self.world.refused_commits = count;
+    pub fn reject_commits(&mut self, count: u32) {
+        self.world.commits_to_reject = count;
     }
 
     /// Steps a store's wall clock by `by_ms` milliseconds, backwards if negative.
@@ -290,9 +290,9 @@ impl Cluster {
 
     /// Crashes a store, corrupts one entry of its Raft log, and restarts it after one second. Returns `false` if the
     /// log had no entry to corrupt.
-    pub fn damage_an_entry(&mut self, store: u64) -> bool {
+    pub fn corrupt_entry(&mut self, store: u64) -> bool {
         self.world.crash(StoreId(store));
-        let hit = self.world.hosts.get(&StoreId(store)).and_then(|host| host.disk.damage_an_entry());
+        let hit = self.world.hosts.get(&StoreId(store)).and_then(|host| host.disk.corrupt_entry());
         if hit.is_some() {
             self.world.damaged.insert(StoreId(store));
         }

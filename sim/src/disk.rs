@@ -127,7 +127,7 @@ impl Disk {
     }
 
     /// Corrupts the last log entry of one range and returns that range, or `None` if no range has an entry.
-    pub(crate) fn damage_an_entry(&self) -> Option<RangeId> {
+    pub(crate) fn corrupt_entry(&self) -> Option<RangeId> {
         let heads = self.log.heads();
         let unapplied = heads.iter().rev().find(|(range, head)| self.log.damage(*range, head.last.index));
         unapplied.map(|(range, _)| *range)

@@ -22,7 +22,7 @@ const DEAD_AFTER: Duration = Duration::from_secs(10);
 const OPERATOR_TIME: Duration = Duration::from_secs(30);
 
 /// Quarantined replicas, shared with the world.
-type Lost = Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>;
+type Quarantined = Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>;
 type Pending = Arc<Mutex<BTreeMap<RangeId, ConfTarget>>>;
 
 /// The state of the placement driver between passes.
@@ -36,11 +36,11 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Starts one placement pass, if the system range has a leader. Called once a second.
-    pub(crate) fn look(&mut self, world: &mut World) {
+    pub(crate) fn run_pass(&mut self, world: &mut World) {
         self.replace_machines(world);
         let leads = |store: &StoreId| {
             world.node(*store).is_some_and(|node| {
-                node.fleet.status().iter().any(|status| status.descriptor.range == RangeId::SYSTEM && status.leads)
+                node.raftstore.status().iter().any(|status| status.descriptor.range == RangeId::SYSTEM && status.leads)
             })
         };
         let Some(here) = world.up().into_iter().find(leads) else { return };
@@ -50,10 +50,10 @@ impl Driver {
         }
         let Some((_, _, pending)) = &self.runs else { return };
         let Some(node) = world.node(here) else { return };
-        let (router, stores, lost) = (node.router.clone(), states(world), Arc::clone(&world.lost));
+        let (router, stores, quarantined) = (node.router.clone(), states(world), Arc::clone(&world.quarantined));
         world
             .executor
-            .spawn(here, operate(router, stores, lost, Arc::clone(pending), Arc::clone(&world.changes), world.seed));
+            .spawn(here, operate(router, stores, quarantined, Arc::clone(pending), Arc::clone(&world.changes), world.seed));
     }
 
     /// Adds an empty store for each fenced store. A store that has lost synced data must not rejoin under its old id.
@@ -62,7 +62,7 @@ impl Driver {
         for store in fenced {
             if self.replaced.insert(store) {
                 let next = world.hosts.keys().next_back().map_or(StoreId(1), |last| StoreId(last.0 + 1));
-                world.note(&format!("{next} is bought for {store}"));
+                world.note(&format!("added {next} to replace {store}"));
                 world.add_store(next, &[]);
             }
         }
@@ -74,8 +74,8 @@ fn states(world: &World) -> Vec<StoreView> {
         Some(_) => StoreState::Up,
         None if host.fenced.is_some() => StoreState::Dead,
         None => match world.now().saturating_sub(host.down_since) {
-            silent if silent < SUSPECT_AFTER => StoreState::Up,
-            silent if silent < DEAD_AFTER => StoreState::Suspect,
+            down if down < SUSPECT_AFTER => StoreState::Up,
+            down if down < DEAD_AFTER => StoreState::Suspect,
             _ => StoreState::Dead,
         },
     };
@@ -85,15 +85,15 @@ fn states(world: &World) -> Vec<StoreView> {
 }
 
 /// Reads the meta records and executes the operators that the placement checker proposes, one at a time.
-async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pending, changes: Changes, seed: u64) {
+async fn operate(router: Router, stores: Vec<StoreView>, quarantined: Quarantined, pending: Pending, changes: Changes, seed: u64) {
     let deadline = router.clock().mono() + Duration::from_secs(5);
     let Ok(ranges) = router.ranges(&KeySpan::ALL, deadline).await else { return };
     let mut seen = BTreeSet::new();
     let ranges: Vec<_> = ranges.into_iter().filter(|range| seen.insert(range.range)).collect();
     let mut wanted: Vec<(RangeDescriptor, ConfTarget)> = Vec::new();
     {
-        let under_way = lock(&pending);
-        let pending = |range: &RangeDescriptor| under_way.get(&range.range).cloned();
+        let in_flight = lock(&pending);
+        let pending = |range: &RangeDescriptor| in_flight.get(&range.range).cloned();
         let views = ranges.iter().map(|range| RangeView {
             descriptor: range.clone(),
             pending: pending(range),
@@ -102,17 +102,17 @@ async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pe
         let view = ClusterView { stores, ranges: views.collect() };
         let config = CheckerConfig { seed, ..CheckerConfig::default() };
         // Forget a quarantined replica once its range has no replica on that store.
-        let mut lost = lock(&lost);
+        let mut quarantined = lock(&quarantined);
         let gone = |(store, id): &(StoreId, RangeId)| {
             ranges.iter().any(|range| range.range == *id && range.on_store(*store).is_none())
         };
-        lost.retain(|entry| !gone(entry));
+        quarantined.retain(|entry| !gone(entry));
         // Remove quarantined replicas first. The checker then sees an under-replicated range and adds a replacement.
         for range in ranges.iter().filter(|range| pending(range).is_none()) {
             let good = |votes: bool| {
                 let some = range.replicas.iter().filter(move |replica| replica.kind.votes_incoming() == votes);
                 let stores = some.map(|replica| replica.store);
-                stores.filter(|store| !lost.contains(&(*store, range.range))).collect::<Vec<_>>()
+                stores.filter(|store| !quarantined.contains(&(*store, range.range))).collect::<Vec<_>>()
             };
             let (voters, learners) = (good(true), good(false));
             if voters.len() + learners.len() < range.replicas.len() && voters.len() >= 2 {
@@ -132,9 +132,9 @@ async fn operate(router: Router, stores: Vec<StoreView>, lost: Lost, pending: Pe
         lock(&pending).insert(range.range, target.clone());
         let deadline = router.clock().mono() + OPERATOR_TIME;
         // A failed operator is not retried here. The next pass plans the range again.
-        let what = format!("{} to {:?}", range.range, target.voters);
+        let description = format!("{} to {:?}", range.range, target.voters);
         let done = router.change_replicas(&range.span.start, target, deadline).await;
-        lock(&changes).push(("operators", what, done.map(drop)));
+        lock(&changes).push(("operators", description, done.map(drop)));
         lock(&pending).remove(&range.range);
     }
 }

@@ -40,13 +40,13 @@ pub(crate) enum Fault {
     /// The store crashes and one entry of its Raft log is corrupted.
     DamagedEntry(StoreId),
     /// A node crashes at a specific step of a transaction.
-    Ambush(Ambush),
+    CrashTrigger(CrashTrigger),
 }
 
 /// Crashes a node when the next response for a given transaction step arrives: either the gateway that receives the
 /// response or the leader that sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Ambush {
+pub(crate) struct CrashTrigger {
     step: Step,
     pub(crate) kills_gateway: bool,
 }
@@ -58,8 +58,8 @@ enum Step {
     Ended,
 }
 
-impl Ambush {
-    pub(crate) const fn waits_for(self, reply: &Reply) -> bool {
+impl CrashTrigger {
+    pub(crate) const fn matches(self, reply: &Reply) -> bool {
         matches!(
             (self.step, reply),
             (Step::Written, Reply::Txn { result: TxnOpResult::Written, .. })
@@ -73,11 +73,11 @@ impl Ambush {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Profile {
     /// Whether clock skew may exceed the configured maximum offset.
-    pub(crate) wild_clocks: bool,
+    pub(crate) excessive_skew: bool,
     /// Whether one store loses synced data during the run.
     pub(crate) damage: bool,
     /// Base probability that a transactional request is duplicated or delayed.
-    pub(crate) copies: f64,
+    pub(crate) duplicate_rate: f64,
     /// Typical interval between the starts of two faults.
     pub(crate) every: Duration,
 }
@@ -85,24 +85,24 @@ pub(crate) struct Profile {
 impl Profile {
     pub(crate) fn draw(random: &mut ChaCha8Rng) -> Self {
         let every = Duration::from_millis(random.random_range(700..5000));
-        let copies = [0.0, 0.02, 0.1, 0.3][random.random_range(0..4)];
-        Self { wild_clocks: random.random_bool(0.25), damage: random.random_bool(0.3), copies, every }
+        let duplicate_rate = [0.0, 0.02, 0.1, 0.3][random.random_range(0..4)];
+        Self { excessive_skew: random.random_bool(0.25), damage: random.random_bool(0.3), duplicate_rate, every }
     }
 }
 
-fn some(random: &mut ChaCha8Rng, stores: &[StoreId]) -> StoreId {
+fn random_store(random: &mut ChaCha8Rng, stores: &[StoreId]) -> StoreId {
     stores[random.random_range(0..stores.len())]
 }
 
 /// Chooses a random fault and its duration.
 pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]) -> (Fault, Duration) {
     let lasts = Duration::from_millis(random.random_range(100..7000));
-    let one = some(random, stores);
+    let one = random_store(random, stores);
     let fault = match random.random_range(0..100) {
         0..10 => Fault::Crash(vec![one]),
         10..22 => {
             let step = [Step::Written, Step::Staged, Step::Ended][random.random_range(0..3)];
-            Fault::Ambush(Ambush { step, kills_gateway: random.random_bool(0.5) })
+            Fault::CrashTrigger(CrashTrigger { step, kills_gateway: random.random_bool(0.5) })
         }
         22..25 => Fault::Crash(stores.to_vec()),
         25..40 => {
@@ -113,20 +113,20 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
             }
             Fault::Partition(left)
         }
-        40..55 => Fault::OneWay(one, some(random, stores)),
+        40..55 => Fault::OneWay(one, random_store(random, stores)),
         55..62 => Fault::Pause(one),
         62..70 => Fault::Stall(one),
         70..76 => Fault::SlowDisk(one),
         76..79 => Fault::FullDisk(one),
         79..85 => {
-            let most = if profile.wild_clocks { 3000 } else { 100 };
+            let most = if profile.excessive_skew { 3000 } else { 100 };
             Fault::Step(one, random.random_range(-most..most))
         }
         85..91 => {
             // A drift of 1 % for the maximum of 7 s accumulates 70 ms, which is within the maximum offset.
             let rate =
-                if profile.wild_clocks { random.random_range(0.0..2.0) } else { random.random_range(0.99..1.01) };
-            Fault::Drift(one, if profile.wild_clocks && random.random_bool(0.3) { 0.0 } else { rate })
+                if profile.excessive_skew { random.random_range(0.0..2.0) } else { random.random_range(0.99..1.01) };
+            Fault::Drift(one, if profile.excessive_skew && random.random_bool(0.3) { 0.0 } else { rate })
         }
         91..94 => Fault::PinnedLog(one),
         _ => Fault::BadNetwork,
@@ -137,14 +137,14 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
 /// Chooses a fault that destroys synced data, and its duration. A run injects at most one, because two damaged stores
 /// could hold the only copies of a committed entry.
 pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault, Duration) {
-    let one = some(random, stores);
+    let one = random_store(random, stores);
     let fault = if random.random_bool(0.5) { Fault::LostTail(one) } else { Fault::DamagedEntry(one) };
     (fault, Duration::from_millis(random.random_range(500..4000)))
 }
 
 impl World {
     /// Starts a fault that will last for `lasts`.
-    pub(crate) fn strike(&mut self, fault: &Fault, lasts: Duration) {
+    pub(crate) fn inject(&mut self, fault: &Fault, lasts: Duration) {
         let now = self.now();
         self.note(&format!("{fault:?} for {:.3} s", lasts.as_secs_f64()));
         let all: Vec<_> = self.hosts.keys().copied().collect();
@@ -183,7 +183,7 @@ impl World {
                 self.on(*store, |host| host.disk.set_slow(true));
             }
             Fault::Step(store, by_ms) => {
-                self.trace.count(if by_ms.abs() > 125 { "clock steps beyond the bound" } else { "clock steps" });
+                self.trace.count(if by_ms.abs() > 125 { "clock steps over 125 ms" } else { "clock steps" });
                 self.on(*store, |host| lock(&host.wall).step(now, *by_ms));
             }
             Fault::Drift(store, rate) => {
@@ -199,21 +199,21 @@ impl World {
                 self.on(*store, |host| host.is_pinned = true);
             }
             Fault::LostTail(store) => self.on(*store, |host| host.disk.save()),
-            Fault::Ambush(ambush) => self.ambush = Some(*ambush),
+            Fault::CrashTrigger(crash_trigger) => self.crash_trigger = Some(*crash_trigger),
             Fault::DamagedEntry(store) => {
                 self.crash(*store);
-                let hit = self.hosts.get(store).and_then(|host| host.disk.damage_an_entry());
+                let hit = self.hosts.get(store).and_then(|host| host.disk.corrupt_entry());
                 if let Some(range) = hit {
-                    self.trace.count("damaged log entries");
-                    self.note(&format!("an entry of {range} on {store} is damaged"));
+                    self.trace.count("corrupted log entries");
+                    self.note(&format!("corrupted a log entry of {range} on {store}"));
                     self.damaged.insert(*store);
                 }
                 self.restart(*store, lasts);
             }
             Fault::BadNetwork => {
-                self.trace.count("bad networks");
+                self.trace.count("unreliable networks");
                 self.network.loss = self.random.random_range(0.0..0.2);
-                self.network.doubling = self.random.random_range(0.0..0.2);
+                self.network.duplication = self.random.random_range(0.0..0.2);
                 self.network.lateness = self.random.random_range(0.0..0.1);
                 self.network.delay_max = Duration::from_millis(self.random.random_range(2..80));
             }
@@ -221,12 +221,12 @@ impl World {
     }
 
     /// Ends a fault. Crashes, pauses and stalls need no action because `inject` scheduled their end.
-    pub(crate) fn relent(&mut self, fault: &Fault) {
+    pub(crate) fn revert(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::BadNetwork => self.network.heal(),
             Fault::SlowDisk(store) => self.on(*store, |host| host.disk.set_slow(false)),
-            Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).mend(now)),
+            Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).reset(now)),
             Fault::FullDisk(store) => self.fill(*store, false),
             Fault::PinnedLog(store) => self.on(*store, |host| host.is_pinned = false),
             Fault::LostTail(store) => {
@@ -235,7 +235,7 @@ impl World {
                 self.on(*store, |host| host.disk.lose_tail());
                 self.restart(*store, Duration::from_millis(500));
             }
-            Fault::Ambush(_) => self.ambush = None,
+            Fault::CrashTrigger(_) => self.crash_trigger = None,
             Fault::Crash(_) | Fault::Pause(_) | Fault::Stall(_) | Fault::DamagedEntry(_) => {}
         }
     }
@@ -243,7 +243,7 @@ impl World {
     /// Sets whether a store's disk usage is above the watermark.
     pub(crate) fn fill(&mut self, store: StoreId, is_full: bool) {
         self.on(store, |host| host.is_full = is_full);
-        self.tell(store, Event::DiskFull(is_full));
+        self.send_event(store, Event::DiskFull(is_full));
     }
 
     fn on(&mut self, store: StoreId, change: impl FnOnce(&mut crate::node::Host)) {
@@ -255,15 +255,15 @@ impl World {
     /// Ends all faults and restarts the stores that are down.
     pub(crate) fn heal(&mut self) {
         let now = self.now();
-        self.note("everything is healed");
+        self.note("healed all faults");
         self.network.heal();
-        (self.copies, self.ambush) = (0.0, None);
+        (self.duplicate_rate, self.crash_trigger) = (0.0, None);
         for host in self.hosts.values_mut() {
             host.paused_until = Duration::ZERO;
             host.is_pinned = false;
             host.disk.stalled_until = Duration::ZERO;
             host.disk.set_slow(false);
-            lock(&host.wall).mend(now);
+            lock(&host.wall).reset(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
             self.fill(store, false);

@@ -18,13 +18,13 @@ use flotilla_kv::KvError;
 use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
 use rand::Rng;
 
-use crate::run::TRANSACTORS;
+use crate::run::TXN_CLIENTS;
 use crate::time::lock;
-use crate::transactions::{Fate, Record, Session, key};
+use crate::transactions::{TxnStatus, Record, Session, key};
 
 pub(crate) const COUNTERS: u8 = 2;
 /// Number of clients that write to each group.
-const WRITERS: u64 = TRANSACTORS as u64;
+const WRITERS: u64 = TXN_CLIENTS as u64;
 /// Number of key prefixes for the set's elements. A split divides them between two ranges.
 const SPREAD: u8 = 4;
 /// Time after which the clients move on to a new group.
@@ -38,7 +38,7 @@ pub(crate) struct Added {
     pub(crate) to: Option<i64>,
 }
 
-pub(crate) fn cuts() -> Vec<Key> {
+pub(crate) fn split_keys() -> Vec<Key> {
     vec![key(b's', 2), key(b'f', 2)]
 }
 
@@ -52,11 +52,11 @@ pub(crate) fn number(value: Option<&Bytes>) -> i64 {
 }
 
 /// Returns a workload key with the suffix `id`. `id_of` extracts the suffix.
-fn place(kind: u8, n: u8, of: u64) -> Key {
-    Key::new([key(kind, n).as_bytes(), &of.to_be_bytes()].concat())
+fn key_with_id(kind: u8, n: u8, id: u64) -> Key {
+    Key::new([key(kind, n).as_bytes(), &id.to_be_bytes()].concat())
 }
 
-fn of(key: &Key) -> u64 {
+fn id_of(key: &Key) -> u64 {
     key.as_bytes().last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
@@ -71,7 +71,7 @@ fn span(kind: u8) -> KeySpan {
 
 /// Returns the key that a client writes in a group.
 fn member(client: u64, group: u64) -> Key {
-    place(b'f', u8::try_from(client).unwrap_or(u8::MAX), group)
+    key_with_id(b'f', u8::try_from(client).unwrap_or(u8::MAX), group)
 }
 
 /// Records an increment. A transaction's first increment of a counter also counts as a read of the previous value.
@@ -96,7 +96,7 @@ impl Session {
         }
         for _ in 0..self.random.random_range(0..3) {
             let element = self.next_element();
-            let key = place(b's', self.random.random_range(0..SPREAD), element);
+            let key = key_with_id(b's', self.random.random_range(0..SPREAD), element);
             self.write(&key, Bytes::from_static(b"+"), Wait::Block).await?;
         }
         Ok(())
@@ -107,7 +107,7 @@ impl Session {
     pub(crate) async fn fork(&mut self) -> Result<(), KvError> {
         let group = self.record.began.as_secs() / GROUP_LASTS.as_secs();
         let own = member(self.record.client, group);
-        let wrote = |record: &Record| record.fate != Fate::Aborted && record.writes.contains_key(&own);
+        let wrote = |record: &Record| record.status != TxnStatus::Aborted && record.writes.contains_key(&own);
         let done = lock(&self.log).iter().any(wrote);
         if !done && self.random.random_bool(0.5) {
             return self.write(&own, Bytes::from_static(b"+"), Wait::Block).await;
@@ -139,70 +139,70 @@ impl Session {
 
 /// Returns a transaction's real-time interval. If `skewed`, all intervals overlap, because real-time order is not
 /// guaranteed beyond the maximum clock offset.
-fn times(record: &Record, timeless: bool) -> (u64, Outcome) {
-    match record.fate {
-        _ if timeless => (0, Outcome::Completed(u64::MAX)),
-        Fate::Committed(_) => (nanoseconds(record.began), Outcome::Completed(nanoseconds(record.told))),
-        Fate::Open | Fate::Unknown | Fate::Aborted => (nanoseconds(record.began), Outcome::Unknown),
+fn times(record: &Record, skewed: bool) -> (u64, Outcome) {
+    match record.status {
+        _ if skewed => (0, Outcome::Completed(u64::MAX)),
+        TxnStatus::Committed(_) => (nanoseconds(record.began), Outcome::Completed(nanoseconds(record.ended_at))),
+        TxnStatus::Open | TxnStatus::Unknown | TxnStatus::Aborted => (nanoseconds(record.began), Outcome::Unknown),
     }
 }
 
 /// Checks the set, the groups and the counters. Returns at most five violations.
-pub(crate) fn judge(log: &[Record], timeless: bool) -> Vec<String> {
-    let mut wrong = Vec::new();
+pub(crate) fn check(log: &[Record], skewed: bool) -> Vec<String> {
+    let mut violations = Vec::new();
     let mut sets: BTreeMap<Option<u64>, (Vec<Addition>, Vec<Reading>)> = BTreeMap::new();
     let (set, groups) = (span(b's'), span(b'f'));
-    for record in log.iter().filter(|record| record.fate != Fate::Aborted) {
-        let (began, ended) = times(record, timeless);
+    for record in log.iter().filter(|record| record.status != TxnStatus::Aborted) {
+        let (began, ended) = times(record, skewed);
         for key in record.writes.keys() {
             if set.contains(key) {
-                sets.entry(None).or_default().0.push(Addition { element: of(key), began, ended });
+                sets.entry(None).or_default().0.push(Addition { element: id_of(key), began, ended });
             } else if groups.contains(key) {
-                sets.entry(Some(of(key))).or_default().0.push(Addition { element: writer(key), began, ended });
+                sets.entry(Some(id_of(key))).or_default().0.push(Addition { element: writer(key), began, ended });
             }
         }
         // READ COMMITTED takes a new snapshot for each step, so its reads are not a consistent view.
-        let looks = matches!(record.fate, Fate::Committed(_)) && record.isolation != Isolation::ReadCommitted;
+        let has_snapshot = matches!(record.status, TxnStatus::Committed(_)) && record.isolation != Isolation::ReadCommitted;
         let Outcome::Completed(ended) = ended else { continue };
-        if !looks {
+        if !has_snapshot {
             continue;
         }
         for (_, rows) in &record.scans {
-            let elements = rows.keys().map(of).collect();
+            let elements = rows.keys().map(id_of).collect();
             sets.entry(None).or_default().1.push(Reading { began, ended, elements });
         }
         let of_group: Vec<_> = record.reads.iter().filter(|(key, _)| groups.contains(key)).collect();
         if let Some((first, _)) = of_group.first() {
             let elements = of_group.iter().filter(|(_, value)| value.is_some()).map(|(key, _)| writer(key)).collect();
-            sets.entry(Some(of(first))).or_default().1.push(Reading { began, ended, elements });
+            sets.entry(Some(id_of(first))).or_default().1.push(Reading { began, ended, elements });
         }
     }
     for (group, (additions, readings)) in sets {
         let name = group.map_or_else(|| "the set".to_owned(), |group| format!("group {group}"));
-        wrong.extend(set::violations(&additions, &readings).iter().map(|why| format!("{name}: {why}")));
+        violations.extend(set::violations(&additions, &readings).iter().map(|violation| format!("{name}: {violation}")));
     }
     for n in 0..COUNTERS {
-        let history = counted(log, &counter(n), timeless);
-        wrong.extend(counter::violations(&history).iter().map(|why| format!("counter {n}: {why}")));
+        let history = counter_history(log, &counter(n), skewed);
+        violations.extend(counter::violations(&history).iter().map(|violation| format!("counter {n}: {violation}")));
     }
-    wrong.truncate(5);
-    wrong
+    violations.truncate(5);
+    violations
 }
 
 /// Extracts the history of one counter from the transaction log.
-fn counted(log: &[Record], key: &Key, timeless: bool) -> Vec<Operation> {
+fn counter_history(log: &[Record], key: &Key, skewed: bool) -> Vec<Operation> {
     let mut history = Vec::new();
-    for record in log.iter().filter(|record| record.fate != Fate::Aborted) {
-        let (began, ended) = times(record, timeless);
+    for record in log.iter().filter(|record| record.status != TxnStatus::Aborted) {
+        let (began, ended) = times(record, skewed);
         let mut push = |seen| history.push(Operation { began, ended, seen });
         if let Some(Added { by, to }) = record.added.get(key) {
             push(Seen::Added { by: *by, to: *to });
-        } else if matches!(record.fate, Fate::Committed(_)) {
+        } else if matches!(record.status, TxnStatus::Committed(_)) {
             let read = record.reads.iter().filter(|(read, _)| read == key);
             read.for_each(|(_, value)| push(Seen::Read(number(value.as_ref()))));
-        } else if let Some((_, whole)) = &record.whole {
+        } else if let Some((_, one_shot)) = &record.one_shot {
             // The outcome is unknown, so either branch may have run.
-            for step in whole.success.iter().chain(&whole.failure) {
+            for step in one_shot.success.iter().chain(&one_shot.failure) {
                 if let ConditionalOp::Increment(counter, by) = step
                     && counter == key
                 {

@@ -14,7 +14,7 @@ const STATES_MAX: usize = 2_000_000;
 
 /// An operation's contribution to the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum Observation {
     /// The read or write that the operation performed on each key.
     Keys(Vec<(Key, Seen<Bytes>)>),
     /// The operation had no effect and is left out of the history.
@@ -53,11 +53,11 @@ impl History {
     }
 
     /// Checks every key for linearizability. Returns one message for each violating key, starting with that key.
-    pub fn judge(&mut self) -> Vec<String> {
+    pub fn check(&mut self) -> Vec<String> {
         let mut violations = Vec::new();
         for (key, operations) in &self.by_key {
-            if let Some(why) = phantom(operations) {
-                violations.push(format!("{key}: {why}"));
+            if let Some(violation) = unwritten_value(operations) {
+                violations.push(format!("{key}: {violation}"));
                 continue;
             }
             match linearizable(operations, STATES_MAX) {
@@ -71,7 +71,7 @@ impl History {
 }
 
 /// Finds a read of a value that no operation wrote. The search would reject it too, but with a less precise message.
-fn phantom(operations: &[Operation<Bytes>]) -> Option<String> {
+fn unwritten_value(operations: &[Operation<Bytes>]) -> Option<String> {
     let written: BTreeSet<&Bytes> = operations
         .iter()
         .filter_map(|operation| match &operation.seen {
@@ -81,7 +81,7 @@ fn phantom(operations: &[Operation<Bytes>]) -> Option<String> {
         .collect();
     operations.iter().find_map(|operation| match &operation.seen {
         Seen::Read(Some(value)) if !written.contains(value) && operation.ended != Outcome::Unknown => {
-            Some(format!("nobody wrote what this read saw: {operation}"))
+            Some(format!("read of a value that was never written: {operation}"))
         }
         _ => None,
     })

@@ -10,30 +10,30 @@ use flotilla_types::{LogIndex, RangeId, StoreId};
 use crate::node::Node;
 
 /// Number of recent checksums kept per range.
-const SUMS_MAX: usize = 4096;
+const CHECKSUMS_MAX: usize = 4096;
 
 /// The state that the invariant checks accumulate across all stores.
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
     /// The first checksum that any replica reported, by range and applied index.
-    sums: BTreeMap<RangeId, BTreeMap<LogIndex, u64>>,
+    checksums: BTreeMap<RangeId, BTreeMap<LogIndex, u64>>,
     /// Each replica's applied index at its previous check.
     seen: BTreeMap<(StoreId, RangeId), LogIndex>,
     /// Replicas that were asleep at their previous check.
     asleep: BTreeSet<(StoreId, RangeId)>,
     /// Number of observed transitions, as (fell asleep, woke up).
     pub(crate) slept: (u64, u64),
-    looks: u64,
+    calls: u64,
 }
 
 impl Invariants {
-    pub(crate) fn look(&mut self, store: StoreId, node: &Node) -> Result<(), String> {
-        self.looks += 1;
+    pub(crate) fn check(&mut self, store: StoreId, node: &Node) -> Result<(), String> {
+        self.calls += 1;
         // A check costs more than a raftstore iteration, so only every fourth call performs one.
-        if !self.looks.is_multiple_of(4) {
+        if !self.calls.is_multiple_of(4) {
             return Ok(());
         }
-        let status = node.fleet.status();
+        let status = node.raftstore.status();
         for range in &status {
             let id = range.descriptor.range;
             match (range.asleep, self.asleep.contains(&(store, id))) {
@@ -50,20 +50,20 @@ impl Invariants {
             if self.seen.insert((store, id), range.applied) == Some(range.applied) {
                 continue;
             }
-            let sums = self.sums.entry(id).or_default();
-            let known = *sums.entry(range.applied).or_insert(range.checksum);
+            let checksums = self.checksums.entry(id).or_default();
+            let known = *checksums.entry(range.applied).or_insert(range.checksum);
             if known != range.checksum {
-                let (at, sum) = (range.applied, range.checksum);
-                return Err(format!("{id} on {store} applied other commands: sum {sum:x} at {at}, not {known:x}"));
+                let (at, checksum) = (range.applied, range.checksum);
+                return Err(format!("{id} diverged on {store}: checksum {checksum:x} at {at}, expected {known:x}"));
             }
-            if sums.len() > SUMS_MAX {
-                sums.pop_first();
+            if checksums.len() > CHECKSUMS_MAX {
+                checksums.pop_first();
             }
         }
         let mut spans: Vec<_> = status.iter().map(|range| (&range.descriptor.span, range.descriptor.range)).collect();
         spans.sort();
         match spans.windows(2).find(|pair| pair[0].0.overlaps(pair[1].0)) {
-            Some(pair) => Err(format!("D9: {} and {} overlap on {store}", pair[0].1, pair[1].1)),
+            Some(pair) => Err(format!("the spans of {} and {} overlap on {store}", pair[0].1, pair[1].1)),
             None => Ok(()),
         }
     }

@@ -51,10 +51,10 @@ fn main() -> ExitCode {
     let args = Args::parse();
     // raft-rs panics on a corrupt log entry. The range crate catches the panic and quarantines the replica. The
     // simulator injects such corruption on purpose, so these panics are not printed.
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if !panic.location().is_some_and(|at| at.file().contains("/raft-")) {
-            usual(panic);
+            default_hook(panic);
         }
     }));
     let options = Options { seconds: args.seconds, trace: args.trace };
@@ -68,14 +68,14 @@ fn main() -> ExitCode {
                         return;
                     }
                     let report = run(seed, options);
-                    take(&totals, &report, args.seconds);
+                    add_report(&totals, &report, args.seconds);
                 }
             });
         }
     });
     let totals = totals.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
-    for (what, count) in &totals.counts {
-        println!("{count:>12}  {what}");
+    for (name, count) in &totals.counts {
+        println!("{count:>12}  {name}");
     }
     let (failed, operations, time) = (totals.failed, totals.operations, totals.virtual_time.as_secs());
     let (transactions, committed) = (totals.transactions, totals.committed);
@@ -89,22 +89,22 @@ fn main() -> ExitCode {
 
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
-fn take(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
+fn add_report(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
     let mut totals = totals.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     totals.operations += report.operations;
     totals.transactions += report.transactions.0;
     totals.committed += report.transactions.1;
     totals.virtual_time += report.virtual_time;
-    for (what, count) in &report.counts {
-        *totals.counts.entry(what).or_default() += count;
+    for (name, count) in &report.counts {
+        *totals.counts.entry(name).or_default() += count;
     }
     if report.failures.is_empty() {
         return;
     }
     totals.failed += 1;
     println!("seed {} FAILED:", report.seed);
-    report.failures.iter().for_each(|why| println!("  {why}"));
-    println!("  the last of its trace:");
+    report.failures.iter().for_each(|failure| println!("  {failure}"));
+    println!("  last lines of the trace:");
     report.tail.iter().for_each(|line| println!("    {line}"));
     println!("  replay: flotilla-sim --first {} --seeds 1 --seconds {seconds} --trace", report.seed);
 }

@@ -17,12 +17,12 @@ pub(crate) struct CallId(pub(crate) u64);
 
 impl CallId {
     /// Marks an injected duplicate of a request. Its response is discarded.
-    pub(crate) const NOBODY: Self = Self(0);
+    pub(crate) const DISCARDED: Self = Self(0);
 }
 
 /// A message between two stores.
 #[derive(Debug, Clone)]
-pub(crate) enum Post {
+pub(crate) enum Packet {
     Range(PeerMessage),
     Liveness(LivenessMessage),
     Snapshot(SnapshotHeader, Vec<Bytes>),
@@ -30,17 +30,17 @@ pub(crate) enum Post {
     Reply(CallId, Result<RangeReply, RangeError>),
 }
 
-impl Post {
+impl Packet {
     /// Returns whether the network may duplicate this message. Snapshots, requests and responses travel on streams,
     /// which deliver at most once.
-    const fn may_double(&self) -> bool {
+    const fn may_duplicate(&self) -> bool {
         matches!(self, Self::Range(_) | Self::Liveness(_))
     }
 }
 
 /// The network's decision about one message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Delivery {
     /// The message arrives after the first delay. A duplicate arrives after the second delay, if there is one.
     Arrives(Duration, Option<Duration>),
     /// The message is dropped.
@@ -53,7 +53,7 @@ pub(crate) struct Network {
     /// Directed links `(from, to)` that drop all messages.
     pub(crate) cut: BTreeSet<(StoreId, StoreId)>,
     pub(crate) loss: f64,
-    pub(crate) doubling: f64,
+    pub(crate) duplication: f64,
     /// Upper bound on the one-way delay of a message that is not late.
     pub(crate) delay_max: Duration,
     /// If set, the exact one-way delay between any two stores, replacing the random delay. Models a WAN.
@@ -64,23 +64,23 @@ pub(crate) struct Network {
 
 impl Default for Network {
     fn default() -> Self {
-        let (loss, doubling, lateness) = (0.0, 0.0, 0.0);
-        Self { cut: BTreeSet::new(), loss, doubling, delay_max: Duration::from_millis(3), fixed: None, lateness }
+        let (loss, duplication, lateness) = (0.0, 0.0, 0.0);
+        Self { cut: BTreeSet::new(), loss, duplication, delay_max: Duration::from_millis(3), fixed: None, lateness }
     }
 }
 
 impl Network {
     /// Decides whether and when a message arrives. A store's messages to itself always arrive.
-    pub(crate) fn fate(&self, from: StoreId, to: StoreId, post: &Post, random: &mut ChaCha8Rng) -> Fate {
+    pub(crate) fn delivery(&self, from: StoreId, to: StoreId, packet: &Packet, random: &mut ChaCha8Rng) -> Delivery {
         if from == to {
-            return Fate::Arrives(Duration::from_micros(random.random_range(5..50)), None);
+            return Delivery::Arrives(Duration::from_micros(random.random_range(5..50)), None);
         }
         if self.cut.contains(&(from, to)) || (self.loss > 0.0 && random.random_bool(self.loss)) {
-            return Fate::Lost;
+            return Delivery::Lost;
         }
         let first = self.delay(random);
-        let doubled = post.may_double() && self.doubling > 0.0 && random.random_bool(self.doubling);
-        Fate::Arrives(first, doubled.then(|| self.delay(random) * 3))
+        let duplicated = packet.may_duplicate() && self.duplication > 0.0 && random.random_bool(self.duplication);
+        Delivery::Arrives(first, duplicated.then(|| self.delay(random) * 3))
     }
 
     fn delay(&self, random: &mut ChaCha8Rng) -> Duration {

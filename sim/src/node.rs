@@ -33,28 +33,28 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::disk::{Disk, Submitter};
-use crate::network::Post;
-use crate::suspicion::Suspicion;
+use crate::network::Packet;
+use crate::clock_monitor::ClockMonitor;
 use crate::time::{NodeClock, Time, WallClock, lock};
 use crate::transport::{Outbox, SimTransport};
 
-/// Store liveness timing for all simulated stores.
-pub(crate) const TIMES: LivenessConfig =
+/// Store liveness timing. Shorter than the production defaults, so that more leases expire in a run.
+pub(crate) const LIVENESS: LivenessConfig =
     LivenessConfig { support_duration: Duration::from_millis(2500), heartbeat_interval: Duration::from_millis(500) };
 /// Maximum time between raftstore iterations. An idle raftstore must still report progress to store liveness.
-const IDLE_TURN: Duration = Duration::from_millis(200);
+const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of steps in one iteration. A raftstore that needs more is considered to be livelocked.
 const STEPS_MAX: usize = 10_000;
 
 /// An action that a host needs the world to perform.
 #[derive(Debug)]
-pub(crate) enum Want {
-    Send { to: StoreId, sent: Timestamp, post: Post },
-    Answer { token: CallerId, sent: Timestamp, result: Result<RangeReply, RangeError> },
-    Lead(RangeDescriptor),
-    Confirm(RangeId, Key),
+pub(crate) enum HostOutput {
+    Send { to: StoreId, sent: Timestamp, packet: Packet },
+    Reply { caller: CallerId, sent: Timestamp, result: Result<RangeReply, RangeError> },
+    PublishDescriptor(RangeDescriptor),
+    LookupDescriptor(RangeId, Key),
     Push { range: RangeId, number: u64, keys: Vec<Key>, push: Box<PushTxn> },
-    Lost { range: RangeId, why: String },
+    Quarantined { range: RangeId, reason: String },
     Count(&'static str, u64),
     Later(Duration, Work),
 }
@@ -62,7 +62,7 @@ pub(crate) enum Want {
 /// Work that a host schedules for itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
-    Turn,
+    Iteration,
     Liveness,
     Synced,
     Flush,
@@ -72,7 +72,7 @@ pub(crate) enum Work {
 
 /// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that
 /// versions are collected during the run, often while clients still try to read them.
-const fn old_versions(seed: u64) -> GcConfig {
+const fn gc_config(seed: u64) -> GcConfig {
     // The number of stores is `3 + seed % 3`. Dividing first makes the TTL independent of it.
     let ttl = match seed / 3 % 3 {
         0 => GcConfig::TTL,
@@ -94,21 +94,21 @@ impl LogRead for SharedLog {
 
 /// The volatile state of a running store. A crash drops it.
 pub(crate) struct Node {
-    pub(crate) fleet: RaftStore,
+    pub(crate) raftstore: RaftStore,
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
     pub(crate) events: Vec<Event>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
     /// The newest descriptor of each range whose meta record this node still has to write.
-    pub(crate) keeping: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
-    pub(crate) suspicion: Suspicion,
+    pub(crate) unpublished: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
+    pub(crate) clock_monitor: ClockMonitor,
     view: Arc<SupportView>,
     /// Number of engine changes (writes and ingestions) that the raftstore has issued since this boot.
     written: u64,
     /// Unfinished snapshot ingestions, as (engine change number, files to ingest, files that clear old data).
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
-    turn_at: Option<Duration>,
+    iteration_at: Option<Duration>,
     /// The raftstore is blocked on slow engine reads until this time.
     reads_until: Duration,
     liveness_at: Option<Duration>,
@@ -139,12 +139,12 @@ pub(crate) struct Host {
 pub(crate) struct Env<'a> {
     pub(crate) time: Duration,
     pub(crate) random: &'a mut ChaCha8Rng,
-    pub(crate) wants: Vec<Want>,
+    pub(crate) outputs: Vec<HostOutput>,
 }
 
 impl Env<'_> {
     fn later(&mut self, at: Duration, work: Work) {
-        self.wants.push(Want::Later(at, work));
+        self.outputs.push(HostOutput::Later(at, work));
     }
 }
 
@@ -173,8 +173,8 @@ impl Host {
     /// 2.7).
     pub(crate) fn bound(&self) -> Result<Timestamp, String> {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: Duration::ZERO };
-        let restored = Liveness::restore(TIMES, 0, Duration::ZERO, &self.disk.log.metas(), now);
-        restored.map(|liveness| liveness.bound()).map_err(|why| why.to_string())
+        let restored = Liveness::restore(LIVENESS, 0, Duration::ZERO, &self.disk.log.metas(), now);
+        restored.map(|liveness| liveness.bound()).map_err(|error| error.to_string())
     }
 
     /// Starts the node process from the state on disk. The caller has already waited for the HLC upper bound.
@@ -188,22 +188,22 @@ impl Host {
         self.disk.boot += 1;
         let boot = self.disk.boot;
         let (engine, log) = (&self.disk.engine, &self.disk.log);
-        engine.discard_ssts("").map_err(|why| why.to_string())?;
+        engine.discard_ssts("").map_err(|error| error.to_string())?;
         for (range, _) in log.heads().iter().filter(|(_, head)| head.split_origin.is_some()) {
             let record = keys::range_record(*range, keys::RangeRecord::Descriptor);
             if engine.get(&record).is_ok_and(|found| found.is_none()) {
-                env.wants.push(Want::Count("births replayed", 1));
+                env.outputs.push(HostOutput::Count("splits replayed", 1));
             }
         }
         let reader = Arc::new(SharedLog(Arc::clone(log)));
-        let seed_here = seed ^ self.store.0 << 32 ^ u64::from(boot);
-        let group = Arc::new(GroupConfig { seed: seed_here, ..GroupConfig::default() });
-        let config = RaftStoreConfig { store: self.store, boot, group, gc: old_versions(seed) };
-        let (fleet, effects) =
-            RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|why| why.to_string())?;
+        let boot_seed = seed ^ self.store.0 << 32 ^ u64::from(boot);
+        let group = Arc::new(GroupConfig { seed: boot_seed, ..GroupConfig::default() });
+        let config = RaftStoreConfig { store: self.store, boot, group, gc: gc_config(seed) };
+        let (raftstore, effects) =
+            RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|error| error.to_string())?;
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: env.time };
         let phase = Duration::from_millis(env.random.random_range(0..500));
-        let liveness = Liveness::restore(TIMES, boot, phase, &log.metas(), now).map_err(|why| why.to_string())?;
+        let liveness = Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
         let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
@@ -218,51 +218,51 @@ impl Host {
         let txn = self.txn.unwrap_or(drawn);
         let config = RouterConfig { seed: env.random.random(), txn, ..RouterConfig::default() };
         let router = Router::new(Arc::clone(&transport) as _, kv_clock, transport, config);
-        let suspicion = Suspicion::new(clock.physical(), env.time);
+        let clock_monitor = ClockMonitor::new(clock.physical(), env.time);
         let view = liveness.view(Timestamp::ZERO);
         self.node = Some(Node {
-            fleet,
+            raftstore,
             liveness,
             clock,
             router,
             events: Vec::new(),
             hashes: BTreeMap::new(),
-            keeping: Arc::default(),
-            suspicion,
+            unpublished: Arc::default(),
+            clock_monitor,
             view,
             written: 0,
             ingesting: BTreeMap::new(),
-            turn_at: None,
+            iteration_at: None,
             reads_until: Duration::ZERO,
             liveness_at: None,
             flush_at: None,
         });
-        let peers = self.carry_out(env, effects, Timestamp::ZERO);
+        let peers = self.execute_effects(env, effects, Timestamp::ZERO);
         if let Some(peers) = peers {
             self.step_liveness(env, LivenessEvent::Peers(peers));
         }
         if self.is_full {
-            self.tell(env, Event::DiskFull(true));
+            self.send_event(env, Event::DiskFull(true));
         }
-        self.plan_turn(env, Duration::ZERO);
+        self.schedule_iteration(env, Duration::ZERO);
         self.step_liveness(env, LivenessEvent::Tick);
         Ok(())
     }
 
     /// Queues an event for the raftstore and schedules an iteration. Does nothing if the store is down.
-    pub(crate) fn tell(&mut self, env: &mut Env<'_>, event: Event) {
+    pub(crate) fn send_event(&mut self, env: &mut Env<'_>, event: Event) {
         let Some(node) = &mut self.node else { return };
         node.events.push(event);
         let soon = Duration::from_micros(env.random.random_range(10..80));
-        self.plan_turn(env, soon);
+        self.schedule_iteration(env, soon);
     }
 
-    fn plan_turn(&mut self, env: &mut Env<'_>, after: Duration) {
+    fn schedule_iteration(&mut self, env: &mut Env<'_>, after: Duration) {
         let Some(node) = &mut self.node else { return };
         let at = node.reads_until.max(env.time + after);
-        if node.turn_at.is_none_or(|planned| at < planned) {
-            node.turn_at = Some(at);
-            env.later(at, Work::Turn);
+        if node.iteration_at.is_none_or(|planned| at < planned) {
+            node.iteration_at = Some(at);
+            env.later(at, Work::Iteration);
         }
     }
 
@@ -270,9 +270,9 @@ impl Host {
     pub(crate) fn work(&mut self, env: &mut Env<'_>, work: Work) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
         match work {
-            Work::Turn if node.turn_at.is_some_and(|at| at <= env.time) => {
-                node.turn_at = None;
-                return self.turn(env);
+            Work::Iteration if node.iteration_at.is_some_and(|at| at <= env.time) => {
+                node.iteration_at = None;
+                return self.iterate(env);
             }
             Work::Liveness if node.liveness_at.is_some_and(|at| at <= env.time) => {
                 node.liveness_at = None;
@@ -285,46 +285,46 @@ impl Host {
             Work::Compact => self.compact(env),
             Work::Synced => return self.synced(env),
             Work::Ingest(id) => return self.ingest(env, id),
-            Work::Turn | Work::Liveness | Work::Flush => {}
+            Work::Iteration | Work::Liveness | Work::Flush => {}
         }
         Ok(())
     }
 
     /// Runs one iteration of the raftstore's event loop and schedules the next.
-    fn turn(&mut self, env: &mut Env<'_>) -> Result<(), String> {
+    fn iterate(&mut self, env: &mut Env<'_>) -> Result<(), String> {
         let mut peers = None;
         for step in 0.. {
             if step == STEPS_MAX {
-                return Err(format!("the fleet of {} still has work after {STEPS_MAX} steps", self.store));
+                return Err(format!("the raftstore of {} still has work after {STEPS_MAX} steps", self.store));
             }
             let Some(node) = &mut self.node else { return Ok(()) };
-            if let Some(suspended) = node.suspicion.look(node.clock.physical(), env.time) {
+            if let Some(suspended) = node.clock_monitor.check(node.clock.physical(), env.time) {
                 node.clock.suspend(suspended);
                 node.events.push(Event::Suspended(suspended));
-                env.wants.push(Want::Count(if suspended { "suspended" } else { "resumed" }, 1));
+                env.outputs.push(HostOutput::Count(if suspended { "stores suspended" } else { "stores resumed" }, 1));
             }
             // A store must not use a clock reading above its durable HLC upper bound (docs/design/leases.md, 1.3).
             // Raising the bound schedules another iteration.
             let Ok(hlc) = node.clock.reading() else {
-                env.wants.push(Want::Count("turns beyond the bound", 1));
+                env.outputs.push(HostOutput::Count("iterations blocked by the HLC upper bound", 1));
                 return Ok(());
             };
             let now = Now { hlc, mono: env.time };
             let events = std::mem::take(&mut node.events);
             let spent = self.disk.engine.time_spent();
-            let effects = node.fleet.step(events, now, &self.disk.engine, node.view.as_ref());
+            let effects = node.raftstore.step(events, now, &self.disk.engine, node.view.as_ref());
             let spent = self.disk.engine.time_spent() - spent;
-            peers = self.carry_out(env, effects, hlc).or(peers);
+            peers = self.execute_effects(env, effects, hlc).or(peers);
             let Some(node) = &mut self.node else { return Ok(()) };
-            if node.events.is_empty() && !node.fleet.has_work() {
+            if node.events.is_empty() && !node.raftstore.has_work() {
                 break;
             }
             // The step blocked on slow reads. Defer the remaining work by that time, so that it interleaves with other
             // events.
             if !spent.is_zero() {
-                (node.reads_until, node.turn_at) = (env.time + spent, None);
-                env.wants.push(Want::Count("turns that waited for reads", 1));
-                self.plan_turn(env, spent);
+                (node.reads_until, node.iteration_at) = (env.time + spent, None);
+                env.outputs.push(HostOutput::Count("iterations delayed by slow reads", 1));
+                self.schedule_iteration(env, spent);
                 break;
             }
         }
@@ -333,46 +333,46 @@ impl Host {
         }
         self.step_liveness(env, LivenessEvent::RaftStoreProgressed);
         let Some(node) = &self.node else { return Ok(()) };
-        let wake = node.fleet.next_wake().map_or(IDLE_TURN, |at| at.saturating_sub(env.time).min(IDLE_TURN));
-        self.plan_turn(env, wake.max(Duration::from_micros(50)));
+        let wake = node.raftstore.next_wake().map_or(IDLE_INTERVAL, |at| at.saturating_sub(env.time).min(IDLE_INTERVAL));
+        self.schedule_iteration(env, wake.max(Duration::from_micros(50)));
         Ok(())
     }
 
     /// Executes the raftstore's effects in order. Returns the new set of peer stores for store liveness, if it changed.
-    fn carry_out(&mut self, env: &mut Env<'_>, effects: Vec<Effect>, sent: Timestamp) -> Option<BTreeSet<StoreId>> {
+    fn execute_effects(&mut self, env: &mut Env<'_>, effects: Vec<Effect>, sent: Timestamp) -> Option<BTreeSet<StoreId>> {
         let mut peers = None;
         for effect in effects {
             match effect {
-                Effect::Append { seq: ticket, ops, acks } => self.submit(env, ops, Submitter::RaftStore(ticket, acks)),
+                Effect::Append { seq, ops, acks } => self.submit(env, ops, Submitter::RaftStore(seq, acks)),
                 Effect::Peers(stores) => {
                     if let Some(node) = &mut self.node {
-                        node.suspicion.peers = stores.len();
+                        node.clock_monitor.peers = stores.len();
                     }
                     peers = Some(stores);
                 }
                 Effect::Send { to, message } => {
-                    env.wants.push(Want::Send { to, sent, post: Post::Range(message) });
+                    env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Range(message) });
                 }
-                Effect::Reply { caller: token, result } => env.wants.push(Want::Answer { token, sent, result }),
-                Effect::PublishDescriptor { descriptor } => env.wants.push(Want::Lead(*descriptor)),
-                Effect::LookupDescriptor { range, key } => env.wants.push(Want::Confirm(range, key)),
+                Effect::Reply { caller, result } => env.outputs.push(HostOutput::Reply { caller, sent, result }),
+                Effect::PublishDescriptor { descriptor } => env.outputs.push(HostOutput::PublishDescriptor(*descriptor)),
+                Effect::LookupDescriptor { range, key } => env.outputs.push(HostOutput::LookupDescriptor(range, key)),
                 Effect::Push { range, number, keys, push } => {
-                    env.wants.push(Want::Push { range, number, keys, push });
+                    env.outputs.push(HostOutput::Push { range, number, keys, push });
                 }
-                Effect::Quarantined { range, reason: why } => env.wants.push(Want::Lost { range, why }),
-                Effect::Count(what, by) => env.wants.push(Want::Count(what, by)),
+                Effect::Quarantined { range, reason } => env.outputs.push(HostOutput::Quarantined { range, reason }),
+                Effect::Count(name, by) => env.outputs.push(HostOutput::Count(name, by)),
                 Effect::Flush => {
                     let soon = Duration::from_millis(env.random.random_range(2..40));
-                    self.plan_flush(env, soon);
+                    self.schedule_flush(env, soon);
                 }
-                other => self.on_engine(env, other, sent),
+                other => self.execute_engine_effect(env, other, sent),
             }
         }
         peers
     }
 
     /// Executes an effect that writes or reads the engine.
-    fn on_engine(&mut self, env: &mut Env<'_>, effect: Effect, sent: Timestamp) {
+    fn execute_engine_effect(&mut self, env: &mut Env<'_>, effect: Effect, sent: Timestamp) {
         let engine = &self.disk.engine;
         let Some(node) = &mut self.node else { return };
         match effect {
@@ -382,15 +382,15 @@ impl Host {
                     node.written += 1;
                 }
                 let soon = Duration::from_millis(env.random.random_range(300..3000));
-                self.plan_flush(env, soon);
+                self.schedule_flush(env, soon);
             }
             Effect::SendSnapshot { to, header } => {
-                let view = engine.snapshot();
+                let snapshot = engine.snapshot();
                 let spans = keys::spans(header.descriptor.range, &header.descriptor.span);
-                let mut writer = FrameWriter::new(view.as_ref(), header.id, spans);
+                let mut writer = FrameWriter::new(snapshot.as_ref(), header.id, spans);
                 let frames = std::iter::from_fn(|| writer.next_frame().ok().flatten()).collect();
-                env.wants.push(Want::Count("snapshots sent", 1));
-                env.wants.push(Want::Send { to, sent, post: Post::Snapshot(*header, frames) });
+                env.outputs.push(HostOutput::Count("snapshots sent", 1));
+                env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Snapshot(*header, frames) });
             }
             Effect::Ingest { id, files, cleared } => {
                 node.written += 1;
@@ -400,7 +400,7 @@ impl Host {
             }
             Effect::PublishGc { span, threshold, .. } => {
                 engine.gc().publish(&span, threshold);
-                env.wants.push(Want::Count("GC thresholds published", 1));
+                env.outputs.push(HostOutput::Count("GC thresholds published", 1));
                 let at = env.time + Duration::from_millis(env.random.random_range(0..3000));
                 env.later(at, Work::Compact);
             }
@@ -422,14 +422,14 @@ impl Host {
     fn ingest(&mut self, env: &mut Env<'_>, id: SnapshotId) -> Result<(), String> {
         let Some(node) = &mut self.node else { return Ok(()) };
         let Some((_, files, cleared)) = node.ingesting.remove(&id) else { return Ok(()) };
-        install(&self.disk.engine, id, &files, &cleared).map_err(|why| why.to_string())?;
-        env.wants.push(Want::Count("snapshots ingested", 1));
-        self.clear_log(env);
-        self.tell(env, Event::Ingested(id));
+        install(&self.disk.engine, id, &files, &cleared).map_err(|error| error.to_string())?;
+        env.outputs.push(HostOutput::Count("snapshots ingested", 1));
+        self.report_pinned_ranges(env);
+        self.send_event(env, Event::Ingested(id));
         Ok(())
     }
 
-    fn plan_flush(&mut self, env: &mut Env<'_>, after: Duration) {
+    fn schedule_flush(&mut self, env: &mut Env<'_>, after: Duration) {
         let Some(node) = &mut self.node else { return };
         let at = env.time + after;
         if node.flush_at.is_none_or(|planned| at < planned) {
@@ -439,23 +439,23 @@ impl Host {
     }
 
     fn flush(&mut self, env: &mut Env<'_>) -> Result<(), String> {
-        self.disk.engine.flush().map_err(|why| why.to_string())?;
+        self.disk.engine.flush().map_err(|error| error.to_string())?;
         self.compact(env);
         let Some(node) = &self.node else { return Ok(()) };
         // The raftstore has already numbered any unfinished ingestion, so the flush mark must stay below the first one.
         let first_open = node.ingesting.values().map(|(number, _, _)| number - 1).min();
         let mark = FlushMark(first_open.unwrap_or(node.written));
-        self.tell(env, Event::Flushed(mark));
-        self.clear_log(env);
+        self.send_event(env, Event::Flushed(mark));
+        self.report_pinned_ranges(env);
         Ok(())
     }
 
     /// Tells the raftstore which ranges pin old log files, if that fault is active. As in the node, this is not ordered
     /// with the work of the I/O threads.
-    fn clear_log(&mut self, env: &mut Env<'_>) {
+    fn report_pinned_ranges(&mut self, env: &mut Env<'_>) {
         if self.is_pinned {
             let ranges = self.disk.log.heads().into_iter().map(|(range, _)| range).collect();
-            self.tell(env, Event::Pinned(ranges));
+            self.send_event(env, Event::Pinned(ranges));
         }
     }
 
@@ -463,18 +463,18 @@ impl Host {
     fn compact(&self, env: &mut Env<'_>) {
         let engine = &self.disk.engine;
         let before = engine.gc().collected().0;
-        let dice: u64 = env.random.random();
-        match dice % 4 {
+        let salt: u64 = env.random.random();
+        match salt % 4 {
             0 => engine.compact_all(),
             1 | 2 => engine.compact_part(&mut |key| {
                 let mix = |mixed: u64, byte: &u8| mixed.wrapping_mul(0x100_0000_01b3) ^ u64::from(*byte);
-                key.iter().fold(dice, mix).count_ones() % 2 == 0
+                key.iter().fold(salt, mix).count_ones() % 2 == 0
             }),
             _ => {}
         }
         match engine.gc().collected().0 - before {
             0 => {}
-            gone => env.wants.push(Want::Count("old versions collected", gone)),
+            gone => env.outputs.push(HostOutput::Count("versions garbage-collected", gone)),
         }
     }
 
@@ -491,14 +491,14 @@ impl Host {
             env.later(until, Work::Synced);
             return Ok(());
         }
-        let (told, next) = self.disk.synced(env.time, env.random).map_err(|why| why.to_string())?;
+        let (submitters, next) = self.disk.synced(env.time, env.random).map_err(|error| error.to_string())?;
         if let Some(at) = next {
             env.later(at, Work::Synced);
         }
-        for submitter in told {
+        for submitter in submitters {
             match submitter {
-                Submitter::RaftStore(ticket, acks) => self.persisted(env, ticket, acks),
-                Submitter::Liveness(ticket) => self.step_liveness(env, LivenessEvent::Durable(ticket)),
+                Submitter::RaftStore(seq, acks) => self.persisted(env, seq, acks),
+                Submitter::Liveness(seq) => self.step_liveness(env, LivenessEvent::Durable(seq)),
             }
         }
         Ok(())
@@ -506,16 +506,16 @@ impl Host {
 
     /// Sends the acknowledgements for a durable append directly to the peers, then queues the event for the raftstore.
     /// The raftstore is woken only if it is waiting for the log.
-    fn persisted(&mut self, env: &mut Env<'_>, ticket: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
+    fn persisted(&mut self, env: &mut Env<'_>, seq: AppendSeq, acks: Vec<(StoreId, PeerMessage)>) {
         let Some(node) = &mut self.node else { return };
         // Every message must carry a clock reading. Without one the acknowledgements are dropped.
         if let Ok(sent) = node.clock.reading() {
-            env.wants.extend(acks.into_iter().map(|(to, message)| Want::Send { to, sent, post: Post::Range(message) }));
+            env.outputs.extend(acks.into_iter().map(|(to, message)| HostOutput::Send { to, sent, packet: Packet::Range(message) }));
         }
-        if node.fleet.awaits_log() {
-            return self.tell(env, Event::Persisted(ticket));
+        if node.raftstore.awaits_log() {
+            return self.send_event(env, Event::Persisted(seq));
         }
-        node.events.push(Event::Persisted(ticket));
+        node.events.push(Event::Persisted(seq));
     }
 
     /// Passes an event to store liveness and executes the resulting effects.
@@ -528,16 +528,16 @@ impl Host {
             node.liveness.set_disk_full(self.is_full);
             for effect in node.liveness.step(event, now) {
                 match effect {
-                    LivenessEffect::WriteLog(ticket, ops) => self.submit(env, ops, Submitter::Liveness(ticket)),
+                    LivenessEffect::WriteLog(seq, ops) => self.submit(env, ops, Submitter::Liveness(seq)),
                     LivenessEffect::RaiseBound(bound) => {
                         let Some(node) = &self.node else { return };
                         node.clock.raise_bound(bound);
-                        self.plan_turn(env, Duration::ZERO);
+                        self.schedule_iteration(env, Duration::ZERO);
                     }
                     LivenessEffect::Send(to, message) => self.send_liveness(env, to, message),
                     LivenessEffect::SupportWithdrawn(peer, epoch) => {
-                        env.wants.push(Want::Count("support left", 1));
-                        self.tell(env, Event::SupportWithdrawn { peer, epoch });
+                        env.outputs.push(HostOutput::Count("support withdrawals", 1));
+                        self.send_event(env, Event::SupportWithdrawn { peer, epoch });
                     }
                     LivenessEffect::ViewChanged => changed = true,
                 }
@@ -547,7 +547,7 @@ impl Host {
         let now = LivenessNow { hlc: node.clock.peek(), mono: env.time };
         if changed {
             node.view = node.liveness.view(now.hlc);
-            self.tell(env, Event::SupportChanged);
+            self.send_event(env, Event::SupportChanged);
         }
         let Some(node) = &mut self.node else { return };
         let at = node.liveness.next_wake(now).max(env.time + Duration::from_millis(1));
@@ -560,18 +560,18 @@ impl Host {
     fn send_liveness(&mut self, env: &mut Env<'_>, to: StoreId, message: LivenessMessage) {
         let Some(node) = &self.node else { return };
         if let Ok(sent) = node.clock.reading() {
-            env.wants.push(Want::Send { to, sent, post: Post::Liveness(message) });
+            env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Liveness(message) });
         }
     }
 
     /// Builds SSTs from a snapshot's frames and passes them to the raftstore. Returns whether the snapshot was complete
     /// and valid.
     pub(crate) fn receive_snapshot(&mut self, env: &mut Env<'_>, header: SnapshotHeader, frames: &[Bytes]) -> bool {
-        let mut intake = SnapshotReceiver::new(&header);
-        let taken = frames.iter().all(|frame| intake.accept(&self.disk.engine, frame).is_ok());
-        match intake.finish().filter(|_| taken) {
+        let mut receiver = SnapshotReceiver::new(&header);
+        let taken = frames.iter().all(|frame| receiver.accept(&self.disk.engine, frame).is_ok());
+        match receiver.finish().filter(|_| taken) {
             Some(files) => {
-                self.tell(env, Event::SnapshotReceived { header, files });
+                self.send_event(env, Event::SnapshotReceived { header, files });
                 true
             }
             None => false,

@@ -14,16 +14,16 @@ use futures::future::join;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::growing::{self, COUNTERS, counter, number};
+use crate::grow_only::{self, COUNTERS, counter, number};
 use crate::time::lock;
-use crate::transactions::{Fate, Log, PATIENCE, Record, end, key, opened};
+use crate::transactions::{TxnStatus, Log, TIMEOUT, Record, end, key, new_record};
 
 pub(crate) const REGISTERS: u8 = 8;
-/// Number of attempts that a client makes before it leaves the outcome to `settle`.
-const TRIES: u32 = 3;
+/// Number of attempts that a client makes before it leaves the outcome to `resolve`.
+const ATTEMPTS: u32 = 3;
 
 /// Returns the split keys that spread the registers over three ranges.
-pub(crate) fn cuts() -> Vec<Key> {
+pub(crate) fn split_keys() -> Vec<Key> {
     vec![register(2), register(5)]
 }
 
@@ -54,122 +54,122 @@ fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> Co
         (0..steps).map(step).collect()
     };
     let steps = random.random_range(1..5);
-    let then = branch(random, steps);
+    let success = branch(random, steps);
     if !random.random_bool(0.3) {
-        return ConditionalTxn { success: then, ..ConditionalTxn::default() };
+        return ConditionalTxn { success, ..ConditionalTxn::default() };
     }
     let (key, expected) = seen;
     let steps = random.random_range(0..3);
-    let otherwise = branch(random, steps);
-    ConditionalTxn { compares: vec![Compare { key, expected }], success: then, failure: otherwise }
+    let failure = branch(random, steps);
+    ConditionalTxn { compares: vec![Compare { key, expected }], success, failure }
 }
 
 /// Runs one random one-shot transaction, determined by `seed`, and stores its record at `log[index]`. `other` is a
 /// second gateway for duplicate requests.
 pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u64, log: Log, index: usize) {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let mut record = opened(client, router.clock().mono(), Isolation::Serializable);
-    let looked = register(random.random_range(0..REGISTERS));
-    let seen = router.get(looked.clone(), router.clock().mono() + PATIENCE).await;
+    let mut record = new_record(client, router.clock().mono(), Isolation::Serializable);
+    let compared = register(random.random_range(0..REGISTERS));
+    let seen = router.get(compared.clone(), router.clock().mono() + TIMEOUT).await;
     let Ok(id) = router.request_id() else {
-        return end(&log, index, &router, Record { fate: Fate::Aborted, ..record });
+        return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
     };
-    let value = seen.ok().and_then(|answer| answer.row).map(|row| row.value);
-    let whole = draw(&mut random, index, (looked, value));
-    record.whole = Some((id, whole.clone()));
+    let value = seen.ok().and_then(|response| response.row).map(|row| row.value);
+    let one_shot = draw(&mut random, index, (compared, value));
+    record.one_shot = Some((id, one_shot.clone()));
     // Save the record before sending, in case the gateway crashes and this task is dropped.
     lock(&log)[index] = record.clone();
-    for _ in 0..TRIES {
-        let hurries = random.random_bool(0.03);
-        let patience = if hurries { Duration::from_millis(random.random_range(1..100)) } else { PATIENCE };
-        let deadline = router.clock().mono() + patience;
+    for _ in 0..ATTEMPTS {
+        let short_timeout = random.random_bool(0.03);
+        let timeout = if short_timeout { Duration::from_millis(random.random_range(1..100)) } else { TIMEOUT };
+        let deadline = router.clock().mono() + timeout;
         let done = if random.random_bool(0.25) {
             let later = Duration::from_micros(random.random_range(0..10_000));
             let copy = async {
                 other.clock().sleep(later).await;
-                other.transact(id, &whole, deadline).await
+                other.transact(id, &one_shot, deadline).await
             };
-            let (first, second) = join(router.transact(id, &whole, deadline), copy).await;
-            one_of(&mut record, &whole, first, second)
+            let (first, second) = join(router.transact(id, &one_shot, deadline), copy).await;
+            merge_results(&mut record, &one_shot, first, second)
         } else {
-            router.transact(id, &whole, deadline).await
+            router.transact(id, &one_shot, deadline).await
         };
         // A branch that writes nothing leaves no dedup record, so an earlier ambiguous attempt may still take effect.
         let may_change = |done: &TxnResult| {
-            !whole.compares.is_empty() && !whole.branch(done.succeeded).iter().any(ConditionalOp::writes)
+            !one_shot.compares.is_empty() && !one_shot.branch(done.succeeded).iter().any(ConditionalOp::writes)
         };
-        if record.doubted && done.as_ref().is_ok_and(may_change) {
+        if record.was_ambiguous && done.as_ref().is_ok_and(may_change) {
             continue;
         }
-        if note(&mut record, &whole, done) {
+        if record_result(&mut record, &one_shot, done) {
             return end(&log, index, &router, record);
         }
     }
-    end(&log, index, &router, Record { fate: Fate::Unknown, ..record });
+    end(&log, index, &router, Record { status: TxnStatus::Unknown, ..record });
 }
 
 /// Combines the results of two concurrent copies of a request. Records a violation if both wrote and they disagree.
-fn one_of(
+fn merge_results(
     record: &mut Record,
-    whole: &ConditionalTxn,
+    one_shot: &ConditionalTxn,
     first: Result<TxnResult, KvError>,
     second: Result<TxnResult, KvError>,
 ) -> Result<TxnResult, KvError> {
-    let wrote = |done: &TxnResult| whole.branch(done.succeeded).iter().any(ConditionalOp::writes);
+    let wrote = |done: &TxnResult| one_shot.branch(done.succeeded).iter().any(ConditionalOp::writes);
     match (first, second) {
         (Ok(first), Ok(second)) => {
             if wrote(&first) && wrote(&second) && (first.at, first.succeeded) != (second.at, second.succeeded) {
-                record.wrong = Some(format!("two copies were told {first:?} and {second:?}"));
+                record.violation = Some(format!("duplicate requests returned {first:?} and {second:?}"));
             }
             // Prefer the copy that executed the writes, because only that copy returns the rows it read.
             Ok(if wrote(&first) && !first.rows.is_empty() || !wrote(&second) { first } else { second })
         }
         // A copy that wrote nothing does not prevent the ambiguous copy from taking effect.
-        (Ok(done), Err(doubt @ KvError::Ambiguous { .. })) | (Err(doubt @ KvError::Ambiguous { .. }), Ok(done)) => {
+        (Ok(done), Err(error @ KvError::Ambiguous { .. })) | (Err(error @ KvError::Ambiguous { .. }), Ok(done)) => {
             if wrote(&done) {
                 Ok(done)
             } else {
-                Err(doubt)
+                Err(error)
             }
         }
         (Ok(done), Err(_)) | (Err(_), Ok(done)) => Ok(done),
-        (Err(doubt @ KvError::Ambiguous { .. }), _) | (_, Err(doubt)) => Err(doubt),
+        (Err(error @ KvError::Ambiguous { .. }), _) | (_, Err(error)) => Err(error),
     }
 }
 
 /// Updates the record with an attempt's result. Returns whether the outcome is now known.
-fn note(record: &mut Record, whole: &ConditionalTxn, done: Result<TxnResult, KvError>) -> bool {
+fn record_result(record: &mut Record, one_shot: &ConditionalTxn, done: Result<TxnResult, KvError>) -> bool {
     match done {
-        Ok(TxnResult { succeeded: held, rows, at }) => {
-            record.fate = Fate::Committed(at);
-            tell(record, whole, held, &rows);
+        Ok(TxnResult { succeeded, rows, at }) => {
+            record.status = TxnStatus::Committed(at);
+            record_commit(record, one_shot, succeeded, &rows);
         }
         Err(KvError::Ambiguous { .. }) => {
-            record.doubted = true;
+            record.was_ambiguous = true;
             return false;
         }
         // This attempt had no effect, but the earlier ambiguous attempt may have had one.
-        Err(_) if record.doubted => return false,
-        Err(_) => record.fate = Fate::Aborted,
+        Err(_) if record.was_ambiguous => return false,
+        Err(_) => record.status = TxnStatus::Aborted,
     }
     true
 }
 
 /// Records the reads and writes of a committed one-shot transaction.
-fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<Row>]) {
-    if held {
-        record.reads.extend(whole.compares.iter().map(|compare| (compare.key.clone(), compare.expected.clone())));
+fn record_commit(record: &mut Record, one_shot: &ConditionalTxn, succeeded: bool, rows: &[Option<Row>]) {
+    if succeeded {
+        record.reads.extend(one_shot.compares.iter().map(|compare| (compare.key.clone(), compare.expected.clone())));
     }
-    let branch = whole.branch(held);
-    for (place, step) in branch.iter().enumerate() {
+    let branch = one_shot.branch(succeeded);
+    for (position, step) in branch.iter().enumerate() {
         match step {
             ConditionalOp::Get(key) => {
                 // A deduplicated retry does not return the rows that the original attempt read.
-                let Some(row) = rows.get(place) else { continue };
+                let Some(row) = rows.get(position) else { continue };
                 let value = row.as_ref().map(|row| row.value.clone());
                 match record.writes.get(key) {
                     Some(own) if value.as_ref() != own.as_ref() => {
-                        record.wrong = Some(format!("it wrote {own:?} to {key} and read {value:?}"));
+                        record.violation = Some(format!("wrote {own:?} to {key} but read back {value:?}"));
                     }
                     Some(_) => {}
                     None => record.reads.push((key.clone(), value)),
@@ -179,8 +179,8 @@ fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<
                 record.writes.insert(key.clone(), value.clone());
             }
             ConditionalOp::Increment(key, by) => {
-                let to = rows.get(place).and_then(Option::as_ref).map(|row| number(Some(&row.value)));
-                growing::added(record, key, *by, to);
+                let to = rows.get(position).and_then(Option::as_ref).map(|row| number(Some(&row.value)));
+                grow_only::added(record, key, *by, to);
             }
         }
     }
@@ -191,37 +191,37 @@ fn tell(record: &mut Record, whole: &ConditionalTxn, held: bool, rows: &[Option<
 }
 
 /// Resends an ambiguous one-shot transaction with the same request id to determine its outcome.
-pub(crate) async fn settle(router: Router, log: Log, index: usize, id: RequestId, whole: ConditionalTxn) {
+pub(crate) async fn resolve(router: Router, log: Log, index: usize, id: RequestId, one_shot: ConditionalTxn) {
     let mut record = lock(&log)[index].clone();
-    let done = router.transact(id, &whole, router.clock().mono() + PATIENCE).await;
-    record.doubted = true;
-    if note(&mut record, &whole, done) {
+    let done = router.transact(id, &one_shot, router.clock().mono() + TIMEOUT).await;
+    record.was_ambiguous = true;
+    if record_result(&mut record, &one_shot, done) {
         end(&log, index, &router, record);
     }
 }
 
 /// Returns the keys that one-shot transactions with an unknown outcome may have written. The serial replay cannot
 /// predict their values.
-pub(crate) fn doubtful(log: &[Record]) -> BTreeSet<Key> {
-    let unknown = log.iter().filter(|record| matches!(record.fate, Fate::Unknown | Fate::Open));
-    let wholes = unknown.filter_map(|record| record.whole.as_ref());
-    let written = |whole: &ConditionalTxn| -> Vec<Key> {
-        whole.accessed_keys().into_iter().filter(|(_, writes)| *writes).map(|(key, _)| key.clone()).collect()
+pub(crate) fn ambiguous_keys(log: &[Record]) -> BTreeSet<Key> {
+    let unknown = log.iter().filter(|record| matches!(record.status, TxnStatus::Unknown | TxnStatus::Open));
+    let one_shots = unknown.filter_map(|record| record.one_shot.as_ref());
+    let written = |one_shot: &ConditionalTxn| -> Vec<Key> {
+        one_shot.accessed_keys().into_iter().filter(|(_, writes)| *writes).map(|(key, _)| key.clone()).collect()
     };
-    wholes.flat_map(|(_, whole)| written(whole)).collect()
+    one_shots.flat_map(|(_, one_shot)| written(one_shot)).collect()
 }
 
 /// Counts the one-shot transactions by outcome.
 pub(crate) fn count(log: &[Record]) -> BTreeMap<&'static str, u64> {
     let mut counts = BTreeMap::new();
-    for record in log.iter().filter(|record| record.whole.is_some()) {
-        let what = match record.fate {
-            Fate::Committed(_) if record.doubted => "one-shots settled by a retry with the same id",
-            Fate::Committed(_) => "one-shots committed",
-            Fate::Aborted => "one-shots refused",
-            Fate::Open | Fate::Unknown => "one-shots of unknown outcome",
+    for record in log.iter().filter(|record| record.one_shot.is_some()) {
+        let name = match record.status {
+            TxnStatus::Committed(_) if record.was_ambiguous => "one-shots committed after an ambiguous attempt",
+            TxnStatus::Committed(_) => "one-shots committed",
+            TxnStatus::Aborted => "one-shots rejected",
+            TxnStatus::Open | TxnStatus::Unknown => "one-shots with unknown outcome",
         };
-        *counts.entry(what).or_default() += 1;
+        *counts.entry(name).or_default() += 1;
     }
     counts
 }

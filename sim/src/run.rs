@@ -12,19 +12,19 @@ use flotilla_check::{Operation, Outcome};
 use flotilla_types::{Isolation, Key, RangeId, StoreId, nanoseconds};
 use rand::Rng;
 
-use crate::clients::{Answers, Ended, KEPT, Op, PASSED, PROTECTED, Pasts, SAME, SETTLED, draw, in_doubt, key, perform};
+use crate::clients::{Completions, Completion, SCAN_MATCHED_BEYOND_TTL, Op, SCAN_TOO_OLD, PROTECTED, PastScans, SCAN_MATCHED, RESOLVED_BY_RETRY, draw, possible_writes, key, perform};
 use crate::driver::Driver;
 use crate::faults::{self, Fault, Profile};
-use crate::history::{History, Told};
+use crate::history::{History, Observation};
 use crate::one_shots;
 use crate::time::lock;
-use crate::transactions::{self, Fate};
+use crate::transactions::{self, TxnStatus};
 use crate::world::World;
 
 /// Number of key-value clients. One extra client, with this index, reads all keys at the end.
 const CLIENTS: usize = 6;
 /// Number of transactional clients.
-pub(crate) const TRANSACTORS: usize = 4;
+pub(crate) const TXN_CLIENTS: usize = 4;
 /// A run of 60 seconds or more is extended until it has completed this many operations and committed `COMMITTED_MIN`
 /// transactions. It fails if it never does.
 const OPERATIONS_MIN: u64 = 500;
@@ -70,17 +70,17 @@ enum Plan {
     /// Starts this client's next transaction.
     Transact(usize),
     /// Resolves transactions whose outcome is unknown.
-    Settle,
+    Resolve,
     Fault,
     Damage,
     /// Runs one pass of the placement driver.
-    Look,
-    Ends(Fault),
+    Placement,
+    EndFault(Fault),
     Change,
 }
 
 /// A key-value operation in flight.
-struct Open {
+struct OpenOp {
     gateway: StoreId,
     boot: u32,
     began: Duration,
@@ -96,14 +96,14 @@ pub(crate) struct Run {
     profile: Profile,
     plans: BTreeMap<u64, Plan>,
     next_plan: u64,
-    clients: Vec<Option<Open>>,
-    answers: Answers,
+    clients: Vec<Option<OpenOp>>,
+    completions: Completions,
     transacting: Vec<Option<OpenTxn>>,
     txns: transactions::Log,
     /// Initial split keys of the transactional workload that have not been used yet.
-    cuts: Vec<Key>,
+    split_keys: Vec<Key>,
     /// Results of earlier scans, which clients repeat as historical reads.
-    pasts: Pasts,
+    past_scans: PastScans,
     history: History,
     operations: u64,
     ops_made: u64,
@@ -111,9 +111,9 @@ pub(crate) struct Run {
     driver: Driver,
     next_range: u64,
     /// Once set, no new faults are injected.
-    calm: bool,
+    faults_stopped: bool,
     /// Start and end of a period in which the key-value clients are idle, so that ranges fall asleep.
-    lull: (Duration, Duration),
+    idle_period: (Duration, Duration),
     /// Once set, no new faults, operations or range changes start.
     ending: bool,
 }
@@ -123,17 +123,17 @@ pub(crate) struct Run {
 pub fn run(seed: u64, options: Options) -> Report {
     let mut run = Run::new(seed, options);
     let planned = Duration::from_secs(options.seconds);
-    run.go_until(planned);
+    run.run_until(planned);
     // If faults prevented too much of the workload, extend the run. After twice the planned duration, stop injecting
     // faults.
     while options.seconds >= 60
-        && run.lacks().is_some()
+        && run.insufficient_progress().is_some()
         && run.world.failures.is_empty()
         && run.world.now() < planned * 6
     {
         let now = run.world.now();
-        run.calm = now >= planned * 2;
-        run.go_until(now + Duration::from_secs(5));
+        run.faults_stopped = now >= planned * 2;
+        run.run_until(now + Duration::from_secs(5));
     }
     run.finish()
 }
@@ -142,43 +142,43 @@ impl Run {
     fn new(seed: u64, options: Options) -> Self {
         let stores = 3 + seed % 3;
         let mut world = World::new(seed, stores, 3);
-        world.trace.loud = options.trace;
+        world.trace.verbose = options.trace;
         let profile = Profile::draw(&mut world.random);
-        world.copies = profile.copies;
-        let lull_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
+        world.duplicate_rate = profile.duplicate_rate;
+        let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
         let lasts = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
-        let lull = (lull_begins, lull_begins + Duration::from_millis(lasts));
+        let idle_period = (idle_begins, idle_begins + Duration::from_millis(lasts));
         let mut run = Self {
             world,
             profile,
             plans: BTreeMap::new(),
             next_plan: 0,
             clients: (0..=CLIENTS).map(|_| None).collect(),
-            answers: Arc::new(Mutex::new(Vec::new())),
-            transacting: vec![None; TRANSACTORS],
+            completions: Arc::new(Mutex::new(Vec::new())),
+            transacting: vec![None; TXN_CLIENTS],
             txns: Arc::default(),
-            cuts: transactions::cuts(),
-            pasts: Arc::default(),
+            split_keys: transactions::split_keys(),
+            past_scans: Arc::default(),
             history: History::default(),
             operations: 0,
             ops_made: 0,
             seconds: options.seconds,
             driver: Driver::default(),
             next_range: 100,
-            calm: false,
-            lull,
+            faults_stopped: false,
+            idle_period,
             ending: false,
         };
         for client in 0..CLIENTS {
             run.plan(Duration::from_millis(500 + client as u64), Plan::Client(client));
         }
-        for client in 0..TRANSACTORS {
+        for client in 0..TXN_CLIENTS {
             run.plan(Duration::from_millis(700 + client as u64), Plan::Transact(client));
         }
-        run.plan(Duration::from_secs(2), Plan::Settle);
+        run.plan(Duration::from_secs(2), Plan::Resolve);
         run.plan(Duration::from_secs(4), Plan::Fault);
         run.plan(Duration::from_millis(900), Plan::Change);
-        run.plan(Duration::from_secs(2), Plan::Look);
+        run.plan(Duration::from_secs(2), Plan::Placement);
         if profile.damage {
             let when = run.world.random.random_range(5_000..40_000);
             run.plan(Duration::from_millis(when), Plan::Damage);
@@ -187,11 +187,11 @@ impl Run {
     }
 
     /// Returns an error message if too little work has completed for the checks to be meaningful.
-    fn lacks(&self) -> Option<String> {
-        let committed = |record: &&transactions::Record| matches!(record.fate, Fate::Committed(_));
+    fn insufficient_progress(&self) -> Option<String> {
+        let committed = |record: &&transactions::Record| matches!(record.status, TxnStatus::Committed(_));
         let (operations, committed) = (self.operations, lock(&self.txns).iter().filter(committed).count());
         (operations < OPERATIONS_MIN || committed < COMMITTED_MIN)
-            .then(|| format!("only {operations} operations were answered, and {committed} transactions committed"))
+            .then(|| format!("too little progress: {operations} operations and {committed} commits"))
     }
 
     fn plan(&mut self, after: Duration, plan: Plan) {
@@ -200,54 +200,54 @@ impl Run {
         self.world.call_back(after, self.next_plan);
     }
 
-    pub(crate) fn go_until(&mut self, limit: Duration) {
+    pub(crate) fn run_until(&mut self, limit: Duration) {
         while self.world.failures.is_empty()
             && let Some(due) = self.world.step(limit)
         {
-            self.take_answers();
+            self.collect_completions();
             for number in due {
                 let Some(plan) = self.plans.remove(&number) else { continue };
-                self.act(plan);
+                self.execute(plan);
             }
         }
     }
 
-    fn act(&mut self, plan: Plan) {
+    fn execute(&mut self, plan: Plan) {
         match plan {
-            Plan::Ends(fault) => {
-                self.world.relent(&fault);
+            Plan::EndFault(fault) => {
+                self.world.revert(&fault);
             }
-            Plan::Look => {
-                self.driver.look(&mut self.world);
-                self.plan(Duration::from_secs(1), Plan::Look);
+            Plan::Placement => {
+                self.driver.run_pass(&mut self.world);
+                self.plan(Duration::from_secs(1), Plan::Placement);
             }
-            Plan::Settle => {
-                self.settle_transactions();
-                self.plan(Duration::from_secs(2), Plan::Settle);
+            Plan::Resolve => {
+                self.resolve_transactions();
+                self.plan(Duration::from_secs(2), Plan::Resolve);
             }
             _ if self.ending => {}
             Plan::Client(client) => self.operate(client),
             Plan::Transact(client) => self.transact(client),
-            Plan::Fault if self.calm => {}
+            Plan::Fault if self.faults_stopped => {}
             Plan::Fault => {
                 let stores: Vec<_> = self.world.hosts.keys().copied().collect();
                 let (fault, lasts) = faults::draw(&mut self.world.random, self.profile, &stores);
-                self.world.strike(&fault, lasts);
-                self.plan(lasts, Plan::Ends(fault));
+                self.world.inject(&fault, lasts);
+                self.plan(lasts, Plan::EndFault(fault));
                 let pause = self.profile.every.mul_f64(self.world.random.random_range(0.2..2.0));
                 self.plan(pause, Plan::Fault);
             }
             Plan::Damage => {
                 let stores: Vec<_> = self.world.hosts.keys().copied().collect();
                 let (fault, lasts) = faults::draw_damage(&mut self.world.random, &stores);
-                self.world.strike(&fault, lasts);
-                self.plan(lasts, Plan::Ends(fault));
+                self.world.inject(&fault, lasts);
+                self.plan(lasts, Plan::EndFault(fault));
             }
             Plan::Change => {
-                self.change_a_range();
+                self.change_range();
                 // Perform the initial splits in quick succession, so that transactions span several ranges from the
                 // start.
-                let most = if self.cuts.is_empty() { 4000 } else { 501 };
+                let most = if self.split_keys.is_empty() { 4000 } else { 501 };
                 let pause = Duration::from_millis(self.world.random.random_range(500..most));
                 self.plan(pause, Plan::Change);
             }
@@ -265,10 +265,10 @@ impl Run {
         let op = self.draw();
         let began = self.world.now();
         let Some(node) = self.world.node(gateway) else { return };
-        let (answers, pasts) = (Arc::clone(&self.answers), Arc::clone(&self.pasts));
-        let task = perform(node.router.clone(), client, op.clone(), answers, pasts);
+        let (completions, past_scans) = (Arc::clone(&self.completions), Arc::clone(&self.past_scans));
+        let task = perform(node.router.clone(), client, op.clone(), completions, past_scans);
         let boot = self.world.hosts.get(&gateway).map_or(0, |host| host.disk.boot);
-        self.clients[client] = Some(Open { gateway, boot, began, op });
+        self.clients[client] = Some(OpenOp { gateway, boot, began, op });
         self.world.executor.spawn(gateway, task);
         self.world.executor.run();
     }
@@ -287,7 +287,7 @@ impl Run {
         let boot = self.world.hosts.get(&gateway).map_or(0, |host| host.disk.boot);
         let index = {
             let mut log = lock(&self.txns);
-            log.push(transactions::opened(name, self.world.now(), Isolation::Serializable));
+            log.push(transactions::new_record(name, self.world.now(), Isolation::Serializable));
             log.len() - 1
         };
         self.transacting[client] = Some((gateway, boot, index));
@@ -298,32 +298,32 @@ impl Run {
 
     /// Schedules the next transaction for each client whose transaction has finished or whose gateway has crashed.
     fn take_transactions(&mut self) {
-        for client in 0..TRANSACTORS {
+        for client in 0..TXN_CLIENTS {
             let Some((gateway, boot, index)) = self.transacting[client] else { continue };
-            let open = lock(&self.txns)[index].fate == Fate::Open;
+            let open = lock(&self.txns)[index].status == TxnStatus::Open;
             if open && !self.is_dead(gateway, boot) {
                 continue;
             }
             self.transacting[client] = None;
             if open {
-                self.world.trace.count("transactions whose gateway died");
+                self.world.trace.count("transactions whose gateway crashed");
                 let mut log = lock(&self.txns);
-                (log[index].fate, log[index].told) = (Fate::Unknown, self.world.now());
+                (log[index].status, log[index].ended_at) = (TxnStatus::Unknown, self.world.now());
             } else {
                 self.world.trace.mix(self.world.time.now(), &[client as u64, index as u64]);
                 let (committed, lasted) = {
                     let record = &lock(&self.txns)[index];
-                    (matches!(record.fate, Fate::Committed(_)), record.told.saturating_sub(record.began))
+                    (matches!(record.status, TxnStatus::Committed(_)), record.ended_at.saturating_sub(record.began))
                 };
                 // Sometimes crash the gateway right after it acknowledged a commit, so that other nodes must finish the
                 // asynchronous cleanup. Prefer long transactions, whose heartbeats may still be in flight.
-                let often = if lasted > Duration::from_secs(1) { 0.1 } else { 0.005 };
-                if committed && !self.calm && !self.ending && self.world.random.random_bool(often) {
-                    self.world.trace.count("gateways that died with their answer");
-                    self.world.dies_for_a_while(gateway);
+                let probability = if lasted > Duration::from_secs(1) { 0.1 } else { 0.005 };
+                if committed && !self.faults_stopped && !self.ending && self.world.random.random_bool(probability) {
+                    self.world.trace.count("gateway crashes right after a commit");
+                    self.world.crash_and_restart(gateway);
                 }
             }
-            if self.world.trace.loud {
+            if self.world.trace.verbose {
                 let line = format!("x{client} #{index} via {gateway}: {:?}", lock(&self.txns)[index]);
                 self.world.note(&line);
             }
@@ -335,7 +335,7 @@ impl Run {
     /// Returns whether all transactions in this run are strict, so that the checker also verifies real-time order. That
     /// order is not guaranteed if clock skew exceeds the maximum offset.
     fn all_strict(&self) -> bool {
-        self.world.seed % 4 == 1 && !self.profile.wild_clocks
+        self.world.seed % 4 == 1 && !self.profile.excessive_skew
     }
 
     fn is_dead(&self, gateway: StoreId, boot: u32) -> bool {
@@ -344,86 +344,86 @@ impl Run {
     }
 
     /// Queries the outcome of up to 16 ambiguous transactions, each through a random gateway.
-    fn settle_transactions(&mut self) {
+    fn resolve_transactions(&mut self) {
         let up = self.world.up();
         let unknown: Vec<usize> = {
             let log = lock(&self.txns);
-            (0..log.len()).filter(|index| transactions::may_settle(&log[*index], self.world.now())).collect()
+            (0..log.len()).filter(|index| transactions::may_resolve(&log[*index], self.world.now())).collect()
         };
         for index in unknown.into_iter().take(16) {
             let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else {
                 return;
             };
             let Some(router) = self.world.node(gateway).map(|node| node.router.clone()) else { continue };
-            self.world.executor.spawn(gateway, transactions::settle(router, Arc::clone(&self.txns), index));
+            self.world.executor.spawn(gateway, transactions::resolve(router, Arc::clone(&self.txns), index));
         }
     }
 
     fn draw(&mut self) -> Op {
-        let pasts = lock(&self.pasts);
+        let past_scans = lock(&self.past_scans);
         // Multi-range scans have no guarantees if clock skew exceeds the maximum offset.
-        if !pasts.is_empty() && !self.profile.wild_clocks && self.world.random.random_bool(0.15) {
-            let kept: Vec<_> = pasts.iter().filter(|past| past.kept.is_some()).collect();
+        if !past_scans.is_empty() && !self.profile.excessive_skew && self.world.random.random_bool(0.15) {
+            let protected: Vec<_> = past_scans.iter().filter(|past| past.protected_until.is_some()).collect();
             return match self.world.random.random_range(0..10) {
-                0 => Op::Protect(pasts[self.world.random.random_range(0..pasts.len())].clone()),
-                1..4 if !kept.is_empty() => Op::Again(kept[self.world.random.random_range(0..kept.len())].clone()),
-                _ => Op::Again(pasts[self.world.random.random_range(0..pasts.len())].clone()),
+                0 => Op::Protect(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
+                1..4 if !protected.is_empty() => Op::RepeatScan(protected[self.world.random.random_range(0..protected.len())].clone()),
+                _ => Op::RepeatScan(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
             };
         }
         draw(&mut self.world.random, self.ops_made)
     }
 
-    fn take_answers(&mut self) {
+    fn collect_completions(&mut self) {
         self.take_transactions();
-        self.forget_the_dead();
+        self.fail_orphaned_operations();
         self.world.count_changes();
-        let ended: Vec<Ended> = std::mem::take(&mut *lock(&self.answers));
+        let ended: Vec<Completion> = std::mem::take(&mut *lock(&self.completions));
         for ended in ended {
             let Some(open) = self.clients[ended.client].take() else { continue };
-            if let Some(why) = ended.why.as_ref().filter(|why| why.starts_with("DISORDER")) {
-                self.world.fail(why.clone());
+            if let Some(remark) = ended.remark.as_ref().filter(|remark| remark.starts_with("VIOLATION")) {
+                self.world.fail(remark.clone());
             }
-            if ended.why.as_deref() == Some(SETTLED) {
-                self.world.trace.count("doubts settled by a retry with the same id");
+            if ended.remark.as_deref() == Some(RESOLVED_BY_RETRY) {
+                self.world.trace.count("ambiguous writes resolved by a retry");
             }
-            match ended.why.as_deref() {
-                Some(SAME) => self.world.trace.count("scans of the past: the same"),
-                Some(KEPT) => self.world.trace.count("scans of the past: protected, and the same long after"),
+            match ended.remark.as_deref() {
+                Some(SCAN_MATCHED) => self.world.trace.count("historical scans matched"),
+                Some(SCAN_MATCHED_BEYOND_TTL) => self.world.trace.count("historical scans matched beyond the TTL"),
                 Some(PROTECTED) => self.world.trace.count("timestamps protected"),
-                Some(PASSED) => self.world.trace.count("scans of the past: below the GC threshold"),
+                Some(SCAN_TOO_OLD) => self.world.trace.count("historical scans below the GC threshold"),
                 _ => {}
             }
-            if self.world.trace.loud {
+            if self.world.trace.verbose {
                 let took = (self.world.now() - open.began).as_secs_f64();
                 let line = format!("c{} {:?} via {} ({took:.3} s): {ended:?}", ended.client, open.op, open.gateway);
                 self.world.note(&line);
             } else {
                 self.world.trace.mix(ended.at, &[ended.client as u64, u64::from(ended.known)]);
             }
-            self.world.trace.count(match (&ended.told, ended.known) {
-                (Told::Nothing, _) => "operations refused",
-                (Told::Keys(_), true) => "operations answered",
-                (Told::Keys(_), false) => "operations in doubt",
+            self.world.trace.count(match (&ended.observation, ended.known) {
+                (Observation::Nothing, _) => "operations failed or not recorded",
+                (Observation::Keys(_), true) => "operations completed",
+                (Observation::Keys(_), false) => "operations ambiguous",
             });
             self.record(&open, ended);
         }
     }
 
-    fn record(&mut self, open: &Open, ended: Ended) {
+    fn record(&mut self, open: &OpenOp, ended: Completion) {
         let client = ended.client;
-        if let Told::Keys(keys) = ended.told {
+        if let Observation::Keys(keys) = ended.observation {
             self.operations += u64::from(ended.known);
             let outcome = if ended.known { Outcome::Completed(nanoseconds(ended.at)) } else { Outcome::Unknown };
             // Multi-range scans have no guarantees if clock skew exceeds the maximum offset (docs/design/leases.md,
             // section 1).
-            let judged = !(self.profile.wild_clocks && matches!(open.op, Op::Scan(..)));
-            for (key, seen) in keys.into_iter().filter(|_| judged) {
+            let checked = !(self.profile.excessive_skew && matches!(open.op, Op::Scan(..)));
+            for (key, seen) in keys.into_iter().filter(|_| checked) {
                 let began = nanoseconds(open.began);
                 self.history.push(key, Operation { client: client as u64, began, ended: outcome, seen });
             }
         }
         let mut pause = Duration::from_millis(self.world.random.random_range(1..350));
-        let (now, (begins, ends)) = (self.world.now(), self.lull);
+        let (now, (begins, ends)) = (self.world.now(), self.idle_period);
         if begins <= now && now < ends {
             pause += ends - now;
         }
@@ -431,7 +431,7 @@ impl Run {
     }
 
     /// Records the in-flight operations of crashed gateways as ambiguous.
-    fn forget_the_dead(&mut self) {
+    fn fail_orphaned_operations(&mut self) {
         for client in 0..=CLIENTS {
             let dead = self.clients[client].as_ref().is_some_and(|open| {
                 self.world
@@ -440,26 +440,26 @@ impl Run {
                     .is_none_or(|host| host.node.is_none() || host.disk.boot != open.boot)
             });
             if dead && let Some(open) = self.clients[client].take() {
-                let (told, at) = (in_doubt(&open.op), self.world.now());
-                self.world.trace.count("operations whose gateway died");
-                self.record(&open, Ended { client, told, known: false, at, why: None });
+                let (observation, at) = (possible_writes(&open.op), self.world.now());
+                self.world.trace.count("operations whose gateway crashed");
+                self.record(&open, Completion { client, observation, known: false, at, remark: None });
             }
         }
     }
 
     /// Starts a random split, leadership transfer or membership change, as an administrator would.
-    fn change_a_range(&mut self) {
+    fn change_range(&mut self) {
         let up = self.world.up();
         let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else { return };
         let drawn = key(self.world.random.random_range(0..crate::clients::KEYS));
         let of_txns = self.world.random.random_bool(0.5);
-        let cuts = transactions::cuts();
-        let first = self.cuts.pop();
+        let split_keys = transactions::split_keys();
+        let first = self.split_keys.pop();
         let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
         let at = if let Some(cut) = first {
             cut
         } else if of_txns {
-            cuts[self.world.random.random_range(0..cuts.len())].clone()
+            split_keys[self.world.random.random_range(0..split_keys.len())].clone()
         } else {
             drawn
         };
@@ -468,21 +468,21 @@ impl Run {
         let deadline = self.world.now() + Duration::from_secs(20);
         let all: Vec<_> =
             self.world.hosts.values().filter(|host| host.fenced.is_none()).map(|host| host.store).collect();
-        let told = Arc::clone(&self.world.changes);
+        let changes = Arc::clone(&self.world.changes);
         match kind {
             0 => {
                 self.next_range += 1;
                 let right = RangeId(self.next_range);
                 self.world.executor.spawn(gateway, async move {
-                    let (done, what) = (router.split(&at, right, deadline).await, at.to_string());
-                    lock(&told).push(("splits", what, done.map(drop)));
+                    let (done, description) = (router.split(&at, right, deadline).await, at.to_string());
+                    lock(&changes).push(("splits", description, done.map(drop)));
                 });
             }
             1 => {
                 let to = all[self.world.random.random_range(0..all.len())];
                 self.world.executor.spawn(gateway, async move {
-                    let (done, what) = (router.transfer(&at, to, deadline).await, format!("{at} to {to}"));
-                    lock(&told).push(("transfers", what, done));
+                    let (done, description) = (router.transfer(&at, to, deadline).await, format!("{at} to {to}"));
+                    lock(&changes).push(("transfers", description, done));
                 });
             }
             _ => {
@@ -493,9 +493,9 @@ impl Run {
                 let target =
                     flotilla_types::ConfTarget { voters: voters.into_iter().collect(), learners: Default::default() };
                 self.world.executor.spawn(gateway, async move {
-                    let what = format!("{at} to {:?}", target.voters);
+                    let description = format!("{at} to {:?}", target.voters);
                     let done = router.change_replicas(&at, target, deadline).await;
-                    lock(&told).push(("membership changes", what, done.map(drop)));
+                    lock(&changes).push(("membership changes", description, done.map(drop)));
                 });
             }
         }
@@ -506,31 +506,31 @@ impl Run {
         self.ending = true;
         if self.world.failures.is_empty() {
             // Give in-flight operations time to finish. Those that do not are recorded as ambiguous.
-            self.go_until(self.world.now() + Duration::from_secs(8));
+            self.run_until(self.world.now() + Duration::from_secs(8));
         }
         if self.world.failures.is_empty() {
             self.verify();
         }
         for client in 0..=CLIENTS {
             if let Some(open) = self.clients[client].take() {
-                let (told, at) = (in_doubt(&open.op), self.world.now());
-                self.record(&open, Ended { client, told, known: false, at, why: None });
+                let (observation, at) = (possible_writes(&open.op), self.world.now());
+                self.record(&open, Completion { client, observation, known: false, at, remark: None });
             }
         }
-        if let Some(lack) = self.lacks().filter(|_| self.seconds >= 60 && self.world.failures.is_empty()) {
-            self.world.fail(lack);
+        if let Some(message) = self.insufficient_progress().filter(|_| self.seconds >= 60 && self.world.failures.is_empty()) {
+            self.world.fail(message);
         }
-        for violation in self.history.judge() {
+        for violation in self.history.check() {
             self.world.fail(violation);
         }
         self.world.trace.add("histories undecided", self.history.undecided);
         let log = std::mem::take(&mut *lock(&self.txns));
-        for (what, count) in one_shots::count(&log) {
-            self.world.trace.add(what, count);
+        for (name, count) in one_shots::count(&log) {
+            self.world.trace.add(name, count);
         }
-        let (wrong, committed) = transactions::judge(&log, self.all_strict(), self.profile.wild_clocks);
-        let ended = log.iter().filter(|record| record.fate != Fate::Open).count() as u64;
-        wrong.into_iter().for_each(|why| self.world.fail(why));
+        let (violations, committed) = transactions::check(&log, self.all_strict(), self.profile.excessive_skew);
+        let ended = log.iter().filter(|record| record.status != TxnStatus::Open).count() as u64;
+        violations.into_iter().for_each(|violation| self.world.fail(violation));
         let (asleep, awake) = self.world.invariants.slept;
         self.world.trace.add("replicas fell asleep", asleep);
         self.world.trace.add("replicas woke", awake);
@@ -551,8 +551,8 @@ impl Run {
     /// remain, replicas are identical, and the meta records are correct.
     fn verify(&mut self) {
         self.world.heal();
-        self.forget_the_dead();
-        crate::verify::leased_in_time(self);
+        self.fail_orphaned_operations();
+        crate::verify::leaders_elected(self);
         self.read_everything();
         crate::verify::no_lock_left(self);
         crate::verify::replicas_equal(self);
@@ -566,16 +566,16 @@ impl Run {
             let Some(node) = self.world.node(gateway) else { return };
             let (began, op) = (self.world.now(), Op::Get(key(n)));
             let boot = self.world.hosts.get(&gateway).map_or(0, |host| host.disk.boot);
-            let (answers, pasts) = (Arc::clone(&self.answers), Arc::clone(&self.pasts));
-            let task = perform(node.router.clone(), CLIENTS, op.clone(), answers, pasts);
-            self.clients[CLIENTS] = Some(Open { gateway, boot, began, op });
+            let (completions, past_scans) = (Arc::clone(&self.completions), Arc::clone(&self.past_scans));
+            let task = perform(node.router.clone(), CLIENTS, op.clone(), completions, past_scans);
+            self.clients[CLIENTS] = Some(OpenOp { gateway, boot, began, op });
             self.world.executor.spawn(gateway, task);
             let (limit, before) = (began + Duration::from_secs(10), self.operations);
             while self.operations == before && self.world.now() < limit && self.world.failures.is_empty() {
-                self.go_until((self.world.now() + Duration::from_millis(20)).min(limit));
+                self.run_until((self.world.now() + Duration::from_millis(20)).min(limit));
             }
             if self.operations == before {
-                self.world.fail(format!("{} cannot be read although all is healed", key(n)));
+                self.world.fail(format!("{} is still unreadable 10 s after healing", key(n)));
             }
         }
     }

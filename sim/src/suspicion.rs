@@ -13,7 +13,7 @@ use crate::time::MAX_OFFSET;
 
 /// Compares one store's wall clock with its monotonic clock and with its peers' clocks.
 #[derive(Debug)]
-pub(crate) struct Suspicion {
+pub(crate) struct ClockMonitor {
     wall: Duration,
     mono: Duration,
     suspended: bool,
@@ -23,32 +23,32 @@ pub(crate) struct Suspicion {
     pub(crate) peers: usize,
 }
 
-impl Suspicion {
+impl ClockMonitor {
     pub(crate) const fn new(wall: Duration, mono: Duration) -> Self {
         Self { wall, mono, suspended: false, offsets: BTreeMap::new(), peers: 0 }
     }
 
     /// Records the measured offset of a peer's clock.
-    pub(crate) fn measured(&mut self, peer: StoreId, offset_ms: i64) {
+    pub(crate) fn record_offset(&mut self, peer: StoreId, offset_ms: i64) {
         self.offsets.insert(peer, offset_ms);
     }
 
     /// Checks the clock before a raftstore step. Returns `Some(true)` if the store must suspend itself, `Some(false)`
     /// if it may resume, and `None` if nothing changed.
-    pub(crate) fn look(&mut self, wall: Duration, mono: Duration) -> Option<bool> {
-        let (passed, true_passed) = (wall.saturating_sub(self.wall), mono.saturating_sub(self.mono));
-        let parted = passed.abs_diff(true_passed) > MAX_OFFSET / 2 || wall + MAX_OFFSET / 2 < self.wall;
+    pub(crate) fn check(&mut self, wall: Duration, mono: Duration) -> Option<bool> {
+        let (wall_elapsed, mono_elapsed) = (wall.saturating_sub(self.wall), mono.saturating_sub(self.mono));
+        let jumped = wall_elapsed.abs_diff(mono_elapsed) > MAX_OFFSET / 2 || wall + MAX_OFFSET / 2 < self.wall;
         (self.wall, self.mono) = (wall, mono);
-        if parted {
+        if jumped {
             self.offsets.clear();
         }
         let limit = |part: f64| i64::try_from(MAX_OFFSET.mul_f64(part).as_millis()).unwrap_or(i64::MAX);
-        let most = |count: usize| (count + 1) * 2 > self.peers + 1;
+        let is_majority = |count: usize| (count + 1) * 2 > self.peers + 1;
         let near = self.offsets.values().filter(|offset| offset.abs() < limit(0.5)).count();
         let far = self.offsets.values().filter(|offset| offset.abs() > limit(0.8)).count();
         let suspended = match self.suspended {
-            false => parted || (far > 0 && !most(self.peers.saturating_sub(far))),
-            true => parted || !most(near),
+            false => jumped || (far > 0 && !is_majority(self.peers.saturating_sub(far))),
+            true => jumped || !is_majority(near),
         };
         (suspended != self.suspended).then(|| {
             self.suspended = suspended;

@@ -110,7 +110,7 @@ impl WallClock {
     }
 
     /// Resets the clock to the true time and the correct rate.
-    pub(crate) fn mend(&mut self, time: Duration) {
+    pub(crate) fn reset(&mut self, time: Duration) {
         *self = Self { reading: START + time, set_at: time, rate: 1.0 };
     }
 }

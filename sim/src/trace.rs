@@ -16,7 +16,7 @@ pub(crate) struct Trace {
     /// Number of occurrences of each fault and each rare code path, by name.
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// Whether to print every line to standard error as it is recorded.
-    pub(crate) loud: bool,
+    pub(crate) verbose: bool,
 }
 
 impl Trace {
@@ -36,7 +36,7 @@ impl Trace {
             bytes.map(|chunk| chunk.iter().fold(0, |word, byte| word << 8 | u64::from(*byte))).collect();
         self.mix(time, &words);
         let line = format!("{:>12.6} {line}", time.as_secs_f64());
-        if self.loud {
+        if self.verbose {
             eprintln!("{line}");
         }
         if self.tail.len() == TAIL {
@@ -45,12 +45,12 @@ impl Trace {
         self.tail.push_back(line);
     }
 
-    pub(crate) fn count(&mut self, what: &'static str) {
-        self.add(what, 1);
+    pub(crate) fn count(&mut self, name: &'static str) {
+        self.add(name, 1);
     }
 
-    pub(crate) fn add(&mut self, what: &'static str, by: u64) {
-        *self.counts.entry(what).or_default() += by;
+    pub(crate) fn add(&mut self, name: &'static str, by: u64) {
+        *self.counts.entry(name).or_default() += by;
     }
 
     pub(crate) const fn hash(&self) -> u64 {

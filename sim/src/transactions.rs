@@ -22,7 +22,7 @@ use flotilla_types::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::growing::{self, Added, number};
+use crate::grow_only::{self, Added, number};
 use crate::one_shots;
 use crate::time::lock;
 
@@ -30,9 +30,9 @@ use crate::time::lock;
 const LISTS: u8 = 8;
 const ACCOUNTS: u8 = 6;
 /// Initial balance of every account.
-const OPENING: i64 = 100;
+const INITIAL_BALANCE: i64 = 100;
 /// Timeout of one transaction step, including the commit.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(6);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Returns the `n`th key of a workload. Each `kind` has its own prefix, so splits can separate the workloads.
 pub(crate) fn key(kind: u8, n: u8) -> Key {
@@ -40,16 +40,16 @@ pub(crate) fn key(kind: u8, n: u8) -> Key {
 }
 
 /// Returns the split keys that make transactions span several ranges.
-pub(crate) fn cuts() -> Vec<Key> {
-    let mut cuts = vec![key(b'b', 0), key(b'b', 3), key(b'l', 4)];
-    cuts.extend(one_shots::cuts());
-    cuts.extend(growing::cuts());
-    cuts
+pub(crate) fn split_keys() -> Vec<Key> {
+    let mut split_keys = vec![key(b'b', 0), key(b'b', 3), key(b'l', 4)];
+    split_keys.extend(one_shots::split_keys());
+    split_keys.extend(grow_only::split_keys());
+    split_keys
 }
 
 /// The status of a transaction, as far as its client knows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum TxnStatus {
     /// The transaction is still running.
     Open,
     Committed(Timestamp),
@@ -63,8 +63,8 @@ pub(crate) enum Fate {
 pub(crate) struct Record {
     pub(crate) client: u64,
     pub(crate) began: Duration,
-    pub(crate) told: Duration,
-    pub(crate) fate: Fate,
+    pub(crate) ended_at: Duration,
+    pub(crate) status: TxnStatus,
     pub(crate) handle: Option<TxnHandle>,
     pub(crate) isolation: Isolation,
     /// Point reads, excluding reads of the transaction's own writes.
@@ -75,12 +75,12 @@ pub(crate) struct Record {
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
     /// The total increment of each counter.
     pub(crate) added: BTreeMap<Key, Added>,
-    pub(crate) acts: Vec<TxnOp>,
-    pub(crate) wrong: Option<String>,
+    pub(crate) ops: Vec<TxnOp>,
+    pub(crate) violation: Option<String>,
     /// For a one-shot transaction, its request id and contents.
-    pub(crate) whole: Option<(RequestId, ConditionalTxn)>,
+    pub(crate) one_shot: Option<(RequestId, ConditionalTxn)>,
     /// Whether any attempt had an ambiguous result.
-    pub(crate) doubted: bool,
+    pub(crate) was_ambiguous: bool,
 }
 
 /// The records of all transactions in a run, shared between the run and its clients.
@@ -96,15 +96,15 @@ pub(crate) struct Session {
     /// The last element generated. Elements include the transaction's log index, so they are unique within the run.
     element: u64,
     /// Whether this is a read-only historical transaction, which followers may serve.
-    past: bool,
+    historical: bool,
 }
 
 impl Session {
     /// Returns the deadline for the next step. In 2 % of the steps it is so short that the step may time out.
     pub(crate) fn deadline(&mut self) -> Duration {
-        let hurries = self.random.random_bool(0.02);
-        let patience = if hurries { Duration::from_millis(self.random.random_range(1..300)) } else { PATIENCE };
-        self.router.clock().mono() + patience
+        let short_timeout = self.random.random_bool(0.02);
+        let timeout = if short_timeout { Duration::from_millis(self.random.random_range(1..300)) } else { TIMEOUT };
+        self.router.clock().mono() + timeout
     }
 
     pub(crate) const fn next_element(&mut self) -> u64 {
@@ -112,10 +112,10 @@ impl Session {
         self.element
     }
 
-    fn saw(&mut self, key: &Key, value: Option<&Bytes>) {
+    fn record_read(&mut self, key: &Key, value: Option<&Bytes>) {
         if let Some(own) = self.record.writes.get(key) {
             if value != own.as_ref() {
-                self.record.wrong = Some(format!("it wrote {own:?} to {key} and read {value:?}"));
+                self.record.violation = Some(format!("wrote {own:?} to {key} but read back {value:?}"));
             }
         } else {
             self.record.reads.push((key.clone(), value.cloned()));
@@ -136,7 +136,7 @@ impl Session {
         let value = row.map(|row| row.value);
         // A skipped key is indistinguishable from an absent one, so it is not recorded as a read.
         if wait != Wait::Skip || value.is_some() {
-            self.saw(key, value.as_ref());
+            self.record_read(key, value.as_ref());
         }
         Ok(value)
     }
@@ -176,7 +176,7 @@ impl Session {
     /// Reads a random list and may append to it.
     async fn list(&mut self) -> Result<(), KvError> {
         let n = self.random.random_range(0..LISTS);
-        let appends = self.random.random_bool(0.6) && !self.past;
+        let appends = self.random.random_bool(0.6) && !self.historical;
         let lock = if appends { self.lock() } else { None };
         let wait = match self.random.random_range(0..10) {
             0 => Wait::Error,
@@ -197,14 +197,14 @@ impl Session {
             return Ok(());
         }
         let mut list = value.unwrap_or_default().to_vec();
-        self.record.acts.push(TxnOp::Read { key: name, list: elements(&list), by_predicate: false });
+        self.record.ops.push(TxnOp::Read { key: name, list: elements(&list), by_predicate: false });
         // Sometimes append twice, so that the first write is an intermediate version.
         let times = if appends { 1 + u32::from(self.random.random_bool(0.5)) } else { 0 };
         for _ in 0..times {
             let element = self.next_element();
             list.extend(element.to_be_bytes());
             self.write(&key, list.clone().into(), wait).await?;
-            self.record.acts.push(TxnOp::Append { key: name, element });
+            self.record.ops.push(TxnOp::Append { key: name, element });
         }
         Ok(())
     }
@@ -215,11 +215,11 @@ impl Session {
         let amount = self.random.random_range(1..30);
         let lock = self.lock();
         let (from, to) = (key(b'b', from), key(b'b', to));
-        let has = money(self.read(&from, lock, Wait::Block).await?.as_ref());
-        let gets = money(self.read(&to, lock, Wait::Block).await?.as_ref());
-        if has >= amount {
-            self.write(&from, (has - amount).to_string().into(), Wait::Block).await?;
-            self.write(&to, (gets + amount).to_string().into(), Wait::Block).await?;
+        let from_balance = balance(self.read(&from, lock, Wait::Block).await?.as_ref());
+        let to_balance = balance(self.read(&to, lock, Wait::Block).await?.as_ref());
+        if from_balance >= amount {
+            self.write(&from, (from_balance - amount).to_string().into(), Wait::Block).await?;
+            self.write(&to, (to_balance + amount).to_string().into(), Wait::Block).await?;
         }
         Ok(())
     }
@@ -233,22 +233,22 @@ impl Session {
             let key = key(b'b', n);
             let value = match &scanned {
                 Some(rows) => {
-                    self.saw(&key, rows.get(&key));
+                    self.record_read(&key, rows.get(&key));
                     rows.get(&key).cloned()
                 }
                 None => self.read(&key, None, Wait::Block).await?,
             };
             found.insert(key, value);
         }
-        let total: i64 = found.values().map(|value| money(value.as_ref())).sum();
-        if total != OPENING * i64::from(ACCOUNTS) && self.record.isolation != Isolation::ReadCommitted {
-            self.record.wrong = Some(format!("the accounts hold {total}: {found:?}"));
+        let total: i64 = found.values().map(|value| balance(value.as_ref())).sum();
+        if total != INITIAL_BALANCE * i64::from(ACCOUNTS) && self.record.isolation != Isolation::ReadCommitted {
+            self.record.violation = Some(format!("read a wrong account total of {total}: {found:?}"));
         }
         Ok(())
     }
 
     /// Reads and writes the registers of the one-shot workload, to contend with one-shot transactions.
-    async fn meddle(&mut self) -> Result<(), KvError> {
+    async fn use_registers(&mut self) -> Result<(), KvError> {
         for _ in 0..self.random.random_range(1..4) {
             let register = one_shots::register(self.random.random_range(0..one_shots::REGISTERS));
             if self.random.random_bool(0.4) {
@@ -263,20 +263,20 @@ impl Session {
     }
 
     /// Performs two list operations and rolls them back to a savepoint.
-    async fn regret(&mut self) -> Result<(), KvError> {
+    async fn roll_back_to_savepoint(&mut self) -> Result<(), KvError> {
         let savepoint = self.txn.savepoint()?;
-        let (writes, acts) = (self.record.writes.clone(), self.record.acts.clone());
+        let (writes, ops) = (self.record.writes.clone(), self.record.ops.clone());
         let done = self.list().await;
         let done = if done.is_ok() { self.list().await } else { done };
         self.txn.rollback_to(savepoint)?;
         // The rollback undoes only the writes. Reads of other transactions' values must still be serializable.
         self.record.writes = writes;
-        self.record.acts = acts;
+        self.record.ops = ops;
         done
     }
 
     /// Runs a read-only transaction body over the lists and accounts.
-    async fn look_back(&mut self) -> Result<(), KvError> {
+    async fn read_only_steps(&mut self) -> Result<(), KvError> {
         for _ in 0..self.random.random_range(1..5) {
             if self.random.random_bool(0.7) { self.list().await? } else { self.audit().await? }
         }
@@ -284,27 +284,27 @@ impl Session {
     }
 
     async fn steps(&mut self) -> Result<(), KvError> {
-        if self.past {
-            return self.look_back().await;
+        if self.historical {
+            return self.read_only_steps().await;
         }
         match self.random.random_range(0..100) {
             0..40 => {
                 for _ in 0..self.random.random_range(1..5) {
                     self.list().await?;
                     if self.random.random_bool(0.1) {
-                        self.regret().await?;
+                        self.roll_back_to_savepoint().await?;
                     }
                     // Sometimes pause for long enough that the transaction sends heartbeats.
                     if self.random.random_bool(0.04) {
-                        let thinks = Duration::from_millis(self.random.random_range(1..1500));
-                        self.router.clock().sleep(thinks).await;
+                        let think_time = Duration::from_millis(self.random.random_range(1..1500));
+                        self.router.clock().sleep(think_time).await;
                     }
                 }
                 Ok(())
             }
             40..52 => self.transfer().await,
             52..60 => self.audit().await,
-            60..70 => self.meddle().await,
+            60..70 => self.use_registers().await,
             70..80 => self.count().await,
             80..90 => self.grow().await,
             _ => self.fork().await,
@@ -316,8 +316,8 @@ fn elements(list: &[u8]) -> Vec<u64> {
     list.chunks_exact(8).map(|chunk| u64::from_be_bytes(chunk.try_into().unwrap_or_default())).collect()
 }
 
-fn money(value: Option<&Bytes>) -> i64 {
-    value.map_or(OPENING, |value| String::from_utf8_lossy(value).parse().unwrap_or(i64::MIN / 1000))
+fn balance(value: Option<&Bytes>) -> i64 {
+    value.map_or(INITIAL_BALANCE, |value| String::from_utf8_lossy(value).parse().unwrap_or(i64::MIN / 1000))
 }
 
 /// Runs one random transaction, determined by `seed`, and stores its record at `log[index]`.
@@ -344,11 +344,11 @@ pub(crate) async fn perform(
         _ => Isolation::Serializable,
     };
     // Historical reads are stale by design, so they are excluded from runs that check real-time order.
-    let past = (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
-    let oldest = past.and_then(|ago| Some(router.clock().now().ok()?.minus(ago)));
+    let historical = (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
+    let oldest = historical.and_then(|ago| Some(router.clock().now().ok()?.minus(ago)));
     let isolation = if oldest.is_some() { Isolation::Serializable } else { isolation };
-    let past =
-        oldest.zip(past).map(|(at, ago)| if random.random_bool(0.5) { AsOf::At(at) } else { AsOf::MaxStaleness(ago) });
+    let historical =
+        oldest.zip(historical).map(|(at, ago)| if random.random_bool(0.5) { AsOf::At(at) } else { AsOf::MaxStaleness(ago) });
     let priority = match random.random_range(0..10) {
         0 => Priority::Low,
         1..4 => Priority::High,
@@ -356,91 +356,91 @@ pub(crate) async fn perform(
     };
     let strict = strict || random.random_bool(0.05);
     let durable_locks = random.random_bool(0.3);
-    let options = TxnOptions { isolation, strict, priority, durable_locks, as_of: past, ..TxnOptions::default() };
-    let record = opened(client, router.clock().mono(), isolation);
+    let options = TxnOptions { isolation, strict, priority, durable_locks, as_of: historical, ..TxnOptions::default() };
+    let record = new_record(client, router.clock().mono(), isolation);
     let Ok(txn) = router.begin(options) else {
-        return end(&log, index, &router, Record { fate: Fate::Aborted, ..record });
+        return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
     };
-    let (element, all, past) = ((index as u64 + 1) << 8, Arc::clone(&log), past.is_some());
-    let mut session = Session { router: router.clone(), txn, record, random, log: all, element, past };
+    let (element, all, historical) = ((index as u64 + 1) << 8, Arc::clone(&log), historical.is_some());
+    let mut session = Session { router: router.clone(), txn, record, random, log: all, element, historical };
     let done = session.steps().await;
     let gives_up = session.random.random_bool(0.05);
     let deadline = session.deadline();
     let Session { txn, mut record, .. } = session;
     record.handle = txn.handle();
     if done.is_err() || gives_up {
-        record.fate = Fate::Aborted;
+        record.status = TxnStatus::Aborted;
         txn.rollback().await;
         return end(&log, index, &router, record);
     }
     // Save the record before committing, in case the gateway crashes and this task is dropped.
-    lock(&log)[index] = Record { fate: Fate::Open, ..record.clone() };
-    record.fate = match txn.commit(deadline).await {
+    lock(&log)[index] = Record { status: TxnStatus::Open, ..record.clone() };
+    record.status = match txn.commit(deadline).await {
         Ok(committed) => {
             if oldest.is_some_and(|oldest| committed.at < oldest) {
-                record.wrong = Some(format!("it reads {past:?} and read at {}", committed.at));
+                record.violation = Some(format!("requested {historical:?} but read at the older timestamp {}", committed.at));
             }
-            Fate::Committed(committed.at)
+            TxnStatus::Committed(committed.at)
         }
-        Err(KvError::CommitUnknown { .. }) => Fate::Unknown,
-        Err(_) => Fate::Aborted,
+        Err(KvError::CommitUnknown { .. }) => TxnStatus::Unknown,
+        Err(_) => TxnStatus::Aborted,
     };
     end(&log, index, &router, record);
 }
 
 /// Returns an empty record for a transaction that has just begun.
-pub(crate) fn opened(client: u64, began: Duration, isolation: Isolation) -> Record {
+pub(crate) fn new_record(client: u64, began: Duration, isolation: Isolation) -> Record {
     Record {
         client,
         began,
-        told: began,
-        fate: Fate::Open,
+        ended_at: began,
+        status: TxnStatus::Open,
         handle: None,
         isolation,
         reads: Vec::new(),
         scans: Vec::new(),
         writes: BTreeMap::new(),
         added: BTreeMap::new(),
-        acts: Vec::new(),
-        wrong: None,
-        whole: None,
-        doubted: false,
+        ops: Vec::new(),
+        violation: None,
+        one_shot: None,
+        was_ambiguous: false,
     }
 }
 
 pub(crate) fn end(log: &Log, index: usize, router: &Router, record: Record) {
-    lock(log)[index] = Record { told: router.clock().mono(), ..record };
+    lock(log)[index] = Record { ended_at: router.clock().mono(), ..record };
 }
 
 /// Returns whether a transaction's outcome is unknown and can now be determined.
 ///
 /// A one-shot with comparisons must wait 15 s. Its original request may still be in flight, and a retry that writes
 /// nothing would not prevent that request from taking effect later.
-pub(crate) fn may_settle(record: &Record, now: Duration) -> bool {
-    let conditional = record.whole.as_ref().is_some_and(|(_, whole)| !whole.compares.is_empty());
-    record.fate == Fate::Unknown && (!conditional || now > record.told + Duration::from_secs(15))
+pub(crate) fn may_resolve(record: &Record, now: Duration) -> bool {
+    let conditional = record.one_shot.as_ref().is_some_and(|(_, one_shot)| !one_shot.compares.is_empty());
+    record.status == TxnStatus::Unknown && (!conditional || now > record.ended_at + Duration::from_secs(15))
 }
 
 /// Determines the outcome of an ambiguous transaction and updates its record. Leaves the record unchanged on failure.
-pub(crate) async fn settle(router: Router, log: Log, index: usize) {
-    let whole = lock(&log)[index].whole.clone();
-    if let Some((id, whole)) = whole {
-        return one_shots::settle(router, log, index, id, whole).await;
+pub(crate) async fn resolve(router: Router, log: Log, index: usize) {
+    let one_shot = lock(&log)[index].one_shot.clone();
+    if let Some((id, one_shot)) = one_shot {
+        return one_shots::resolve(router, log, index, id, one_shot).await;
     }
     let Some(handle) = lock(&log)[index].handle.clone() else {
         // Without a handle, the transaction either wrote nothing or never started to commit.
-        lock(&log)[index].fate = Fate::Aborted;
+        lock(&log)[index].status = TxnStatus::Aborted;
         return;
     };
-    let deadline = router.clock().mono() + PATIENCE;
+    let deadline = router.clock().mono() + TIMEOUT;
     if let Ok(Some(outcome)) = router.outcome(&handle, deadline).await {
-        let fate = match outcome {
-            Outcome::Committed { at } => Fate::Committed(at),
-            Outcome::Aborted => Fate::Aborted,
+        let status = match outcome {
+            Outcome::Committed { at } => TxnStatus::Committed(at),
+            Outcome::Aborted => TxnStatus::Aborted,
         };
         // The transaction's end time is now, because it may have committed after its client gave up.
         let record = lock(&log)[index].clone();
-        end(&log, index, &router, Record { fate, ..record });
+        end(&log, index, &router, Record { status, ..record });
     }
 }
 
@@ -448,41 +448,41 @@ pub(crate) async fn settle(router: Router, log: Log, index: usize) {
 ///
 /// `strict` adds real-time order to the isolation check. `skewed` means that clock skew may have exceeded the maximum
 /// offset, and disables the real-time checks of the set and the counters.
-pub(crate) fn judge(log: &[Record], strict: bool, timeless: bool) -> (Vec<String>, u64) {
-    let mut wrong: Vec<String> = Vec::new();
-    let committed = log.iter().filter_map(|record| match record.fate {
-        Fate::Committed(at) => Some((at, record)),
+pub(crate) fn check(log: &[Record], strict: bool, skewed: bool) -> (Vec<String>, u64) {
+    let mut violations: Vec<String> = Vec::new();
+    let committed = log.iter().filter_map(|record| match record.status {
+        TxnStatus::Committed(at) => Some((at, record)),
         _ => None,
     });
     let mut in_order: Vec<_> = committed.collect();
     in_order.sort_by_key(|(at, record)| (*at, record.writes.is_empty()));
     for (_, record) in &in_order {
-        wrong.extend(record.wrong.iter().map(|why| format!("a transaction of client {}: {why}", record.client)));
+        violations.extend(record.violation.iter().map(|violation| format!("transaction of client {}: {violation}", record.client)));
     }
-    wrong.extend(run_alone(&in_order, &one_shots::doubtful(log)));
-    wrong.extend(outcomes(log));
-    wrong.extend(growing::judge(log, timeless));
-    let history: Vec<_> = log.iter().map(|record| (level(record, strict), told(record))).collect();
+    violations.extend(replay_serially(&in_order, &one_shots::ambiguous_keys(log)));
+    violations.extend(aborted_reads(log));
+    violations.extend(grow_only::check(log, skewed));
+    let history: Vec<_> = log.iter().map(|record| (level(record, strict), to_checker_txn(record))).collect();
     match violation_of_levels(&history) {
         Ok(None) => {}
-        Ok(Some(finding)) => wrong.push(format!("the clients saw {finding}")),
-        Err(why) => wrong.push(format!("the history is none: {why}")),
+        Ok(Some(finding)) => violations.push(format!("isolation violation: {finding}")),
+        Err(error) => violations.push(format!("malformed transaction history: {error}")),
     }
-    (wrong, in_order.len() as u64)
+    (violations, in_order.len() as u64)
 }
 
 /// Replays the committed transactions serially and compares each serializable transaction's reads with the replayed
 /// state. Keys in `ambiguous_keys` are skipped.
-fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec<String> {
+fn replay_serially(in_order: &[(Timestamp, &Record)], ambiguous_keys: &BTreeSet<Key>) -> Vec<String> {
     let mut values: BTreeMap<&Key, Option<Bytes>> = BTreeMap::new();
     let written: BTreeSet<&Key> = in_order.iter().flat_map(|(_, record)| record.writes.keys()).collect();
-    let mut wrong = Vec::new();
-    for (place, (at, record)) in in_order.iter().enumerate() {
+    let mut violations = Vec::new();
+    for (position, (at, record)) in in_order.iter().enumerate() {
         let mut differs = |key: &Key, seen: Option<&Bytes>, expected: Option<&Bytes>| {
             let (client, began) = (record.client, record.began);
-            wrong.push(format!(
-                "client {client}, began {began:?}, committed at {at}: read {seen:?} of {key}, but the transactions before \
-                 leave {expected:?}"
+            violations.push(format!(
+                "client {client}, began {began:?}, committed at {at}: read {seen:?} of {key}, but a serial replay \
+                 gives {expected:?}"
             ));
         };
         if record.isolation == Isolation::Serializable {
@@ -490,15 +490,15 @@ fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec
                 written.range::<&Key, _>(&span.start..&span.end).map(|key| (*key, rows.get(*key)))
             });
             let read = record.reads.iter().map(|(key, seen)| (key, seen.as_ref()));
-            for (key, seen) in read.chain(scanned).filter(|(key, _)| !doubtful.contains(key)) {
+            for (key, seen) in read.chain(scanned).filter(|(key, _)| !ambiguous_keys.contains(key)) {
                 let expected = values.get(key).and_then(Option::as_ref);
                 // Transactions with the same commit timestamp have no known order, so accept any of their writes.
-                let beside = in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != place);
-                let mut beside = beside.map(|(_, (_, other))| other);
+                let concurrent = in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != position);
+                let mut concurrent = concurrent.map(|(_, (_, other))| other);
                 let by_another = |other: &&Record| {
                     other.added.contains_key(key) || other.writes.get(key).is_some_and(|value| value.as_ref() == seen)
                 };
-                if expected != seen && !beside.any(by_another) {
+                if expected != seen && !concurrent.any(by_another) {
                     differs(key, seen, expected);
                 }
             }
@@ -510,26 +510,26 @@ fn run_alone(in_order: &[(Timestamp, &Record)], doubtful: &BTreeSet<Key>) -> Vec
             values.insert(key, Some(sum));
         }
     }
-    wrong.truncate(5);
-    wrong
+    violations.truncate(5);
+    violations
 }
 
 /// Finds list elements that an aborted transaction wrote and a committed transaction read.
-fn outcomes(log: &[Record]) -> Vec<String> {
+fn aborted_reads(log: &[Record]) -> Vec<String> {
     let appended = |record: &Record| -> Vec<u64> {
         record
-            .acts
+            .ops
             .iter()
-            .filter_map(|act| if let TxnOp::Append { element, .. } = act { Some(*element) } else { None })
+            .filter_map(|op| if let TxnOp::Append { element, .. } = op { Some(*element) } else { None })
             .collect()
     };
-    let aborted: BTreeSet<u64> = log.iter().filter(|record| record.fate == Fate::Aborted).flat_map(appended).collect();
-    let seen = log.iter().filter(|record| matches!(record.fate, Fate::Committed(_))).flat_map(|record| &record.acts);
-    seen.filter_map(|act| match act {
+    let aborted: BTreeSet<u64> = log.iter().filter(|record| record.status == TxnStatus::Aborted).flat_map(appended).collect();
+    let seen = log.iter().filter(|record| matches!(record.status, TxnStatus::Committed(_))).flat_map(|record| &record.ops);
+    seen.filter_map(|op| match op {
         TxnOp::Read { list, .. } => list.iter().find(|element| aborted.contains(element)),
         TxnOp::Append { .. } => None,
     })
-    .map(|element| format!("the element {element} of an aborted transaction was read"))
+    .map(|element| format!("aborted read: element {element} was written by an aborted transaction"))
     .take(3)
     .collect()
 }
@@ -545,11 +545,11 @@ const fn level(record: &Record, strict: bool) -> Level {
 }
 
 /// Converts a record into the input of the isolation checker.
-fn told(record: &Record) -> Transaction {
-    let ended = match record.fate {
-        Fate::Committed(_) => Ended::Committed(nanoseconds(record.told.max(record.began))),
-        Fate::Aborted => Ended::Aborted,
-        Fate::Open | Fate::Unknown => Ended::Unknown,
+fn to_checker_txn(record: &Record) -> Transaction {
+    let ended = match record.status {
+        TxnStatus::Committed(_) => Ended::Committed(nanoseconds(record.ended_at.max(record.began))),
+        TxnStatus::Aborted => Ended::Aborted,
+        TxnStatus::Open | TxnStatus::Unknown => Ended::Unknown,
     };
-    Transaction { client: record.client, began: nanoseconds(record.began), ended, ops: record.acts.clone() }
+    Transaction { client: record.client, began: nanoseconds(record.began), ended, ops: record.ops.clone() }
 }

@@ -18,10 +18,10 @@ use crate::network::CallId;
 use crate::time::lock;
 
 /// A store's response to an RPC, or the reason that the RPC failed.
-pub(crate) type Answer = Result<RangeReply, SendError>;
+pub(crate) type RpcResult = Result<RangeReply, SendError>;
 
 /// An action that an async task on `gateway` needs the world to perform.
-pub(crate) enum Wish {
+pub(crate) enum TaskOutput {
     Send {
         gateway: StoreId,
         to: StoreId,
@@ -29,7 +29,7 @@ pub(crate) enum Wish {
         request: Box<RangeRequest>,
     },
     /// Delivers the result of a descriptor lookup to the gateway's raftstore.
-    Confirmed {
+    DescriptorFound {
         gateway: StoreId,
         range: RangeId,
         current: Box<RangeDescriptor>,
@@ -52,14 +52,14 @@ pub(crate) enum Wish {
     },
     Root {
         gateway: StoreId,
-        answer: oneshot::Sender<Result<RangeDescriptor, String>>,
+        result: oneshot::Sender<Result<RangeDescriptor, String>>,
     },
 }
 
 #[derive(Default)]
 struct Inner {
-    wishes: Vec<Wish>,
-    calls: BTreeMap<CallId, (StoreId, oneshot::Sender<Answer>)>,
+    outputs: Vec<TaskOutput>,
+    calls: BTreeMap<CallId, (StoreId, oneshot::Sender<RpcResult>)>,
     next: u64,
 }
 
@@ -68,17 +68,17 @@ struct Inner {
 pub(crate) struct Outbox(Arc<Mutex<Inner>>);
 
 impl Outbox {
-    pub(crate) fn take(&self) -> Vec<Wish> {
-        std::mem::take(&mut lock(&self.0).wishes)
+    pub(crate) fn take(&self) -> Vec<TaskOutput> {
+        std::mem::take(&mut lock(&self.0).outputs)
     }
 
     /// Queues an output for the world.
-    pub(crate) fn wish(&self, wish: Wish) {
-        lock(&self.0).wishes.push(wish);
+    pub(crate) fn push(&self, output: TaskOutput) {
+        lock(&self.0).outputs.push(output);
     }
 
     /// Registers an RPC from `gateway`. Returns its id and the receiver for its response.
-    pub(crate) fn call(&self, gateway: StoreId) -> (CallId, oneshot::Receiver<Answer>) {
+    pub(crate) fn call(&self, gateway: StoreId) -> (CallId, oneshot::Receiver<RpcResult>) {
         let (sender, receiver) = oneshot::channel();
         let mut inner = lock(&self.0);
         inner.next += 1;
@@ -88,11 +88,11 @@ impl Outbox {
     }
 
     /// Completes an RPC. Does nothing if the RPC is unknown or already complete.
-    pub(crate) fn answer(&self, call: CallId, answer: Answer) {
+    pub(crate) fn complete(&self, call: CallId, result: RpcResult) {
         let found = lock(&self.0).calls.remove(&call);
         if let Some((_, waiting)) = found {
             // The send fails if the router has stopped waiting.
-            let _ = waiting.send(answer);
+            let _ = waiting.send(result);
         }
     }
 
@@ -110,15 +110,15 @@ pub(crate) struct SimTransport {
 
 impl Tasks for SimTransport {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.outbox.wish(Wish::Spawn { gateway: self.gateway, task });
+        self.outbox.push(TaskOutput::Spawn { gateway: self.gateway, task });
     }
 }
 
 impl Transport for SimTransport {
-    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Answer> {
+    fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, RpcResult> {
         let (call, receiver) = self.outbox.call(self.gateway);
-        self.outbox.wish(Wish::Send { gateway: self.gateway, to, call, request: Box::new(request) });
-        receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has ended".to_owned())))).boxed()
+        self.outbox.push(TaskOutput::Send { gateway: self.gateway, to, call, request: Box::new(request) });
+        receiver.map(|got| got.unwrap_or_else(|_| Err(SendError::Lost("the gateway has crashed".to_owned())))).boxed()
     }
 
     /// Models two localities: one for odd store ids and one for even store ids.
@@ -127,8 +127,8 @@ impl Transport for SimTransport {
     }
 
     fn root(&self, _: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
-        let (answer, receiver) = oneshot::channel();
-        lock(&self.outbox.0).wishes.push(Wish::Root { gateway: self.gateway, answer });
-        receiver.map(|got| got.unwrap_or_else(|_| Err("the gateway has ended".to_owned()))).boxed()
+        let (result, receiver) = oneshot::channel();
+        lock(&self.outbox.0).outputs.push(TaskOutput::Root { gateway: self.gateway, result });
+        receiver.map(|got| got.unwrap_or_else(|_| Err("the gateway has crashed".to_owned()))).boxed()
     }
 }

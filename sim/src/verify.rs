@@ -10,13 +10,13 @@ use flotilla_storage::engine::Engine;
 use flotilla_storage::locks;
 use flotilla_types::{Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDescriptor, StoreId};
 
-use crate::node::TIMES;
+use crate::node::LIVENESS;
 use crate::run::Run;
 use crate::time::lock;
 use crate::world::World;
 
 /// Time after healing within which every range must have a leader.
-const LEASED_WITHIN: Duration = TIMES.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
+const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
 /// Time within which all locks must be resolved. A transaction is abandoned after 5 s without a heartbeat, and leaders
 /// look every 5 s for locks that are more than 10 s old.
@@ -25,7 +25,7 @@ const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(60);
 /// Returns the newest descriptor of every range that has a replica on a running store.
 fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     let mut newest: BTreeMap<RangeId, RangeDescriptor> = BTreeMap::new();
-    for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.fleet.status()) {
+    for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.raftstore.status()) {
         let descriptor = status.descriptor;
         let known = newest.entry(descriptor.range).or_insert_with(|| descriptor.clone());
         if descriptor.generation > known.generation {
@@ -35,9 +35,9 @@ fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     newest
 }
 
-fn led(world: &World) -> BTreeMap<RangeId, StoreId> {
+fn leaders(world: &World) -> BTreeMap<RangeId, StoreId> {
     let nodes = world.hosts.iter().filter_map(|(store, host)| Some((store, host.node.as_ref()?)));
-    let leading = nodes.flat_map(|(store, node)| node.fleet.status().into_iter().map(|status| (*store, status)));
+    let leading = nodes.flat_map(|(store, node)| node.raftstore.status().into_iter().map(|status| (*store, status)));
     leading.filter(|(_, status)| status.leads).map(|(store, status)| (status.descriptor.range, store)).collect()
 }
 
@@ -52,26 +52,26 @@ fn within(run: &mut Run, time: Duration, mut holds: impl FnMut(&World) -> bool) 
             return false;
         }
         let until = (run.world.now() + Duration::from_millis(100)).min(limit);
-        run.go_until(until);
+        run.run_until(until);
     }
 }
 
 /// Checks that every range gets a leader within `LEADERS_WITHIN`.
-pub(crate) fn leased_in_time(run: &mut Run) {
-    let all_led = |world: &World| {
-        let led = led(world);
-        ranges(world).keys().all(|range| led.contains_key(range))
+pub(crate) fn leaders_elected(run: &mut Run) {
+    let all_have_leaders = |world: &World| {
+        let leaders = leaders(world);
+        ranges(world).keys().all(|range| leaders.contains_key(range))
     };
     let began = run.world.now();
-    let in_time = within(run, LEASED_WITHIN, all_led);
+    let in_time = within(run, LEADERS_WITHIN, all_have_leaders);
     let world = &mut run.world;
     if in_time {
         let took = world.now() - began;
-        world.note(&format!("all led after {:.1} s", took.as_secs_f64()));
+        world.note(&format!("all ranges have leaders after {:.1} s", took.as_secs_f64()));
     } else if world.failures.is_empty() {
-        let led = led(world);
-        let missing: Vec<_> = ranges(world).into_values().filter(|range| !led.contains_key(&range.range)).collect();
-        world.fail(format!("not led {LEASED_WITHIN:?} after healing: {missing:?}"));
+        let leaders = leaders(world);
+        let missing: Vec<_> = ranges(world).into_values().filter(|range| !leaders.contains_key(&range.range)).collect();
+        world.fail(format!("ranges without a leader {LEADERS_WITHIN:?} after healing: {missing:?}"));
     }
 }
 
@@ -79,10 +79,10 @@ pub(crate) fn leased_in_time(run: &mut Run) {
 fn hashes(world: &World, range: &RangeDescriptor) -> BTreeMap<StoreId, Option<(LogIndex, u64)>> {
     let of = |replica: &ReplicaDescriptor| {
         let host = world.hosts.get(&replica.store)?;
-        let status = host.node.as_ref()?.fleet.status();
+        let status = host.node.as_ref()?.raftstore.status();
         let status = status.into_iter().find(|status| status.descriptor.range == range.range)?;
-        let view = host.disk.engine.snapshot();
-        let hash = hash(view.as_ref(), &status.descriptor, replica.replica, status.applied).ok()?;
+        let snapshot = host.disk.engine.snapshot();
+        let hash = hash(snapshot.as_ref(), &status.descriptor, replica.replica, status.applied).ok()?;
         Some((status.applied, hash.hash))
     };
     range.replicas.iter().map(|replica| (replica.store, of(replica))).collect()
@@ -103,7 +103,7 @@ pub(crate) fn replicas_equal(run: &mut Run) {
         last.is_empty()
     });
     if !equal && run.world.failures.is_empty() {
-        run.world.fail(format!("replicas are not equal after 40 quiet seconds: {last:?}"));
+        run.world.fail(format!("replicas still differ after 40 s without load: {last:?}"));
     }
 }
 
@@ -113,63 +113,63 @@ pub(crate) fn no_lock_left(run: &mut Run) {
     let clear = within(run, LOCKS_GONE_WITHIN, |world| {
         left.clear();
         for (store, host) in world.hosts.iter().filter(|(_, host)| host.node.is_some()) {
-            let view = host.disk.engine.snapshot();
-            let looked = locks::each(view.as_ref(), &KeySpan::ALL, |key, lock| {
+            let snapshot = host.disk.engine.snapshot();
+            let scanned = locks::each(snapshot.as_ref(), &KeySpan::ALL, |key, lock| {
                 left.push(format!("{key} by {} on {store}", lock.txn.id));
                 left.len() < 5
             });
-            left.extend(looked.err().map(|error| error.to_string()));
+            left.extend(scanned.err().map(|error| error.to_string()));
         }
         left.is_empty()
     });
     if !clear && run.world.failures.is_empty() {
-        run.world.fail(format!("{LOCKS_GONE_WITHIN:?} after healing there are locks: {left:?}"));
+        run.world.fail(format!("locks remain {LOCKS_GONE_WITHIN:?} after healing: {left:?}"));
     }
 }
 
 /// Checks that the meta records cover the keyspace without gaps or overlaps and match the current descriptors.
 pub(crate) fn records_cover_all(run: &mut Run) {
     for _ in 0..20 {
-        let Some(answer) = read_records(run) else { continue };
-        let wrong = judge(&answer, &ranges(&run.world));
-        if wrong.is_none() || !run.world.failures.is_empty() {
+        let Some(records) = read_records(run) else { continue };
+        let mismatch = find_mismatch(&records, &ranges(&run.world));
+        if mismatch.is_none() || !run.world.failures.is_empty() {
             return;
         }
-        run.world.note(&format!("records: {}", wrong.unwrap_or_default()));
+        run.world.note(&format!("meta records: {}", mismatch.unwrap_or_default()));
         let until = run.world.now() + Duration::from_secs(1);
-        run.go_until(until);
+        run.run_until(until);
     }
     if run.world.failures.is_empty() {
-        let (answer, truth) = (read_records(run), ranges(&run.world));
-        run.world.fail(format!("the addressing records do not become true: {answer:?}, but {truth:?}"));
+        let (records, descriptors) = (read_records(run), ranges(&run.world));
+        run.world.fail(format!("meta records did not converge: found {records:?}, expected {descriptors:?}"));
     }
 }
 
 fn read_records(run: &mut Run) -> Option<Vec<RangeDescriptor>> {
     let gateway = run.world.up().first().copied()?;
     let router = run.world.node(gateway)?.router.clone();
-    let (deadline, told) = (run.world.now() + Duration::from_secs(10), Arc::new(Mutex::new(None)));
-    let tell = Arc::clone(&told);
+    let (deadline, slot) = (run.world.now() + Duration::from_secs(10), Arc::new(Mutex::new(None)));
+    let task_slot = Arc::clone(&slot);
     run.world.executor.spawn(gateway, async move {
         let found = router.ranges(&KeySpan::ALL, deadline).await;
-        *lock(&tell) = Some(found);
+        *lock(&task_slot) = Some(found);
     });
-    within(run, Duration::from_secs(11), |_| lock(&told).is_some());
-    let answer = lock(&told).take();
-    answer.and_then(Result::ok)
+    within(run, Duration::from_secs(11), |_| lock(&slot).is_some());
+    let records = lock(&slot).take();
+    records.and_then(Result::ok)
 }
 
-fn judge(records: &[RangeDescriptor], truth: &BTreeMap<RangeId, RangeDescriptor>) -> Option<String> {
+fn find_mismatch(records: &[RangeDescriptor], descriptors: &BTreeMap<RangeId, RangeDescriptor>) -> Option<String> {
     let mut at = Key::MIN;
     for record in records {
         if record.span.start != at {
-            return Some(format!("{} begins at {}, not at {at}", record.range, record.span.start));
+            return Some(format!("{} starts at {}, expected {at}", record.range, record.span.start));
         }
         at = record.span.end.clone();
-        if truth.get(&record.range) != Some(record) {
-            return Some(format!("the record {record:?} is not {:?}", truth.get(&record.range)));
+        if descriptors.get(&record.range) != Some(record) {
+            return Some(format!("record {record:?} differs from descriptor {:?}", descriptors.get(&record.range)));
         }
     }
-    (at != Key::MAX || records.len() != truth.len())
-        .then(|| format!("{} records up to {at} for {} ranges", records.len(), truth.len()))
+    (at != Key::MAX || records.len() != descriptors.len())
+        .then(|| format!("{} records end at {at}, but there are {} ranges", records.len(), descriptors.len()))
 }

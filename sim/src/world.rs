@@ -29,38 +29,38 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::executor::Executor;
-use crate::faults::Ambush;
+use crate::faults::CrashTrigger;
 use crate::invariants::Invariants;
-use crate::network::{CallId, Fate, Network, Post};
-use crate::node::{Env, Host, Node, Want, Work};
+use crate::network::{CallId, Delivery, Network, Packet};
+use crate::node::{Env, Host, Node, HostOutput, Work};
 use crate::time::Time;
 use crate::trace::Trace;
-use crate::transport::{Outbox, Wish};
+use crate::transport::{Outbox, TaskOutput};
 
 /// A message whose timestamp exceeds the receiver's durable HLC upper bound is redelivered after this delay, at most
 /// `REDELIVERIES_MAX` times.
-const HELD: Duration = Duration::from_millis(50);
-const HELD_MAX: u32 = 20;
+const REDELIVERY_DELAY: Duration = Duration::from_millis(50);
+const REDELIVERIES_MAX: u32 = 20;
 
 /// An entry in the event queue.
 #[derive(Debug)]
-enum Happening {
+enum SimEvent {
     Work(StoreId, u32, Work),
     Arrival {
         from: StoreId,
         to: StoreId,
         sent: Timestamp,
         delay: Duration,
-        held: u32,
-        post: Post,
+        redeliveries: u32,
+        packet: Packet,
     },
     Start(StoreId),
     Unreachable(StoreId, StoreId),
     SnapshotSent(SnapshotId, bool),
-    CallEnds(CallId, Result<RangeReply, SendError>),
+    CallCompleted(CallId, Result<RangeReply, SendError>),
     Root(oneshot::Sender<Result<RangeDescriptor, String>>, Result<RangeDescriptor, String>),
     /// A callback that `Run` scheduled with `call_back`.
-    Planned(u64),
+    Callback(u64),
 }
 
 /// Finished splits, transfers and membership changes, as (kind, description, result).
@@ -74,10 +74,10 @@ pub(crate) struct World {
     pub(crate) hosts: BTreeMap<StoreId, Host>,
     pub(crate) network: Network,
     /// Base probability that a transactional request is duplicated or delayed (see `send_request`).
-    pub(crate) copies: f64,
-    pub(crate) ambush: Option<Ambush>,
+    pub(crate) duplicate_rate: f64,
+    pub(crate) crash_trigger: Option<CrashTrigger>,
     /// Number of upcoming commit requests to reject with `Overloaded`.
-    pub(crate) refused_commits: u32,
+    pub(crate) commits_to_reject: u32,
     pub(crate) executor: Executor,
     pub(crate) trace: Trace,
     pub(crate) invariants: Invariants,
@@ -85,16 +85,16 @@ pub(crate) struct World {
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
     /// Quarantined replicas, which the placement driver must replace.
-    pub(crate) lost: Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>,
+    pub(crate) quarantined: Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>,
     /// Finished range changes that have not been counted yet.
     pub(crate) changes: Changes,
     /// Correctness violations found so far, oldest first.
     pub(crate) failures: Vec<String>,
     outbox: Outbox,
-    queue: BTreeMap<(Duration, u64), Happening>,
-    numbers: u64,
+    queue: BTreeMap<(Duration, u64), SimEvent>,
+    next_seq: u64,
     /// Requests that await a store's response, as (gateway, serving store, RPC id).
-    open: BTreeMap<CallerId, (StoreId, StoreId, CallId)>,
+    in_flight: BTreeMap<CallerId, (StoreId, StoreId, CallId)>,
     /// Ids of the callbacks that are due in the current step.
     due: Vec<u64>,
     /// Number of messages delivered so far, excluding liveness messages.
@@ -110,20 +110,20 @@ impl World {
             random: ChaCha8Rng::seed_from_u64(seed),
             hosts: BTreeMap::new(),
             network: Network::default(),
-            copies: 0.0,
-            ambush: None,
-            refused_commits: 0,
+            duplicate_rate: 0.0,
+            crash_trigger: None,
+            commits_to_reject: 0,
             executor: Executor::default(),
             trace: Trace::default(),
             invariants: Invariants::default(),
             damaged: BTreeSet::new(),
-            lost: Arc::default(),
+            quarantined: Arc::default(),
             changes: Arc::default(),
             failures: Vec::new(),
             outbox: Outbox::default(),
             queue: BTreeMap::new(),
-            numbers: 0,
-            open: BTreeMap::new(),
+            next_seq: 0,
+            in_flight: BTreeMap::new(),
             due: Vec::new(),
             arrived: 0,
         };
@@ -143,12 +143,12 @@ impl World {
             let written = host.disk.engine.write(&batch).and_then(|()| host.disk.engine.flush());
             let logged = host.disk.log.write(&LogBatch { ops });
             if written.is_err() || logged.is_err() {
-                self.fail(format!("{store} could not be made"));
+                self.fail(format!("failed to bootstrap {store}"));
             }
             host.disk.mark = host.disk.log.seq();
         }
         self.hosts.insert(store, host);
-        self.plan(Duration::from_millis(store.0), Happening::Start(store));
+        self.schedule(Duration::from_millis(store.0), SimEvent::Start(store));
     }
 
     pub(crate) fn now(&self) -> Duration {
@@ -160,26 +160,26 @@ impl World {
     }
 
     /// Records a correctness violation. The first 20 are kept for the report.
-    pub(crate) fn fail(&mut self, why: String) {
-        self.note(&format!("FAILED: {why}"));
+    pub(crate) fn fail(&mut self, message: String) {
+        self.note(&format!("FAILED: {message}"));
         if self.failures.len() < 20 {
-            self.failures.push(why);
+            self.failures.push(message);
         }
     }
 
-    fn plan(&mut self, after: Duration, what: Happening) {
+    fn schedule(&mut self, after: Duration, event: SimEvent) {
         let at = self.now() + after;
-        self.plan_at(at, what);
+        self.schedule_at(at, event);
     }
 
-    fn plan_at(&mut self, at: Duration, what: Happening) {
-        self.numbers += 1;
-        self.queue.insert((at.max(self.now()), self.numbers), what);
+    fn schedule_at(&mut self, at: Duration, event: SimEvent) {
+        self.next_seq += 1;
+        self.queue.insert((at.max(self.now()), self.next_seq), event);
     }
 
     /// Schedules a callback: after the delay, `step` returns `number`.
     pub(crate) fn call_back(&mut self, after: Duration, number: u64) {
-        self.plan(after, Happening::Planned(number));
+        self.schedule(after, SimEvent::Callback(number));
     }
 
     /// Advances to the next event or timer, processes it, and returns the ids of the callbacks that became due.
@@ -194,29 +194,29 @@ impl World {
         };
         self.time.set(at.max(self.now()));
         if queued.is_some_and(|queued| queued <= at)
-            && let Some((_, what)) = self.queue.pop_first()
+            && let Some((_, event)) = self.queue.pop_first()
         {
-            self.dispatch(what);
+            self.dispatch(event);
         }
         self.time.fire();
         self.executor.run();
-        self.grant_wishes();
+        self.drain_outbox();
         Some(std::mem::take(&mut self.due))
     }
 
-    fn dispatch(&mut self, what: Happening) {
-        match what {
-            Happening::Work(store, boot, work) => self.work(store, boot, work),
-            Happening::Arrival { from, to, sent, delay, held, post } => self.arrive(from, to, sent, delay, held, post),
-            Happening::Start(store) => self.start(store),
-            Happening::Unreachable(store, peer) => self.tell(store, Event::Unreachable(peer)),
-            Happening::SnapshotSent(id, delivered) => self.tell(id.from, Event::SnapshotSent { id, delivered }),
-            Happening::CallEnds(call, answer) => self.outbox.answer(call, answer),
-            Happening::Root(asker, found) => {
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Work(store, boot, work) => self.work(store, boot, work),
+            SimEvent::Arrival { from, to, sent, delay, redeliveries, packet } => self.arrive(from, to, sent, delay, redeliveries, packet),
+            SimEvent::Start(store) => self.start(store),
+            SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
+            SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
+            SimEvent::CallCompleted(call, result) => self.outbox.complete(call, result),
+            SimEvent::Root(sender, found) => {
                 // The send fails if the router has stopped waiting.
-                let _ = asker.send(found);
+                let _ = sender.send(found);
             }
-            Happening::Planned(number) => self.due.push(number),
+            SimEvent::Callback(number) => self.due.push(number),
         }
     }
 
@@ -224,17 +224,17 @@ impl World {
     /// exist.
     pub(crate) fn with<R>(&mut self, store: StoreId, call: impl FnOnce(&mut Host, &mut Env<'_>) -> R) -> Option<R> {
         let host = self.hosts.get_mut(&store)?;
-        let mut env = Env { time: self.time.now(), random: &mut self.random, wants: Vec::new() };
+        let mut env = Env { time: self.time.now(), random: &mut self.random, outputs: Vec::new() };
         let result = call(host, &mut env);
-        let (wants, boot) = (env.wants, host.disk.boot);
-        for want in wants {
-            self.grant(store, boot, want);
+        let (outputs, boot) = (env.outputs, host.disk.boot);
+        for output in outputs {
+            self.handle_host_output(store, boot, output);
         }
         Some(result)
     }
 
-    pub(crate) fn tell(&mut self, store: StoreId, event: Event) {
-        self.with(store, |host, env| host.tell(env, event));
+    pub(crate) fn send_event(&mut self, store: StoreId, event: Event) {
+        self.with(store, |host, env| host.send_event(env, event));
     }
 
     fn work(&mut self, store: StoreId, boot: u32, work: Work) {
@@ -244,158 +244,158 @@ impl World {
         }
         if host.paused_until > self.now() {
             let until = host.paused_until;
-            return self.plan_at(until, Happening::Work(store, boot, work));
+            return self.schedule_at(until, SimEvent::Work(store, boot, work));
         }
-        if let Some(Err(why)) = self.with(store, |host, env| host.work(env, work)) {
-            self.fail(format!("{store}: {why}"));
+        if let Some(Err(message)) = self.with(store, |host, env| host.work(env, work)) {
+            self.fail(format!("{store}: {message}"));
         }
-        if work == Work::Turn {
-            self.look_at(store);
+        if work == Work::Iteration {
+            self.check_invariants(store);
         }
     }
 
     /// Checks a store's invariants after a raftstore iteration.
-    fn look_at(&mut self, store: StoreId) {
+    fn check_invariants(&mut self, store: StoreId) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
-        if let Err(why) = self.invariants.look(store, node) {
-            self.fail(why);
+        if let Err(message) = self.invariants.check(store, node) {
+            self.fail(message);
         }
     }
 
-    fn grant(&mut self, store: StoreId, boot: u32, want: Want) {
-        match want {
-            Want::Later(at, work) => self.plan_at(at, Happening::Work(store, boot, work)),
-            Want::Send { to, sent, post } => self.send(store, to, sent, post),
-            Want::Answer { token, sent, result } => {
-                let Some((gateway, by, call)) = self.open.remove(&token) else {
-                    return self.fail(format!("{store} answered {token:?} twice, or without being asked"));
+    fn handle_host_output(&mut self, store: StoreId, boot: u32, output: HostOutput) {
+        match output {
+            HostOutput::Later(at, work) => self.schedule_at(at, SimEvent::Work(store, boot, work)),
+            HostOutput::Send { to, sent, packet } => self.send(store, to, sent, packet),
+            HostOutput::Reply { caller, sent, result } => {
+                let Some((gateway, by, call)) = self.in_flight.remove(&caller) else {
+                    return self.fail(format!("{store} sent a duplicate or unsolicited response to {caller:?}"));
                 };
                 if by != store {
-                    return self.fail(format!("{store} answered {token:?}, which was asked of {by}"));
+                    return self.fail(format!("{store} responded to {caller:?}, whose request was sent to {by}"));
                 }
                 if let Err(RangeError::Ambiguous { .. }) = &result {
-                    self.trace.count("ambiguous answers");
+                    self.trace.count("ambiguous responses");
                 }
-                self.send(store, gateway, sent, Post::Reply(call, result));
+                self.send(store, gateway, sent, Packet::Reply(call, result));
             }
-            Want::Confirm(range, key) => self.confirm(store, range, key),
-            Want::Push { range, number, keys, push } => self.push(store, range, number, keys, *push),
-            Want::Lead(descriptor) => self.keep_meta(store, descriptor),
-            Want::Lost { range, why } => self.replica_lost(store, range, &why),
-            Want::Count(what, by) => {
-                self.trace.add(what, by);
-                if what == "flotilla_replicas_diverged_total" {
-                    self.fail(format!("{store} finds a replica that applied other commands"));
+            HostOutput::LookupDescriptor(range, key) => self.lookup_descriptor(store, range, key),
+            HostOutput::Push { range, number, keys, push } => self.push(store, range, number, keys, *push),
+            HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
+            HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
+            HostOutput::Count(name, by) => {
+                self.trace.add(name, by);
+                if name == "flotilla_replicas_diverged_total" {
+                    self.fail(format!("{store} detected a diverged replica"));
                 }
             }
         }
     }
 
-    fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, post: Post) {
-        match self.network.fate(from, to, &post, &mut self.random) {
-            Fate::Arrives(delay, again) => {
+    fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, packet: Packet) {
+        match self.network.delivery(from, to, &packet, &mut self.random) {
+            Delivery::Arrives(delay, again) => {
                 if let Some(later) = again {
-                    self.trace.count("messages doubled");
-                    let post = post.clone();
-                    self.plan(later, Happening::Arrival { from, to, sent, delay: later, held: 0, post });
+                    self.trace.count("messages duplicated");
+                    let packet = packet.clone();
+                    self.schedule(later, SimEvent::Arrival { from, to, sent, delay: later, redeliveries: 0, packet });
                 }
-                self.plan(delay, Happening::Arrival { from, to, sent, delay, held: 0, post });
+                self.schedule(delay, SimEvent::Arrival { from, to, sent, delay, redeliveries: 0, packet });
             }
-            Fate::Lost => {
+            Delivery::Lost => {
                 self.trace.count("messages lost");
-                self.not_delivered(from, to, post, false);
+                self.not_delivered(from, to, packet, false);
             }
         }
     }
 
     /// Reports an undelivered message to its sender, if a real sender would notice. `refused` means that the connection
     /// was refused, so the sender knows that the message was not received.
-    fn not_delivered(&mut self, from: StoreId, to: StoreId, post: Post, refused: bool) {
+    fn not_delivered(&mut self, from: StoreId, to: StoreId, packet: Packet, refused: bool) {
         let soon = Duration::from_millis(self.random.random_range(1..40));
-        match post {
-            Post::Snapshot(header, _) => {
-                self.note(&format!("a snapshot of {} from {from} to {to} breaks", header.descriptor.range));
-                self.plan(soon * 10, Happening::SnapshotSent(header.id, false));
+        match packet {
+            Packet::Snapshot(header, _) => {
+                self.note(&format!("snapshot of {} from {from} to {to} failed", header.descriptor.range));
+                self.schedule(soon * 10, SimEvent::SnapshotSent(header.id, false));
             }
             // Only a refused connection is reported. For any other lost request, the router times out.
-            Post::Request(call, _) if refused => {
-                let answer = Err(SendError::NotSent(format!("{to} refuses the connection")));
-                self.plan(soon, Happening::CallEnds(call, answer));
+            Packet::Request(call, _) if refused => {
+                let result = Err(SendError::NotSent(format!("connection refused by {to}")));
+                self.schedule(soon, SimEvent::CallCompleted(call, result));
             }
-            Post::Range(_) if refused || self.random.random_bool(0.2) => {
-                self.plan(soon, Happening::Unreachable(from, to));
+            Packet::Range(_) if refused || self.random.random_bool(0.2) => {
+                self.schedule(soon, SimEvent::Unreachable(from, to));
             }
-            Post::Request(..) | Post::Reply(..) | Post::Range(_) | Post::Liveness(_) => {}
+            Packet::Request(..) | Packet::Reply(..) | Packet::Range(_) | Packet::Liveness(_) => {}
         }
     }
 
-    fn arrive(&mut self, from: StoreId, to: StoreId, sent: Timestamp, delay: Duration, held: u32, post: Post) {
+    fn arrive(&mut self, from: StoreId, to: StoreId, sent: Timestamp, delay: Duration, redeliveries: u32, packet: Packet) {
         let now = self.now();
         let Some(host) = self.hosts.get_mut(&to) else { return };
         if host.paused_until > now {
             let (until, delay) = (host.paused_until, delay + (host.paused_until - now));
-            return self.plan_at(until, Happening::Arrival { from, to, sent, delay, held, post });
+            return self.schedule_at(until, SimEvent::Arrival { from, to, sent, delay, redeliveries, packet });
         }
         let Some(node) = &mut host.node else {
             let refused = self.random.random_bool(0.7);
-            return self.not_delivered(from, to, post, refused);
+            return self.not_delivered(from, to, packet, refused);
         };
         if from != to {
             let there = Duration::from_nanos(sent.wall) + delay;
             let here = node.clock.physical();
             let apart = i64::try_from(there.abs_diff(here).as_millis()).unwrap_or(i64::MAX);
-            node.suspicion.measured(from, if there < here { -apart } else { apart });
+            node.clock_monitor.record_offset(from, if there < here { -apart } else { apart });
             match node.clock.forward(sent) {
                 Ok(()) => {}
                 Err(flotilla_types::ClockError::Ahead { .. }) => {
-                    self.trace.count("messages from a clock too far ahead");
-                    return self.not_delivered(from, to, post, false);
+                    self.trace.count("messages rejected for clock skew");
+                    return self.not_delivered(from, to, packet, false);
                 }
-                Err(flotilla_types::ClockError::BeyondBound { .. }) if held < HELD_MAX => {
-                    let (delay, held) = (delay + HELD, held + 1);
-                    return self.plan(HELD, Happening::Arrival { from, to, sent, delay, held, post });
+                Err(flotilla_types::ClockError::BeyondBound { .. }) if redeliveries < REDELIVERIES_MAX => {
+                    let (delay, redeliveries) = (delay + REDELIVERY_DELAY, redeliveries + 1);
+                    return self.schedule(REDELIVERY_DELAY, SimEvent::Arrival { from, to, sent, delay, redeliveries, packet });
                 }
                 Err(flotilla_types::ClockError::BeyondBound { .. }) => {
-                    return self.not_delivered(from, to, post, false);
+                    return self.not_delivered(from, to, packet, false);
                 }
             }
         }
         self.trace.mix(now, &[from.0, to.0, sent.wall, u64::from(sent.logical)]);
-        self.arrived += u64::from(!matches!(post, Post::Liveness(_)));
-        match post {
-            Post::Range(message) => self.tell(to, Event::Message { from, message }),
-            Post::Liveness(message) => {
+        self.arrived += u64::from(!matches!(packet, Packet::Liveness(_)));
+        match packet {
+            Packet::Range(message) => self.send_event(to, Event::Message { from, message }),
+            Packet::Liveness(message) => {
                 let event = LivenessEvent::Message { from, sent, message };
                 self.with(to, |host, env| host.step_liveness(env, event));
             }
-            Post::Snapshot(header, frames) => {
+            Packet::Snapshot(header, frames) => {
                 let id = header.id;
                 self.note(&format!("{to} receives a snapshot of {} from {from}", header.descriptor.range));
-                let whole = self.with(to, |host, env| host.receive_snapshot(env, header, &frames)) == Some(true);
-                self.plan(Duration::from_millis(1), Happening::SnapshotSent(id, whole));
+                let complete = self.with(to, |host, env| host.receive_snapshot(env, header, &frames)) == Some(true);
+                self.schedule(Duration::from_millis(1), SimEvent::SnapshotSent(id, complete));
             }
-            Post::Request(call, request) => {
-                self.numbers += 1;
-                let token = CallerId(self.numbers);
-                self.open.insert(token, (from, to, call));
-                self.tell(to, Event::Request { caller: token, request });
+            Packet::Request(call, request) => {
+                self.next_seq += 1;
+                let caller = CallerId(self.next_seq);
+                self.in_flight.insert(caller, (from, to, call));
+                self.send_event(to, Event::Request { caller, request });
             }
-            Post::Reply(call, result) => {
-                let hit = |ambush: &Ambush| result.as_ref().is_ok_and(|reply| ambush.waits_for(&reply.reply));
-                if let Some(Ambush { kills_gateway, .. }) = self.ambush.take_if(|ambush| hit(ambush)) {
-                    self.trace.count(if kills_gateway { "ambushed gateways" } else { "ambushed leaders" });
-                    self.dies_for_a_while(if kills_gateway { to } else { from });
+            Packet::Reply(call, result) => {
+                let hit = |crash_trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| crash_trigger.matches(&reply.reply));
+                if let Some(CrashTrigger { kills_gateway, .. }) = self.crash_trigger.take_if(|crash_trigger| hit(crash_trigger)) {
+                    self.trace.count(if kills_gateway { "gateway crashes at a transaction step" } else { "leader crashes at a transaction step" });
+                    self.crash_and_restart(if kills_gateway { to } else { from });
                 }
-                self.outbox.answer(call, result.map_err(SendError::Range));
+                self.outbox.complete(call, result.map_err(SendError::Range));
             }
         }
     }
 
     /// Crashes a store and schedules its restart. With probability 0.5, its in-flight Raft messages are lost too.
-    pub(crate) fn dies_for_a_while(&mut self, store: StoreId) {
+    pub(crate) fn crash_and_restart(&mut self, store: StoreId) {
         if self.random.random_bool(0.5) {
-            let sent = |what: &Happening| matches!(what, Happening::Arrival { from, post: Post::Range(_), .. } if *from == store);
-            self.queue.retain(|_, what| !sent(what));
+            let sent = |event: &SimEvent| matches!(event, SimEvent::Arrival { from, packet: Packet::Range(_), .. } if *from == store);
+            self.queue.retain(|_, event| !sent(event));
         }
         let down = Duration::from_millis(self.random.random_range(100..7000));
         self.crash(store);
@@ -408,66 +408,66 @@ impl World {
     /// it. The duplicate arrives up to 10 s later, possibly long after the transaction has ended, and its response is
     /// discarded.
     fn send_request(&mut self, from: StoreId, to: StoreId, sent: Timestamp, call: CallId, request: RangeRequest) {
-        if self.refused_commits > 0 && commits(&request.command) {
-            self.refused_commits -= 1;
+        if self.commits_to_reject > 0 && commits(&request.command) {
+            self.commits_to_reject -= 1;
             let retry_after = Duration::from_millis(10);
-            let refused = RangeError::Overloaded { queue: "a test".into(), retry_after };
-            return self.plan(retry_after, Happening::CallEnds(call, Err(SendError::Range(refused))));
+            let overloaded = RangeError::Overloaded { queue: "injected fault".into(), retry_after };
+            return self.schedule(retry_after, SimEvent::CallCompleted(call, Err(SendError::Range(overloaded))));
         }
-        let often = match &request.command {
+        let weight = match &request.command {
             // Heartbeats and recoveries are rare and rarely race with anything, so they are disturbed more often.
             Command::Record(op) if matches!(**op, RecordOp::Heartbeat { .. } | RecordOp::Recover { .. }) => 5.0,
             Command::Txn { .. } | Command::Record(_) | Command::Resolve(_) => 1.0,
             _ => 0.0,
         };
-        let rate = (self.copies * often).min(0.8);
+        let rate = (self.duplicate_rate * weight).min(0.8);
         if rate == 0.0 {
-            return self.send(from, to, sent, Post::Request(call, request));
+            return self.send(from, to, sent, Packet::Request(call, request));
         }
         // The delay is log-uniform: every order of magnitude is equally likely.
         let mut delay = |most: f64| Duration::from_micros(300).mul_f64(10f64.powf(self.random.random_range(0.0..most)));
-        let (again, held_up) = (delay(4.5), delay(3.0));
+        let (again, extra_delay) = (delay(4.5), delay(3.0));
         if self.random.random_bool(rate) {
-            self.trace.count("copies of requests");
-            let post = Post::Request(CallId::NOBODY, request.clone());
-            self.plan(again, Happening::Arrival { from, to, sent, delay: again, held: 0, post });
+            self.trace.count("requests duplicated");
+            let packet = Packet::Request(CallId::DISCARDED, request.clone());
+            self.schedule(again, SimEvent::Arrival { from, to, sent, delay: again, redeliveries: 0, packet });
         }
-        let post = Post::Request(call, request);
+        let packet = Packet::Request(call, request);
         if self.random.random_bool(rate / 2.0) {
-            self.trace.count("requests held up");
-            return self.plan(held_up, Happening::Arrival { from, to, sent, delay: held_up, held: 0, post });
+            self.trace.count("requests delayed");
+            return self.schedule(extra_delay, SimEvent::Arrival { from, to, sent, delay: extra_delay, redeliveries: 0, packet });
         }
-        self.send(from, to, sent, post);
+        self.send(from, to, sent, packet);
     }
 
-    fn grant_wishes(&mut self) {
-        for wish in self.outbox.take() {
-            match wish {
-                Wish::Send { gateway, to, call, request } => {
+    fn drain_outbox(&mut self) {
+        for output in self.outbox.take() {
+            match output {
+                TaskOutput::Send { gateway, to, call, request } => {
                     let clock = self.node(gateway).map(|node| node.clock.reading());
                     match clock {
                         Some(Ok(sent)) => self.send_request(gateway, to, sent, call, *request),
                         _ => {
-                            let why = "the gateway's clock is beyond its bound".to_owned();
-                            self.plan(HELD, Happening::CallEnds(call, Err(SendError::NotSent(why))));
+                            let message = "the gateway's clock exceeds its HLC upper bound".to_owned();
+                            self.schedule(REDELIVERY_DELAY, SimEvent::CallCompleted(call, Err(SendError::NotSent(message))));
                         }
                     }
                 }
-                Wish::Confirmed { gateway, range, current } => {
-                    self.trace.count("records confirmed");
-                    self.tell(gateway, Event::DescriptorFound { range, current: *current });
+                TaskOutput::DescriptorFound { gateway, range, current } => {
+                    self.trace.count("descriptor lookups completed");
+                    self.send_event(gateway, Event::DescriptorFound { range, current: *current });
                 }
-                Wish::Pushed { gateway, range, number, result } => {
-                    self.trace.count("pushes answered");
-                    self.tell(gateway, Event::Pushed { range, number, result });
+                TaskOutput::Pushed { gateway, range, number, result } => {
+                    self.trace.count("pushes completed");
+                    self.send_event(gateway, Event::Pushed { range, number, result });
                 }
-                Wish::Protections { gateway, protections } => self.tell(gateway, Event::Protections(protections)),
+                TaskOutput::Protections { gateway, protections } => self.send_event(gateway, Event::Protections(protections)),
                 // Tasks spawned during a crash, for example by destructors, do not run.
-                Wish::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
-                Wish::Spawn { gateway, task } => self.executor.spawn(gateway, task),
-                Wish::Root { gateway, answer } => {
-                    let found = self.find_root(gateway).ok_or_else(|| "nobody who is reached knows it".to_owned());
-                    self.plan(Duration::from_millis(2), Happening::Root(answer, found));
+                TaskOutput::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
+                TaskOutput::Spawn { gateway, task } => self.executor.spawn(gateway, task),
+                TaskOutput::Root { gateway, result } => {
+                    let found = self.find_root(gateway).ok_or_else(|| "no reachable store has the first range".to_owned());
+                    self.schedule(Duration::from_millis(2), SimEvent::Root(result, found));
                 }
             }
         }
@@ -480,7 +480,7 @@ impl World {
                 || !(self.network.cut.contains(&(gateway, *store)) || self.network.cut.contains(&(*store, gateway)))
         };
         let nodes = self.hosts.iter().filter(|(store, _)| reached(store)).filter_map(|(_, host)| host.node.as_ref());
-        let known = nodes.flat_map(|node| node.fleet.status()).map(|status| status.descriptor);
+        let known = nodes.flat_map(|node| node.raftstore.status()).map(|status| status.descriptor);
         known.filter(|range| range.span.start == KeySpan::ALL.start).max_by_key(|range| range.generation)
     }
 
@@ -496,33 +496,33 @@ impl World {
     /// Sends a get directly to a store, bypassing the router, and runs the simulation until it responds.
     ///
     /// Returns `None` if the store is down, has no replica for the key, or does not respond within `timeout`.
-    pub(crate) fn ask_store(
+    pub(crate) fn get_from_store(
         &mut self,
         store: StoreId,
         key: &Key,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Result<Option<String>, RangeError>> {
-        let status = self.node(store)?.fleet.status();
+        let status = self.node(store)?.raftstore.status();
         let range = status.iter().find(|status| status.descriptor.span.contains(key))?.descriptor.range;
         let command = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
-        let (call, answered) = self.outbox.call(store);
-        self.numbers += 1;
-        let token = CallerId(self.numbers);
-        self.open.insert(token, (store, store, call));
-        self.tell(store, Event::Request { caller: token, request: RangeRequest { range, timeout: patience, command } });
-        let told = Arc::new(Mutex::new(None));
-        let tell = Arc::clone(&told);
+        let (call, response) = self.outbox.call(store);
+        self.next_seq += 1;
+        let caller = CallerId(self.next_seq);
+        self.in_flight.insert(caller, (store, store, call));
+        self.send_event(store, Event::Request { caller, request: RangeRequest { range, timeout: timeout, command } });
+        let slot = Arc::new(Mutex::new(None));
+        let task_slot = Arc::clone(&slot);
         self.executor.spawn(store, async move {
-            *crate::time::lock(&tell) = answered.await.ok();
+            *crate::time::lock(&task_slot) = response.await.ok();
         });
-        let limit = self.now() + patience;
-        while crate::time::lock(&told).is_none() && self.step(limit).is_some() {}
-        let answer = crate::time::lock(&told).take()?;
+        let limit = self.now() + timeout;
+        while crate::time::lock(&slot).is_none() && self.step(limit).is_some() {}
+        let result = crate::time::lock(&slot).take()?;
         let text = |reply: RangeReply| match reply.reply {
             Reply::Get(row) => row.map(|row| String::from_utf8_lossy(&row.value).into_owned()),
             _ => None,
         };
-        match answer {
+        match result {
             Ok(reply) => Some(Ok(text(reply))),
             Err(SendError::Range(error)) => Some(Err(error)),
             Err(_) => None,
@@ -532,7 +532,7 @@ impl World {
     /// Schedules the completion of an fsync that a disk stall has blocked.
     pub(crate) fn end_sync(&mut self, store: StoreId) {
         let boot = self.hosts.get(&store).map_or(0, |host| host.disk.boot);
-        self.plan(Duration::from_millis(1), Happening::Work(store, boot, Work::Synced));
+        self.schedule(Duration::from_millis(1), SimEvent::Work(store, boot, Work::Synced));
     }
 
     /// Crashes a store's machine. Does nothing if the store is already down.
@@ -548,22 +548,22 @@ impl World {
         self.note(&format!("{store} crashes"));
         // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
         // immediately; the others time out.
-        let asked: Vec<_> = self.open.iter().filter(|(_, (_, by, _))| *by == store).map(|(token, _)| *token).collect();
-        for token in asked {
-            let Some((_, _, call)) = self.open.remove(&token) else { continue };
+        let callers: Vec<_> = self.in_flight.iter().filter(|(_, (_, by, _))| *by == store).map(|(caller, _)| *caller).collect();
+        for caller in callers {
+            let Some((_, _, call)) = self.in_flight.remove(&caller) else { continue };
             if self.random.random_bool(0.5) {
                 let broken = Err(SendError::Lost(format!("the connection to {store} broke")));
-                self.plan(Duration::from_millis(2), Happening::CallEnds(call, broken));
+                self.schedule(Duration::from_millis(2), SimEvent::CallCompleted(call, broken));
             }
         }
         for peer in self.up() {
-            self.plan(Duration::from_millis(2), Happening::Unreachable(peer, store));
+            self.schedule(Duration::from_millis(2), SimEvent::Unreachable(peer, store));
         }
     }
 
     /// Schedules a start of the store after the given delay.
     pub(crate) fn restart(&mut self, store: StoreId, after: Duration) {
-        self.plan(after, Happening::Start(store));
+        self.schedule(after, SimEvent::Start(store));
     }
 
     /// Starts a store. If its wall clock is still below its durable HLC upper bound, tries again later
@@ -577,26 +577,26 @@ impl World {
         // A log that ends before the sync mark has lost acknowledged writes, so the store must never start again
         // (docs/design/durability.md, "Log").
         if host.disk.log.seq() < host.disk.mark {
-            let why = format!("its log ends at {:?} and was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
+            let message = format!("the log ends at {:?} but was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
             self.trace.count("stores fenced");
-            self.note(&format!("{store} is fenced: {why}"));
+            self.note(&format!("{store} is fenced: {message}"));
             if let Some(host) = self.hosts.get_mut(&store) {
-                host.fenced = Some(why);
+                host.fenced = Some(message);
             }
             return;
         }
         match host.bound() {
             Ok(bound) if Timestamp::from_wall(nanoseconds(host.wall().read(now))) < bound => {
                 self.trace.count("boot waits");
-                return self.plan(Duration::from_millis(100), Happening::Start(store));
+                return self.schedule(Duration::from_millis(100), SimEvent::Start(store));
             }
             Ok(_) => {}
-            Err(why) => return self.fail(format!("{store} cannot start: {why}")),
+            Err(message) => return self.fail(format!("{store} cannot start: {message}")),
         }
         self.trace.count("starts");
         self.note(&format!("{store} starts"));
-        if let Some(Err(why)) = self.with(store, |host, env| host.start(env, &time, &outbox, seed)) {
-            self.fail(format!("{store} cannot start: {why}"));
+        if let Some(Err(message)) = self.with(store, |host, env| host.start(env, &time, &outbox, seed)) {
+            self.fail(format!("{store} cannot start: {message}"));
         }
         self.follow_protections(store);
     }
@@ -609,7 +609,7 @@ impl World {
         self.executor.spawn(store, async move {
             loop {
                 if let Ok(protections) = router.protections(router.clock().mono() + Duration::from_secs(5)).await {
-                    outbox.wish(Wish::Protections { gateway: store, protections });
+                    outbox.push(TaskOutput::Protections { gateway: store, protections });
                 }
                 router.clock().sleep(every).await;
             }
@@ -619,42 +619,42 @@ impl World {
     /// Logs and counts the range changes that have finished since the last call.
     pub(crate) fn count_changes(&mut self) {
         let ended = std::mem::take(&mut *crate::time::lock(&self.changes));
-        for (kind, what, result) in ended {
+        for (kind, target, result) in ended {
             match &result {
-                Ok(()) => self.note(&format!("{kind} ({what}): done")),
-                Err(why) => self.note(&format!("{kind} ({what}): {why}")),
+                Ok(()) => self.note(&format!("{kind} ({target}): done")),
+                Err(message) => self.note(&format!("{kind} ({target}): {message}")),
             }
             self.trace.count(match (kind, result) {
                 ("splits", Ok(())) => "splits",
-                ("splits", Err(_)) => "splits that failed",
+                ("splits", Err(_)) => "splits failed",
                 ("transfers", Ok(())) => "transfers",
-                ("transfers", Err(_)) => "transfers that failed",
+                ("transfers", Err(_)) => "transfers failed",
                 ("operators", Ok(())) => "operators",
-                ("operators", Err(_)) => "operators that failed",
+                ("operators", Err(_)) => "operators failed",
                 (_, Ok(())) => "membership changes",
-                (_, Err(_)) => "membership changes that failed",
+                (_, Err(_)) => "membership changes failed",
             });
         }
     }
 
     /// Records a quarantined replica. The run fails unless the store's log was corrupted on purpose.
-    fn replica_lost(&mut self, store: StoreId, range: RangeId, why: &str) {
-        self.trace.count("replicas lost");
-        self.note(&format!("{range} is lost on {store}: {why}"));
+    fn replica_quarantined(&mut self, store: StoreId, range: RangeId, message: &str) {
+        self.trace.count("replicas quarantined");
+        self.note(&format!("{range} is quarantined on {store}: {message}"));
         if !self.damaged.contains(&store) {
-            self.fail(format!("{range} is lost on {store}: {why}"));
+            self.fail(format!("{range} is quarantined on {store} without an injected corruption: {message}"));
         }
-        crate::time::lock(&self.lost).insert((store, range));
+        crate::time::lock(&self.quarantined).insert((store, range));
     }
 
     /// Looks up the current descriptor for `key` on behalf of a replica that may have been removed from its range.
-    fn confirm(&mut self, store: StoreId, range: RangeId, key: Key) {
+    fn lookup_descriptor(&mut self, store: StoreId, range: RangeId, key: Key) {
         let Some(node) = self.node(store) else { return };
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
         self.executor.spawn(store, async move {
             let deadline = router.clock().mono() + Duration::from_secs(10);
             if let Ok(current) = router.owner(&key, deadline).await {
-                outbox.wish(Wish::Confirmed { gateway: store, range, current: Box::new(current) });
+                outbox.push(TaskOutput::DescriptorFound { gateway: store, range, current: Box::new(current) });
             }
         });
     }
@@ -665,30 +665,30 @@ impl World {
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
         self.executor.spawn(store, async move {
             let result = router.push(push, keys).await.ok();
-            outbox.wish(Wish::Pushed { gateway: store, range, number, result });
+            outbox.push(TaskOutput::Pushed { gateway: store, range, number, result });
         });
     }
 
     /// Writes a range's newest descriptor to its meta record, retrying until it succeeds, as the node's `RangeWorker`
     /// does.
-    fn keep_meta(&mut self, store: StoreId, descriptor: RangeDescriptor) {
+    fn publish_descriptor(&mut self, store: StoreId, descriptor: RangeDescriptor) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
         let range = descriptor.range;
-        let mut keeping = crate::time::lock(&node.keeping);
-        if keeping.get(&range).is_some_and(|known| known.generation > descriptor.generation) {
+        let mut unpublished = crate::time::lock(&node.unpublished);
+        if unpublished.get(&range).is_some_and(|known| known.generation > descriptor.generation) {
             return;
         }
-        if keeping.insert(range, descriptor).is_some() {
+        if unpublished.insert(range, descriptor).is_some() {
             // A task for this range is already running and will pick up the new descriptor.
             return;
         }
-        let (router, kept) = (node.router.clone(), Arc::clone(&node.keeping));
+        let (router, pending) = (node.router.clone(), Arc::clone(&node.unpublished));
         self.executor.spawn(store, async move {
             loop {
-                let Some(newest) = crate::time::lock(&kept).get(&range).cloned() else { return };
+                let Some(newest) = crate::time::lock(&pending).get(&range).cloned() else { return };
                 let deadline = router.clock().mono() + Duration::from_secs(10);
                 let done = router.update_meta_record(newest.clone(), deadline).await.is_ok();
-                if done && is_kept(&kept, &newest) {
+                if done && mark_published(&pending, &newest) {
                     return;
                 }
                 router.clock().sleep(Duration::from_millis(300)).await;
@@ -705,11 +705,11 @@ fn commits(command: &Command) -> bool {
 
 /// Removes a range from the unpublished set after its meta record was written. Returns `false`, and keeps the range, if
 /// a newer descriptor has arrived in the meantime.
-fn is_kept(keeping: &Mutex<BTreeMap<RangeId, RangeDescriptor>>, written: &RangeDescriptor) -> bool {
-    let mut keeping = crate::time::lock(keeping);
-    let kept = keeping.get(&written.range).is_none_or(|newest| newest.generation == written.generation);
-    if kept {
-        keeping.remove(&written.range);
+fn mark_published(unpublished: &Mutex<BTreeMap<RangeId, RangeDescriptor>>, written: &RangeDescriptor) -> bool {
+    let mut unpublished = crate::time::lock(unpublished);
+    let published = unpublished.get(&written.range).is_none_or(|newest| newest.generation == written.generation);
+    if published {
+        unpublished.remove(&written.range);
     }
-    kept
+    published
 }

@@ -36,19 +36,19 @@ fn cluster(seed: u64) -> Cluster {
 }
 
 fn wait<T>(cluster: &mut Cluster, pending: &Pending<T>) -> Option<Result<T, KvError>> {
-    cluster.wait(pending, LONG).map(|answer| answer.result)
+    cluster.wait(pending, LONG).map(|response| response.result)
 }
 
-fn id(cluster: &mut Cluster, born_later_ms: u64) -> RequestId {
-    let ask = |router: Router, _| async move { router.clock().now().map_err(KvError::from) };
-    let asked = (1..=3).find_map(|gateway| cluster.start(gateway, LONG, ask)).unwrap();
-    let now = wait(cluster, &asked).unwrap().unwrap();
-    RequestId::new(now.wall / 1_000_000 + born_later_ms, 77, 7)
+fn id(cluster: &mut Cluster, ahead_ms: u64) -> RequestId {
+    let query = |router: Router, _| async move { router.clock().now().map_err(KvError::from) };
+    let call_handle = (1..=3).find_map(|gateway| cluster.start(gateway, LONG, query)).unwrap();
+    let now = wait(cluster, &call_handle).unwrap().unwrap();
+    RequestId::new(now.wall / 1_000_000 + ahead_ms, 77, 7)
 }
 
-fn transact(cluster: &mut Cluster, gateway: u64, id: RequestId, whole: &ConditionalTxn) -> Pending<TxnResult> {
-    let whole = whole.clone();
-    let call = move |router: Router, deadline| async move { router.transact(id, &whole, deadline).await };
+fn transact(cluster: &mut Cluster, gateway: u64, id: RequestId, one_shot: &ConditionalTxn) -> Pending<TxnResult> {
+    let one_shot = one_shot.clone();
+    let call = move |router: Router, deadline| async move { router.transact(id, &one_shot, deadline).await };
     // Fall back to another gateway if this one is down.
     let begin = |gateway| cluster.start(gateway, LONG, call.clone());
     [gateway, 1, 2, 3].into_iter().find_map(begin).unwrap()
@@ -60,18 +60,18 @@ fn counter(cluster: &mut Cluster, name: &str) -> i64 {
         let key = key.clone();
         async move { router.get(key, deadline).await }
     };
-    let asked = (1..=3).find_map(|gateway| cluster.start(gateway, LONG, call)).unwrap();
-    let row = wait(cluster, &asked).expect("an answer").expect("a value").row;
+    let call_handle = (1..=3).find_map(|gateway| cluster.start(gateway, LONG, call)).unwrap();
+    let row = wait(cluster, &call_handle).expect("no response").expect("read failed").row;
     row.map_or(0, |row| i64::from_be_bytes(row.value[..].try_into().unwrap()))
 }
 
 fn both() -> ConditionalTxn {
-    let then = vec![ConditionalOp::Increment(key("a"), 1), ConditionalOp::Increment(key("z"), 1)];
-    ConditionalTxn { success: then, ..ConditionalTxn::default() }
+    let success = vec![ConditionalOp::Increment(key("a"), 1), ConditionalOp::Increment(key("z"), 1)];
+    ConditionalTxn { success, ..ConditionalTxn::default() }
 }
 
 #[test]
-fn a_parallel_commit_that_was_acknowledged_is_there_although_its_gateway_dies_in_the_same_moment() {
+fn acknowledged_parallel_commit_survives_gateway_crash() {
     for seed in 0..12 {
         let mut cluster = cluster(seed);
         // The gateway crashes before it can change the staged record to committed.
@@ -86,7 +86,7 @@ fn a_parallel_commit_that_was_acknowledged_is_there_although_its_gateway_dies_in
 }
 
 #[test]
-fn a_parallel_commit_one_of_whose_writes_never_arrived_is_undone() {
+fn parallel_commit_with_missing_write_is_aborted() {
     for seed in 0..6 {
         let mut cluster = cluster(seed);
         for _ in 0..10 {
@@ -114,7 +114,7 @@ fn a_parallel_commit_one_of_whose_writes_never_arrived_is_undone() {
 
 /// Sends copies of one request through several gateways under crashes, partitions and message loss, and checks that it
 /// takes effect exactly once.
-fn copies(seed: u64) {
+fn check_duplicates(seed: u64) {
     // Use only seeds with the long GC TTL. With a short TTL, the request id would expire during the test.
     let mut cluster = cluster(seed / 3 * 9 + seed % 3);
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
@@ -133,7 +133,7 @@ fn copies(seed: u64) {
     for round in 0..6 {
         // A transaction with comparisons is deduplicated by its dedup record, and one without by the versions it wrote.
         let compares = vec![Compare { key: key("guard"), expected: Some(Bytes::from_static(b"x")) }];
-        let whole = if roll(2) == 0 { both() } else { ConditionalTxn { compares, ..both() } };
+        let one_shot = if roll(2) == 0 { both() } else { ConditionalTxn { compares, ..both() } };
         let id = id(&mut cluster, 0);
         let id = RequestId::new(id.issued_ms(), 77, round);
         let mut calls: Vec<_> =
@@ -147,12 +147,12 @@ fn copies(seed: u64) {
             began = at;
             match gateway {
                 Some(gateway) => {
-                    let whole = whole.clone();
+                    let one_shot = one_shot.clone();
                     let call =
-                        move |router: Router, deadline| async move { router.transact(id, &whole, deadline).await };
+                        move |router: Router, deadline| async move { router.transact(id, &one_shot, deadline).await };
                     pending.extend(cluster.start(gateway, LONG, call));
                 }
-                None if roll(3) == 0 => cluster.spoil_network(0.15, 0.3),
+                None if roll(3) == 0 => cluster.degrade_network(0.15, 0.3),
                 None if roll(2) == 0 => cluster.crash(1 + roll(3), Duration::from_millis(200 + roll(9000))),
                 None => cluster.cut(1 + roll(3), 1 + roll(3)),
             }
@@ -163,14 +163,14 @@ fn copies(seed: u64) {
         // Retry until the request succeeds. The counters then show whether it took effect more than once.
         let mut last = None;
         for _ in 0..20 {
-            let asked = transact(&mut cluster, 1 + roll(3), id, &whole);
-            last = wait(&mut cluster, &asked);
+            let call_handle = transact(&mut cluster, 1 + roll(3), id, &one_shot);
+            last = wait(&mut cluster, &call_handle);
             cluster.run_for(Duration::from_secs(1));
             if matches!(last, Some(Ok(_))) {
                 break;
             }
         }
-        assert!(matches!(last, Some(Ok(_))), "seed {seed}, round {round}: it never goes through: {last:?}");
+        assert!(matches!(last, Some(Ok(_))), "seed {seed}, round {round}: the request never succeeded: {last:?}");
         done += 1;
         cluster.run_for(Duration::from_secs(8));
         let counters = (counter(&mut cluster, "a"), counter(&mut cluster, "z"));
@@ -181,14 +181,14 @@ fn copies(seed: u64) {
 }
 
 #[test]
-fn copies_of_one_request_through_several_gateways_take_effect_once() {
-    let seeds = std::env::var("FLOTILLA_ATTACKS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30);
-    let first = std::env::var("FLOTILLA_ATTACKS_FIRST").ok().and_then(|first| first.parse().ok()).unwrap_or(0);
-    (first..first + seeds).for_each(copies);
+fn duplicate_requests_through_several_gateways_apply_once() {
+    let seeds = std::env::var("FLOTILLA_DUPLICATE_SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(30);
+    let first = std::env::var("FLOTILLA_DUPLICATE_FIRST_SEED").ok().and_then(|first| first.parse().ok()).unwrap_or(0);
+    (first..first + seeds).for_each(check_duplicates);
 }
 
 #[test]
-fn a_request_id_of_a_client_whose_clock_is_ahead_is_refused_also_over_several_ranges() {
+fn multi_range_request_with_future_id_is_rejected() {
     for micros in (0..40).map(|step| 250 * step) {
         let mut cluster = cluster(micros % 7);
         let id = id(&mut cluster, 20_000);
@@ -199,15 +199,15 @@ fn a_request_id_of_a_client_whose_clock_is_ahead_is_refused_also_over_several_ra
         drop(first);
         let second = transact(&mut cluster, 3, id, &both());
         let done = wait(&mut cluster, &second);
-        assert!(matches!(done, Some(Err(KvError::FutureTimestamp { .. }))), "died after {micros} µs: {done:?}");
+        assert!(matches!(done, Some(Err(KvError::FutureTimestamp { .. }))), "crashed after {micros} µs: {done:?}");
         cluster.run_for(Duration::from_secs(12));
-        assert_eq!((counter(&mut cluster, "a"), counter(&mut cluster, "z")), (0, 0), "died after {micros} µs");
+        assert_eq!((counter(&mut cluster, "a"), counter(&mut cluster, "z")), (0, 0), "crashed after {micros} µs");
         assert_eq!(cluster.failures(), Vec::<String>::new());
     }
 }
 
 #[test]
-fn two_answers_to_one_request_name_the_same_branch() {
+fn retry_reports_the_branch_that_took_effect() {
     let mut cluster = cluster(3);
     assert_eq!(cluster.put(1, &key("a"), "x", LONG).unwrap().result, Ok(()));
     let id = id(&mut cluster, 0);
@@ -221,28 +221,28 @@ fn two_answers_to_one_request_name_the_same_branch() {
     };
     let _holder = cluster.start(1, LONG, hold).unwrap();
     cluster.run_for(Duration::from_millis(40));
-    let whole = ConditionalTxn {
+    let one_shot = ConditionalTxn {
         compares: vec![Compare { key: key("a"), expected: Some(Bytes::from_static(b"x")) }],
         success: vec![ConditionalOp::Increment(key("z"), 1)],
         failure: Vec::new(),
     };
-    let first = transact(&mut cluster, 2, id, &whole);
+    let first = transact(&mut cluster, 2, id, &one_shot);
     cluster.run_for(Duration::from_millis(40));
-    assert!(!first.is_answered());
+    assert!(!first.is_complete());
     // The comparison becomes false, and the client retries through another gateway.
     assert_eq!(cluster.put(3, &key("a"), "y", LONG).unwrap().result, Ok(()));
-    let second = transact(&mut cluster, 3, id, &whole);
+    let second = transact(&mut cluster, 3, id, &one_shot);
     let second = wait(&mut cluster, &second).unwrap();
     let first = wait(&mut cluster, &first).unwrap();
     cluster.run_for(Duration::from_secs(5));
     let z = counter(&mut cluster, "z");
     if let Ok(second) = &second {
-        assert!(second.succeeded == (z == 1), "told {second:?} (first: {first:?}), and z is {z}");
+        assert!(second.succeeded == (z == 1), "the retry returned {second:?} (first: {first:?}), but z is {z}");
     }
 }
 
 #[test]
-fn a_request_that_is_too_old_to_be_known_is_not_tried_again_and_again() {
+fn expired_request_id_fails_fast_as_ambiguous() {
     // Seed 3 has a GC TTL of 8 s.
     let mut cluster = cluster(3);
     let old = id(&mut cluster, 0);
@@ -254,15 +254,15 @@ fn a_request_that_is_too_old_to_be_known_is_not_tried_again_and_again() {
     }
     // Writing a key twice makes the router execute the transaction step by step.
     let steps = ["a", "z", "z"].map(|name| ConditionalOp::Write(key(name), Some(Bytes::from_static(b"old")))).to_vec();
-    let (began, whole) = (cluster.now(), ConditionalTxn { success: steps, ..ConditionalTxn::default() });
-    let asked = transact(&mut cluster, 1, old, &whole);
-    let told = wait(&mut cluster, &asked).unwrap();
-    assert!(matches!(told, Err(KvError::Ambiguous { .. })), "{told:?}");
+    let (began, one_shot) = (cluster.now(), ConditionalTxn { success: steps, ..ConditionalTxn::default() });
+    let call_handle = transact(&mut cluster, 1, old, &one_shot);
+    let result = wait(&mut cluster, &call_handle).unwrap();
+    assert!(matches!(result, Err(KvError::Ambiguous { .. })), "{result:?}");
     assert!(cluster.now() - began < Duration::from_secs(1));
 }
 
 #[test]
-fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
+fn commit_wait_applies_to_duplicate_requests() {
     let mut cluster = cluster(3);
     let id = id(&mut cluster, 0);
     for gateway in [2, 3] {
@@ -281,9 +281,9 @@ fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
     // The write must commit above that read. The copy that commits performs a commit wait. The other copy finds the
     // transaction committed and must wait too.
     let copy = || {
-        let whole = both();
+        let one_shot = both();
         move |router: Router, deadline| async move {
-            let done = router.transact(id, &whole, deadline).await?;
+            let done = router.transact(id, &one_shot, deadline).await?;
             Ok((done.at, router.clock().now()?))
         }
     };
@@ -292,12 +292,12 @@ fn nobody_is_told_of_a_commit_that_his_clock_has_not_reached() {
     let second = cluster.start(3, LONG, copy()).unwrap();
     for pending in [first, second] {
         let (at, clock) = wait(&mut cluster, &pending).unwrap().unwrap();
-        assert!(clock >= at, "told of a commit at {at} while the clock shows {clock}");
+        assert!(clock >= at, "commit at {at} was reported too early, at {clock}");
     }
 }
 
 #[test]
-fn a_key_that_was_skipped_is_no_matter_of_whoever_skipped_it() {
+fn skipped_key_is_not_refreshed() {
     let mut cluster = cluster(3);
     for name in ["q1", "q2"] {
         assert_eq!(cluster.put(1, &key(name), "job", LONG).unwrap().result, Ok(()));
@@ -329,7 +329,7 @@ fn a_key_that_was_skipped_is_no_matter_of_whoever_skipped_it() {
 }
 
 #[test]
-fn what_a_refused_compare_tells_was_read_also_by_who_skips_locked_keys() {
+fn failed_compare_with_skip_locked_counts_as_read() {
     let mut cluster = cluster(3);
     // Write skew: each transaction writes its own key because the other's key is absent.
     let one = |mine: &'static str, others: &'static str| {
@@ -349,7 +349,7 @@ fn what_a_refused_compare_tells_was_read_also_by_who_skips_locked_keys() {
 }
 
 #[test]
-fn who_asks_for_the_outcome_of_a_strict_transaction_is_told_when_all_clocks_have_passed_it() {
+fn outcome_query_of_strict_transaction_waits_out_max_offset() {
     let mut cluster = cluster(3);
     let known = Arc::new(Mutex::new(None));
     let handle = Arc::clone(&known);
@@ -366,27 +366,27 @@ fn who_asks_for_the_outcome_of_a_strict_transaction_is_told_when_all_clocks_have
     // After 100 ms the record is committed and the gateway is in its commit wait.
     cluster.run_for(Duration::from_millis(100));
     let handle = known.lock().unwrap().clone().unwrap();
-    let ask = move |router: Router, deadline: Duration| {
+    let query = move |router: Router, deadline: Duration| {
         let handle = handle.clone();
         async move {
             let outcome = router.outcome(&handle, deadline).await?;
             Ok((outcome, router.clock().physical(), router.clock().max_offset()))
         }
     };
-    let asked = cluster.start(2, LONG, ask).unwrap();
-    assert!(!committed.is_answered(), "it was asked too late");
-    let (outcome, clock, offset) = wait(&mut cluster, &asked).unwrap().unwrap();
+    let call_handle = cluster.start(2, LONG, query).unwrap();
+    assert!(!committed.is_complete(), "the commit wait ended before the outcome query");
+    let (outcome, clock, offset) = wait(&mut cluster, &call_handle).unwrap().unwrap();
     let Some(Outcome::Committed { at }) = outcome else { panic!("{outcome:?}") };
-    assert!(clock >= at.plus(offset), "told of a commit at {at} while the clock shows {clock}");
+    assert!(clock >= at.plus(offset), "commit at {at} was reported too early, at {clock}");
 }
 
 #[test]
-fn a_range_delete_that_found_nothing_removes_nothing_when_it_is_repeated() {
+fn retried_empty_range_delete_deletes_nothing() {
     let mut cluster = cluster(3);
     let id = id(&mut cluster, 0);
     let delete = move |router: Router, deadline: Duration| async move {
         let span = KeySpan::new(key("a"), key("z")).unwrap();
-        router.delete_range_atomically(id, span, 0, deadline).await.map(|answer| answer.keys)
+        router.delete_range_atomically(id, span, 0, deadline).await.map(|response| response.keys)
     };
     let first = cluster.start(1, LONG, delete).unwrap();
     assert_eq!(wait(&mut cluster, &first), Some(Ok(Some(0))));
@@ -397,7 +397,7 @@ fn a_range_delete_that_found_nothing_removes_nothing_when_it_is_repeated() {
 }
 
 #[test]
-fn what_a_refused_increment_tells_was_read() {
+fn failed_increment_counts_as_read() {
     let mut cluster = cluster(3);
     for name in ["a", "b"] {
         assert_eq!(cluster.put(1, &key(name), "off", LONG).unwrap().result, Ok(()));
@@ -406,8 +406,8 @@ fn what_a_refused_increment_tells_was_read() {
     let one = |mine: &'static str, others: &'static str| {
         move |router: Router, deadline: Duration| async move {
             let mut txn = router.begin(TxnOptions::default())?;
-            let refused = txn.increment(key(others), 1, Wait::Block, deadline).await;
-            assert!(matches!(refused, Err(KvError::Invalid { .. })), "{refused:?}");
+            let rejected = txn.increment(key(others), 1, Wait::Block, deadline).await;
+            assert!(matches!(rejected, Err(KvError::Invalid { .. })), "{rejected:?}");
             router.clock().sleep(Duration::from_millis(100)).await;
             let zero = Some(Bytes::copy_from_slice(&0i64.to_be_bytes()));
             txn.write(key(mine), zero, Wait::Block, deadline).await?;
@@ -420,7 +420,7 @@ fn what_a_refused_increment_tells_was_read() {
 }
 
 #[test]
-fn of_very_many_keys_that_were_read_also_the_last_is_looked_at_again() {
+fn refresh_covers_last_key_of_large_scan() {
     let mut cluster = cluster(3);
     let put = |name: &str| BatchOp::Put { key: key(name), value: Bytes::from_static(b"x") };
     let reader = move |router: Router, deadline: Duration| async move {

@@ -15,7 +15,7 @@ fn history(seed: u64) -> History {
     report.history
 }
 
-fn is_answered(operation: &Op) -> bool {
+fn is_complete(operation: &Op) -> bool {
     operation.ended != Outcome::Unknown
 }
 
@@ -35,9 +35,9 @@ fn rejected(seed: u64, tamper: impl Fn(&mut Vec<Op>) -> bool) {
             tamper(other.of_mut(&key)).then_some((other, key))
         })
     });
-    let (mut other, key) = found.expect("a key that serves the test");
-    let violations = other.judge();
-    assert_eq!(violations.len(), 1, "{key} was not rejected, or others were: {violations:#?}");
+    let (mut other, key) = found.expect("no key is suitable for this anomaly");
+    let violations = other.check();
+    assert_eq!(violations.len(), 1, "expected exactly one violation, on {key}: {violations:#?}");
     assert!(violations[0].starts_with(&key.to_string()), "{violations:#?}");
 }
 
@@ -49,25 +49,25 @@ fn read_after_two_writes(operations: &[Op]) -> Option<(usize, Option<Bytes>)> {
         let wrote = operations.iter().find(|op| matches!(&op.seen, Seen::Wrote(Some(value)) if value == seen))?;
         // Find a different value that was acknowledged before this write began.
         let older = operations.iter().find(|op| {
-            is_answered(op) && ended(op) < wrote.began && matches!(&op.seen, Seen::Wrote(Some(value)) if value != seen)
+            is_complete(op) && ended(op) < wrote.began && matches!(&op.seen, Seen::Wrote(Some(value)) if value != seen)
         })?;
         let Seen::Wrote(stale) = &older.seen else { return None };
-        let sound = is_answered(read) && is_answered(wrote) && ended(wrote) < read.began;
-        sound.then(|| (at, stale.clone()))
+        let ordered = is_complete(read) && is_complete(wrote) && ended(wrote) < read.began;
+        ordered.then(|| (at, stale.clone()))
     })
 }
 
 #[test]
-fn histories_as_they_are_are_accepted() {
+fn unmodified_histories_are_accepted() {
     for seed in 20_000..20_004 {
         let mut history = history(seed);
-        assert_eq!(history.judge(), Vec::<String>::new());
+        assert_eq!(history.check(), Vec::<String>::new());
         assert_eq!(history.undecided, 0);
     }
 }
 
 #[test]
-fn a_stale_read_is_rejected() {
+fn stale_read_is_rejected() {
     rejected(20_000, |operations| match read_after_two_writes(operations) {
         Some((at, stale)) => {
             operations[at].seen = Seen::Read(stale);
@@ -78,14 +78,14 @@ fn a_stale_read_is_rejected() {
 }
 
 #[test]
-fn a_lost_write_is_rejected() {
+fn lost_write_is_rejected() {
     rejected(20_001, |operations| {
         // An ambiguous delete could take effect at any time and would explain the missing value.
         let removes = |op: &Op| matches!(op.seen, Seen::Wrote(None) | Seen::CompareAndSwap { new: None, .. });
-        if operations.iter().any(|op| removes(op) && !is_answered(op)) {
+        if operations.iter().any(|op| removes(op) && !is_complete(op)) {
             return false;
         }
-        let last = operations.iter().filter(|op| is_answered(op)).map(ended).max().unwrap_or(0);
+        let last = operations.iter().filter(|op| is_complete(op)).map(ended).max().unwrap_or(0);
         let op = |began, seen| Operation { client: 99, began, ended: Outcome::Completed(began + 1), seen };
         operations.push(op(last + 1, Seen::Wrote(Some(Bytes::from_static(b"acknowledged")))));
         operations.push(op(last + 3, Seen::Read(None)));
@@ -94,11 +94,11 @@ fn a_lost_write_is_rejected() {
 }
 
 #[test]
-fn an_effect_that_comes_twice_is_rejected() {
+fn write_applied_twice_is_rejected() {
     // Append a final read of an overwritten value, as if its write had been applied a second time.
     rejected(20_002, |operations| {
         let Some((_, stale)) = read_after_two_writes(operations) else { return false };
-        let last = operations.iter().filter(|op| is_answered(op)).map(ended).max().unwrap_or(0);
+        let last = operations.iter().filter(|op| is_complete(op)).map(ended).max().unwrap_or(0);
         let began = last + 1;
         operations.push(Operation { client: 99, began, ended: Outcome::Completed(began + 1), seen: Seen::Read(stale) });
         true
@@ -106,7 +106,7 @@ fn an_effect_that_comes_twice_is_rejected() {
 }
 
 #[test]
-fn a_value_that_nobody_wrote_is_rejected() {
+fn unwritten_value_is_rejected() {
     rejected(20_003, |operations| {
         let Some(read) = operations.iter_mut().find(|op| matches!(op.seen, Seen::Read(Some(_)))) else { return false };
         read.seen = Seen::Read(Some(Bytes::from_static(b"phantom")));
@@ -115,7 +115,7 @@ fn a_value_that_nobody_wrote_is_rejected() {
 }
 
 #[test]
-fn a_swap_that_happened_twice_is_rejected() {
+fn swap_applied_twice_is_rejected() {
     rejected(20_000, |operations| {
         let swapped =
             |op: &&Op| matches!(&op.seen, Seen::CompareAndSwap { expected: None, swapped: Some(true), new: Some(_) });

@@ -37,13 +37,13 @@ where
     F: Future<Output = Result<T, KvError>> + Send + 'static,
 {
     let began = cluster.now();
-    let pending = cluster.start(gateway, LONG, call).expect("it is up");
-    let answer = cluster.wait(&pending, LONG * 2).expect("an answer");
-    (answer.result, answer.at - began)
+    let pending = cluster.start(gateway, LONG, call).expect("the gateway is down");
+    let response = cluster.wait(&pending, LONG * 2).expect("no response");
+    (response.result, response.at - began)
 }
 
 /// Writes to both ranges for the given time, so that their closed timestamps advance.
-fn others_write(cluster: &mut Cluster, time: Duration) {
+fn write_background_load(cluster: &mut Cluster, time: Duration) {
     let until = cluster.now() + time;
     while cluster.now() < until {
         for name in ["b", "y"] {
@@ -73,21 +73,21 @@ fn add(cluster: &mut Cluster, mut txn: Txn, name: &str, by: i64) -> (Txn, Result
 
 fn number(cluster: &mut Cluster, name: &str) -> i64 {
     let key = key(name);
-    let (answer, _) = call(cluster, 1, |router, deadline| async move { router.get(key, deadline).await });
-    answer.unwrap().row.map_or(0, |row| i64::from_be_bytes(row.value[..].try_into().unwrap()))
+    let (response, _) = call(cluster, 1, |router, deadline| async move { router.get(key, deadline).await });
+    response.unwrap().row.map_or(0, |row| i64::from_be_bytes(row.value[..].try_into().unwrap()))
 }
 
 /// The seeds enable different commit optimisations. Seeds 3 to 5 are skipped because their GC TTL is too short.
 #[test]
-fn a_transaction_that_lives_long_commits_above_what_was_closed_if_nothing_that_it_read_has_changed() {
+fn long_transaction_refreshes_above_closed_timestamp() {
     for (seed, changes) in (0..3).chain(6..12).zip([false, false, true].into_iter().cycle()) {
         let mut cluster = in_two_ranges(Cluster::new(seed, 3));
         let mut txn = begin(&mut cluster, "a");
         let read = txn.read_timestamp().unwrap();
-        others_write(&mut cluster, Duration::from_secs(6));
+        write_background_load(&mut cluster, Duration::from_secs(6));
         if changes {
             cluster.put(1, &key("a"), "changed", LONG).unwrap().result.unwrap();
-            others_write(&mut cluster, Duration::from_secs(4));
+            write_background_load(&mut cluster, Duration::from_secs(4));
         }
         let (done, _) = call(&mut cluster, 2, |_, deadline| async move {
             for name in ["c", "z"] {
@@ -111,7 +111,7 @@ fn a_transaction_that_lives_long_commits_above_what_was_closed_if_nothing_that_i
 /// The second write to `z` is pushed above the closed timestamp, but its response is lost, so the coordinator does not
 /// learn the new timestamp. Committing below that timestamp would lose the first write to `z`.
 #[test]
-fn nothing_is_lost_when_a_savepoint_takes_back_a_write_whose_answer_was_lost() {
+fn rolling_back_ambiguous_write_keeps_earlier_write() {
     for seed in 0..6 {
         let mut cluster = in_two_ranges(Cluster::new(seed, 3));
         let txn = begin(&mut cluster, "a");
@@ -119,11 +119,11 @@ fn nothing_is_lost_when_a_savepoint_takes_back_a_write_whose_answer_was_lost() {
         let (mut txn, added) = add(&mut cluster, txn, "z", 1);
         assert_eq!(added, Ok(1));
         let savepoint = txn.savepoint().unwrap();
-        others_write(&mut cluster, Duration::from_secs(6));
+        write_background_load(&mut cluster, Duration::from_secs(6));
         cluster.cut(1, 2);
         let (mut txn, added) = add(&mut cluster, txn, "z", 10);
         assert!(matches!(added, Err(KvError::RetryTxn { .. })), "seed {seed}: {added:?}");
-        cluster.mend(1, 2);
+        cluster.reconnect(1, 2);
         cluster.run_for(Duration::from_secs(1));
         let (done, _) = call(&mut cluster, 2, |_, deadline| async move {
             txn.rollback_to(savepoint)?;
@@ -141,14 +141,14 @@ fn nothing_is_lost_when_a_savepoint_takes_back_a_write_whose_answer_was_lost() {
 
 /// The one-way delay between stores is 10 ms, so a read that takes less than 2 ms was served locally.
 #[test]
-fn a_read_of_the_past_waits_for_no_other_datacenter() {
+fn follower_read_stays_in_local_datacenter() {
     let mut cluster = in_two_ranges(Cluster::over_datacenters(1, 3, Duration::from_millis(10)));
     cluster.put(1, &key("a"), "1", LONG).unwrap().result.unwrap();
     cluster.put(1, &key("z"), "1", LONG).unwrap().result.unwrap();
-    others_write(&mut cluster, Duration::from_secs(6));
-    let reads = |past: Option<AsOf>| {
+    write_background_load(&mut cluster, Duration::from_secs(6));
+    let reads = |as_of: Option<AsOf>| {
         move |router: Router, deadline| async move {
-            let mut txn = router.begin(TxnOptions { as_of: past, ..TxnOptions::default() })?;
+            let mut txn = router.begin(TxnOptions { as_of, ..TxnOptions::default() })?;
             let mut rows = Vec::new();
             for name in ["a", "z"] {
                 rows.extend(txn.get(key(name), Wait::Block, deadline).await?.map(|row| row.value));
@@ -163,11 +163,11 @@ fn a_read_of_the_past_waits_for_no_other_datacenter() {
     call(&mut cluster, 2, reads(None)).0.unwrap();
     let (present, took_present) = call(&mut cluster, 2, reads(None));
     let began = now(&mut cluster);
-    let (past, took_past) = call(&mut cluster, 2, reads(Some(AsOf::MaxStaleness(Duration::from_secs(10)))));
-    let ((here, at), (there, _)) = (past.unwrap(), present.unwrap());
-    println!("two keys of two ranges: {took_present:?} now, {took_past:?} at most ten seconds ago");
+    let (stale, took_stale) = call(&mut cluster, 2, reads(Some(AsOf::MaxStaleness(Duration::from_secs(10)))));
+    let ((here, at), (there, _)) = (stale.unwrap(), present.unwrap());
+    println!("two keys in two ranges: current read {took_present:?}, with 10 s staleness {took_stale:?}");
     assert_eq!(here, there);
-    assert!(took_past < Duration::from_millis(2), "{took_past:?}");
+    assert!(took_stale < Duration::from_millis(2), "{took_stale:?}");
     assert!(took_present > Duration::from_millis(39), "{took_present:?}");
     assert!(at > began.minus(Duration::from_secs(10)));
     let strict = AsOf::MaxStaleness(Duration::from_secs(1));

@@ -9,36 +9,36 @@ use flotilla_sim::{Options, run};
 const MINUTE: Options = Options { seconds: 60, trace: false };
 
 #[test]
-fn a_short_set_of_seeds_is_clean() {
+fn sample_seeds_pass_and_cover_main_faults() {
     let (mut counts, mut operations) = (BTreeMap::<&str, u64>::new(), 0);
     for seed in 10_000..10_020 {
         let report = run(seed, MINUTE);
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
-        assert!(report.operations >= 500, "seed {seed}: only {} operations were answered", report.operations);
+        assert!(report.operations >= 500, "seed {seed}: only {} operations completed", report.operations);
         assert!(report.transactions.1 >= 200, "seed {seed}: only {:?} transactions committed", report.transactions);
         assert!(report.counts.get("splits").is_some_and(|count| *count >= 3), "seed {seed}: {:?}", report.counts);
-        report.counts.into_iter().for_each(|(what, count)| *counts.entry(what).or_default() += count);
+        report.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
         operations += report.operations;
     }
-    let of_the_world = ["crashes", "partitions", "one-way partitions", "pauses", "stalled disks", "messages doubled"];
-    let of_transactions = ["copies of requests", "requests held up", "ambushed gateways", "ambushed leaders"];
-    for fault in of_the_world.into_iter().chain(of_transactions) {
+    let general_faults = ["crashes", "partitions", "one-way partitions", "pauses", "stalled disks", "messages duplicated"];
+    let txn_faults = ["requests duplicated", "requests delayed", "gateway crashes at a transaction step", "leader crashes at a transaction step"];
+    for fault in general_faults.into_iter().chain(txn_faults) {
         assert!(counts.get(fault).is_some_and(|count| *count > 0), "no {fault} in {operations} operations: {counts:?}");
     }
-    let of_the_past = [
-        "scans of the past: the same",
-        "scans of the past: below the GC threshold",
-        "scans of the past: protected, and the same long after",
+    let historical_scans = [
+        "historical scans matched",
+        "historical scans below the GC threshold",
+        "historical scans matched beyond the TTL",
     ];
-    for what in ["old versions collected"].into_iter().chain(of_the_past) {
-        assert!(counts.get(what).is_some_and(|count| *count > 0), "no {what} in {operations} operations: {counts:?}");
+    for name in ["versions garbage-collected"].into_iter().chain(historical_scans) {
+        assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name} in {operations} operations: {counts:?}");
     }
 }
 
 /// Each of these seeds once found a bug (docs/design/simulation.md). Their schedules have changed since, so they may no
 /// longer reproduce it, but they are cheap to run.
 #[test]
-fn seeds_that_failed_once_are_clean() {
+fn regression_seeds_pass() {
     for seed in [50, 73, 77, 79, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {
         let report = run(seed, MINUTE);
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
@@ -46,7 +46,7 @@ fn seeds_that_failed_once_are_clean() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_trace_and_another_one_another() {
+fn trace_is_determined_by_seed() {
     let hash = |seed| run(seed, Options { seconds: 30, ..MINUTE }).trace_hash;
     assert_eq!(hash(7), hash(7));
     assert_eq!(hash(8), hash(8));

@@ -16,7 +16,7 @@ use flotilla_types::{ConditionalOp, ConditionalTxn, Key, Outcome, RequestId, Wai
 
 const LONG: Duration = Duration::from_secs(20);
 /// Number of steps to keep testing after the client has its response, so that asynchronous cleanup is also disrupted.
-const AFTERWARDS: u64 = 12;
+const EXTRA_STEPS: u64 = 12;
 
 /// A commit path (docs/design/transactions.md, "Ways to commit").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,13 +34,13 @@ enum Path {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Event {
-    GatewayDies,
-    LeaderDies,
+enum Fault {
+    GatewayCrash,
+    LeaderCrash,
     /// The leadership of the range containing the anchor key, or the other key, is transferred.
-    Moves(Side),
+    Transfer(Side),
     /// A range is split at one of the two keys.
-    IsCut(Side),
+    Split(Side),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Path {
         [format!("a{n:04}-1"), format!("{other}{n:04}-2")].map(|name| keys::user(name.as_bytes()))
     }
 
-    const fn is_whole(self) -> bool {
+    const fn is_one_shot(self) -> bool {
         matches!(self, Self::OnePhase | Self::Parallel)
     }
 }
@@ -70,8 +70,8 @@ impl Path {
 type Handle = Arc<Mutex<Option<TxnHandle>>>;
 
 /// Returns the key that an interactive transaction writes and then rolls back to a savepoint.
-fn regretted(keys: &[Key; 2]) -> Key {
-    Key::new([keys[1].as_bytes(), b"-regretted"].concat())
+fn rolled_back_key(keys: &[Key; 2]) -> Key {
+    Key::new([keys[1].as_bytes(), b"-discarded"].concat())
 }
 
 /// Writes both keys. Between them, writes a third key and rolls that write back to a savepoint.
@@ -81,7 +81,7 @@ async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle:
     txn.write(keys[0].clone(), value.clone(), Wait::Block, deadline).await?;
     *handle.lock().unwrap() = txn.handle();
     let savepoint = txn.savepoint()?;
-    txn.write(regretted(&keys), value.clone(), Wait::Block, deadline).await?;
+    txn.write(rolled_back_key(&keys), value.clone(), Wait::Block, deadline).await?;
     txn.rollback_to(savepoint)?;
     txn.write(keys[1].clone(), value, Wait::Block, deadline).await?;
     txn.commit(deadline).await.map(drop)
@@ -90,28 +90,28 @@ async fn interactive(router: Router, keys: [Key; 2], deadline: Duration, handle:
 struct Case {
     cluster: Cluster,
     path: Path,
-    event: Event,
+    fault: Fault,
     leader: u64,
 }
 
 impl Case {
-    fn new(path: Path, event: Event) -> Self {
-        let mut cluster = Cluster::committing(3, 3, path.config());
+    fn new(path: Path, fault: Fault) -> Self {
+        let mut cluster = Cluster::with_txn_config(3, 3, path.config());
         assert!(cluster.split(&keys::user(b"m")));
-        Self { cluster, path, event, leader: 1 }
+        Self { cluster, path, fault, leader: 1 }
     }
 
     /// Runs a call on the first gateway that is up.
-    fn ask<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> Option<Result<T, KvError>>
+    fn call_any<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> Option<Result<T, KvError>>
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
     {
-        let asked = [3, 1, 2].into_iter().find_map(|store| self.cluster.start(store, LONG, call.clone()));
-        self.wait(&asked.unwrap())
+        let pending = [3, 1, 2].into_iter().find_map(|store| self.cluster.start(store, LONG, call.clone()));
+        self.wait(&pending.unwrap())
     }
 
     fn wait<T>(&mut self, pending: &Pending<T>) -> Option<Result<T, KvError>> {
-        self.cluster.wait(pending, LONG).map(|answer| answer.result)
+        self.cluster.wait(pending, LONG).map(|response| response.result)
     }
 
     /// Waits until `self.leader` (store 1 or 3) leads both ranges and the gateway, store 2, has cached their locations.
@@ -119,26 +119,26 @@ impl Case {
         for key in keys {
             let limit = self.cluster.now() + Duration::from_secs(60);
             while self.cluster.leader(key) != Some(self.leader) || self.cluster.get(2, key, LONG).is_none() {
-                assert!(self.cluster.now() < limit, "{:?}: {key} is not led by {}", self.event, self.leader);
+                assert!(self.cluster.now() < limit, "{:?}: {key} is not led by {}", self.fault, self.leader);
                 self.cluster.transfer(key, self.leader);
                 self.cluster.run_for(Duration::from_millis(200));
             }
         }
     }
 
-    fn strike(&mut self, keys: &[Key; 2]) {
-        let heir = 4 - self.leader;
-        match self.event {
-            Event::GatewayDies => self.cluster.crash(2, Duration::from_millis(300)),
-            Event::LeaderDies => {
+    fn inject(&mut self, keys: &[Key; 2]) {
+        let next_leader = 4 - self.leader;
+        match self.fault {
+            Fault::GatewayCrash => self.cluster.crash(2, Duration::from_millis(300)),
+            Fault::LeaderCrash => {
                 self.cluster.crash(self.leader, Duration::from_millis(300));
-                self.leader = heir;
+                self.leader = next_leader;
             }
-            Event::Moves(side) => {
-                self.cluster.transfer(&keys[side as usize], heir);
-                self.leader = heir;
+            Fault::Transfer(side) => {
+                self.cluster.transfer(&keys[side as usize], next_leader);
+                self.leader = next_leader;
             }
-            Event::IsCut(side) => assert!(self.cluster.split(&keys[side as usize])),
+            Fault::Split(side) => assert!(self.cluster.split(&keys[side as usize])),
         }
     }
 
@@ -148,60 +148,60 @@ impl Case {
         let keys = self.path.keys(step);
         self.prepare(&keys);
         let handle = Handle::default();
-        let (id, whole) = self.whole(&keys);
-        let (first, of_client, is_whole) = (keys.clone(), Arc::clone(&handle), self.path.is_whole());
-        let asked = self.cluster.start(2, LONG, {
-            let whole = whole.clone();
+        let (id, one_shot) = self.one_shot(&keys);
+        let (first, client_handle, is_one_shot) = (keys.clone(), Arc::clone(&handle), self.path.is_one_shot());
+        let pending = self.cluster.start(2, LONG, {
+            let one_shot = one_shot.clone();
             move |router, deadline| async move {
-                match is_whole {
-                    true => router.transact(id, &whole, deadline).await.map(drop),
-                    false => interactive(router, first, deadline, of_client).await,
+                match is_one_shot {
+                    true => router.transact(id, &one_shot, deadline).await.map(drop),
+                    false => interactive(router, first, deadline, client_handle).await,
                 }
             }
         });
-        let asked = asked.unwrap();
+        let pending = pending.unwrap();
         self.cluster.run_messages(step);
-        let answered = asked.is_answered();
-        self.strike(&keys);
-        let told =
-            if self.event == Event::GatewayDies { asked.take().map(|answer| answer.result) } else { self.wait(&asked) };
-        if !is_whole {
+        let responded = pending.is_complete();
+        self.inject(&keys);
+        let result =
+            if self.fault == Fault::GatewayCrash { pending.take().map(|response| response.result) } else { self.wait(&pending) };
+        if !is_one_shot {
             // Read the rolled-back key first, so that this read is the one that recovers the transaction.
-            let taken_back = self.hold(&[regretted(&keys)]);
-            assert_eq!(taken_back, [false], "{:?}, {:?} at step {step}: taken back", self.path, self.event);
+            let rolled_back = self.exist(&[rolled_back_key(&keys)]);
+            assert_eq!(rolled_back, [false], "{:?}, {:?} at step {step}: rolled-back write is visible", self.path, self.fault);
         }
-        let there = self.hold(&keys);
-        let expected = if is_whole { there[0] } else { self.committed(&told, &handle) };
-        assert_eq!(there, [expected; 2], "{:?}, {:?} at step {step}: told {told:?}", self.path, self.event);
-        if is_whole {
+        let found = self.exist(&keys);
+        let expected = if is_one_shot { found[0] } else { self.committed(&result, &handle) };
+        assert_eq!(found, [expected; 2], "{:?}, {:?} at step {step}: client got {result:?}", self.path, self.fault);
+        if is_one_shot {
             // Retry with the same request id, through another gateway.
-            let done = self.ask(|router, deadline| {
-                let whole = whole.clone();
-                async move { router.transact(id, &whole, deadline).await }
+            let done = self.call_any(|router, deadline| {
+                let one_shot = one_shot.clone();
+                async move { router.transact(id, &one_shot, deadline).await }
             });
-            assert!(matches!(done, Some(Ok(_))), "{:?} at {step}: {done:?}", self.event);
-            assert_eq!(self.hold(&keys), [true; 2], "{:?} at step {step}", self.event);
+            assert!(matches!(done, Some(Ok(_))), "{:?} at {step}: {done:?}", self.fault);
+            assert_eq!(self.exist(&keys), [true; 2], "{:?} at step {step}", self.fault);
         }
         assert_eq!(self.cluster.failures(), Vec::<String>::new());
-        answered
+        responded
     }
 
-    fn whole(&mut self, keys: &[Key; 2]) -> (RequestId, ConditionalTxn) {
-        let id = self.ask_on(|router, _| async move { router.request_id() });
-        let then = keys.iter().map(|key| ConditionalOp::Increment(key.clone(), 1)).collect();
-        (id, ConditionalTxn { success: then, ..ConditionalTxn::default() })
+    fn one_shot(&mut self, keys: &[Key; 2]) -> (RequestId, ConditionalTxn) {
+        let id = self.call_until_ok(|router, _| async move { router.request_id() });
+        let success = keys.iter().map(|key| ConditionalOp::Increment(key.clone(), 1)).collect();
+        (id, ConditionalTxn { success, ..ConditionalTxn::default() })
     }
 
     /// Retries a call until it succeeds. A restarted node rejects calls until its clock is usable.
-    fn ask_on<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> T
+    fn call_until_ok<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> T
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
     {
         let limit = self.cluster.now() + LONG;
         loop {
-            match self.ask(call.clone()) {
-                Some(Ok(answer)) => return answer,
-                other => assert!(self.cluster.now() < limit, "{:?}", other.map(|answer| answer.err())),
+            match self.call_any(call.clone()) {
+                Some(Ok(response)) => return response,
+                other => assert!(self.cluster.now() < limit, "{:?}", other.map(|response| response.err())),
             }
             self.cluster.run_for(Duration::from_millis(50));
         }
@@ -209,15 +209,15 @@ impl Case {
 
     /// Returns whether the transaction committed, according to the client's result or, if that is ambiguous, the
     /// transaction record.
-    fn committed(&mut self, told: &Option<Result<(), KvError>>, handle: &Handle) -> bool {
-        let handle = match told {
+    fn committed(&mut self, result: &Option<Result<(), KvError>>, handle: &Handle) -> bool {
+        let handle = match result {
             Some(Ok(())) => return true,
             None => handle.lock().unwrap().clone(),
             Some(Err(KvError::CommitUnknown { handle, .. })) => Some((**handle).clone()),
             Some(Err(_)) => None,
         };
         let Some(handle) = handle else { return false };
-        let outcome = self.ask(|router, deadline| {
+        let outcome = self.call_any(|router, deadline| {
             let handle = handle.clone();
             async move { router.outcome(&handle, deadline).await }
         });
@@ -226,13 +226,13 @@ impl Case {
 
     /// Returns whether each key exists, and asserts that none was incremented twice. The keys are read in one
     /// transaction because the transaction under test may still be in flight.
-    fn hold<const N: usize>(&mut self, keys: &[Key; N]) -> [bool; N] {
-        let rows = self.ask_on(|router, deadline| {
+    fn exist<const N: usize>(&mut self, keys: &[Key; N]) -> [bool; N] {
+        let rows = self.call_until_ok(|router, deadline| {
             let keys = keys.clone();
             async move {
-                let then = keys.into_iter().map(ConditionalOp::Get).collect();
-                let whole = ConditionalTxn { success: then, ..ConditionalTxn::default() };
-                Ok(router.transact(router.request_id()?, &whole, deadline).await?.rows)
+                let success = keys.into_iter().map(ConditionalOp::Get).collect();
+                let one_shot = ConditionalTxn { success, ..ConditionalTxn::default() };
+                Ok(router.transact(router.request_id()?, &one_shot, deadline).await?.rows)
             }
         });
         let rows = rows.into_iter().map(|row| {
@@ -245,58 +245,58 @@ impl Case {
     }
 }
 
-fn at_every_step(event: Event) {
+fn at_every_step(fault: Fault) {
     for path in [Path::OnePhase, Path::Local, Path::Parallel, Path::Pipelined, Path::Explicit] {
-        let (mut case, mut step, mut answered) = (Case::new(path, event), 0, 0);
-        while answered < AFTERWARDS {
-            answered += u64::from(case.run(step));
+        let (mut case, mut step, mut responded) = (Case::new(path, fault), 0, 0);
+        while responded < EXTRA_STEPS {
+            responded += u64::from(case.run(step));
             step += 1;
         }
-        assert!(step > AFTERWARDS + 4, "{path:?} took {step} steps: nothing was disturbed");
+        assert!(step > EXTRA_STEPS + 4, "{path:?} took {step} steps: too few to test faults during the commit");
     }
 }
 
 #[test]
-fn its_gateway_dies() {
-    at_every_step(Event::GatewayDies);
+fn commit_is_atomic_under_gateway_crash() {
+    at_every_step(Fault::GatewayCrash);
 }
 
 #[test]
-fn its_leader_dies() {
-    at_every_step(Event::LeaderDies);
+fn commit_is_atomic_under_leader_crash() {
+    at_every_step(Fault::LeaderCrash);
 }
 
 #[test]
-fn the_leadership_of_its_record_moves() {
-    at_every_step(Event::Moves(Side::Anchor));
+fn commit_is_atomic_under_anchor_range_transfer() {
+    at_every_step(Fault::Transfer(Side::Anchor));
 }
 
 #[test]
-fn the_leadership_of_its_other_key_moves() {
-    at_every_step(Event::Moves(Side::Other));
+fn commit_is_atomic_under_other_range_transfer() {
+    at_every_step(Fault::Transfer(Side::Other));
 }
 
 #[test]
-fn a_range_is_cut_before_its_record() {
-    at_every_step(Event::IsCut(Side::Anchor));
+fn commit_is_atomic_under_split_at_anchor() {
+    at_every_step(Fault::Split(Side::Anchor));
 }
 
 #[test]
-fn a_range_is_cut_before_its_other_key() {
-    at_every_step(Event::IsCut(Side::Other));
+fn commit_is_atomic_under_split_at_other_key() {
+    at_every_step(Fault::Split(Side::Other));
 }
 
 #[test]
-fn a_parallel_commit_is_finished_at_once_although_its_record_is_refused_for_a_while() {
+fn parallel_commit_cleanup_retries_rejected_commit() {
     let path = Path::Parallel;
-    let (mut case, keys) = (Case::new(path, Event::GatewayDies), path.keys(0));
+    let (mut case, keys) = (Case::new(path, Fault::GatewayCrash), path.keys(0));
     case.prepare(&keys);
-    let (id, whole) = case.whole(&keys);
+    let (id, one_shot) = case.one_shot(&keys);
     // Reject more attempts than the router makes for a single request.
-    case.cluster.refuse_commits(6);
-    let done = case.ask(|router, deadline| {
-        let whole = whole.clone();
-        async move { router.transact(id, &whole, deadline).await }
+    case.cluster.reject_commits(6);
+    let done = case.call_any(|router, deadline| {
+        let one_shot = one_shot.clone();
+        async move { router.transact(id, &one_shot, deadline).await }
     });
     assert!(matches!(done, Some(Ok(_))), "{done:?}");
     // The locks must be released well before the 5 s after which the transaction would count as abandoned.

@@ -23,11 +23,11 @@ fn run<F>(cluster: &mut Cluster, call: impl Fn(Router, Duration) -> F) -> Result
 where
     F: Future<Output = Result<(), KvError>> + Send + 'static,
 {
-    cluster.ask(1, LONG, call).unwrap().result
+    cluster.call(1, LONG, call).unwrap().result
 }
 
 #[test]
-fn savepoints_with_nothing_between_them_are_released_one_by_one() {
+fn adjacent_savepoints_are_released_independently() {
     let mut cluster = Cluster::new(1, 3);
     let done = run(&mut cluster, |router, deadline| async move {
         let mut txn = router.begin(TxnOptions::default())?;
@@ -38,7 +38,7 @@ fn savepoints_with_nothing_between_them_are_released_one_by_one() {
         txn.write(key("a"), value("2"), Wait::Block, deadline).await?;
         txn.rollback_to(outer)?;
         txn.release(outer);
-        assert!(matches!(txn.rollback_to(outer), Err(KvError::Invalid { .. })), "it was released");
+        assert!(matches!(txn.rollback_to(outer), Err(KvError::Invalid { .. })), "a released savepoint must be rejected");
         txn.commit(deadline).await.map(drop)
     });
     assert_eq!(done, Ok(()));
@@ -46,7 +46,7 @@ fn savepoints_with_nothing_between_them_are_released_one_by_one() {
 }
 
 #[test]
-fn a_range_delete_that_meets_a_lock_removes_nothing_in_the_ranges_before_it() {
+fn range_delete_rejected_by_lock_has_no_partial_effect() {
     let mut cluster = Cluster::new(1, 3);
     assert!(cluster.split(&key("m")));
     for name in ["a", "b", "z"] {
@@ -60,8 +60,8 @@ fn a_range_delete_that_meets_a_lock_removes_nothing_in_the_ranges_before_it() {
         txn.get_and_lock(key("b"), Strength::Exclusive, Wait::Block, deadline).await?;
         txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
         let span = KeySpan::new(key("a"), key("zz")).unwrap();
-        let refused = txn.delete_range(span, 0, Wait::Error, deadline).await;
-        assert!(matches!(refused, Err(KvError::Locked(_))), "{refused:?}");
+        let rejected = txn.delete_range(span, 0, Wait::Error, deadline).await;
+        assert!(matches!(rejected, Err(KvError::Locked(_))), "{rejected:?}");
         txn.write(key("c"), value("new"), Wait::Block, deadline).await?;
         txn.commit(deadline).await?;
         other.rollback().await;
@@ -75,14 +75,14 @@ fn a_range_delete_that_meets_a_lock_removes_nothing_in_the_ranges_before_it() {
 }
 
 #[test]
-fn a_transaction_whose_first_lock_was_refused_keeps_the_place_of_its_record() {
+fn rejected_first_lock_still_sets_anchor() {
     let mut cluster = Cluster::new(1, 3);
     let done = run(&mut cluster, |router, deadline| async move {
         let mut other = router.begin(TxnOptions::default())?;
         other.write(key("a"), value("other"), Wait::Block, deadline).await?;
         let mut txn = router.begin(TxnOptions::default())?;
-        let refused = txn.write(key("a"), value("new"), Wait::Error, deadline).await;
-        assert!(matches!(refused, Err(KvError::Locked(_))), "{refused:?}");
+        let rejected = txn.write(key("a"), value("new"), Wait::Error, deadline).await;
+        assert!(matches!(rejected, Err(KvError::Locked(_))), "{rejected:?}");
         txn.write(key("b"), value("new"), Wait::Block, deadline).await?;
         // A delayed copy of the rejected request would create a lock that points to this anchor.
         assert_eq!(txn.handle().unwrap().anchor, key("a"));
@@ -94,14 +94,14 @@ fn a_transaction_whose_first_lock_was_refused_keeps_the_place_of_its_record() {
 }
 
 #[test]
-fn what_failed_is_not_brought_back_by_a_savepoint_behind_it() {
-    let mut cluster = Cluster::committing(1, 3, TxnConfig { locks_max: 1, ..TxnConfig::default() });
+fn failed_transaction_recovers_only_through_earlier_savepoint() {
+    let mut cluster = Cluster::with_txn_config(1, 3, TxnConfig { locks_max: 1, ..TxnConfig::default() });
     let done = run(&mut cluster, |router, deadline| async move {
         let mut txn = router.begin(TxnOptions::default())?;
         let before = txn.savepoint()?;
         txn.write(key("a"), value("1"), Wait::Block, deadline).await?;
-        let refused = txn.write(key("b"), value("1"), Wait::Block, deadline).await;
-        assert!(matches!(refused, Err(KvError::TxnTooLarge { .. })), "{refused:?}");
+        let rejected = txn.write(key("b"), value("1"), Wait::Block, deadline).await;
+        assert!(matches!(rejected, Err(KvError::TxnTooLarge { .. })), "{rejected:?}");
         assert!(matches!(txn.savepoint(), Err(KvError::TxnFailed)));
         txn.rollback_to(before)?;
         txn.commit(deadline).await.map(drop)

@@ -18,20 +18,20 @@ fn key() -> Key {
     keys::user(b"k")
 }
 
-fn answer<T>(cluster: &mut Cluster, pending: &Pending<T>) -> Result<T, KvError> {
+fn result_of<T>(cluster: &mut Cluster, pending: &Pending<T>) -> Result<T, KvError> {
     cluster.wait(pending, LONG).unwrap().result
 }
 
 /// Returns a transaction that locks the key, sleeps for `think_time`, writes the key and commits.
 fn locker(
     strength: Strength,
-    thinks: Duration,
+    think_time: Duration,
 ) -> impl Fn(Router, Duration) -> BoxFuture<'static, Result<(), KvError>> + Clone {
     move |router, deadline| {
         Box::pin(async move {
             let mut txn = router.begin(TxnOptions::default())?;
             txn.get_and_lock(key(), strength, Wait::Block, deadline).await?;
-            router.clock().sleep(thinks).await;
+            router.clock().sleep(think_time).await;
             txn.write(key(), Some(Bytes::from_static(b"v")), Wait::Block, deadline).await?;
             txn.commit(deadline).await.map(drop)
         })
@@ -39,18 +39,18 @@ fn locker(
 }
 
 #[test]
-fn who_waited_long_for_its_first_lock_is_not_taken_for_dead_when_it_has_it() {
+fn long_wait_for_first_lock_does_not_expire_transaction() {
     let mut cluster = Cluster::new(5, 3);
     assert_eq!(cluster.put(1, &key(), "x", LONG).unwrap().result, Ok(()));
     // A transaction sends no heartbeats before its first lock. The second and third transactions wait for that lock for
     // longer than the 5 s heartbeat timeout.
     let mut waiting = Vec::new();
-    for (gateway, thinks) in [(1, 7000), (2, 500), (3, 500)] {
-        waiting.push(cluster.start(gateway, LONG, locker(Strength::Exclusive, Duration::from_millis(thinks))).unwrap());
+    for (gateway, think_time) in [(1, 7000), (2, 500), (3, 500)] {
+        waiting.push(cluster.start(gateway, LONG, locker(Strength::Exclusive, Duration::from_millis(think_time))).unwrap());
         cluster.run_for(Duration::from_millis(50));
     }
     for waiting in waiting {
-        assert_eq!(answer(&mut cluster, &waiting), Ok(()));
+        assert_eq!(result_of(&mut cluster, &waiting), Ok(()));
     }
 }
 
@@ -69,17 +69,17 @@ async fn reader(router: Router, deadline: Duration) -> Result<(), KvError> {
 }
 
 #[test]
-fn who_waits_for_its_first_lock_for_longer_than_a_range_remembers_requests_gets_it() {
-    let lock = |thinks| locker(Strength::Exclusive, Duration::from_secs(thinks));
-    waits_for_long(lock(75), lock(0));
+fn lock_wait_may_outlast_dedup_window() {
+    let lock = |think_time| locker(Strength::Exclusive, Duration::from_secs(think_time));
+    assert_long_wait_succeeds(lock(75), lock(0));
 }
 
 #[test]
-fn who_waits_to_read_for_longer_than_a_range_remembers_requests_reads() {
-    waits_for_long(writer, reader);
+fn blocked_read_may_outlast_dedup_window() {
+    assert_long_wait_succeeds(writer, reader);
 }
 
-fn waits_for_long<A, B>(
+fn assert_long_wait_succeeds<A, B>(
     holds: impl Fn(Router, Duration) -> A + 'static,
     waits: impl Fn(Router, Duration) -> B + 'static,
 ) where
@@ -96,9 +96,9 @@ fn waits_for_long<A, B>(
     for _ in 0..80 {
         let other = |router: Router, deadline: Duration| async move {
             let compares = vec![Compare { key: keys::user(b"a"), expected: None }];
-            let then = vec![ConditionalOp::Write(keys::user(b"b"), Some(Bytes::from_static(b"1")))];
-            let whole = ConditionalTxn { compares, success: then, ..ConditionalTxn::default() };
-            router.transact(router.request_id()?, &whole, deadline).await.map(drop)
+            let success = vec![ConditionalOp::Write(keys::user(b"b"), Some(Bytes::from_static(b"1")))];
+            let one_shot = ConditionalTxn { compares, success, ..ConditionalTxn::default() };
+            router.transact(router.request_id()?, &one_shot, deadline).await.map(drop)
         };
         let done = cluster.start(3, LONG, other).unwrap();
         cluster.run_for(Duration::from_secs(1));
@@ -109,7 +109,7 @@ fn waits_for_long<A, B>(
 }
 
 #[test]
-fn a_scan_soon_comes_past_many_read_committed_writers_that_stay_open() {
+fn scan_is_not_blocked_by_open_read_committed_writers() {
     let mut cluster = Cluster::new(1, 3);
     for n in 0..10 {
         let writes = move |router: Router, deadline: Duration| async move {
@@ -136,26 +136,26 @@ fn a_scan_soon_comes_past_many_read_committed_writers_that_stay_open() {
     ];
     cluster.run_for(soon);
     for scan in scans {
-        assert_eq!(scan.unwrap().take().map(|answer| answer.result), Some(Ok(0)));
+        assert_eq!(scan.unwrap().take().map(|completion| completion.result), Some(Ok(0)));
     }
 }
 
 #[test]
-fn of_several_who_share_a_lock_and_all_want_to_write_one_is_spared() {
+fn exactly_one_shared_lock_upgrade_survives_deadlock() {
     for seed in 0..20 {
         let mut cluster = Cluster::new(seed, 3);
         assert_eq!(cluster.put(1, &key(), "x", LONG).unwrap().result, Ok(()));
         let start =
             |gateway| cluster.start(gateway, LONG, locker(Strength::Shared, Duration::from_millis(100))).unwrap();
         let waiting: Vec<_> = [1, 2, 3].into_iter().map(start).collect();
-        let results: Vec<_> = waiting.iter().map(|waiting| answer(&mut cluster, waiting)).collect();
+        let results: Vec<_> = waiting.iter().map(|waiting| result_of(&mut cluster, waiting)).collect();
         let committed = results.iter().filter(|result| result.is_ok()).count();
         assert_eq!(committed, 1, "seed {seed}: {results:?}");
     }
 }
 
 #[test]
-fn who_came_past_a_lock_does_not_wait_for_its_holder() {
+fn bypassed_lock_causes_no_false_deadlock() {
     for skips in [true, false] {
         let both = move |router: Router, deadline: Duration| async move {
             let options = TxnOptions { isolation: Isolation::ReadCommitted, ..TxnOptions::default() };
@@ -174,21 +174,21 @@ fn who_came_past_a_lock_does_not_wait_for_its_holder() {
                 first.commit(deadline).await
             };
             // Stay open long enough for the first transaction to run deadlock detection.
-            let thinks = async {
+            let stays_open = async {
                 router.clock().sleep(Duration::from_millis(500)).await;
                 second.commit(deadline).await
             };
-            let (first, second) = join(waits, thinks).await;
+            let (first, second) = join(waits, stays_open).await;
             first.and(second).map(drop)
         };
         let mut cluster = Cluster::new(1, 3);
         let both = cluster.start(1, LONG, both).unwrap();
-        assert_eq!(answer(&mut cluster, &both), Ok(()), "skips: {skips}");
+        assert_eq!(result_of(&mut cluster, &both), Ok(()), "skips: {skips}");
     }
 }
 
 #[test]
-fn a_scan_in_chunks_shows_one_moment_while_others_write() {
+fn chunked_scan_reads_one_snapshot() {
     let writer = |router: Router, deadline: Duration| async move {
         for n in 0u64.. {
             let value = Bytes::copy_from_slice(&n.to_be_bytes());
@@ -222,9 +222,9 @@ fn a_scan_in_chunks_shows_one_moment_while_others_write() {
         cluster.start(1, LONG, writer).unwrap();
         cluster.run_for(Duration::from_secs(1));
         let reader = cluster.start(2, LONG, reader).unwrap();
-        let values = answer(&mut cluster, &reader).unwrap();
+        let values = result_of(&mut cluster, &reader).unwrap();
         let [a, b, c, d] = &values[..] else { panic!("{isolation:?}: {values:?}") };
         assert!(a == b && c == d, "{isolation:?}: {values:?}");
-        assert_eq!(b == c, isolation != Isolation::ReadCommitted, "another step came between: {values:?}");
+        assert_eq!(b == c, isolation != Isolation::ReadCommitted, "only READ COMMITTED takes a new snapshot: {values:?}");
     }
 }

@@ -16,9 +16,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use play::{ALONE, FIRST_SEED, LEVELS, Level, Pace, Played, SERIALIZABLE, STRICT, play};
+use play::{AUTOCOMMIT, FIRST_SEED, LEVELS, Level, Pace, Execution, SERIALIZABLE, STRICT, play};
 use script::{Script, parse};
-use table::{Shown, page_with_table};
+use table::{ScriptResults, page_with_table};
 
 /// The only anomaly that SERIALIZABLE allows and `strict` prevents.
 const CAUSAL_REVERSE: &str = "causal reverse over several keys";
@@ -39,13 +39,13 @@ fn scripts() -> &'static [(PathBuf, Script)] {
 }
 
 /// Runs a script at one isolation level, once for each pace that the script allows.
-fn paces(script: &Script, level: Level, seed: u64) -> Vec<(Pace, Played)> {
-    let paces: &[Pace] = if script.only_at_once { &[Pace::AtOnce] } else { &[Pace::AtOnce, Pace::WithPauses] };
+fn paces(script: &Script, level: Level, seed: u64) -> Vec<(Pace, Execution)> {
+    let paces: &[Pace] = if script.no_pauses { &[Pace::NoPauses] } else { &[Pace::NoPauses, Pace::WithPauses] };
     paces.iter().map(|pace| (*pace, play(script, level, *pace, seed))).collect()
 }
 
-fn is_possible(paces: &[(Pace, Played)]) -> bool {
-    paces.iter().any(|(_, played)| played.possible)
+fn is_possible(paces: &[(Pace, Execution)]) -> bool {
+    paces.iter().any(|(_, execution)| execution.possible)
 }
 
 /// Returns whether a level guarantees to prevent a script's anomaly. The weaker levels are checked only against the
@@ -55,15 +55,15 @@ fn must_prevent(level: Level, script: &Script) -> bool {
 }
 
 /// Returns the results of all scripts at all levels. They are computed once and shared by the tests.
-fn all() -> &'static [Shown] {
-    static ALL: OnceLock<Vec<Shown>> = OnceLock::new();
+fn all() -> &'static [ScriptResults] {
+    static ALL: OnceLock<Vec<ScriptResults>> = OnceLock::new();
     ALL.get_or_init(|| {
-        let shown = |(file, script): &'static (PathBuf, Script)| Shown {
+        let results = |(file, script): &'static (PathBuf, Script)| ScriptResults {
             levels: LEVELS.iter().map(|level| paces(script, *level, FIRST_SEED)).collect(),
             file,
             script,
         };
-        scripts().iter().map(shown).collect()
+        scripts().iter().map(results).collect()
     })
 }
 
@@ -77,54 +77,54 @@ fn assert_file(file: &Path, wanted: &str) {
     let differ = found.lines().zip(wanted.lines()).find(|(found, wanted)| found != wanted);
     assert!(
         found == wanted,
-        "{} is not what the scripts say. The first difference is\n  {differ:?}\nIf that is on purpose, run with UPDATE=1 \
-         and review the change. It should be:\n{wanted}",
+        "{} is out of date. First difference (found, expected):\n  {differ:?}\nIf this is intended, run with UPDATE=1 \
+         and review the diff. Expected contents:\n{wanted}",
         file.display()
     );
 }
 
 #[test]
-fn each_script_leaves_the_trace_that_is_written_behind_it() {
-    for shown in all() {
-        assert_file(shown.file, &shown.text());
+fn scripts_match_recorded_traces() {
+    for results in all() {
+        assert_file(results.file, &results.text());
     }
 }
 
 #[test]
-fn the_table_of_the_docs_is_what_the_scripts_show() {
+fn isolation_table_in_docs_is_current() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/isolation.md");
     let page = fs::read_to_string(&file).unwrap();
     assert_file(&file, &page_with_table(&page, all()));
 }
 
 #[test]
-fn serializable_and_strict_prevent_everything_but_causal_reverse_without_strict() {
-    for shown in all() {
-        for (level, paces) in LEVELS.iter().zip(&shown.levels) {
-            let wrong = must_prevent(*level, shown.script) && is_possible(paces);
-            assert!(!wrong, "{} at {}:\n{}", shown.script.name, level.name, shown.text());
+fn serializable_and_strict_prevent_required_anomalies() {
+    for results in all() {
+        for (level, paces) in LEVELS.iter().zip(&results.levels) {
+            let wrong = must_prevent(*level, results.script) && is_possible(paces);
+            assert!(!wrong, "{} at {}:\n{}", results.script.name, level.name, results.text());
         }
     }
 }
 
 #[test]
-fn where_nothing_isolates_each_script_shows_what_it_looks_for() {
+fn scripts_detect_their_anomaly_in_autocommit() {
     for (file, script) in scripts() {
-        let paces = paces(script, ALONE, FIRST_SEED);
-        let traces: Vec<_> = paces.iter().map(|(_, played)| played.trace.as_str()).collect();
-        assert_eq!(is_possible(&paces), !script.prevented_alone, "{}:\n{}", file.display(), traces.join("\n"));
+        let paces = paces(script, AUTOCOMMIT, FIRST_SEED);
+        let traces: Vec<_> = paces.iter().map(|(_, execution)| execution.trace.as_str()).collect();
+        assert_eq!(is_possible(&paces), !script.prevented_in_autocommit, "{}:\n{}", file.display(), traces.join("\n"));
     }
 }
 
 /// Other seeds vary the message delays and gateways. `ANOMALY_SEEDS` sets their number; the default is 1.
 #[test]
-fn other_seeds_show_nothing_that_serializable_and_strict_must_prevent() {
+fn required_anomalies_are_prevented_with_other_seeds() {
     let seeds = std::env::var("ANOMALY_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     for seed in FIRST_SEED + 1..=FIRST_SEED + seeds {
         for (_, script) in scripts() {
             for level in [SERIALIZABLE, STRICT].into_iter().filter(|level| must_prevent(*level, script)) {
-                for (_, played) in paces(script, level, seed) {
-                    assert!(!played.possible, "seed {seed}, {} at {}:\n{}", script.name, level.name, played.trace);
+                for (_, execution) in paces(script, level, seed) {
+                    assert!(!execution.possible, "seed {seed}, {} at {}:\n{}", script.name, level.name, execution.trace);
                 }
             }
         }

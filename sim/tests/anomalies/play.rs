@@ -8,13 +8,13 @@ use flotilla_kv::{KvError, RetryReason, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Timestamp, Write, WriteResult};
 
-use crate::script::{Condition, Deed, Event, Script, Step};
-use crate::session::{Asked, Said, Session, Told, encoded, key};
+use crate::script::{Condition, Op, Event, Script, Step};
+use crate::session::{StepRequest, StepOutput, Session, StepResult, encoded, key};
 
 /// A step that has not completed after this time counts as blocked.
-const WAITS: Duration = Duration::from_secs(3);
+const BLOCKED_AFTER: Duration = Duration::from_secs(3);
 /// Time allowed after each step for blocked steps to resume.
-const RESUMES: Duration = Duration::from_millis(500);
+const RESUME_WITHIN: Duration = Duration::from_millis(500);
 /// Time allowed at the end of a script for blocked steps to finish. It covers transaction expiry and deadlock
 /// detection.
 const LAST_WAIT: Duration = Duration::from_secs(30);
@@ -31,11 +31,11 @@ pub(crate) struct Level {
     isolation: Isolation,
     strict: bool,
     /// Whether each step runs as its own transaction.
-    alone: bool,
+    autocommit: bool,
 }
 
 const fn level(name: &'static str, isolation: Isolation, strict: bool) -> Level {
-    Level { name, isolation, strict, alone: false }
+    Level { name, isolation, strict, autocommit: false }
 }
 
 /// The levels that form the columns of the table.
@@ -48,28 +48,28 @@ pub(crate) const LEVELS: [Level; 4] = [
 pub(crate) const SERIALIZABLE: Level = level("SERIALIZABLE", Isolation::Serializable, false);
 pub(crate) const STRICT: Level = level("strict", Isolation::Serializable, true);
 /// The control case without isolation between steps. It shows that a script can detect its anomaly.
-pub(crate) const ALONE: Level = Level { alone: true, ..level("each step alone", Isolation::Serializable, false) };
+pub(crate) const AUTOCOMMIT: Level = Level { autocommit: true, ..level("autocommit", Isolation::Serializable, false) };
 
 /// The timing of a script's steps. Without pauses, other transactions' writes fall into a reader's uncertainty interval
 /// and move its read timestamp forward. With pauses they do not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pace {
-    AtOnce,
+    NoPauses,
     WithPauses,
 }
 
 /// The result of one execution of a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Played {
+pub(crate) struct Execution {
     /// Whether the anomaly occurred.
     pub(crate) possible: bool,
     /// The mechanisms that intervened: `wait`, `restart`, `abort` or `error`.
-    pub(crate) means: BTreeSet<&'static str>,
+    pub(crate) mechanisms: BTreeSet<&'static str>,
     /// The steps and their results, one per line.
     pub(crate) trace: String,
 }
 
-struct Play<'a> {
+struct Runner<'a> {
     script: &'a Script,
     level: Level,
     pace: Pace,
@@ -83,13 +83,13 @@ struct Play<'a> {
     reads: Vec<(usize, String, String)>,
     /// Committed transactions in order of acknowledgement, with their commit timestamps.
     committed: Vec<(usize, Timestamp)>,
-    means: BTreeSet<&'static str>,
+    mechanisms: BTreeSet<&'static str>,
     trace: String,
 }
 
 /// Executes a script on a new cluster.
-pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Played {
-    let mut play = Play {
+pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Execution {
+    let mut play = Runner {
         script,
         level,
         pace,
@@ -97,10 +97,10 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Play
         sessions: BTreeMap::new(),
         waiting: BTreeSet::new(),
         // Scripts that manipulate specific clocks and links need fixed gateways.
-        shift: if script.only_at_once { 0 } else { seed - FIRST_SEED },
+        shift: if script.no_pauses { 0 } else { seed - FIRST_SEED },
         reads: Vec::new(),
         committed: Vec::new(),
-        means: BTreeSet::new(),
+        mechanisms: BTreeSet::new(),
         trace: String::new(),
     };
     play.run();
@@ -108,7 +108,7 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Play
     play.note("finally", &rows);
     let possible = script.anomaly.iter().any(|all| all.iter().all(|condition| play.holds(condition, &rows)));
     assert_eq!(play.cluster.failures(), Vec::<String>::new(), "{} at {}:\n{}", script.name, level.name, play.trace);
-    Played { possible, means: play.means, trace: play.trace }
+    Execution { possible, mechanisms: play.mechanisms, trace: play.trace }
 }
 
 /// Starts three stores, splits at `b`, `p` and `p5`, spreads the leaders over the stores, and writes the initial
@@ -116,7 +116,7 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Play
 fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     let mut cluster = Cluster::new(seed, 3);
     for cut in ["b", "p", "p5"] {
-        assert!(cluster.split(&key(cut)), "the range is not cut at {cut}");
+        assert!(cluster.split(&key(cut)), "failed to split at {cut}");
     }
     for (of, store) in [("a", 1), ("b", 2), ("p", 3), ("p5", 1)] {
         lead(&mut cluster, of, store);
@@ -132,8 +132,8 @@ fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     // Warm every gateway's range cache, so that a partition does not also block range lookups.
     for gateway in 1..=3 {
         for name in ["a", "b", "p", "p5"] {
-            let read = cluster.get(gateway, &key(name), WAITS);
-            assert!(read.is_some_and(|answer| answer.result.is_ok()), "{name} is not read through {gateway}");
+            let read = cluster.get(gateway, &key(name), BLOCKED_AFTER);
+            assert!(read.is_some_and(|outcome| outcome.result.is_ok()), "failed to read {name} through store {gateway}");
         }
     }
     cluster.run_for(PAUSE);
@@ -149,81 +149,81 @@ fn lead(cluster: &mut Cluster, name: &str, store: u64) {
             cluster.run_for(Duration::from_millis(500));
         }
     }
-    assert_eq!(cluster.leader(&key(name)), Some(store), "{name} is not led there");
+    assert_eq!(cluster.leader(&key(name)), Some(store), "failed to transfer the leadership of {name}");
 }
 
 /// Runs a setup call on store 1. Panics if it fails.
-fn call<T: Send + 'static, F>(cluster: &mut Cluster, ask: impl FnOnce(flotilla_kv::Router, Duration) -> F) -> T
+fn call<T: Send + 'static, F>(cluster: &mut Cluster, request: impl FnOnce(flotilla_kv::Router, Duration) -> F) -> T
 where
     F: Future<Output = Result<T, KvError>> + Send + 'static,
 {
-    cluster.ask(1, Duration::from_secs(20), ask).expect("an answer").result.expect("a success")
+    cluster.call(1, Duration::from_secs(20), request).expect("no response").result.expect("setup call failed")
 }
 
-impl Play<'_> {
+impl Runner<'_> {
     fn run(&mut self) {
         for step in &self.script.steps {
             match step {
-                Step::Txn { who, deed, text } => self.ask(*who, Asked { deed: deed.clone(), text: text.clone() }),
-                Step::World(event, text) => {
+                Step::Txn { txn, op, text } => self.submit(*txn, StepRequest { op: op.clone(), text: text.clone() }),
+                Step::Cluster(event, text) => {
                     self.note(text, "");
-                    self.happens(event);
+                    self.apply_event(event);
                 }
             }
             if self.pace == Pace::WithPauses {
                 self.cluster.run_for(PAUSE);
             }
-            self.resume(RESUMES);
+            self.resume(RESUME_WITHIN);
         }
         self.resume(LAST_WAIT);
         assert!(
             self.sessions.values().all(|session| !session.is_busy()),
-            "{} at {}: a step waits for ever\n{}",
+            "{} at {}: a step is still blocked\n{}",
             self.script.name,
             self.level.name,
             self.trace
         );
     }
 
-    fn happens(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &Event) {
         match event {
             Event::Cut(from, to) => self.cluster.cut(*from, *to),
-            Event::Mend(from, to) => self.cluster.mend(*from, *to),
+            Event::Reconnect(from, to) => self.cluster.reconnect(*from, *to),
             Event::Clock(store, by_ms) => self.cluster.step_clock(*store, *by_ms),
             Event::Lead(name, store) => lead(&mut self.cluster, name, *store),
-            Event::Split(name) => assert!(self.cluster.split(&key(name)), "the range is not cut at {name}"),
+            Event::Split(name) => assert!(self.cluster.split(&key(name)), "failed to split at {name}"),
             Event::Pause(ms) => self.cluster.run_for(Duration::from_millis(*ms)),
         }
     }
 
     /// Starts a step and runs until it completes or counts as blocked. If the transaction is already blocked, queues
     /// the step.
-    fn ask(&mut self, who: usize, asked: Asked) {
-        let options = self.options(who);
-        let (alone, gateway) = (self.level.alone, (who as u64 - 1 + self.shift) % 3 + 1);
-        let session = self.sessions.entry(who).or_insert_with(|| Session::new(gateway, options, alone));
+    fn submit(&mut self, txn: usize, request: StepRequest) {
+        let options = self.options(txn);
+        let (autocommit, gateway) = (self.level.autocommit, (txn as u64 - 1 + self.shift) % 3 + 1);
+        let session = self.sessions.entry(txn).or_insert_with(|| Session::new(gateway, options, autocommit));
         if session.has_ended() {
-            return self.note(&asked.text, "not done, the transaction has ended");
+            return self.note(&request.text, "skipped (transaction has ended)");
         }
         if session.is_busy() {
-            session.behind.push_back(asked);
+            session.queued.push_back(request);
             return;
         }
-        let text = asked.text.clone();
-        session.begin(&mut self.cluster, asked);
-        let limit = self.cluster.now() + WAITS;
-        self.cluster.run_until(limit, || session.is_answered());
-        if !session.is_answered() {
-            self.waiting.insert(who);
-            self.means.insert("wait");
-            self.note(&text, "waits");
+        let text = request.text.clone();
+        session.begin(&mut self.cluster, request);
+        let limit = self.cluster.now() + BLOCKED_AFTER;
+        self.cluster.run_until(limit, || session.is_complete());
+        if !session.is_complete() {
+            self.waiting.insert(txn);
+            self.mechanisms.insert("wait");
+            self.note(&text, "blocks");
         }
-        self.take_answers();
+        self.collect_results();
     }
 
-    fn options(&self, who: usize) -> TxnOptions {
-        let giver = self.script.tokens.get(&who);
-        let token = giver.and_then(|giver| self.committed.iter().find(|(of, _)| of == giver)).map(|(_, at)| *at);
+    fn options(&self, txn: usize) -> TxnOptions {
+        let source = self.script.tokens.get(&txn);
+        let token = source.and_then(|source| self.committed.iter().find(|(of, _)| of == source)).map(|(_, at)| *at);
         TxnOptions {
             isolation: self.level.isolation,
             strict: self.level.strict,
@@ -237,57 +237,57 @@ impl Play<'_> {
         let limit = self.cluster.now() + within;
         while self.sessions.values().any(Session::is_busy) && self.cluster.now() < limit {
             let sessions = &self.sessions;
-            self.cluster.run_until(limit, || sessions.values().any(Session::is_answered));
-            self.take_answers();
+            self.cluster.run_until(limit, || sessions.values().any(Session::is_complete));
+            self.collect_results();
         }
     }
 
     /// Records the completed steps in order of completion, and starts the steps that were queued behind them.
-    fn take_answers(&mut self) {
-        let told = self.sessions.iter_mut().filter_map(|(who, session)| session.take().map(|told| (*who, told)));
-        let mut told: Vec<_> = told.collect();
-        told.sort_by_key(|(_, told)| told.at);
-        for (who, told) in told {
-            self.heard(who, &told);
-            let behind = self.sessions.get_mut(&who).map(|session| std::mem::take(&mut session.behind));
-            for asked in behind.unwrap_or_default() {
-                self.ask(who, asked);
+    fn collect_results(&mut self) {
+        let result = self.sessions.iter_mut().filter_map(|(txn, session)| session.take().map(|result| (*txn, result)));
+        let mut result: Vec<_> = result.collect();
+        result.sort_by_key(|(_, result)| result.at);
+        for (txn, result) in result {
+            self.record_result(txn, &result);
+            let queued = self.sessions.get_mut(&txn).map(|session| std::mem::take(&mut session.queued));
+            for request in queued.unwrap_or_default() {
+                self.submit(txn, request);
             }
         }
     }
 
-    fn heard(&mut self, who: usize, told: &Told) {
-        let mut answer = match &told.said {
-            Ok(said) => said.shown(),
-            Err(error) => self.refused(error),
+    fn record_result(&mut self, txn: usize, result: &StepResult) {
+        let mut outcome = match &result.output {
+            Ok(output) => output.display(),
+            Err(error) => self.describe_error(error),
         };
-        match &told.said {
-            Ok(Said::Saw(name, value)) => self.reads.push((who, name.clone(), value.clone())),
-            Ok(Said::Committed(at)) => self.committed.push((who, *at)),
+        match &result.output {
+            Ok(StepOutput::Read(name, value)) => self.reads.push((txn, name.clone(), value.clone())),
+            Ok(StepOutput::Committed(at)) => self.committed.push((txn, *at)),
             _ => {}
         }
-        if self.waiting.remove(&who) {
-            answer.push_str(", after the wait");
+        if self.waiting.remove(&txn) {
+            outcome.push_str(" (unblocked)");
         }
-        self.note(&told.asked.text, &answer);
+        self.note(&result.request.text, &outcome);
     }
 
-    fn refused(&mut self, error: &KvError) -> String {
-        let (word, shown) = match error {
+    fn describe_error(&mut self, error: &KvError) -> String {
+        let (word, display) = match error {
             // Spans are refreshed in parallel and the error names the first to fail. Omit it to keep the trace stable.
             KvError::RetryTxn { reason: RetryReason::RefreshFailed, .. } => {
-                ("restart", "RESTART: what it read was written since".to_owned())
+                ("restart", "RESTART: refresh failed".to_owned())
             }
-            KvError::RetryTxn { message: why, .. } => ("restart", format!("RESTART: {why}")),
-            KvError::TxnAborted { .. } => ("abort", "ABORTED by others".to_owned()),
+            KvError::RetryTxn { message, .. } => ("restart", format!("RESTART: {message}")),
+            KvError::TxnAborted { .. } => ("abort", "ABORTED".to_owned()),
             other => ("error", format!("ERROR: {other}")),
         };
-        self.means.insert(word);
-        shown
+        self.mechanisms.insert(word);
+        display
     }
 
-    fn note(&mut self, step: &str, answer: &str) {
-        let line = format!("  {step:<22} {answer}");
+    fn note(&mut self, step: &str, outcome: &str) {
+        let line = format!("  {step:<22} {outcome}");
         self.trace.push_str(line.trim_end());
         self.trace.push('\n');
     }
@@ -295,25 +295,25 @@ impl Play<'_> {
     /// Scans and formats the final contents of the database.
     fn rows(&mut self) -> String {
         let mut last = Session::new(1, TxnOptions::default(), true);
-        let deed = Deed::Scan("a".to_owned(), "z".to_owned());
-        last.begin(&mut self.cluster, Asked { deed, text: "the last scan".to_owned() });
+        let op = Op::Scan("a".to_owned(), "z".to_owned());
+        last.begin(&mut self.cluster, StepRequest { op, text: "final scan".to_owned() });
         let limit = self.cluster.now() + LAST_WAIT;
-        self.cluster.run_until(limit, || last.is_answered());
-        match last.take().map(|told| told.said) {
-            Some(Ok(Said::Saw(_, rows))) => rows,
-            other => panic!("{}: the last scan failed: {other:?}", self.script.name),
+        self.cluster.run_until(limit, || last.is_complete());
+        match last.take().map(|result| result.output) {
+            Some(Ok(StepOutput::Read(_, rows))) => rows,
+            other => panic!("{}: final scan failed: {other:?}", self.script.name),
         }
     }
 
     fn holds(&self, condition: &Condition, rows: &str) -> bool {
-        let place = |who: &usize| self.committed.iter().position(|(committed, _)| committed == who);
+        let position = |txn: &usize| self.committed.iter().position(|(committed, _)| committed == txn);
         match condition {
-            Condition::Committed(who) => place(who).is_some(),
-            Condition::CommittedBefore(who, other) => {
-                place(who).is_some_and(|first| place(other).is_some_and(|second| first < second))
+            Condition::Committed(txn) => position(txn).is_some(),
+            Condition::CommittedBefore(txn, other) => {
+                position(txn).is_some_and(|first| position(other).is_some_and(|second| first < second))
             }
-            Condition::Read(who, wanted) => {
-                let mut seen = self.reads.iter().filter(|(of, _, _)| of == who);
+            Condition::Read(txn, wanted) => {
+                let mut seen = self.reads.iter().filter(|(of, _, _)| of == txn);
                 wanted.iter().all(|(name, value)| seen.any(|(_, at, saw)| (at, saw) == (name, value)))
             }
             Condition::Finally(name, value) => {

@@ -53,11 +53,11 @@ pub(crate) struct Script {
     /// The anomaly has occurred if all conditions in any one of these lists hold.
     pub(crate) anomaly: Vec<Vec<Condition>>,
     /// Whether the script must run without pauses between its steps.
-    pub(crate) only_at_once: bool,
+    pub(crate) no_pauses: bool,
     /// Maps a transaction to the transaction whose causality token it begins with.
     pub(crate) tokens: BTreeMap<usize, usize>,
     /// Whether the anomaly is prevented even if each step is its own transaction.
-    pub(crate) prevented_alone: bool,
+    pub(crate) prevented_in_autocommit: bool,
     /// The script's source text, without the traces.
     pub(crate) head: String,
 }
@@ -65,15 +65,15 @@ pub(crate) struct Script {
 /// One step of a script, with its source text.
 #[derive(Debug, Clone)]
 pub(crate) enum Step {
-    Txn { who: usize, deed: Deed, text: String },
-    World(Event, String),
+    Txn { txn: usize, op: Op, text: String },
+    Cluster(Event, String),
 }
 
 /// A change to the cluster between transaction steps.
 #[derive(Debug, Clone)]
 pub(crate) enum Event {
     Cut(u64, u64),
-    Mend(u64, u64),
+    Reconnect(u64, u64),
     Clock(u64, i64),
     Lead(String, u64),
     Split(String),
@@ -82,7 +82,7 @@ pub(crate) enum Event {
 
 /// An operation within a transaction.
 #[derive(Debug, Clone)]
-pub(crate) enum Deed {
+pub(crate) enum Op {
     Get(String),
     Lock {
         key: String,
@@ -130,14 +130,14 @@ pub(crate) fn parse(text: &str) -> Script {
         given: Vec::new(),
         steps: Vec::new(),
         anomaly: Vec::new(),
-        only_at_once: false,
+        no_pauses: false,
         tokens: BTreeMap::new(),
-        prevented_alone: false,
+        prevented_in_autocommit: false,
         head: head.trim_end().to_owned(),
     };
     for line in head.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         if take_line(&mut script, line).is_none() {
-            panic!("this line makes no sense: {line}");
+            panic!("invalid script line: {line}");
         }
     }
     assert!(!script.name.is_empty() && !script.anomaly.is_empty(), "a script needs a name and a condition:\n{head}");
@@ -156,11 +156,11 @@ fn take_line(script: &mut Script, line: &str) -> Option<()> {
         script.anomaly.push(conditions.split(", ").map(condition).collect::<Option<_>>()?);
     } else if let Some(token) = line.strip_prefix("token: ") {
         let (to, of) = token.split_once(" of ")?;
-        script.tokens.insert(who(to)?, who(of)?);
-    } else if line == "pace: at once" {
-        script.only_at_once = true;
-    } else if line == "alone: prevented" {
-        script.prevented_alone = true;
+        script.tokens.insert(txn_number(to)?, txn_number(of)?);
+    } else if line == "pace: no pauses" {
+        script.no_pauses = true;
+    } else if line == "autocommit: prevented" {
+        script.prevented_in_autocommit = true;
     } else {
         script.steps.push(step(line)?);
     }
@@ -168,7 +168,7 @@ fn take_line(script: &mut Script, line: &str) -> Option<()> {
 }
 
 /// Parses a transaction name: `T1` is 1.
-fn who(word: &str) -> Option<usize> {
+fn txn_number(word: &str) -> Option<usize> {
     word.strip_prefix('T')?.parse().ok()
 }
 
@@ -176,16 +176,16 @@ fn step(line: &str) -> Option<Step> {
     let words: Vec<_> = line.split(' ').collect();
     let text = line.to_owned();
     if let Some(event) = event(&words) {
-        return Some(Step::World(event, text));
+        return Some(Step::Cluster(event, text));
     }
-    let (txn, rest) = words.split_first()?;
-    Some(Step::Txn { who: who(txn)?, deed: deed(rest)?, text })
+    let (name, rest) = words.split_first()?;
+    Some(Step::Txn { txn: txn_number(name)?, op: op(rest)?, text })
 }
 
 fn event(words: &[&str]) -> Option<Event> {
     Some(match *words {
         ["cut", from, to] => Event::Cut(from.parse().ok()?, to.parse().ok()?),
-        ["mend", from, to] => Event::Mend(from.parse().ok()?, to.parse().ok()?),
+        ["reconnect", from, to] => Event::Reconnect(from.parse().ok()?, to.parse().ok()?),
         ["clock", store, by] => Event::Clock(store.parse().ok()?, by.parse().ok()?),
         ["lead", key, store] => Event::Lead(key.to_owned(), store.parse().ok()?),
         ["split", key] => Event::Split(key.to_owned()),
@@ -194,25 +194,25 @@ fn event(words: &[&str]) -> Option<Event> {
     })
 }
 
-fn deed(words: &[&str]) -> Option<Deed> {
+fn op(words: &[&str]) -> Option<Op> {
     let span = |word: &str| word.split_once("..").map(|(from, to)| (from.to_owned(), to.to_owned()));
     Some(match *words {
-        ["get", key] => Deed::Get(key.to_owned()),
-        ["lock", key] => Deed::Lock { key: key.to_owned(), exclusive: true },
-        ["share", key] => Deed::Lock { key: key.to_owned(), exclusive: false },
-        ["put", key, value] => Deed::Put(key.to_owned(), self::value(value)?),
-        ["delete", key] => Deed::Delete(key.to_owned()),
-        ["increment", key, by] => Deed::Increment(key.to_owned(), by.parse().ok()?),
+        ["get", key] => Op::Get(key.to_owned()),
+        ["lock", key] => Op::Lock { key: key.to_owned(), exclusive: true },
+        ["share", key] => Op::Lock { key: key.to_owned(), exclusive: false },
+        ["put", key, value] => Op::Put(key.to_owned(), self::value(value)?),
+        ["delete", key] => Op::Delete(key.to_owned()),
+        ["increment", key, by] => Op::Increment(key.to_owned(), by.parse().ok()?),
         ["cas", key, expected, new] => {
             let (expected, new) = (expected.parse().ok()?, new.parse().ok()?);
-            Deed::CompareAndSet { key: key.to_owned(), expected, new }
+            Op::CompareAndSet { key: key.to_owned(), expected, new }
         }
-        ["scan", spanned] => span(spanned).map(|(from, to)| Deed::Scan(from, to))?,
-        ["delete-range", spanned] => span(spanned).map(|(from, to)| Deed::DeleteRange(from, to))?,
-        ["savepoint"] => Deed::Savepoint,
-        ["rollback-to"] => Deed::RollbackTo,
-        ["commit"] => Deed::Commit,
-        ["rollback"] => Deed::Rollback,
+        ["scan", spanned] => span(spanned).map(|(from, to)| Op::Scan(from, to))?,
+        ["delete-range", spanned] => span(spanned).map(|(from, to)| Op::DeleteRange(from, to))?,
+        ["savepoint"] => Op::Savepoint,
+        ["rollback-to"] => Op::RollbackTo,
+        ["commit"] => Op::Commit,
+        ["rollback"] => Op::Rollback,
         _ => return None,
     })
 }
@@ -230,12 +230,12 @@ fn condition(text: &str) -> Option<Condition> {
         return pair(of).map(|(key, value)| Condition::Finally(key, value));
     }
     let (txn, rest) = text.split_once(' ')?;
-    let txn = who(txn)?;
+    let txn = txn_number(txn)?;
     if let Some(read) = rest.strip_prefix("read ") {
         return read.split(" then ").map(pair).collect::<Option<_>>().map(|reads| Condition::Read(txn, reads));
     }
     if let Some(other) = rest.strip_prefix("committed before ") {
-        return Some(Condition::CommittedBefore(txn, who(other)?));
+        return Some(Condition::CommittedBefore(txn, txn_number(other)?));
     }
     (rest == "committed").then_some(Condition::Committed(txn))
 }

@@ -8,10 +8,10 @@ use flotilla_kv::{KvError, Router, Savepoint, ScanRequest, Txn, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{Key, KeySpan, Row, Strength, Timestamp, Wait, keys};
 
-use crate::script::{Deed, Value};
+use crate::script::{Op, Value};
 
 /// Timeout of a step. It is long enough for a step to stay blocked for a whole script.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the user key for a key name in a script.
 pub(crate) fn key(name: &str) -> Key {
@@ -23,7 +23,7 @@ pub(crate) fn encoded(number: i64) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-fn shown(value: Option<&Bytes>) -> String {
+fn display(value: Option<&Bytes>) -> String {
     let number = value.map(|value| <[u8; 8]>::try_from(&value[..]).map(i64::from_be_bytes));
     match number {
         None => "none".to_owned(),
@@ -34,20 +34,20 @@ fn shown(value: Option<&Bytes>) -> String {
 
 /// The result of a successful step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Said {
+pub(crate) enum StepOutput {
     Done,
     /// A read, as (key or span, formatted result).
-    Saw(String, String),
+    Read(String, String),
     Committed(Timestamp),
     RolledBack,
 }
 
-impl Said {
+impl StepOutput {
     /// Formats the result for a trace.
-    pub(crate) fn shown(&self) -> String {
+    pub(crate) fn display(&self) -> String {
         match self {
-            Self::Done => "done".to_owned(),
-            Self::Saw(_, value) => value.clone(),
+            Self::Done => "ok".to_owned(),
+            Self::Read(_, value) => value.clone(),
             Self::Committed(_) => "committed".to_owned(),
             Self::RolledBack => "rolled back".to_owned(),
         }
@@ -56,18 +56,18 @@ impl Said {
 
 /// A step to execute, with its source text.
 #[derive(Debug, Clone)]
-pub(crate) struct Asked {
-    pub(crate) deed: Deed,
+pub(crate) struct StepRequest {
+    pub(crate) op: Op,
     pub(crate) text: String,
 }
 
 /// A completed step and its result.
 #[derive(Debug)]
-pub(crate) struct Told {
+pub(crate) struct StepResult {
     /// Virtual time of completion.
     pub(crate) at: Duration,
-    pub(crate) asked: Asked,
-    pub(crate) said: Result<Said, KvError>,
+    pub(crate) request: StepRequest,
+    pub(crate) output: Result<StepOutput, KvError>,
 }
 
 /// An open transaction.
@@ -84,13 +84,13 @@ impl Open {
 }
 
 /// The transaction, if it is still open after a step, and the step's result.
-type Returned = (Option<Open>, Result<Said, KvError>);
+type Returned = (Option<Open>, Result<StepOutput, KvError>);
 
 enum State {
     /// No step is running. The transaction is `None` before the first step.
     Idle(Option<Open>),
     Busy {
-        asked: Asked,
+        request: StepRequest,
         pending: Pending<Returned>,
     },
     Ended,
@@ -101,18 +101,18 @@ pub(crate) struct Session {
     gateway: u64,
     pub(crate) options: TxnOptions,
     /// Whether each step runs as its own transaction.
-    alone: bool,
+    autocommit: bool,
     state: State,
     /// Steps queued behind the running step.
-    pub(crate) behind: VecDeque<Asked>,
+    pub(crate) queued: VecDeque<StepRequest>,
     /// The last value read from each key.
     last: BTreeMap<String, i64>,
 }
 
 impl Session {
-    pub(crate) fn new(gateway: u64, options: TxnOptions, alone: bool) -> Self {
-        let (behind, last) = (VecDeque::new(), BTreeMap::new());
-        Self { gateway, options, alone, state: State::Idle(None), behind, last }
+    pub(crate) fn new(gateway: u64, options: TxnOptions, autocommit: bool) -> Self {
+        let (queued, last) = (VecDeque::new(), BTreeMap::new());
+        Self { gateway, options, autocommit, state: State::Idle(None), queued, last }
     }
 
     pub(crate) const fn has_ended(&self) -> bool {
@@ -123,54 +123,54 @@ impl Session {
         matches!(self.state, State::Busy { .. })
     }
 
-    pub(crate) fn is_answered(&self) -> bool {
-        matches!(&self.state, State::Busy { pending, .. } if pending.is_answered())
+    pub(crate) fn is_complete(&self) -> bool {
+        matches!(&self.state, State::Busy { pending, .. } if pending.is_complete())
     }
 
     /// Starts a step. Panics if a step is running or the transaction has ended.
-    pub(crate) fn begin(&mut self, cluster: &mut Cluster, asked: Asked) {
+    pub(crate) fn begin(&mut self, cluster: &mut Cluster, request: StepRequest) {
         let State::Idle(open) = std::mem::replace(&mut self.state, State::Ended) else {
-            panic!("{}: the transaction is busy or has ended", asked.text);
+            panic!("{}: the transaction is busy or has ended", request.text);
         };
-        let deed = self.resolved(&asked.deed);
-        let (options, alone) = (self.options.clone(), self.alone);
-        let pending = cluster.start(self.gateway, PATIENCE, move |router, deadline| async move {
+        let op = self.resolved(&request.op);
+        let (options, autocommit) = (self.options.clone(), self.autocommit);
+        let pending = cluster.start(self.gateway, TIMEOUT, move |router, deadline| async move {
             let open = match open {
                 Some(open) => open,
                 None => Open::begin(&router, options)?,
             };
-            Ok(if alone {
-                perform_alone(router, open, deed, deadline).await
+            Ok(if autocommit {
+                perform_autocommit(router, open, op, deadline).await
             } else {
-                perform(open, deed, deadline).await
+                perform(open, op, deadline).await
             })
         });
-        self.state = State::Busy { asked, pending: pending.expect("the gateway is up") };
+        self.state = State::Busy { request, pending: pending.expect("the gateway is down") };
     }
 
     /// Takes the result of the running step, if it has completed.
-    pub(crate) fn take(&mut self) -> Option<Told> {
+    pub(crate) fn take(&mut self) -> Option<StepResult> {
         let State::Busy { pending, .. } = &self.state else { return None };
-        let answer = pending.take()?;
-        let State::Busy { asked, .. } = std::mem::replace(&mut self.state, State::Ended) else { return None };
-        let (open, said) = answer.result.unwrap_or_else(|error| (None, Err(error)));
+        let completion = pending.take()?;
+        let State::Busy { request, .. } = std::mem::replace(&mut self.state, State::Ended) else { return None };
+        let (open, output) = completion.result.unwrap_or_else(|error| (None, Err(error)));
         if open.is_some() {
             self.state = State::Idle(open);
         }
-        if let Ok(Said::Saw(key, value)) = &said
+        if let Ok(StepOutput::Read(key, value)) = &output
             && let Ok(number) = value.parse()
         {
             self.last.insert(key.clone(), number);
         }
-        Some(Told { at: answer.at, asked, said })
+        Some(StepResult { at: completion.at, request, output })
     }
 
     /// Replaces a value such as `=a+1` with the number that it denotes.
-    fn resolved(&self, deed: &Deed) -> Deed {
-        match deed {
-            Deed::Put(key, Value::Read(of, more)) => {
+    fn resolved(&self, op: &Op) -> Op {
+        match op {
+            Op::Put(key, Value::Read(of, more)) => {
                 let read = self.last.get(of).copied().unwrap_or_default();
-                Deed::Put(key.clone(), Value::Number(read + more))
+                Op::Put(key.clone(), Value::Number(read + more))
             }
             other => other.clone(),
         }
@@ -178,20 +178,20 @@ impl Session {
 }
 
 /// Executes a step as its own transaction. Commit, rollback and savepoint steps have no effect on the data.
-async fn perform_alone(router: Router, open: Open, deed: Deed, deadline: Duration) -> Returned {
-    match deed {
-        Deed::Commit => (None, router.clock().now().map(Said::Committed).map_err(KvError::from)),
-        Deed::Rollback => (None, Ok(Said::RolledBack)),
-        Deed::Savepoint | Deed::RollbackTo => (Some(open), Ok(Said::Done)),
-        deed => {
-            let (open, said) = perform(open, deed, deadline).await;
+async fn perform_autocommit(router: Router, open: Open, op: Op, deadline: Duration) -> Returned {
+    match op {
+        Op::Commit => (None, router.clock().now().map(StepOutput::Committed).map_err(KvError::from)),
+        Op::Rollback => (None, Ok(StepOutput::RolledBack)),
+        Op::Savepoint | Op::RollbackTo => (Some(open), Ok(StepOutput::Done)),
+        op => {
+            let (open, output) = perform(open, op, deadline).await;
             if let Some(open) = open
                 && let Err(error) = open.txn.commit(deadline).await
             {
                 return (None, Err(error));
             }
             match Open::begin(&router, TxnOptions::default()) {
-                Ok(next) => (Some(next), said),
+                Ok(next) => (Some(next), output),
                 Err(error) => (None, Err(error)),
             }
         }
@@ -199,25 +199,25 @@ async fn perform_alone(router: Router, open: Open, deed: Deed, deadline: Duratio
 }
 
 /// Executes a step. On an error, rolls the transaction back, as a client would.
-async fn perform(mut open: Open, deed: Deed, deadline: Duration) -> Returned {
-    let said = match deed {
-        Deed::Commit => return (None, open.txn.commit(deadline).await.map(|committed| Said::Committed(committed.at))),
-        Deed::Rollback => {
+async fn perform(mut open: Open, op: Op, deadline: Duration) -> Returned {
+    let output = match op {
+        Op::Commit => return (None, open.txn.commit(deadline).await.map(|committed| StepOutput::Committed(committed.at))),
+        Op::Rollback => {
             open.txn.rollback().await;
-            return (None, Ok(Said::RolledBack));
+            return (None, Ok(StepOutput::RolledBack));
         }
-        Deed::Savepoint => open.txn.savepoint().map(|savepoint| {
+        Op::Savepoint => open.txn.savepoint().map(|savepoint| {
             open.savepoint = Some(savepoint);
-            Said::Done
+            StepOutput::Done
         }),
-        Deed::RollbackTo => {
+        Op::RollbackTo => {
             let savepoint = open.savepoint.expect("the script has set a savepoint");
-            open.txn.rollback_to(savepoint).map(|()| Said::Done)
+            open.txn.rollback_to(savepoint).map(|()| StepOutput::Done)
         }
-        deed => operate(&mut open.txn, deed, deadline).await,
+        op => operate(&mut open.txn, op, deadline).await,
     };
-    match said {
-        Ok(said) => (Some(open), Ok(said)),
+    match output {
+        Ok(output) => (Some(open), Ok(output)),
         Err(error) => {
             open.txn.rollback().await;
             (None, Err(error))
@@ -225,47 +225,47 @@ async fn perform(mut open: Open, deed: Deed, deadline: Duration) -> Returned {
     }
 }
 
-async fn operate(txn: &mut Txn, deed: Deed, deadline: Duration) -> Result<Said, KvError> {
-    let row = |row: Option<Row>| shown(row.map(|row| row.value).as_ref());
-    Ok(match deed {
-        Deed::Get(name) => {
+async fn operate(txn: &mut Txn, op: Op, deadline: Duration) -> Result<StepOutput, KvError> {
+    let row = |row: Option<Row>| display(row.map(|row| row.value).as_ref());
+    Ok(match op {
+        Op::Get(name) => {
             let value = row(txn.get(key(&name), Wait::Block, deadline).await?);
-            Said::Saw(name, value)
+            StepOutput::Read(name, value)
         }
-        Deed::Lock { key: name, exclusive } => {
+        Op::Lock { key: name, exclusive } => {
             let strength = if exclusive { Strength::Exclusive } else { Strength::Shared };
             let value = row(txn.get_and_lock(key(&name), strength, Wait::Block, deadline).await?);
-            Said::Saw(name, value)
+            StepOutput::Read(name, value)
         }
-        Deed::Put(name, Value::Number(number)) => {
+        Op::Put(name, Value::Number(number)) => {
             txn.write(key(&name), Some(encoded(number)), Wait::Block, deadline).await?;
-            Said::Done
+            StepOutput::Done
         }
-        Deed::Delete(name) => {
+        Op::Delete(name) => {
             txn.write(key(&name), None, Wait::Block, deadline).await?;
-            Said::Done
+            StepOutput::Done
         }
-        Deed::Increment(name, by) => {
+        Op::Increment(name, by) => {
             let sum = txn.increment(key(&name), by, Wait::Block, deadline).await?;
-            Said::Saw(name, sum.to_string())
+            StepOutput::Read(name, sum.to_string())
         }
-        Deed::CompareAndSet { key: name, expected, new } => {
+        Op::CompareAndSet { key: name, expected, new } => {
             let (expected, new) = (Some(encoded(expected)), Some(encoded(new)));
             let (swapped, actual) = txn.compare_and_set(key(&name), expected, new, Wait::Block, deadline).await?;
-            let value = if swapped { "swapped".to_owned() } else { format!("refused at {}", shown(actual.as_ref())) };
-            Said::Saw(name, value)
+            let value = if swapped { "swapped".to_owned() } else { format!("found {}", display(actual.as_ref())) };
+            StepOutput::Read(name, value)
         }
-        Deed::Scan(from, to) => {
+        Op::Scan(from, to) => {
             let value = scan(txn, &from, &to, deadline).await?;
-            Said::Saw(format!("{from}..{to}"), value)
+            StepOutput::Read(format!("{from}..{to}"), value)
         }
-        Deed::DeleteRange(from, to) => {
+        Op::DeleteRange(from, to) => {
             let span = KeySpan { start: key(&from), end: key(&to) };
             let (removed, _) = txn.delete_range(span, 0, Wait::Block, deadline).await?;
-            Said::Saw(format!("{from}..{to}"), format!("{removed} deleted"))
+            StepOutput::Read(format!("{from}..{to}"), format!("{removed} deleted"))
         }
-        Deed::Put(_, Value::Read(..)) | Deed::Savepoint | Deed::RollbackTo | Deed::Commit | Deed::Rollback => {
-            unreachable!("done by the callers")
+        Op::Put(_, Value::Read(..)) | Op::Savepoint | Op::RollbackTo | Op::Commit | Op::Rollback => {
+            unreachable!("handled by the callers")
         }
     })
 }
@@ -275,6 +275,6 @@ async fn scan(txn: &mut Txn, from: &str, to: &str, deadline: Duration) -> Result
     let request = ScanRequest { span, reverse: false, rows_max: 0, bytes_max: 1 << 20, at: None };
     let rows = txn.scan(request, Wait::Block, deadline).await?.rows;
     let name = |row: &Row| String::from_utf8_lossy(&keys::user_body(&row.key).unwrap_or_default()).into_owned();
-    let shown: Vec<_> = rows.iter().map(|row| format!("{}={}", name(row), shown(Some(&row.value)))).collect();
-    Ok(format!("{{{}}}", shown.join(" ")))
+    let display: Vec<_> = rows.iter().map(|row| format!("{}={}", name(row), display(Some(&row.value)))).collect();
+    Ok(format!("{{{}}}", display.join(" ")))
 }
