@@ -7,8 +7,8 @@ use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig};
 use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
 
-use crate::disk::Disk;
-use crate::time::lock;
+use crate::runtime::disk::Disk;
+use crate::runtime::time::lock;
 use crate::world::World;
 
 /// The result of a client call and its completion time.

@@ -12,7 +12,7 @@ use flotilla_kv::Router;
 use flotilla_placement::{CheckerConfig, ClusterView, RangeView, StoreState, StoreView, check};
 use flotilla_types::{ConfTarget, KeySpan, Locality, RangeDescriptor, RangeId, StoreId};
 
-use crate::time::lock;
+use crate::runtime::time::lock;
 use crate::world::{Changes, World};
 
 const SUSPECT_AFTER: Duration = Duration::from_secs(3);
@@ -51,9 +51,10 @@ impl Driver {
         let Some((_, _, pending)) = &self.runs else { return };
         let Some(node) = world.node(here) else { return };
         let (router, stores, quarantined) = (node.router.clone(), states(world), Arc::clone(&world.quarantined));
-        world
-            .executor
-            .spawn(here, operate(router, stores, quarantined, Arc::clone(pending), Arc::clone(&world.changes), world.seed));
+        world.executor.spawn(
+            here,
+            operate(router, stores, quarantined, Arc::clone(pending), Arc::clone(&world.changes), world.seed),
+        );
     }
 
     /// Adds an empty store for each fenced store. A store that has lost synced data must not rejoin under its old id.
@@ -85,7 +86,14 @@ fn states(world: &World) -> Vec<StoreView> {
 }
 
 /// Reads the meta records and executes the operators that the placement checker proposes, one at a time.
-async fn operate(router: Router, stores: Vec<StoreView>, quarantined: Quarantined, pending: Pending, changes: Changes, seed: u64) {
+async fn operate(
+    router: Router,
+    stores: Vec<StoreView>,
+    quarantined: Quarantined,
+    pending: Pending,
+    changes: Changes,
+    seed: u64,
+) {
     let deadline = router.clock().mono() + Duration::from_secs(5);
     let Ok(ranges) = router.ranges(&KeySpan::ALL, deadline).await else { return };
     let mut seen = BTreeSet::new();

@@ -7,7 +7,7 @@ use flotilla_types::{Reply, StoreId, TxnOpResult};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::time::lock;
+use crate::runtime::time::lock;
 use crate::world::World;
 
 /// A fault that the simulator can inject.

@@ -29,27 +29,18 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod clients;
-mod cluster;
-mod disk;
-mod driver;
-mod executor;
-mod faults;
-mod grow_only;
-mod history;
-mod invariants;
-mod network;
-mod node;
-mod one_shots;
-mod run;
+mod checks;
 mod clock_monitor;
-mod time;
+mod cluster;
+mod driver;
+mod faults;
+mod node;
+mod run;
+mod runtime;
 mod trace;
-mod transactions;
-mod transport;
-mod verify;
+mod workload;
 mod world;
 
-pub use cluster::{Answer, Cluster, Pending};
-pub use history::History;
+pub use checks::history::History;
+pub use cluster::{Cluster, Completion, Pending};
 pub use run::{Options, Report, run};

@@ -32,11 +32,11 @@ use flotilla_types::{
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::disk::{Disk, Submitter};
-use crate::network::Packet;
 use crate::clock_monitor::ClockMonitor;
-use crate::time::{NodeClock, Time, WallClock, lock};
-use crate::transport::{Outbox, SimTransport};
+use crate::runtime::disk::{Disk, Submitter};
+use crate::runtime::network::Packet;
+use crate::runtime::time::{NodeClock, Time, WallClock, lock};
+use crate::runtime::transport::{Outbox, SimTransport};
 
 /// Store liveness timing. Shorter than the production defaults, so that more leases expire in a run.
 pub(crate) const LIVENESS: LivenessConfig =
@@ -203,7 +203,8 @@ impl Host {
             RaftStore::boot(config, engine, reader, &log.heads(), env.time).map_err(|error| error.to_string())?;
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: env.time };
         let phase = Duration::from_millis(env.random.random_range(0..500));
-        let liveness = Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
+        let liveness =
+            Liveness::restore(LIVENESS, boot, phase, &log.metas(), now).map_err(|error| error.to_string())?;
         let clock = Arc::new(NodeClock::new(Arc::clone(time), Arc::clone(&self.wall), liveness.bound()));
         let transport = Arc::new(SimTransport { gateway: self.store, outbox: outbox.clone() });
         let kv_clock: Arc<dyn flotilla_kv::Clock> = clock.clone();
@@ -333,13 +334,19 @@ impl Host {
         }
         self.step_liveness(env, LivenessEvent::RaftStoreProgressed);
         let Some(node) = &self.node else { return Ok(()) };
-        let wake = node.raftstore.next_wake().map_or(IDLE_INTERVAL, |at| at.saturating_sub(env.time).min(IDLE_INTERVAL));
+        let wake =
+            node.raftstore.next_wake().map_or(IDLE_INTERVAL, |at| at.saturating_sub(env.time).min(IDLE_INTERVAL));
         self.schedule_iteration(env, wake.max(Duration::from_micros(50)));
         Ok(())
     }
 
     /// Executes the raftstore's effects in order. Returns the new set of peer stores for store liveness, if it changed.
-    fn execute_effects(&mut self, env: &mut Env<'_>, effects: Vec<Effect>, sent: Timestamp) -> Option<BTreeSet<StoreId>> {
+    fn execute_effects(
+        &mut self,
+        env: &mut Env<'_>,
+        effects: Vec<Effect>,
+        sent: Timestamp,
+    ) -> Option<BTreeSet<StoreId>> {
         let mut peers = None;
         for effect in effects {
             match effect {
@@ -354,7 +361,9 @@ impl Host {
                     env.outputs.push(HostOutput::Send { to, sent, packet: Packet::Range(message) });
                 }
                 Effect::Reply { caller, result } => env.outputs.push(HostOutput::Reply { caller, sent, result }),
-                Effect::PublishDescriptor { descriptor } => env.outputs.push(HostOutput::PublishDescriptor(*descriptor)),
+                Effect::PublishDescriptor { descriptor } => {
+                    env.outputs.push(HostOutput::PublishDescriptor(*descriptor))
+                }
                 Effect::LookupDescriptor { range, key } => env.outputs.push(HostOutput::LookupDescriptor(range, key)),
                 Effect::Push { range, number, keys, push } => {
                     env.outputs.push(HostOutput::Push { range, number, keys, push });
@@ -510,7 +519,11 @@ impl Host {
         let Some(node) = &mut self.node else { return };
         // Every message must carry a clock reading. Without one the acknowledgements are dropped.
         if let Ok(sent) = node.clock.reading() {
-            env.outputs.extend(acks.into_iter().map(|(to, message)| HostOutput::Send { to, sent, packet: Packet::Range(message) }));
+            env.outputs.extend(acks.into_iter().map(|(to, message)| HostOutput::Send {
+                to,
+                sent,
+                packet: Packet::Range(message),
+            }));
         }
         if node.raftstore.awaits_log() {
             return self.send_event(env, Event::Persisted(seq));

@@ -12,13 +12,17 @@ use flotilla_check::{Operation, Outcome};
 use flotilla_types::{Isolation, Key, RangeId, StoreId, nanoseconds};
 use rand::Rng;
 
-use crate::clients::{Completions, Completion, SCAN_MATCHED_BEYOND_TTL, Op, SCAN_TOO_OLD, PROTECTED, PastScans, SCAN_MATCHED, RESOLVED_BY_RETRY, draw, possible_writes, key, perform};
+use crate::checks::history::{History, Observation};
+use crate::checks::recovery;
 use crate::driver::Driver;
 use crate::faults::{self, Fault, Profile};
-use crate::history::{History, Observation};
-use crate::one_shots;
-use crate::time::lock;
-use crate::transactions::{self, TxnStatus};
+use crate::runtime::time::lock;
+use crate::workload::kv::{
+    Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
+    SCAN_TOO_OLD, draw, key, perform, possible_writes,
+};
+use crate::workload::one_shots;
+use crate::workload::transactions::{self, TxnStatus};
 use crate::world::World;
 
 /// Number of key-value clients. One extra client, with this index, reads all keys at the end.
@@ -366,7 +370,9 @@ impl Run {
             let protected: Vec<_> = past_scans.iter().filter(|past| past.protected_until.is_some()).collect();
             return match self.world.random.random_range(0..10) {
                 0 => Op::Protect(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
-                1..4 if !protected.is_empty() => Op::RepeatScan(protected[self.world.random.random_range(0..protected.len())].clone()),
+                1..4 if !protected.is_empty() => {
+                    Op::RepeatScan(protected[self.world.random.random_range(0..protected.len())].clone())
+                }
                 _ => Op::RepeatScan(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
             };
         }
@@ -451,7 +457,7 @@ impl Run {
     fn change_range(&mut self) {
         let up = self.world.up();
         let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else { return };
-        let drawn = key(self.world.random.random_range(0..crate::clients::KEYS));
+        let drawn = key(self.world.random.random_range(0..KEYS));
         let of_txns = self.world.random.random_bool(0.5);
         let split_keys = transactions::split_keys();
         let first = self.split_keys.pop();
@@ -517,7 +523,9 @@ impl Run {
                 self.record(&open, Completion { client, observation, known: false, at, remark: None });
             }
         }
-        if let Some(message) = self.insufficient_progress().filter(|_| self.seconds >= 60 && self.world.failures.is_empty()) {
+        if let Some(message) =
+            self.insufficient_progress().filter(|_| self.seconds >= 60 && self.world.failures.is_empty())
+        {
             self.world.fail(message);
         }
         for violation in self.history.check() {
@@ -552,16 +560,16 @@ impl Run {
     fn verify(&mut self) {
         self.world.heal();
         self.fail_orphaned_operations();
-        crate::verify::leaders_elected(self);
+        recovery::leaders_elected(self);
         self.read_everything();
-        crate::verify::no_lock_left(self);
-        crate::verify::replicas_equal(self);
-        crate::verify::records_cover_all(self);
+        recovery::no_lock_left(self);
+        recovery::replicas_equal(self);
+        recovery::records_cover_all(self);
     }
 
     /// Reads every key once more and adds the reads to the history, so that lost writes are detected.
     fn read_everything(&mut self) {
-        for n in 0..crate::clients::KEYS {
+        for n in 0..KEYS {
             let Some(gateway) = self.world.up().first().copied() else { return };
             let Some(node) = self.world.node(gateway) else { return };
             let (began, op) = (self.world.now(), Op::Get(key(n)));

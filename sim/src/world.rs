@@ -28,14 +28,14 @@ use futures::channel::oneshot;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::executor::Executor;
+use crate::checks::invariants::Invariants;
 use crate::faults::CrashTrigger;
-use crate::invariants::Invariants;
-use crate::network::{CallId, Delivery, Network, Packet};
-use crate::node::{Env, Host, Node, HostOutput, Work};
-use crate::time::Time;
+use crate::node::{Env, Host, HostOutput, Node, Work};
+use crate::runtime::executor::Executor;
+use crate::runtime::network::{CallId, Delivery, Network, Packet};
+use crate::runtime::time::{Time, lock};
+use crate::runtime::transport::{Outbox, TaskOutput};
 use crate::trace::Trace;
-use crate::transport::{Outbox, TaskOutput};
 
 /// A message whose timestamp exceeds the receiver's durable HLC upper bound is redelivered after this delay, at most
 /// `REDELIVERIES_MAX` times.
@@ -207,7 +207,9 @@ impl World {
     fn dispatch(&mut self, event: SimEvent) {
         match event {
             SimEvent::Work(store, boot, work) => self.work(store, boot, work),
-            SimEvent::Arrival { from, to, sent, delay, redeliveries, packet } => self.arrive(from, to, sent, delay, redeliveries, packet),
+            SimEvent::Arrival { from, to, sent, delay, redeliveries, packet } => {
+                self.arrive(from, to, sent, delay, redeliveries, packet)
+            }
             SimEvent::Start(store) => self.start(store),
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
             SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
@@ -329,7 +331,15 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, from: StoreId, to: StoreId, sent: Timestamp, delay: Duration, redeliveries: u32, packet: Packet) {
+    fn arrive(
+        &mut self,
+        from: StoreId,
+        to: StoreId,
+        sent: Timestamp,
+        delay: Duration,
+        redeliveries: u32,
+        packet: Packet,
+    ) {
         let now = self.now();
         let Some(host) = self.hosts.get_mut(&to) else { return };
         if host.paused_until > now {
@@ -353,7 +363,8 @@ impl World {
                 }
                 Err(flotilla_types::ClockError::BeyondBound { .. }) if redeliveries < REDELIVERIES_MAX => {
                     let (delay, redeliveries) = (delay + REDELIVERY_DELAY, redeliveries + 1);
-                    return self.schedule(REDELIVERY_DELAY, SimEvent::Arrival { from, to, sent, delay, redeliveries, packet });
+                    return self
+                        .schedule(REDELIVERY_DELAY, SimEvent::Arrival { from, to, sent, delay, redeliveries, packet });
                 }
                 Err(flotilla_types::ClockError::BeyondBound { .. }) => {
                     return self.not_delivered(from, to, packet, false);
@@ -381,9 +392,17 @@ impl World {
                 self.send_event(to, Event::Request { caller, request });
             }
             Packet::Reply(call, result) => {
-                let hit = |crash_trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| crash_trigger.matches(&reply.reply));
-                if let Some(CrashTrigger { kills_gateway, .. }) = self.crash_trigger.take_if(|crash_trigger| hit(crash_trigger)) {
-                    self.trace.count(if kills_gateway { "gateway crashes at a transaction step" } else { "leader crashes at a transaction step" });
+                let hit = |crash_trigger: &CrashTrigger| {
+                    result.as_ref().is_ok_and(|reply| crash_trigger.matches(&reply.reply))
+                };
+                if let Some(CrashTrigger { kills_gateway, .. }) =
+                    self.crash_trigger.take_if(|crash_trigger| hit(crash_trigger))
+                {
+                    self.trace.count(if kills_gateway {
+                        "gateway crashes at a transaction step"
+                    } else {
+                        "leader crashes at a transaction step"
+                    });
                     self.crash_and_restart(if kills_gateway { to } else { from });
                 }
                 self.outbox.complete(call, result.map_err(SendError::Range));
@@ -435,7 +454,10 @@ impl World {
         let packet = Packet::Request(call, request);
         if self.random.random_bool(rate / 2.0) {
             self.trace.count("requests delayed");
-            return self.schedule(extra_delay, SimEvent::Arrival { from, to, sent, delay: extra_delay, redeliveries: 0, packet });
+            return self.schedule(
+                extra_delay,
+                SimEvent::Arrival { from, to, sent, delay: extra_delay, redeliveries: 0, packet },
+            );
         }
         self.send(from, to, sent, packet);
     }
@@ -449,7 +471,10 @@ impl World {
                         Some(Ok(sent)) => self.send_request(gateway, to, sent, call, *request),
                         _ => {
                             let message = "the gateway's clock exceeds its HLC upper bound".to_owned();
-                            self.schedule(REDELIVERY_DELAY, SimEvent::CallCompleted(call, Err(SendError::NotSent(message))));
+                            self.schedule(
+                                REDELIVERY_DELAY,
+                                SimEvent::CallCompleted(call, Err(SendError::NotSent(message))),
+                            );
                         }
                     }
                 }
@@ -461,12 +486,15 @@ impl World {
                     self.trace.count("pushes completed");
                     self.send_event(gateway, Event::Pushed { range, number, result });
                 }
-                TaskOutput::Protections { gateway, protections } => self.send_event(gateway, Event::Protections(protections)),
+                TaskOutput::Protections { gateway, protections } => {
+                    self.send_event(gateway, Event::Protections(protections))
+                }
                 // Tasks spawned during a crash, for example by destructors, do not run.
                 TaskOutput::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
                 TaskOutput::Spawn { gateway, task } => self.executor.spawn(gateway, task),
                 TaskOutput::Root { gateway, result } => {
-                    let found = self.find_root(gateway).ok_or_else(|| "no reachable store has the first range".to_owned());
+                    let found =
+                        self.find_root(gateway).ok_or_else(|| "no reachable store has the first range".to_owned());
                     self.schedule(Duration::from_millis(2), SimEvent::Root(result, found));
                 }
             }
@@ -513,11 +541,11 @@ impl World {
         let slot = Arc::new(Mutex::new(None));
         let task_slot = Arc::clone(&slot);
         self.executor.spawn(store, async move {
-            *crate::time::lock(&task_slot) = response.await.ok();
+            *lock(&task_slot) = response.await.ok();
         });
         let limit = self.now() + timeout;
-        while crate::time::lock(&slot).is_none() && self.step(limit).is_some() {}
-        let result = crate::time::lock(&slot).take()?;
+        while lock(&slot).is_none() && self.step(limit).is_some() {}
+        let result = lock(&slot).take()?;
         let text = |reply: RangeReply| match reply.reply {
             Reply::Get(row) => row.map(|row| String::from_utf8_lossy(&row.value).into_owned()),
             _ => None,
@@ -548,7 +576,8 @@ impl World {
         self.note(&format!("{store} crashes"));
         // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
         // immediately; the others time out.
-        let callers: Vec<_> = self.in_flight.iter().filter(|(_, (_, by, _))| *by == store).map(|(caller, _)| *caller).collect();
+        let callers: Vec<_> =
+            self.in_flight.iter().filter(|(_, (_, by, _))| *by == store).map(|(caller, _)| *caller).collect();
         for caller in callers {
             let Some((_, _, call)) = self.in_flight.remove(&caller) else { continue };
             if self.random.random_bool(0.5) {
@@ -577,7 +606,8 @@ impl World {
         // A log that ends before the sync mark has lost acknowledged writes, so the store must never start again
         // (docs/design/durability.md, "Log").
         if host.disk.log.seq() < host.disk.mark {
-            let message = format!("the log ends at {:?} but was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
+            let message =
+                format!("the log ends at {:?} but was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
             self.trace.count("stores fenced");
             self.note(&format!("{store} is fenced: {message}"));
             if let Some(host) = self.hosts.get_mut(&store) {
@@ -618,7 +648,7 @@ impl World {
 
     /// Logs and counts the range changes that have finished since the last call.
     pub(crate) fn count_changes(&mut self) {
-        let ended = std::mem::take(&mut *crate::time::lock(&self.changes));
+        let ended = std::mem::take(&mut *lock(&self.changes));
         for (kind, target, result) in ended {
             match &result {
                 Ok(()) => self.note(&format!("{kind} ({target}): done")),
@@ -644,7 +674,7 @@ impl World {
         if !self.damaged.contains(&store) {
             self.fail(format!("{range} is quarantined on {store} without an injected corruption: {message}"));
         }
-        crate::time::lock(&self.quarantined).insert((store, range));
+        lock(&self.quarantined).insert((store, range));
     }
 
     /// Looks up the current descriptor for `key` on behalf of a replica that may have been removed from its range.
@@ -674,7 +704,7 @@ impl World {
     fn publish_descriptor(&mut self, store: StoreId, descriptor: RangeDescriptor) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
         let range = descriptor.range;
-        let mut unpublished = crate::time::lock(&node.unpublished);
+        let mut unpublished = lock(&node.unpublished);
         if unpublished.get(&range).is_some_and(|known| known.generation > descriptor.generation) {
             return;
         }
@@ -685,7 +715,7 @@ impl World {
         let (router, pending) = (node.router.clone(), Arc::clone(&node.unpublished));
         self.executor.spawn(store, async move {
             loop {
-                let Some(newest) = crate::time::lock(&pending).get(&range).cloned() else { return };
+                let Some(newest) = lock(&pending).get(&range).cloned() else { return };
                 let deadline = router.clock().mono() + Duration::from_secs(10);
                 let done = router.update_meta_record(newest.clone(), deadline).await.is_ok();
                 if done && mark_published(&pending, &newest) {
@@ -706,7 +736,7 @@ fn commits(command: &Command) -> bool {
 /// Removes a range from the unpublished set after its meta record was written. Returns `false`, and keeps the range, if
 /// a newer descriptor has arrived in the meantime.
 fn mark_published(unpublished: &Mutex<BTreeMap<RangeId, RangeDescriptor>>, written: &RangeDescriptor) -> bool {
-    let mut unpublished = crate::time::lock(unpublished);
+    let mut unpublished = lock(unpublished);
     let published = unpublished.get(&written.range).is_none_or(|newest| newest.generation == written.generation);
     if published {
         unpublished.remove(&written.range);

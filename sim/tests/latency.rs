@@ -227,7 +227,9 @@ fn one_shots_with_local_leaders_cost_about_one_put() {
             print("10 ms one way, all leaders in the client's datacenter", &latencies);
         }
         // Compare the slowest request of each kind with the fastest put.
-        let ratio = |request: Request| latencies[&request][ROUNDS - 1].as_secs_f64() / latencies[&Request::Put][0].as_secs_f64();
+        let ratio = |request: Request| {
+            latencies[&request][ROUNDS - 1].as_secs_f64() / latencies[&Request::Put][0].as_secs_f64()
+        };
         for request in [Request::BatchInOneRange, Request::ComparedInOneRange] {
             assert!(ratio(request) <= 1.1, "seed {seed}, {request:?}: {}", ratio(request));
         }

@@ -20,8 +20,14 @@ fn sample_seeds_pass_and_cover_main_faults() {
         report.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
         operations += report.operations;
     }
-    let general_faults = ["crashes", "partitions", "one-way partitions", "pauses", "stalled disks", "messages duplicated"];
-    let txn_faults = ["requests duplicated", "requests delayed", "gateway crashes at a transaction step", "leader crashes at a transaction step"];
+    let general_faults =
+        ["crashes", "partitions", "one-way partitions", "pauses", "stalled disks", "messages duplicated"];
+    let txn_faults = [
+        "requests duplicated",
+        "requests delayed",
+        "gateway crashes at a transaction step",
+        "leader crashes at a transaction step",
+    ];
     for fault in general_faults.into_iter().chain(txn_faults) {
         assert!(counts.get(fault).is_some_and(|count| *count > 0), "no {fault} in {operations} operations: {counts:?}");
     }

@@ -16,7 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use play::{AUTOCOMMIT, FIRST_SEED, LEVELS, Level, Pace, Execution, SERIALIZABLE, STRICT, play};
+use play::{AUTOCOMMIT, Execution, FIRST_SEED, LEVELS, Level, Pace, SERIALIZABLE, STRICT, play};
 use script::{Script, parse};
 use table::{ScriptResults, page_with_table};
 
@@ -124,7 +124,11 @@ fn required_anomalies_are_prevented_with_other_seeds() {
         for (_, script) in scripts() {
             for level in [SERIALIZABLE, STRICT].into_iter().filter(|level| must_prevent(*level, script)) {
                 for (_, execution) in paces(script, level, seed) {
-                    assert!(!execution.possible, "seed {seed}, {} at {}:\n{}", script.name, level.name, execution.trace);
+                    assert!(
+                        !execution.possible,
+                        "seed {seed}, {} at {}:\n{}",
+                        script.name, level.name, execution.trace
+                    );
                 }
             }
         }

@@ -8,8 +8,8 @@ use flotilla_kv::{KvError, RetryReason, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Timestamp, Write, WriteResult};
 
-use crate::script::{Condition, Op, Event, Script, Step};
-use crate::session::{StepRequest, StepOutput, Session, StepResult, encoded, key};
+use crate::script::{Condition, Event, Op, Script, Step};
+use crate::session::{Session, StepOutput, StepRequest, StepResult, encoded, key};
 
 /// A step that has not completed after this time counts as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_secs(3);
@@ -133,7 +133,10 @@ fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     for gateway in 1..=3 {
         for name in ["a", "b", "p", "p5"] {
             let read = cluster.get(gateway, &key(name), BLOCKED_AFTER);
-            assert!(read.is_some_and(|outcome| outcome.result.is_ok()), "failed to read {name} through store {gateway}");
+            assert!(
+                read.is_some_and(|outcome| outcome.result.is_ok()),
+                "failed to read {name} through store {gateway}"
+            );
         }
     }
     cluster.run_for(PAUSE);

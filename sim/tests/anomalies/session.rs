@@ -201,7 +201,9 @@ async fn perform_autocommit(router: Router, open: Open, op: Op, deadline: Durati
 /// Executes a step. On an error, rolls the transaction back, as a client would.
 async fn perform(mut open: Open, op: Op, deadline: Duration) -> Returned {
     let output = match op {
-        Op::Commit => return (None, open.txn.commit(deadline).await.map(|committed| StepOutput::Committed(committed.at))),
+        Op::Commit => {
+            return (None, open.txn.commit(deadline).await.map(|committed| StepOutput::Committed(committed.at)));
+        }
         Op::Rollback => {
             open.txn.rollback().await;
             return (None, Ok(StepOutput::RolledBack));

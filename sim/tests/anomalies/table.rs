@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::play::{LEVELS, Pace, Execution};
+use crate::play::{Execution, LEVELS, Pace};
 use crate::script::{Script, TRACES};
 
 /// Markers that delimit the generated table in the page.

@@ -11,7 +11,7 @@ use flotilla_types::StoreId;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use crate::time::lock;
+use crate::runtime::time::lock;
 
 type Ready = Arc<Mutex<VecDeque<u64>>>;
 

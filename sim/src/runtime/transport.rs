@@ -14,8 +14,8 @@ use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
 
-use crate::network::CallId;
-use crate::time::lock;
+use crate::runtime::network::CallId;
+use crate::runtime::time::lock;
 
 /// A store's response to an RPC, or the reason that the RPC failed.
 pub(crate) type RpcResult = Result<RangeReply, SendError>;

@@ -14,9 +14,9 @@ use futures::future::join;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::grow_only::{self, COUNTERS, counter, number};
-use crate::time::lock;
-use crate::transactions::{TxnStatus, Log, TIMEOUT, Record, end, key, new_record};
+use crate::runtime::time::lock;
+use crate::workload::grow_only::{self, COUNTERS, counter, number};
+use crate::workload::transactions::{Log, Record, TIMEOUT, TxnStatus, end, key, new_record};
 
 pub(crate) const REGISTERS: u8 = 8;
 /// Number of attempts that a client makes before it leaves the outcome to `resolve`.

@@ -38,7 +38,10 @@ fn adjacent_savepoints_are_released_independently() {
         txn.write(key("a"), value("2"), Wait::Block, deadline).await?;
         txn.rollback_to(outer)?;
         txn.release(outer);
-        assert!(matches!(txn.rollback_to(outer), Err(KvError::Invalid { .. })), "a released savepoint must be rejected");
+        assert!(
+            matches!(txn.rollback_to(outer), Err(KvError::Invalid { .. })),
+            "a released savepoint must be rejected"
+        );
         txn.commit(deadline).await.map(drop)
     });
     assert_eq!(done, Ok(()));

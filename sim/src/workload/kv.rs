@@ -15,8 +15,8 @@ use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, Wr
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::history::Observation;
-use crate::time::lock;
+use crate::checks::history::Observation;
+use crate::runtime::time::lock;
 
 /// Number of keys. It is small so that clients contend.
 pub(crate) const KEYS: u8 = 12;
@@ -249,7 +249,9 @@ async fn repeat_scan(router: &Router, past: &PastScan) -> Outcome {
     let result = chunks(router, &past.span, false, CHUNKS[0], Some(past.at)).await;
     let now = router.clock().now().unwrap_or(Timestamp::MAX);
     let remark = match result {
-        Ok((rows, _)) if rows == past.rows && past.protected_until.is_some() && now.since(past.at) > BEYOND_TTL => SCAN_MATCHED_BEYOND_TTL.to_owned(),
+        Ok((rows, _)) if rows == past.rows && past.protected_until.is_some() && now.since(past.at) > BEYOND_TTL => {
+            SCAN_MATCHED_BEYOND_TTL.to_owned()
+        }
         Ok((rows, _)) if rows == past.rows => SCAN_MATCHED.to_owned(),
         Ok((rows, _)) => format!("VIOLATION: repeating {past:?} returned different rows: {rows:?}"),
         // Adding the maximum offset ensures that the protection has not expired on any node's clock.
@@ -351,7 +353,9 @@ async fn delete_range(router: &Router, op: &Op, span: &KeySpan) -> Outcome {
     if id.0[15].is_multiple_of(2) {
         return match router.delete_range_atomically(id, span.clone(), 0, deadline).await {
             Ok(_) => (possible_writes(op), true, router.clock().mono(), None),
-            Err(error @ KvError::Ambiguous { .. }) => (possible_writes(op), false, router.clock().mono(), Some(error.to_string())),
+            Err(error @ KvError::Ambiguous { .. }) => {
+                (possible_writes(op), false, router.clock().mono(), Some(error.to_string()))
+            }
             Err(error) => no_effect(router, &error),
         };
     }

@@ -46,7 +46,9 @@ fn long_wait_for_first_lock_does_not_expire_transaction() {
     // longer than the 5 s heartbeat timeout.
     let mut waiting = Vec::new();
     for (gateway, think_time) in [(1, 7000), (2, 500), (3, 500)] {
-        waiting.push(cluster.start(gateway, LONG, locker(Strength::Exclusive, Duration::from_millis(think_time))).unwrap());
+        waiting.push(
+            cluster.start(gateway, LONG, locker(Strength::Exclusive, Duration::from_millis(think_time))).unwrap(),
+        );
         cluster.run_for(Duration::from_millis(50));
     }
     for waiting in waiting {
@@ -225,6 +227,10 @@ fn chunked_scan_reads_one_snapshot() {
         let values = result_of(&mut cluster, &reader).unwrap();
         let [a, b, c, d] = &values[..] else { panic!("{isolation:?}: {values:?}") };
         assert!(a == b && c == d, "{isolation:?}: {values:?}");
-        assert_eq!(b == c, isolation != Isolation::ReadCommitted, "only READ COMMITTED takes a new snapshot: {values:?}");
+        assert_eq!(
+            b == c,
+            isolation != Isolation::ReadCommitted,
+            "only READ COMMITTED takes a new snapshot: {values:?}"
+        );
     }
 }

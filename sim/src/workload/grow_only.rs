@@ -19,8 +19,8 @@ use flotilla_types::{ConditionalOp, Isolation, Key, KeySpan, Wait, nanoseconds};
 use rand::Rng;
 
 use crate::run::TXN_CLIENTS;
-use crate::time::lock;
-use crate::transactions::{TxnStatus, Record, Session, key};
+use crate::runtime::time::lock;
+use crate::workload::transactions::{Record, Session, TxnStatus, key};
 
 pub(crate) const COUNTERS: u8 = 2;
 /// Number of clients that write to each group.
@@ -162,7 +162,8 @@ pub(crate) fn check(log: &[Record], skewed: bool) -> Vec<String> {
             }
         }
         // READ COMMITTED takes a new snapshot for each step, so its reads are not a consistent view.
-        let has_snapshot = matches!(record.status, TxnStatus::Committed(_)) && record.isolation != Isolation::ReadCommitted;
+        let has_snapshot =
+            matches!(record.status, TxnStatus::Committed(_)) && record.isolation != Isolation::ReadCommitted;
         let Outcome::Completed(ended) = ended else { continue };
         if !has_snapshot {
             continue;
@@ -179,7 +180,8 @@ pub(crate) fn check(log: &[Record], skewed: bool) -> Vec<String> {
     }
     for (group, (additions, readings)) in sets {
         let name = group.map_or_else(|| "the set".to_owned(), |group| format!("group {group}"));
-        violations.extend(set::violations(&additions, &readings).iter().map(|violation| format!("{name}: {violation}")));
+        violations
+            .extend(set::violations(&additions, &readings).iter().map(|violation| format!("{name}: {violation}")));
     }
     for n in 0..COUNTERS {
         let history = counter_history(log, &counter(n), skewed);

@@ -12,7 +12,7 @@ use flotilla_types::{Key, KeySpan, LogIndex, RangeDescriptor, RangeId, ReplicaDe
 
 use crate::node::LIVENESS;
 use crate::run::Run;
-use crate::time::lock;
+use crate::runtime::time::lock;
 use crate::world::World;
 
 /// Time after healing within which every range must have a leader.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use flotilla_types::StoreId;
 
-use crate::time::MAX_OFFSET;
+use crate::runtime::time::MAX_OFFSET;
 
 /// Compares one store's wall clock with its monotonic clock and with its peers' clocks.
 #[derive(Debug)]

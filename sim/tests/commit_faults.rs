@@ -102,7 +102,10 @@ impl Case {
     }
 
     /// Runs a call on the first gateway that is up.
-    fn call_any<T: Send + 'static, F>(&mut self, call: impl Fn(Router, Duration) -> F + Clone) -> Option<Result<T, KvError>>
+    fn call_any<T: Send + 'static, F>(
+        &mut self,
+        call: impl Fn(Router, Duration) -> F + Clone,
+    ) -> Option<Result<T, KvError>>
     where
         F: Future<Output = Result<T, KvError>> + Send + 'static,
     {
@@ -163,12 +166,21 @@ impl Case {
         self.cluster.run_messages(step);
         let responded = pending.is_complete();
         self.inject(&keys);
-        let result =
-            if self.fault == Fault::GatewayCrash { pending.take().map(|response| response.result) } else { self.wait(&pending) };
+        let result = if self.fault == Fault::GatewayCrash {
+            pending.take().map(|response| response.result)
+        } else {
+            self.wait(&pending)
+        };
         if !is_one_shot {
             // Read the rolled-back key first, so that this read is the one that recovers the transaction.
             let rolled_back = self.exist(&[rolled_back_key(&keys)]);
-            assert_eq!(rolled_back, [false], "{:?}, {:?} at step {step}: rolled-back write is visible", self.path, self.fault);
+            assert_eq!(
+                rolled_back,
+                [false],
+                "{:?}, {:?} at step {step}: rolled-back write is visible",
+                self.path,
+                self.fault
+            );
         }
         let found = self.exist(&keys);
         let expected = if is_one_shot { found[0] } else { self.committed(&result, &handle) };

@@ -22,9 +22,9 @@ use flotilla_types::{
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::grow_only::{self, Added, number};
-use crate::one_shots;
-use crate::time::lock;
+use crate::runtime::time::lock;
+use crate::workload::grow_only::{self, Added, number};
+use crate::workload::one_shots;
 
 /// Number of lists in the list-append workload.
 const LISTS: u8 = 8;
@@ -344,11 +344,13 @@ pub(crate) async fn perform(
         _ => Isolation::Serializable,
     };
     // Historical reads are stale by design, so they are excluded from runs that check real-time order.
-    let historical = (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
+    let historical =
+        (!strict && random.random_bool(0.15)).then(|| Duration::from_millis(random.random_range(2000..20_000)));
     let oldest = historical.and_then(|ago| Some(router.clock().now().ok()?.minus(ago)));
     let isolation = if oldest.is_some() { Isolation::Serializable } else { isolation };
-    let historical =
-        oldest.zip(historical).map(|(at, ago)| if random.random_bool(0.5) { AsOf::At(at) } else { AsOf::MaxStaleness(ago) });
+    let historical = oldest
+        .zip(historical)
+        .map(|(at, ago)| if random.random_bool(0.5) { AsOf::At(at) } else { AsOf::MaxStaleness(ago) });
     let priority = match random.random_range(0..10) {
         0 => Priority::Low,
         1..4 => Priority::High,
@@ -378,7 +380,8 @@ pub(crate) async fn perform(
     record.status = match txn.commit(deadline).await {
         Ok(committed) => {
             if oldest.is_some_and(|oldest| committed.at < oldest) {
-                record.violation = Some(format!("requested {historical:?} but read at the older timestamp {}", committed.at));
+                record.violation =
+                    Some(format!("requested {historical:?} but read at the older timestamp {}", committed.at));
             }
             TxnStatus::Committed(committed.at)
         }
@@ -457,7 +460,9 @@ pub(crate) fn check(log: &[Record], strict: bool, skewed: bool) -> (Vec<String>,
     let mut in_order: Vec<_> = committed.collect();
     in_order.sort_by_key(|(at, record)| (*at, record.writes.is_empty()));
     for (_, record) in &in_order {
-        violations.extend(record.violation.iter().map(|violation| format!("transaction of client {}: {violation}", record.client)));
+        violations.extend(
+            record.violation.iter().map(|violation| format!("transaction of client {}: {violation}", record.client)),
+        );
     }
     violations.extend(replay_serially(&in_order, &one_shots::ambiguous_keys(log)));
     violations.extend(aborted_reads(log));
@@ -493,7 +498,8 @@ fn replay_serially(in_order: &[(Timestamp, &Record)], ambiguous_keys: &BTreeSet<
             for (key, seen) in read.chain(scanned).filter(|(key, _)| !ambiguous_keys.contains(key)) {
                 let expected = values.get(key).and_then(Option::as_ref);
                 // Transactions with the same commit timestamp have no known order, so accept any of their writes.
-                let concurrent = in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != position);
+                let concurrent =
+                    in_order.iter().enumerate().filter(|(other, (when, _))| when == at && *other != position);
                 let mut concurrent = concurrent.map(|(_, (_, other))| other);
                 let by_another = |other: &&Record| {
                     other.added.contains_key(key) || other.writes.get(key).is_some_and(|value| value.as_ref() == seen)
@@ -523,8 +529,10 @@ fn aborted_reads(log: &[Record]) -> Vec<String> {
             .filter_map(|op| if let TxnOp::Append { element, .. } = op { Some(*element) } else { None })
             .collect()
     };
-    let aborted: BTreeSet<u64> = log.iter().filter(|record| record.status == TxnStatus::Aborted).flat_map(appended).collect();
-    let seen = log.iter().filter(|record| matches!(record.status, TxnStatus::Committed(_))).flat_map(|record| &record.ops);
+    let aborted: BTreeSet<u64> =
+        log.iter().filter(|record| record.status == TxnStatus::Aborted).flat_map(appended).collect();
+    let seen =
+        log.iter().filter(|record| matches!(record.status, TxnStatus::Committed(_))).flat_map(|record| &record.ops);
     seen.filter_map(|op| match op {
         TxnOp::Read { list, .. } => list.iter().find(|element| aborted.contains(element)),
         TxnOp::Append { .. } => None,

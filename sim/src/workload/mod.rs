@@ -1,0 +1,6 @@
+//! Random client workloads. Each records what its clients observed, so that the run can check it afterwards.
+
+pub(crate) mod grow_only;
+pub(crate) mod kv;
+pub(crate) mod one_shots;
+pub(crate) mod transactions;
