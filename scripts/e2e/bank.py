@@ -1,8 +1,11 @@
 #!/usr/bin/env python3
-"""Moves money between accounts on three nodes in interactive transactions while leaders are killed and clients vanish.
+"""Runs bank transfers in interactive transactions while leaders are killed and clients disconnect.
 
-Every snapshot must show the same total; every transfer whose commit was reported must be there in the end, and nothing of
-one that was reported aborted; and the balances must be what the transfers make of them. The last line is for programs.
+The run checks that:
+
+- every snapshot has the same total balance;
+- every transfer reported as committed is present at the end, and no transfer reported as aborted left any trace;
+- the final balances equal the result of the committed transfers.
 """
 
 import argparse
@@ -16,25 +19,37 @@ import time
 import grpc
 
 import flotilla_grpc
-from cluster import Cluster, Failed, enter, wait_for
-from flotilla_grpc import Ended, reason
-from load import RETRY, RequestIds, attempt, by_store, kill_leader, ranges, replicated, split, wait_for_value
+from cluster import Cluster, Failed, run_script, wait_for
+from flotilla_grpc import StreamEnded, reason
+from load import (
+    RETRYABLE,
+    RequestIds,
+    attempt,
+    is_replicated,
+    kill_leader,
+    processes_by_store,
+    ranges,
+    split,
+    wait_for_value,
+)
 
 ACCOUNT, ACCOUNTS_END, TRANSFER = b"account/", b"account0", b"transfer/"
-# Where a transaction writes what it takes back before its commit: nobody may ever see it.
-TAKEN_BACK = b"taken-back/"
-START = 1000
-STEP_MS = 5000
-# Outcomes are known for a minute after the commit; who asks at once is answered much earlier.
+# Prefix of keys that are written and then rolled back to a savepoint. They must never become visible.
+ROLLED_BACK = b"rolled-back/"
+INITIAL_BALANCE = 1000
+STEP_TIMEOUT_MS = 5000
+# How long to poll for an outcome. The cluster keeps outcomes for a minute after the commit.
 OUTCOME_SECONDS = 45
 
 COMMITTED, ABORTED, UNKNOWN = "committed", "aborted", "unknown"
-# The whole is to be done again on a new stream.
-RESTART = {"RETRY_TXN", "TXN_ABORTED"}
-# The same for plain reads, and that they met a lock for too long: the end of the run tells whether it stays.
-RETRY_READ = RETRY | {grpc.StatusCode.FAILED_PRECONDITION}
-# What may happen to a step while nodes die. After AMBIGUOUS to a commit nobody knows; after all others nothing was done.
-TROUBLE = RESTART | {
+# Error reasons that require the whole transaction to be retried on a new stream.
+RESTART_REASONS = {"RETRY_TXN", "TXN_ABORTED"}
+# Retryable status codes for non-transactional reads. FAILED_PRECONDITION means that the read waited too long for a
+# lock; the final check detects locks that are never released.
+RETRYABLE_READ = RETRYABLE | {grpc.StatusCode.FAILED_PRECONDITION}
+# Error reasons that a step may return while nodes crash. AMBIGUOUS on a commit leaves the outcome unknown; in every
+# other case the transaction did not commit.
+EXPECTED_REASONS = RESTART_REASONS | {
     "AMBIGUOUS",
     "LOCKED",
     "TXN_FAILED",
@@ -61,8 +76,8 @@ def instant(timestamp):
     return timestamp.wall, timestamp.logical
 
 
-class Refused(Exception):
-    """A step was answered with a failure."""
+class StepFailed(Exception):
+    """The node responded to a transaction step with a `TxnFailure`."""
 
     def __init__(self, failure):
         super().__init__(f"{failure.reason}: {failure.message}")
@@ -70,9 +85,9 @@ class Refused(Exception):
 
 
 class Txn:
-    """One transaction on its stream."""
+    """An interactive transaction on its own stream. Leaving the `with` block without a commit rolls it back."""
 
-    def __init__(self, node, seconds=30, step_ms=STEP_MS, **begin):
+    def __init__(self, node, seconds=30, step_ms=STEP_TIMEOUT_MS, **begin):
         self.stream = node.kv.Txn(timeout=seconds)
         self.step_ms = step_ms
         self.handle = None
@@ -99,7 +114,7 @@ class Txn:
             self.handle = response.handle
         kind = response.WhichOneof("reply")
         if kind == "failure":
-            raise Refused(response.failure)
+            raise StepFailed(response.failure)
         return getattr(response, kind)
 
     def step(self, **step):
@@ -107,7 +122,7 @@ class Txn:
         return self.receive()
 
     def put(self, rows):
-        """All at once, and then their answers."""
+        """Sends all puts, then waits for all responses."""
         for key, value in rows:
             self.send(put={"key": key, "value": value})
         for _ in rows:
@@ -118,18 +133,18 @@ class Txn:
 
 
 class Transfer:
-    """One try to move an amount: each has a row of its own, so that the end tells of each whether it was done."""
+    """One attempt to transfer money. Each attempt writes a unique row, which shows whether it committed."""
 
-    def __init__(self, number, chance, accounts):
-        self.row = TRANSFER + b"%016x" % (chance.getrandbits(40) << 24 | number)
-        self.source, self.target = chance.sample(range(accounts), 2)
-        self.amount = chance.randint(1, 100)
-        self.isolation = chance.choice(("SERIALIZABLE", "SERIALIZABLE", "SNAPSHOT"))
-        # How its client leaves, if it does not stay for the answer.
-        ways = ("cancels", "closes", "rolls back", "cancels the commit", "cancels the commit")
-        self.leaves = chance.choice(ways) if chance.random() < 0.1 else None
+    def __init__(self, number, rng, accounts):
+        self.row = TRANSFER + b"%016x" % (rng.getrandbits(40) << 24 | number)
+        self.source, self.target = rng.sample(range(accounts), 2)
+        self.amount = rng.randint(1, 100)
+        self.isolation = rng.choice(("SERIALIZABLE", "SERIALIZABLE", "SNAPSHOT"))
+        # How the client abandons the transaction, or None if it waits for the commit response.
+        exits = ("cancels", "closes", "rolls back", "cancels the commit", "cancels the commit")
+        self.early_exit = rng.choice(exits) if rng.random() < 0.1 else None
         self.node = self.outcome = self.handle = self.at = None
-        self.story = ""
+        self.detail = ""
 
     @property
     def value(self):
@@ -140,198 +155,201 @@ class Transfer:
         handle = self.handle.hex() if self.handle else None
         return (
             f"{self.row.decode()} ({self.amount} from {keys}, {self.isolation}, through {self.node.address}, "
-            f"client {self.leaves or 'stays'}; {self.outcome}: {self.story}; at {self.at}, handle {handle})"
+            f"client {self.early_exit or 'waits'}; {self.outcome}: {self.detail}; at {self.at}, handle {handle})"
         )
 
 
 class Bank:
-    """What is known of the transfers, and what was found wrong."""
+    """State shared by the threads: all transfers, statistics and invariant violations."""
 
-    def __init__(self, accounts, cuts):
-        self.accounts, self.cuts = accounts, cuts
-        self.transfers, self.wrongs = [], []
-        self.troubles, self.counts = collections.Counter(), collections.Counter()
-        self.lasts, self.longest = [], 0.0
+    def __init__(self, accounts, split_keys):
+        self.accounts, self.split_keys = accounts, split_keys
+        self.transfers, self.violations = [], []
+        self.errors, self.counts = collections.Counter(), collections.Counter()
+        self.last_commits, self.longest = [], 0.0
         self.lock, self.stop = threading.Lock(), threading.Event()
-        # Snapshots that were seen, to be read again: (timestamp, rows).
-        self.past = collections.deque(maxlen=30)
+        # Recent snapshots as (timestamp, rows), for comparison with later historical scans.
+        self.snapshots = collections.deque(maxlen=30)
 
     @property
     def total(self):
-        return self.accounts * START
+        return self.accounts * INITIAL_BALANCE
 
-    def open(self, chance):
+    def new_transfer(self, rng):
         with self.lock:
-            transfer = Transfer(len(self.transfers), chance, self.accounts)
+            transfer = Transfer(len(self.transfers), rng, self.accounts)
             self.transfers.append(transfer)
             return transfer
 
     def begin(self):
-        self.lasts = [time.monotonic()] * (len(self.cuts) + 1)
+        self.last_commits = [time.monotonic()] * (len(self.split_keys) + 1)
 
-    def moved(self, *numbers):
-        """A transfer was committed: its ranges served. Somebody always wants something of each."""
+    def record_commit(self, *numbers):
+        """Records a commit on the accounts' ranges, to track the longest time that a range had no commit."""
         now = time.monotonic()
         with self.lock:
-            for place in {bisect.bisect_right(self.cuts, account(number)) for number in numbers}:
-                self.longest = max(self.longest, now - self.lasts[place])
-                self.lasts[place] = now
+            for index in {bisect.bisect_right(self.split_keys, account(number)) for number in numbers}:
+                self.longest = max(self.longest, now - self.last_commits[index])
+                self.last_commits[index] = now
 
     def end(self):
-        self.longest = max([self.longest, *(time.monotonic() - last for last in self.lasts)])
+        self.longest = max([self.longest, *(time.monotonic() - last for last in self.last_commits)])
 
-    def trouble(self, why):
+    def record_error(self, cause):
         with self.lock:
-            self.troubles[why[:60]] += 1
+            self.errors[cause[:60]] += 1
 
-    def count(self, what):
+    def count(self, description):
         with self.lock:
-            self.counts[what] += 1
+            self.counts[description] += 1
 
-    def wrong(self, what):
-        """Ends the run, since the nodes' logs tell most of what happened last."""
-        print(f"WRONG {time.strftime('%H:%M:%S')}: {what}", flush=True)
+    def violation(self, description):
+        """Records a violation and stops the run, so that the relevant events are at the end of the nodes' logs."""
+        print(f"VIOLATION {time.strftime('%H:%M:%S')}: {description}", flush=True)
         with self.lock:
-            self.wrongs.append(what)
+            self.violations.append(description)
         self.stop.set()
 
     def guard(self, work, *arguments):
         try:
             work(self, *arguments)
         except Exception as error:
-            self.wrong(f"{work.__name__} met what it does not know: {type(error).__name__}: {error}")
+            self.violation(f"{work.__name__} raised an unexpected exception: {type(error).__name__}: {error}")
 
 
-def other(nodes, node, chance):
-    return chance.choice([another for another in nodes if another is not node])
+def other_node(nodes, node, rng):
+    return rng.choice([candidate for candidate in nodes if candidate is not node])
 
 
-def carry_out(bank, node, transfer, chance):
-    """One transaction. Says what its client knows of it then."""
-    sent, leaves = False, transfer.leaves
+def run_transfer(bank, node, transfer, rng):
+    """Runs one transfer and returns the outcome as its client knows it: COMMITTED, ABORTED or UNKNOWN."""
+    sent, early_exit = False, transfer.early_exit
     transfer.node = node
     txn = None
     try:
         with Txn(node, isolation=transfer.isolation) as txn:
-            lock = chance.choice(("LOCK_STRENGTH_UNSPECIFIED", "UPDATE"))
+            lock = rng.choice(("LOCK_STRENGTH_UNSPECIFIED", "UPDATE"))
             balances = {}
-            for number in chance.sample((transfer.source, transfer.target), 2):
+            for number in rng.sample((transfer.source, transfer.target), 2):
                 balances[number] = decode(txn.get(account(number), lock).value)
             rows = [
                 (account(transfer.source), encode(balances[transfer.source] - transfer.amount)),
                 (account(transfer.target), encode(balances[transfer.target] + transfer.amount)),
                 (transfer.row, transfer.value),
             ]
-            chance.shuffle(rows)
-            if chance.random() < 0.2:
+            rng.shuffle(rows)
+            if rng.random() < 0.2:
                 txn.step(savepoint="s")
-                txn.put([(account(transfer.source), encode(-START)), (TAKEN_BACK + transfer.row, b"")])
+                txn.put([(account(transfer.source), encode(-INITIAL_BALANCE)), (ROLLED_BACK + transfer.row, b"")])
                 txn.step(rollback_to="s")
-            if leaves == "cancels":
-                for key, value in rows[: chance.randint(1, 3)]:
+            if early_exit == "cancels":
+                for key, value in rows[: rng.randint(1, 3)]:
                     txn.send(put={"key": key, "value": value})
-                time.sleep(chance.choice((0, chance.uniform(0, 0.03))))
+                time.sleep(rng.choice((0, rng.uniform(0, 0.03))))
                 return ABORTED
             txn.put(rows)
-            if leaves == "closes":
+            if early_exit == "closes":
                 txn.stream.close()
                 try:
-                    bank.wrong(f"an answer that nobody asked for: {txn.receive()} of {transfer}")
-                except Ended:
+                    bank.violation(f"unexpected response after closing the stream: {txn.receive()} for {transfer}")
+                except StreamEnded:
                     pass
                 return ABORTED
-            if leaves == "rolls back":
+            if early_exit == "rolls back":
                 txn.step(rollback={})
                 return ABORTED
             txn.send(commit={})
             sent = True
-            if leaves == "cancels the commit":
-                time.sleep(chance.choice((0, chance.uniform(0, 0.03))))
+            if early_exit == "cancels the commit":
+                time.sleep(rng.choice((0, rng.uniform(0, 0.03))))
                 return UNKNOWN
             transfer.at = instant(txn.receive().timestamp)
             return COMMITTED
-    except Refused as refused:
-        transfer.story = str(refused)
-        bank.trouble(transfer.story)
-        if refused.reason not in TROUBLE:
-            bank.wrong(f"no step may fail like this: {transfer}")
-        bank.count("restarts" if refused.reason in RESTART else "refused")
-        return UNKNOWN if sent and refused.reason == "AMBIGUOUS" else ABORTED
-    except (grpc.RpcError, Ended) as error:
-        transfer.story = reason(error) if isinstance(error, grpc.RpcError) else str(error)
-        bank.trouble(transfer.story)
-        if isinstance(error, grpc.RpcError) and error.code() not in RETRY:
-            bank.wrong(f"no stream may end like this: {transfer}")
+    except StepFailed as failed:
+        transfer.detail = str(failed)
+        bank.record_error(transfer.detail)
+        if failed.reason not in EXPECTED_REASONS:
+            bank.violation(f"a step failed with an unexpected reason: {transfer}")
+        bank.count("restarts" if failed.reason in RESTART_REASONS else "rejected")
+        return UNKNOWN if sent and failed.reason == "AMBIGUOUS" else ABORTED
+    except (grpc.RpcError, StreamEnded) as error:
+        transfer.detail = reason(error) if isinstance(error, grpc.RpcError) else str(error)
+        bank.record_error(transfer.detail)
+        if isinstance(error, grpc.RpcError) and error.code() not in RETRYABLE:
+            bank.violation(f"a stream failed with an unexpected status: {transfer}")
         return UNKNOWN if sent else ABORTED
     finally:
         transfer.handle = txn and txn.handle
 
 
-def settle(bank, nodes, transfer, chance):
-    """Asks other nodes what became of a transfer until one knows."""
+def resolve_outcome(bank, nodes, transfer, rng):
+    """Polls the Outcome RPC on nodes other than the gateway until one reports the transfer's outcome."""
     if not transfer.handle:
-        bank.wrong(f"nobody was told what to ask Outcome with: {transfer}")
+        bank.violation(f"the client received no handle for the Outcome RPC: {transfer}")
         return UNKNOWN
     began = time.monotonic()
-    seen = "no answer"
+    seen = "no response"
     while time.monotonic() - began < OUTCOME_SECONDS:
-        node = other(nodes, transfer.node, chance)
-        answer = attempt(lambda: node.kv.Outcome(timeout=5, handle=transfer.handle))
-        if answer:
-            seen = answer.Outcome.Name(answer.outcome)
+        node = other_node(nodes, transfer.node, rng)
+        response = attempt(lambda: node.kv.Outcome(timeout=5, handle=transfer.handle))
+        if response:
+            seen = response.Outcome.Name(response.outcome)
             if seen in ("COMMITTED", "ABORTED"):
-                transfer.story += f", {seen} says {node.address}"
+                transfer.detail += f", {seen} according to {node.address}"
                 if seen == "COMMITTED":
-                    if transfer.at not in (None, instant(answer.timestamp)):
-                        bank.wrong(f"Outcome tells another time, {instant(answer.timestamp)}, of {transfer}")
-                    transfer.at = instant(answer.timestamp)
+                    if transfer.at not in (None, instant(response.timestamp)):
+                        bank.violation(
+                            f"Outcome returned a different timestamp, {instant(response.timestamp)}, for {transfer}"
+                        )
+                    transfer.at = instant(response.timestamp)
                 return seen.lower()
         time.sleep(0.1)
-    bank.wrong(f"after {OUTCOME_SECONDS} s Outcome says {seen} of {transfer}")
+    bank.violation(f"outcome still unknown after {OUTCOME_SECONDS} s ({seen}) for {transfer}")
     return UNKNOWN
 
 
-def see_row(bank, node, transfer):
-    """Who was told of a commit sees it, through any node."""
+def check_visible(bank, node, transfer):
+    """Checks that a committed transfer is visible through `node`."""
     try:
         found = node.kv.Get(timeout=10, key=transfer.row)
     except grpc.RpcError as error:
-        bank.trouble(f"reader: {reason(error)}")
-        if error.code() not in RETRY_READ:
+        bank.record_error(f"reader: {reason(error)}")
+        if error.code() not in RETRYABLE_READ:
             raise
         return
     if found.value != transfer.value:
         seen = found.value if found.HasField("value") else "nothing"
-        bank.wrong(f"a Get through {node.address} at {instant(found.timestamp)} shows {seen} after the commit of {transfer}")
+        bank.violation(
+            f"a Get through {node.address} at {instant(found.timestamp)} returned {seen} after committing {transfer}"
+        )
 
 
-def work(bank, nodes, chance, pause):
-    """One client: transfer after transfer; one that others hindered is tried again at once, as a new one."""
+def work(bank, nodes, rng, pause):
+    """Runs transfers until the run stops. A failed transfer is not retried."""
     while not bank.stop.is_set():
-        transfer = bank.open(chance)
-        outcome = carry_out(bank, chance.choice(nodes), transfer, chance)
+        transfer = bank.new_transfer(rng)
+        outcome = run_transfer(bank, rng.choice(nodes), transfer, rng)
         if outcome == COMMITTED:
-            bank.moved(transfer.source, transfer.target)
+            bank.record_commit(transfer.source, transfer.target)
         if outcome == UNKNOWN:
             bank.count("unknown")
-            outcome = settle(bank, nodes, transfer, chance)
-        elif transfer.handle and chance.random() < 0.1:
-            # What was answered and what Outcome says must be the same.
-            said = settle(bank, nodes, transfer, chance)
-            if said not in (outcome, UNKNOWN):
-                bank.wrong(f"it was answered as {outcome}, and Outcome says {said}: {transfer}")
+            outcome = resolve_outcome(bank, nodes, transfer, rng)
+        elif transfer.handle and rng.random() < 0.1:
+            # The Outcome RPC must agree with the outcome that the client saw.
+            reported = resolve_outcome(bank, nodes, transfer, rng)
+            if reported not in (outcome, UNKNOWN):
+                bank.violation(f"the client saw {outcome}, but Outcome returned {reported}: {transfer}")
         transfer.outcome = outcome
-        if outcome == COMMITTED and chance.random() < 0.2:
-            node = other(nodes, transfer.node, chance)
-            see_row(bank, other(nodes, transfer.node, chance), transfer)
+        if outcome == COMMITTED and rng.random() < 0.2:
+            check_visible(bank, other_node(nodes, transfer.node, rng), transfer)
         bank.stop.wait(pause)
 
 
-def scan_in_txn(node, chance):
-    """All accounts in one transaction: when, and what it saw."""
+def scan_in_txn(node, rng):
+    """Reads all accounts in one transaction and returns its commit timestamp and the rows."""
     rows, start = {}, ACCOUNT
-    with Txn(node, isolation=chance.choice(("SERIALIZABLE", "SNAPSHOT"))) as txn:
-        rows_max = chance.choice((0, 7))
+    with Txn(node, isolation=rng.choice(("SERIALIZABLE", "SNAPSHOT"))) as txn:
+        rows_max = rng.choice((0, 7))
         while start:
             chunk = txn.step(scan={"start": start, "end": ACCOUNTS_END, "rows_max": rows_max})
             rows.update((row.key, row.value) for row in chunk.rows)
@@ -340,7 +358,7 @@ def scan_in_txn(node, chance):
 
 
 def scan_at(node, at):
-    """All accounts as they are, or were at a timestamp."""
+    """Scans all accounts at timestamp `at`, or now if it is None. Returns the read timestamp and the rows."""
     rows, fields = {}, {}
     if at:
         fields["at"] = {"wall": at[0], "logical": at[1]}
@@ -350,43 +368,46 @@ def scan_at(node, at):
     return at, rows
 
 
-def check_total(bank, rows, what):
+def check_total(bank, rows, description):
     total = sum(map(decode, rows.values()))
     if (len(rows), total) != (bank.accounts, bank.total):
         shown = {key.decode(): decode(value) for key, value in sorted(rows.items())}
-        bank.wrong(f"{what} shows {total} in {len(rows)} accounts instead of {bank.total} in {bank.accounts}: {shown}")
+        bank.violation(
+            f"{description} returned a total of {total} in {len(rows)} accounts "
+            f"instead of {bank.total} in {bank.accounts}: {shown}"
+        )
 
 
-def watch(bank, nodes, chance, pause):
-    """Reads all accounts again and again, now and as they were."""
+def audit(bank, nodes, rng, pause):
+    """Repeatedly checks the total balance, and checks that historical scans match earlier snapshots."""
     while not bank.stop.is_set():
-        node, at, earlier = chance.choice(nodes), None, None
-        way = chance.choice(("transaction", "transaction", "scan", "scan of the past"))
-        if way == "scan of the past" and bank.past:
-            at, earlier = chance.choice(bank.past)
+        node, at, earlier = rng.choice(nodes), None, None
+        method = rng.choice(("transaction", "transaction", "scan", "historical scan"))
+        if method == "historical scan" and bank.snapshots:
+            at, earlier = rng.choice(bank.snapshots)
         try:
-            at, rows = scan_in_txn(node, chance) if way == "transaction" else scan_at(node, at)
-        except Refused as refused:
-            bank.trouble(f"reader: {refused}")
-            if refused.reason not in TROUBLE:
-                bank.wrong(f"no reader may fail like this: {refused}")
-        except (grpc.RpcError, Ended) as error:
-            bank.trouble(f"reader: {reason(error) if isinstance(error, grpc.RpcError) else error}")
-            if isinstance(error, grpc.RpcError) and error.code() not in RETRY_READ:
+            at, rows = scan_in_txn(node, rng) if method == "transaction" else scan_at(node, at)
+        except StepFailed as failed:
+            bank.record_error(f"reader: {failed}")
+            if failed.reason not in EXPECTED_REASONS:
+                bank.violation(f"a read failed with an unexpected reason: {failed}")
+        except (grpc.RpcError, StreamEnded) as error:
+            bank.record_error(f"reader: {reason(error) if isinstance(error, grpc.RpcError) else error}")
+            if isinstance(error, grpc.RpcError) and error.code() not in RETRYABLE_READ:
                 raise
         else:
-            check_total(bank, rows, f"a {way} through {node.address} at {at}")
+            check_total(bank, rows, f"a {method} through {node.address} at {at}")
             for key in sorted(earlier or ()):
                 if rows.get(key) != earlier[key]:
                     was, now = decode(earlier[key]), rows.get(key) and decode(rows[key])
-                    bank.wrong(f"at {at} {key.decode()} was {was} once and is {now} now, through {node.address}")
-            bank.past.append((at, rows))
+                    bank.violation(f"{key.decode()} at {at} changed from {was} to {now}, read through {node.address}")
+            bank.snapshots.append((at, rows))
             bank.count("snapshots")
         bank.stop.wait(pause)
 
 
-def spread(nodes, keys):
-    """Has different stores lead the ranges of the keys, as far as they want to."""
+def spread_leaders(nodes, keys):
+    """Spreads the leaders for `keys` over the stores, round-robin. A failed transfer is only logged."""
     stores = sorted(entry.node_id for entry in nodes[0].admin.Nodes().nodes)
     owned = [entry.descriptor for entry in ranges(nodes[0])]
     for number, key in enumerate(map(flotilla_grpc.logical, keys)):
@@ -396,57 +417,58 @@ def spread(nodes, keys):
                 try:
                     nodes[0].admin.TransferLeader(timeout=5, range_id=descriptor.range_id, to_store=to)
                 except grpc.RpcError as error:
-                    print(f"store {to} does not lead the range of {key[5:]}: {reason(error)}", flush=True)
+                    print(f"could not move the leader for {key[5:]} to store {to}: {reason(error)}", flush=True)
 
 
 def open_accounts(bank, node):
-    """One batch under one request id, however often it is sent."""
-    ops = [{"put": {"key": account(number), "value": encode(START)}} for number in range(bank.accounts)]
+    """Creates all accounts in one batch, retrying with the same request id."""
+    ops = [{"put": {"key": account(number), "value": encode(INITIAL_BALANCE)}} for number in range(bank.accounts)]
     request_id = RequestIds().next()
-    wait_for("the accounts are open", lambda: attempt(lambda: node.kv.Batch(ops=ops, request_id=request_id)))
+    wait_for("the accounts to be created", lambda: attempt(lambda: node.kv.Batch(ops=ops, request_id=request_id)))
 
 
-def disturb(bank, cluster, nodes, samples, kills, chance):
-    """Kills a leader of loaded ranges again and again, and cuts a range anew between: records and locks move with it."""
-    processes = by_store(cluster, nodes)
+def inject_faults(bank, cluster, nodes, samples, kills, rng):
+    """Kills leaders repeatedly. After every third kill, splits a range that may hold locks and records."""
+    processes = processes_by_store(cluster, nodes)
     for number in range(kills):
-        told = kill_leader(cluster, nodes, processes, samples[number % len(samples)], chance, bank.stop)
+        summary = kill_leader(cluster, nodes, processes, samples[number % len(samples)], rng, bank.stop)
         if bank.stop.is_set():
             return
         bank.count("kills")
-        print(f"kill {number + 1} of {kills}: {told}; {bank.counts['snapshots']} snapshots", flush=True)
-        bank.stop.wait(chance.uniform(0.5, 3.0))
+        print(f"kill {number + 1} of {kills}: {summary}; {bank.counts['snapshots']} snapshots", flush=True)
+        bank.stop.wait(rng.uniform(0.5, 3.0))
         if number % 3 == 2:
-            cut = chance.choice((account(chance.randrange(bank.accounts)), TRANSFER + b"%x" % chance.randrange(1, 256)))
-            attempt(lambda: nodes[0].admin.Split(timeout=5, key=flotilla_grpc.logical(cut)))
-            attempt(lambda: spread(nodes, samples))
+            split_key = rng.choice((account(rng.randrange(bank.accounts)), TRANSFER + b"%x" % rng.randrange(1, 256)))
+            attempt(lambda: nodes[0].admin.Split(timeout=5, key=flotilla_grpc.logical(split_key)))
+            attempt(lambda: spread_leaders(nodes, samples))
 
 
 def lock_all(bank, node):
-    """Nobody is left who holds a lock: one transaction gets them all."""
+    """Locks all accounts in one transaction, which succeeds only if no other transaction holds a lock."""
     with Txn(node) as txn:
         for number in range(bank.accounts):
             txn.get(account(number), "UPDATE")
         txn.step(commit={})
 
 
-def nobody_waits(bank, nodes, seconds):
+def check_no_locks(bank, nodes, seconds):
+    """Checks that all accounts can be locked within `seconds`."""
     began, seen = time.monotonic(), None
     for node in nodes * 100:
         try:
             lock_all(bank, node)
             print(f"all accounts were locked in one transaction after {time.monotonic() - began:.2f} s", flush=True)
             return
-        except (Refused, Ended, grpc.RpcError) as error:
+        except (StepFailed, StreamEnded, grpc.RpcError) as error:
             seen = f"{node.address}: {reason(error) if isinstance(error, grpc.RpcError) else error}"
         if time.monotonic() - began > seconds:
             break
         time.sleep(0.1)
-    bank.wrong(f"{seconds} s after the last transfer no transaction can lock all accounts: {seen}")
+    bank.violation(f"could not lock all accounts within {seconds} s of the last transfer: {seen}")
 
 
 def read_all(node, seconds=20):
-    """All rows that one node shows. Nobody is at work any more, so that a scan that is cut may simply be done again."""
+    """Scans all rows through one node. The workload has stopped, so a failed scan can simply start over."""
     began = time.monotonic()
     while True:
         try:
@@ -458,14 +480,14 @@ def read_all(node, seconds=20):
 
 
 def verify(bank, node):
-    """What a node shows in the end, against what was reported: the rows that are missing, and those that nobody may see."""
+    """Compares the final rows on `node` with the reported outcomes. Returns the lost and the phantom keys."""
     try:
         rows = read_all(node)
     except Failed as error:
-        bank.wrong(str(error))
+        bank.violation(str(error))
         return {transfer.row for transfer in bank.transfers if transfer.outcome == COMMITTED}, set()
     balances = {key: decode(value) for key, value in rows.items() if key.startswith(ACCOUNT)}
-    expected = {account(number): START for number in range(bank.accounts)}
+    expected = {account(number): INITIAL_BALANCE for number in range(bank.accounts)}
     known = {transfer.row: transfer for transfer in bank.transfers}
     lost = {row for row, transfer in known.items() if transfer.outcome == COMMITTED and row not in rows}
     phantom = set()
@@ -479,89 +501,105 @@ def verify(bank, node):
             expected[account(transfer.source)] -= transfer.amount
             expected[account(transfer.target)] += transfer.amount
     for row in lost:
-        bank.wrong(f"{node.address} does not show {known[row]}")
+        bank.violation(f"{node.address} is missing committed transfer {known[row]}")
     for row in phantom:
-        bank.wrong(f"{node.address} shows {row} = {rows[row]}, which nobody committed: {known.get(row)}")
+        bank.violation(f"{node.address} returned {row} = {rows[row]}, which was never committed: {known.get(row)}")
     for key in sorted(expected.keys() | balances.keys()):
         if expected.get(key) != balances.get(key):
-            what = f"{balances.get(key)} on {key.decode()}, and its transfers make {expected.get(key)}"
+            description = f"{key.decode()} = {balances.get(key)}, expected {expected.get(key)}"
             touched = [str(t) for t in bank.transfers if key in (account(t.source), account(t.target))][-5:]
-            bank.wrong(f"{node.address} shows {what}; its last transfers: {touched}")
-    check_total(bank, {key: value for key, value in rows.items() if key.startswith(ACCOUNT)}, f"{node.address} in the end")
-    print(f"{node.address} shows {len(rows) - len(balances)} transfers", flush=True)
+            bank.violation(f"{node.address} returned {description}; last transfers: {touched}")
+    check_total(
+        bank,
+        {key: value for key, value in rows.items() if key.startswith(ACCOUNT)},
+        f"the final scan through {node.address}",
+    )
+    print(f"{node.address} returned {len(rows) - len(balances)} transfers", flush=True)
     return lost, phantom
 
 
 def run(arguments, stores):
-    cuts = [account(arguments.accounts * n // arguments.ranges) for n in range(1, arguments.ranges)]
-    samples = [account(0)] + cuts + [TRANSFER]
-    print(f"{arguments.accounts} accounts in {arguments.ranges} ranges; seed {arguments.seed}; stores in {stores}", flush=True)
-    bank, chance = Bank(arguments.accounts, cuts), random.Random(arguments.seed)
+    split_keys = [account(arguments.accounts * n // arguments.ranges) for n in range(1, arguments.ranges)]
+    samples = [account(0)] + split_keys + [TRANSFER]
+    print(
+        f"{arguments.accounts} accounts in {arguments.ranges} ranges; seed {arguments.seed}; stores in {stores}",
+        flush=True,
+    )
+    bank, rng = Bank(arguments.accounts, split_keys), random.Random(arguments.seed)
     with Cluster(stores) as cluster:
         nodes = flotilla_grpc.connect(cluster.addresses)
         more = [TRANSFER, TRANSFER + b"8"]
-        split(nodes, cuts + more)
-        wait_for("three voters for every range", lambda: replicated(nodes[0], len(cuts + more) + 5), 120, 0.5)
+        split(nodes, split_keys + more)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(split_keys + more) + 5), 120, 0.5)
         open_accounts(bank, nodes[0])
-        wait_for_value("leaders on all nodes", lambda: attempt(lambda: spread(nodes, samples) or True))
+        wait_for_value("leaders on all nodes", lambda: attempt(lambda: spread_leaders(nodes, samples) or True))
         bank.begin()
-        jobs = [(work, arguments.pause)] * arguments.workers + [(watch, arguments.pause)] * 2
+        jobs = [(work, arguments.pause)] * arguments.workers + [(audit, arguments.pause)] * 2
         threads = [
-            threading.Thread(target=bank.guard, args=(job, nodes, random.Random(chance.random()), pause), daemon=True)
+            threading.Thread(target=bank.guard, args=(job, nodes, random.Random(rng.random()), pause), daemon=True)
             for job, pause in jobs
         ]
         for thread in threads:
             thread.start()
-        enough = lambda: bank.stop.is_set() or sum(t.outcome == COMMITTED for t in bank.transfers) >= arguments.transfers
+        enough = lambda: (
+            bank.stop.is_set() or sum(t.outcome == COMMITTED for t in bank.transfers) >= arguments.transfers
+        )
         try:
-            disturb(bank, cluster, nodes, samples, arguments.kills, chance)
+            inject_faults(bank, cluster, nodes, samples, arguments.kills, rng)
             wait_for(f"{arguments.transfers} transfers", enough, 300, 0.5)
         except Failed as error:
-            bank.wrong(str(error))
+            bank.violation(str(error))
         bank.end()
         bank.stop.set()
         for thread in threads:
             thread.join(timeout=OUTCOME_SECONDS + 30)
         if any(thread.is_alive() for thread in threads):
-            bank.wrong("threads did not come to an end")
+            bank.violation("worker threads did not finish")
         for node in cluster.nodes:
-            if node.ended():
-                bank.wrong(f"node {node.number} ended by itself with status {node.child.returncode}; see {node.log}")
-        # Locks of clients that vanished are freed after five seconds at the latest.
-        nobody_waits(bank, nodes, 8)
+            if node.has_exited():
+                bank.violation(
+                    f"node {node.number} exited unexpectedly with status {node.child.returncode}; see {node.log}"
+                )
+        # The locks of disconnected clients are released within five seconds.
+        check_no_locks(bank, nodes, 8)
         for transfer in bank.transfers:
             if transfer.outcome not in (COMMITTED, ABORTED):
-                bank.wrong(f"nobody knows what became of {transfer}")
-        for why, count in bank.troubles.most_common(12):
-            print(f"met {count} times: {why}")
+                bank.violation(f"the outcome is unknown for {transfer}")
+        for cause, count in bank.errors.most_common(12):
+            print(f"error seen {count} times: {cause}")
         found = [verify(bank, node) for node in nodes]
         try:
-            print(f"{len(cluster.checksums())} replicas hashed, each range at one applied index with one hash", flush=True)
+            print(f"{len(cluster.checksums())} replica checksums verified", flush=True)
         except Failed as error:
-            bank.wrong(str(error))
+            bank.violation(str(error))
     lost, phantom = (len(set().union(*rows)) for rows in zip(*found))
     outcomes = collections.Counter(transfer.outcome for transfer in bank.transfers)
     print(
         f"result committed={outcomes[COMMITTED]} aborted={outcomes[ABORTED]} unknown_settled={bank.counts['unknown']} "
-        f"snapshots={bank.counts['snapshots']} kills={bank.counts['kills']} total_ok={str(not bank.wrongs).lower()} "
+        f"snapshots={bank.counts['snapshots']} kills={bank.counts['kills']} "
+        f"total_ok={str(not bank.violations).lower()} "
         f"lost={lost} phantom={phantom} longest_gap_ms={round(bank.longest * 1000)} restarts={bank.counts['restarts']}",
         flush=True,
     )
-    if bank.wrongs:
-        raise Failed(f"{len(bank.wrongs)} things are wrong, first: {bank.wrongs[0]}")
+    if bank.violations:
+        raise Failed(f"{len(bank.violations)} violations; the first: {bank.violations[0]}")
     return 0
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--kills", type=int, default=10)
-    parser.add_argument("--transfers", type=int, default=1000, help="fewer committed transfers are a failure")
-    parser.add_argument("--accounts", type=int, default=60)
-    parser.add_argument("--ranges", type=int, default=4, help="ranges that the accounts lie in at the start")
-    parser.add_argument("--workers", type=int, default=8)
-    parser.add_argument("--pause", type=float, default=0.005, help="seconds between two transactions of one thread")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="of the script's own choices")
-    return enter(parser, run, "bank")
+    parser.add_argument("--kills", type=int, default=10, help="number of leader kills")
+    parser.add_argument("--transfers", type=int, default=1000, help="minimum number of committed transfers")
+    parser.add_argument("--accounts", type=int, default=60, help="number of accounts")
+    parser.add_argument("--ranges", type=int, default=4, help="initial number of ranges holding accounts")
+    parser.add_argument("--workers", type=int, default=8, help="number of transfer threads")
+    parser.add_argument(
+        "--pause", type=float, default=0.005, help="seconds that each thread waits between transactions"
+    )
+    parser.add_argument(
+        "--seed", type=int, default=random.randrange(1 << 32), help="random seed for the workload and the faults"
+    )
+    return run_script(parser, run, "bank")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Three nodes of a cluster as separate processes on this machine, from deploy/three-nodes."""
+"""Runs a three-node cluster as child processes on this machine, using the settings in deploy/three-nodes."""
 
 import json
 import os
@@ -16,25 +16,28 @@ BINARY = ROOT / "bin" / "flotilla"
 
 
 class Failed(Exception):
-    """What the test waits for did not happen."""
+    """A check failed or a wait timed out."""
 
 
-def wait_for(what, holds, seconds=60, pause=0.05):
-    """Polls until `holds` is true; returns the seconds that took."""
+def wait_for(description, condition, seconds=60, pause=0.05):
+    """Polls until `condition()` is true and returns the elapsed seconds. Raises `Failed` after `seconds`."""
     start = time.monotonic()
     while True:
-        if holds():
+        if condition():
             return time.monotonic() - start
         if time.monotonic() - start > seconds:
-            raise Failed(f"{seconds} s passed without: {what}")
+            raise Failed(f"timed out after {seconds} s waiting for {description}")
         time.sleep(pause)
 
 
-def enter(parser, run, name):
-    """A script's way in: a directory for the stores, unless --stores names one, and an exit status."""
-    parser.add_argument("--stores", help="where the nodes keep their stores; a directory of its own by default")
+def run_script(parser, run, name):
+    """Parses the arguments, calls `run(arguments, stores)` and returns the exit status.
+
+    The stores go in a temporary directory unless --stores is given.
+    """
+    parser.add_argument("--stores", help="directory for stores and logs, kept after the run (default: temporary)")
     arguments = parser.parse_args()
-    # Whoever asks for an end gets one that cleans up, as with Ctrl-C.
+    # Turn SIGTERM into an exception so that cleanup runs, as it does for Ctrl-C.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
         if arguments.stores:
@@ -47,14 +50,14 @@ def enter(parser, run, name):
 
 
 def settings(number):
-    """The variables of deploy/three-nodes/nodeN.env."""
+    """Returns the variables in deploy/three-nodes/nodeN.env."""
     lines = (ROOT / "deploy" / "three-nodes" / f"node{number}.env").read_text().splitlines()
     pairs = (line.split("=", 1) for line in lines if "=" in line and not line.lstrip().startswith("#"))
     return {name.strip(): value.strip().strip('"') for name, value in pairs}
 
 
 class Process:
-    """One node. It is this script's child: nobody else's process is ever signalled."""
+    """One node, run as a child process. Signals are only ever sent to this child."""
 
     def __init__(self, number, stores, extra=()):
         self.number = number
@@ -75,12 +78,20 @@ class Process:
     def start(self):
         environment = dict(os.environ, **self.settings, FLOTILLA_STORE=str(self.store))
         with open(self.log, "ab") as log:
-            # The pipe closes with this process, however it ends, and no node stays behind.
-            command = [str(BINARY), "start", "--insecure", "--until-stdin-closes", "--disk-reserve", "256MiB", *self.extra]
+            # The stdin pipe closes however this script exits, so no node outlives it.
+            command = [
+                str(BINARY),
+                "start",
+                "--insecure",
+                "--until-stdin-closes",
+                "--disk-reserve",
+                "256MiB",
+                *self.extra,
+            ]
             self.child = subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def kill(self):
-        """kill -9, and the process is gone when this returns."""
+        """Sends SIGKILL and waits for the process to exit."""
         self.child.send_signal(signal.SIGKILL)
         self.child.wait()
 
@@ -92,21 +103,22 @@ class Process:
             except subprocess.TimeoutExpired:
                 self.kill()
 
-    def ended(self):
+    def has_exited(self):
         return self.child.poll() is not None
 
-    def serves(self):
-        if self.ended():
-            raise Failed(f"node {self.number} ended with status {self.child.returncode}; see {self.log}")
+    def is_serving(self):
+        """Returns whether /healthz reports success. Raises `Failed` if the process has exited."""
+        if self.has_exited():
+            raise Failed(f"node {self.number} exited with status {self.child.returncode}; see {self.log}")
         try:
-            with urllib.request.urlopen(f"http://{self.http}/healthz", timeout=2) as answer:
-                return answer.status == 200
+            with urllib.request.urlopen(f"http://{self.http}/healthz", timeout=2) as response:
+                return response.status == 200
         except (urllib.error.URLError, OSError):
             return False
 
 
 class Cluster:
-    """Three nodes, started, joined and initialised."""
+    """A context manager that starts three nodes, initializes the cluster, and stops the nodes on exit."""
 
     def __init__(self, stores, extra=()):
         pathlib.Path(stores).mkdir(parents=True, exist_ok=True)
@@ -116,26 +128,26 @@ class Cluster:
         try:
             for node in self.nodes:
                 node.start()
-            wait_for("a cluster", self._initialised, seconds=60, pause=0.5)
+            wait_for("cluster initialization", self._try_init, seconds=60, pause=0.5)
             for node in self.nodes:
-                wait_for(f"node {node.number} serves", node.serves, seconds=60)
+                wait_for(f"node {node.number} to serve", node.is_serving, seconds=60)
         except BaseException:
             self.__exit__()
             raise
         return self
 
     def crash(self, node):
-        """What happens to a node that is to die."""
+        """Crashes a node. Subclasses override this to inject other kinds of failure."""
         node.kill()
 
-    def revive(self, node):
-        """How it comes back."""
+    def restart(self, node):
+        """Restarts a node after `crash`."""
         node.start()
 
-    def _initialised(self):
+    def _try_init(self):
         for node in self.nodes:
-            # Fails if it has ended: the first one would wait for it.
-            node.serves()
+            # Raises if the node has exited. Otherwise `init` would keep waiting for that node.
+            node.is_serving()
         done = self.cli("init", "--host", self.nodes[0].listen, check=False)
         return done.returncode == 0
 
@@ -152,8 +164,8 @@ class Cluster:
         return subprocess.run([str(BINARY), *arguments], capture_output=True, text=True, check=check, timeout=900)
 
     def checksums(self, host=None):
-        """`flotilla debug checksum`: one row per replica; raises if replicas disagree."""
+        """Runs `flotilla debug checksum` and returns its rows. Raises `Failed` if replicas differ."""
         done = self.cli("debug", "checksum", "--json", "--host", host or self.addresses[0], check=False)
         if done.returncode != 0:
-            raise Failed(f"replicas do not agree, or were not reached: {done.stdout[-2000:]} {done.stderr[-2000:]}")
+            raise Failed(f"replicas differ or are unreachable: {done.stdout[-2000:]} {done.stderr[-2000:]}")
         return [json.loads(line) for line in done.stdout.splitlines()]

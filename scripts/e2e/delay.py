@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
-"""A TCP proxy that holds what passes through it for a while, in both directions: what stands between two datacenters.
+"""A TCP proxy that delays traffic in both directions, to emulate the link between two datacenters.
 
-`Delay` runs it as a process of its own, so that a busy client does not hold it up."""
+`Delay` runs the proxy in a separate process, so that a busy client does not add to the delay.
+"""
 
 import asyncio
 import collections
@@ -11,16 +12,16 @@ import subprocess
 import sys
 
 
-class Half(asyncio.Protocol):
-    """One end of a connection. What it receives goes to the other end, in order, each chunk after the delay."""
+class Endpoint(asyncio.Protocol):
+    """One side of a proxied connection. Forwards each received chunk to the other side after the delay."""
 
     def __init__(self, seconds, accept=None):
         self.seconds, self.accept = seconds, accept
         self.loop = asyncio.get_running_loop()
         self.transport = self.other = None
-        # What is under way to the other end; empty: that nothing more will be sent; None: that the connection is gone.
-        self.held = collections.deque()
-        self.has_sent_all = False
+        # Chunks waiting to be forwarded. An empty chunk means EOF; None means that the connection was lost.
+        self.delayed = collections.deque()
+        self.sent_eof = False
 
     def connection_made(self, transport):
         self.transport = transport
@@ -28,23 +29,23 @@ class Half(asyncio.Protocol):
             self.accept(self)
 
     def data_received(self, data):
-        self._hold(data)
+        self._delay(data)
 
     def eof_received(self):
-        self._hold(b"")
-        # The other direction may go on.
+        self._delay(b"")
+        # Keep the transport open, because the other direction may still carry data.
         return True
 
     def connection_lost(self, _):
-        self._hold(None)
+        self._delay(None)
 
-    def _hold(self, data):
-        self.held.append(data)
+    def _delay(self, data):
+        self.delayed.append(data)
         self.loop.call_later(self.seconds, self._release)
 
     def _release(self):
-        # The oldest, whichever timer this is: timers of the same instant fire in no order.
-        data = self.held.popleft()
+        # Always forward the oldest chunk, because timers with the same deadline fire in arbitrary order.
+        data = self.delayed.popleft()
         if self.other is None or self.other.transport.is_closing():
             self.transport.abort()
         elif data is None:
@@ -55,13 +56,13 @@ class Half(asyncio.Protocol):
             self._close_one_way()
 
     def _close_one_way(self):
-        self.has_sent_all = True
+        self.sent_eof = True
         try:
             self.other.transport.write_eof()
         except OSError:
-            # It was reset, and its own end does not know yet.
+            # The connection was reset, but asyncio has not reported that yet.
             self.other.transport.abort()
-        if self.other.has_sent_all:
+        if self.other.sent_eof:
             self.transport.close()
 
     def pause_writing(self):
@@ -71,39 +72,42 @@ class Half(asyncio.Protocol):
         self.other.transport.resume_reading()
 
 
-async def connect(half, port):
-    """The way on from a connection that was accepted. It is there before the first chunk is due, or the connection ends."""
+async def connect(endpoint, port):
+    """Opens the upstream connection for an accepted one.
+
+    If the upstream connection is not ready when the first chunk is due, the accepted connection is aborted.
+    """
     try:
-        _, onward = await half.loop.create_connection(lambda: Half(half.seconds), "127.0.0.1", port)
+        _, upstream = await endpoint.loop.create_connection(lambda: Endpoint(endpoint.seconds), "127.0.0.1", port)
     except OSError:
-        half.transport.abort()
+        endpoint.transport.abort()
         return
-    half.other, onward.other = onward, half
+    endpoint.other, upstream.other = upstream, endpoint
 
 
 async def serve(seconds, targets):
-    """Prints the port of each target's proxy, and works until its parent is gone or closes its standard input."""
+    """Starts one proxy per target port, prints the proxies' ports, and runs until stdin closes."""
     loop, tasks, servers = asyncio.get_running_loop(), set(), []
     for target in targets:
 
-        def accept(half, target=target):
-            task = loop.create_task(connect(half, target))
+        def accept(endpoint, target=target):
+            task = loop.create_task(connect(endpoint, target))
             tasks.add(task)
             task.add_done_callback(tasks.discard)
 
-        server = await loop.create_server(lambda accept=accept: Half(seconds, accept), "127.0.0.1", 0)
+        server = await loop.create_server(lambda accept=accept: Endpoint(seconds, accept), "127.0.0.1", 0)
         servers.append(server)
     print(*(server.sockets[0].getsockname()[1] for server in servers), flush=True)
     await loop.run_in_executor(None, sys.stdin.read)
 
 
 class Delay:
-    """Proxies in front of some ports of this machine."""
+    """A child process that runs a delaying proxy in front of each of the given local ports."""
 
     def __init__(self, milliseconds, targets):
         command = [sys.executable, str(pathlib.Path(__file__).resolve()), str(milliseconds), *map(str, targets)]
         self.child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        # Where each of them listens, in the order of the targets.
+        # The listening port of each proxy, in the order of `targets`.
         self.ports = [int(port) for port in self.child.stdout.readline().split()]
 
     def stop(self):

@@ -1,4 +1,4 @@
-"""A gRPC client that knows nothing of Flotilla but its address: services and messages come by reflection."""
+"""A generic gRPC client for Flotilla. It discovers services and messages through server reflection."""
 
 import queue
 
@@ -6,52 +6,56 @@ import grpc
 from google.protobuf import descriptor_pool, message_factory
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-# One request may weigh 16 MiB, and its envelope a little.
+# A request can be up to 16 MiB, plus protobuf overhead.
 OPTIONS = [
     ("grpc.max_receive_message_length", 17 << 20),
     ("grpc.max_send_message_length", 17 << 20),
-    # A node that comes back is found at once, not after the library's two minutes.
+    # Reconnect to a restarted node quickly. By default, gRPC backs off for up to two minutes.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.min_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 1000),
 ]
 
 
-class Ended(Exception):
-    """The stream ended, without an error, where an answer was expected."""
+class StreamEnded(Exception):
+    """The stream ended without an error while a response was still expected."""
 
 
 class Stream:
-    """A call in both directions. Whoever leaves the block without having read to the end cancels it."""
+    """A bidirectional streaming RPC. Leaving the `with` block cancels the RPC if it is still open."""
 
     def __init__(self, call, request, timeout):
         self.request = request
         self.requests = queue.SimpleQueue()
-        self.answers = call(iter(self.requests.get, None), timeout=timeout)
+        self.responses = call(iter(self.requests.get, None), timeout=timeout)
 
     def send(self, **fields):
         self.requests.put(self.request(**fields))
 
     def receive(self):
-        for answer in self.answers:
-            return answer
-        raise Ended("the stream ended without an answer")
+        for response in self.responses:
+            return response
+        raise StreamEnded("the stream ended without a response")
 
     def close(self):
-        """Nothing more will be sent."""
+        """Closes the sending side of the stream."""
         self.requests.put(None)
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        self.answers.cancel()
-        # The library's thread that takes the requests waits for one, and ends with this.
+        self.responses.cancel()
+        # Unblock the gRPC thread that is waiting for the next request, so that it exits.
         self.close()
 
 
 class Service:
-    """The methods of one service, as functions from fields to a response, to an iterator of them, or to a stream."""
+    """Exposes each RPC of a service as a method.
+
+    Unary and server-streaming RPCs take the request's fields as keyword arguments and return a response or an iterator
+    of responses. Bidirectional RPCs return a `Stream`.
+    """
 
     def __init__(self, channel, pool, name):
         self.messages = {}
@@ -90,12 +94,12 @@ class Node:
         self.admin = Service(self.channel, pool, "flotilla.v1.Admin")
 
 
-def reflected(address):
-    """Asks a node for the descriptors of its services."""
+def load_descriptors(address):
+    """Fetches the service descriptors from a node and returns them as a descriptor pool."""
     with grpc.insecure_channel(address, options=OPTIONS) as channel:
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
-        # The pool asks lazily; what it knows must outlive the channel.
+        # The pool loads descriptors lazily, so resolve all of them before the channel closes.
         for service in ("flotilla.v1.Kv", "flotilla.v1.Admin"):
             for method in pool.FindServiceByName(service).methods:
                 message_factory.GetMessageClass(method.input_type)
@@ -104,20 +108,20 @@ def reflected(address):
 
 
 def connect(addresses):
-    """One client per node; the API is read off the first."""
-    pool = reflected(addresses[0])
+    """Returns one client per address. The descriptors are fetched from the first node."""
+    pool = load_descriptors(addresses[0])
     return [Node(address, pool) for address in addresses]
 
 
 def reason(error):
-    """The stable word of an error (google.rpc.ErrorInfo), as far as its text tells; else its status code."""
+    """Formats a gRPC error as its status code and message."""
     return f"{error.code().name}: {error.details()}"
 
 
-# The default keyspace of applications, in logical keys (flotilla/v1/admin.proto).
+# Logical key prefix of the default application keyspace (flotilla/v1/admin.proto).
 USER = b"\x10\x00\x00\x00\x00"
 
 
 def logical(key):
-    """The logical key of an application's key."""
+    """Returns the logical key of an application key, as the Admin service expects it."""
     return USER + key

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Runs random transactions at all isolation levels on three nodes while leaders are killed and moved and ranges are cut.
+"""Checks random transactions for isolation anomalies while leaders are killed and moved and ranges are split.
 
-`flotilla-bench consistency` runs them, and judges what its clients saw: any anomaly that their isolation level forbids ends
-the run, and the history is kept. It is run again and again, so that each judgement comes soon after what is judged. The last
-line is for programs.
+`flotilla-bench consistency` runs the transactions and checks the history that its clients observed. An anomaly that the
+isolation level forbids fails the run, and the history is saved. The workload runs repeatedly for short periods, so that
+an anomaly is reported soon after it occurs.
 """
 
 import argparse
@@ -15,84 +15,91 @@ import sys
 import threading
 
 import flotilla_grpc
-from bank import spread
-from cluster import ROOT, Cluster, Failed, enter, wait_for
-from load import attempt, by_store, kill_leader, replicated, split
+from bank import spread_leaders
+from cluster import ROOT, Cluster, Failed, run_script, wait_for
+from load import attempt, is_replicated, kill_leader, processes_by_store, split
 
 BENCH = ROOT / "bin" / "flotilla-bench"
-# The objects of the workload: six lists, six registers, two sets, two counters.
+# The workload's keys: two counters, six lists, six registers and two sets.
 OBJECTS = [b"consistency/%c%d" % (kind, n) for kind, count in zip(b"clrs", (2, 6, 6, 2)) for n in range(count)]
-# So that each kind has ranges of its own from the beginning.
-CUTS = [b"consistency/l0", b"consistency/l3", b"consistency/r0", b"consistency/r3", b"consistency/s0"]
-# What the harness counts.
-FIGURES = ["transactions", "committed", "aborted", "unknown_settled", "unknown", "undecided", "anomalies"]
+# Initial split keys, chosen so that each kind of object has its own ranges.
+SPLIT_KEYS = [b"consistency/l0", b"consistency/l3", b"consistency/r0", b"consistency/r3", b"consistency/s0"]
+# Keys to collect from the workload's result line.
+COUNTERS = ["transactions", "committed", "aborted", "unknown_settled", "unknown", "undecided", "anomalies"]
 
 
-def disturb(cluster, nodes, kills, chance, stop, counts):
-    """Kills the leader of one range after the other; between two kills a range is cut and all leaders move."""
-    processes, samples = by_store(cluster, nodes), [OBJECTS[0]] + CUTS
-    cuts = [key for key in OBJECTS[1:] if key not in CUTS]
-    chance.shuffle(cuts)
+def inject_faults(cluster, nodes, kills, rng, stop, counts):
+    """Kills the leader of each range in turn. Between kills, splits a range and moves the leaders."""
+    processes, samples = processes_by_store(cluster, nodes), [OBJECTS[0]] + SPLIT_KEYS
+    split_keys = [key for key in OBJECTS[1:] if key not in SPLIT_KEYS]
+    rng.shuffle(split_keys)
     for number in range(kills):
-        told = kill_leader(cluster, nodes, processes, samples[number % len(samples)], chance, stop)
+        summary = kill_leader(cluster, nodes, processes, samples[number % len(samples)], rng, stop)
         if stop.is_set():
             return
         counts["kills"] += 1
-        print(f"kill {number + 1} of {kills}: {told}", flush=True)
-        if cuts:
-            cut = cuts.pop()
-            counts["splits"] += bool(attempt(lambda: nodes[number % 3].admin.Split(timeout=5, key=flotilla_grpc.logical(cut))))
-            samples.append(cut)
-        # What the dead node's transactions have locked is free after five seconds: so long few others get on.
-        stop.wait(chance.uniform(1, 4))
-        chance.shuffle(samples)
-        attempt(lambda: spread(nodes, samples))
-        stop.wait(chance.uniform(1, 4))
+        print(f"kill {number + 1} of {kills}: {summary}", flush=True)
+        if split_keys:
+            split_key = split_keys.pop()
+            counts["splits"] += bool(
+                attempt(lambda: nodes[number % 3].admin.Split(timeout=5, key=flotilla_grpc.logical(split_key)))
+            )
+            samples.append(split_key)
+        # The killed node's locks block most other transactions for five seconds. Pause so that the workload makes
+        # progress between kills.
+        stop.wait(rng.uniform(1, 4))
+        rng.shuffle(samples)
+        attempt(lambda: spread_leaders(nodes, samples))
+        stop.wait(rng.uniform(1, 4))
 
 
-def judge(cluster, arguments, seed):
-    """One run of the harness; gives what it counted."""
+def run_workload(cluster, arguments, seed):
+    """Runs `flotilla-bench consistency` once and returns the counters from its result line."""
     command = [BENCH, "consistency", "--host", ",".join(cluster.addresses), "--warm-up", "0s", "--seed", str(seed)]
     command += ["--clients", str(arguments.clients), "--duration", f"{arguments.seconds}s"]
     command += ["--isolation", arguments.isolation] if arguments.isolation else []
     done = subprocess.run(command, capture_output=True, text=True, timeout=arguments.seconds + 300)
     line = (done.stdout.splitlines() or [""])[-1]
     if done.returncode != 0 or not line.startswith("result "):
-        raise Failed(f"the harness ended with status {done.returncode}:\n{done.stderr[-20000:]}\n{done.stdout[-5000:]}")
+        raise Failed(
+            f"flotilla-bench exited with status {done.returncode}:\n{done.stderr[-20000:]}\n{done.stdout[-5000:]}"
+        )
     fields = dict(field.split("=", 1) for field in line.split()[1:])
-    return {name: int(fields[name]) for name in FIGURES}
+    return {name: int(fields[name]) for name in COUNTERS}
 
 
 def run(arguments, stores):
     print(f"{arguments.clients} clients; seed {arguments.seed}; stores in {stores}", flush=True)
-    chance, stop, counts = random.Random(arguments.seed), threading.Event(), collections.Counter()
+    rng, stop, counts = random.Random(arguments.seed), threading.Event(), collections.Counter()
     with Cluster(stores) as cluster, concurrent.futures.ThreadPoolExecutor(1) as pool:
         nodes = flotilla_grpc.connect(cluster.addresses)
-        split(nodes, CUTS)
-        wait_for("three voters for every range", lambda: replicated(nodes[0], len(CUTS) + 5), 120, 0.5)
-        trouble = pool.submit(disturb, cluster, nodes, arguments.kills, chance, stop, counts)
+        split(nodes, SPLIT_KEYS)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(SPLIT_KEYS) + 5), 120, 0.5)
+        faults = pool.submit(inject_faults, cluster, nodes, arguments.kills, rng, stop, counts)
         try:
-            while not counts["runs"] or not trouble.done():
-                found = judge(cluster, arguments, arguments.seed + counts["runs"])
+            while not counts["runs"] or not faults.done():
+                found = run_workload(cluster, arguments, arguments.seed + counts["runs"])
                 counts.update(found, runs=1)
-                print(f"judged: {found}", flush=True)
+                print(f"checked: {found}", flush=True)
         finally:
             stop.set()
-        trouble.result()
-        print(f"{len(cluster.checksums())} replicas hashed, each range at one applied index with one hash", flush=True)
-    names = FIGURES + ["kills", "splits", "runs"]
+        faults.result()
+        print(f"{len(cluster.checksums())} replica checksums verified", flush=True)
+    names = COUNTERS + ["kills", "splits", "runs"]
     print(f"result {' '.join(f'{name}={counts[name]}' for name in names)}", flush=True)
     return 0
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--kills", type=int, default=10)
-    parser.add_argument("--clients", type=int, default=12)
-    parser.add_argument("--seconds", type=int, default=20, help="how long one run of the harness takes")
-    parser.add_argument("--isolation", help="levels, comma-separated, as the harness knows them; all by default")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="of the script's own choices")
-    return enter(parser, run, "histories")
+    parser.add_argument("--kills", type=int, default=10, help="number of leader kills")
+    parser.add_argument("--clients", type=int, default=12, help="number of concurrent clients")
+    parser.add_argument("--seconds", type=int, default=20, help="duration of each workload run")
+    parser.add_argument("--isolation", help="comma-separated isolation levels, passed to flotilla-bench (default: all)")
+    parser.add_argument(
+        "--seed", type=int, default=random.randrange(1 << 32), help="random seed for the workload and the faults"
+    )
+    return run_script(parser, run, "histories")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,10 @@
 #!/usr/bin/env python3
-"""What transactions cost a client of node 1, which leads all ranges, while the two other nodes stand in other datacenters:
-all that passes between two nodes goes through a proxy that holds it for 10 ms each way. One client, one operation at a time,
-on a cluster that does nothing else. Nothing is asserted of the figures; what was written must be there in the end."""
+"""Measures transaction latency with the three nodes in emulated datacenters.
+
+All traffic between nodes passes through a proxy that delays it, by 10 ms each way by default. One client sends one
+operation at a time to node 1, which by default leads all ranges. Latencies are reported but not asserted. The run fails
+if an acknowledged write is lost or too many operations fail.
+"""
 
 import argparse
 import collections
@@ -14,18 +17,18 @@ import grpc
 
 import flotilla_grpc
 from bank import Txn
-from cluster import Cluster, Failed, enter, wait_for
+from cluster import Cluster, Failed, run_script, wait_for
 from delay import Delay
-from load import RETRY, RequestIds, attempt, attempt_status, ranges, replicated, split, verify
+from load import RETRYABLE, RequestIds, attempt, is_replicated, ranges, split, store_id, verify
 
-# The first keys of six ranges. The first is for what stays in one range, the others for what does not.
+# Start keys of six ranges. Single-range operations use the first; multi-range operations use the other five.
 RANGES = [b"a", b"b", b"c", b"d", b"e", b"f"]
-# Samples that may fail, of a hundred: a lease or a leader may move once.
-FAILED_MAX = 2
+# Percentage of operations that may fail, which allows for an occasional leader change.
+MAX_FAILED_PERCENT = 2
 
 
-class Apart(Cluster):
-    """Three nodes, each in a datacenter of its own: whoever dials a node goes through the proxy in front of it."""
+class DelayedCluster(Cluster):
+    """A cluster in which every connection between nodes passes through a delaying proxy."""
 
     def __init__(self, stores, milliseconds):
         super().__init__(stores)
@@ -41,155 +44,166 @@ class Apart(Cluster):
         self.delay.stop()
 
 
-def lead_all(node, store):
-    """Has one store lead every range, and waits until the ranges say so."""
+def move_all_leaders(node, store):
+    """Transfers the leadership of every range to `store` and returns the elapsed seconds."""
 
-    def led():
+    def all_moved():
         found = ranges(node)
         elsewhere = [entry for entry in found if not entry.HasField("leaseholder") or entry.leaseholder != store]
         for entry in elsewhere:
-            # Who has led for a moment only may not hand over yet: it is asked again.
+            # A newly elected leader may reject the transfer. The next poll retries it.
             attempt(lambda: node.admin.TransferLeader(range_id=entry.descriptor.range_id, to_store=store))
         return found and not elsewhere
 
-    return wait_for("one leader for all ranges", led, seconds=60, pause=0.5)
+    return wait_for("one store to lead all ranges", all_moved, seconds=60, pause=0.5)
 
 
 class Client:
-    """What is measured. Every operation has keys of its own, so that none meets what another has locked."""
+    """Builds the operations to measure. Each operation writes new keys, so operations do not contend."""
 
     def __init__(self, node):
         self.kv, self.node = node.kv, node
         self.ids, self.number = RequestIds(), 0
-        # What the present operation writes.
-        self.fresh = {}
+        # The rows that the current operation writes.
+        self.written = {}
 
-    def rows(self, spread, count=10):
-        """Keys in the first range, or over the five others, with fresh values."""
+    def rows(self, multi_range, count=10):
+        """Returns new rows with random values, either in the first range or spread over the other five."""
         self.number += 1
-        places = [RANGES[1 + n % 5] if spread else RANGES[0] for n in range(count)]
-        rows = {b"%s/%06d/%d" % (place, self.number, n): os.urandom(50).hex().encode() for n, place in enumerate(places)}
-        self.fresh = rows
+        prefixes = [RANGES[1 + n % 5] if multi_range else RANGES[0] for n in range(count)]
+        rows = {
+            b"%s/%06d/%d" % (prefix, self.number, n): os.urandom(50).hex().encode() for n, prefix in enumerate(prefixes)
+        }
+        self.written = rows
         return [{"key": key, "value": value} for key, value in rows.items()]
 
-    def absent(self, place):
-        return b"%s/nobody" % place
+    def absent(self, prefix):
+        return b"%s/absent" % prefix
 
     def put(self):
-        (row,) = self.rows(spread=False, count=1)
+        (row,) = self.rows(multi_range=False, count=1)
         return lambda: self.kv.Put(request_id=self.ids.next(), **row)
 
-    def batch(self, spread):
-        ops = [{"put": row} for row in self.rows(spread)]
+    def batch(self, multi_range):
+        ops = [{"put": row} for row in self.rows(multi_range)]
         return lambda: self.kv.Batch(ops=ops, request_id=self.ids.next())
 
-    def transact(self, places, spread, compare):
-        """Ten puts, and beside them a comparison or a get in each of some ranges."""
-        compares = [{"key": self.absent(place)} for place in places] if compare else []
-        gets = [] if compare else [{"get": self.absent(place)} for place in places]
-        then = gets + [{"put": row} for row in self.rows(spread)]
+    def transact(self, prefixes, multi_range, compare):
+        """Builds a one-shot transaction of ten puts, plus a comparison or a get under each of `prefixes`."""
+        compares = [{"key": self.absent(prefix)} for prefix in prefixes] if compare else []
+        gets = [] if compare else [{"get": self.absent(prefix)} for prefix in prefixes]
+        ops = gets + [{"put": row} for row in self.rows(multi_range)]
 
         def call():
-            done = self.kv.Transact(compare=compares, success=then, request_id=self.ids.next())
-            if not done.succeeded or len(done.results) != len(then):
-                raise Failed(f"a transaction was not done in one try: {done}")
+            done = self.kv.Transact(compare=compares, success=ops, request_id=self.ids.next())
+            if not done.succeeded or len(done.results) != len(ops):
+                raise Failed(f"unexpected response to a one-shot transaction: {done}")
 
         return call
 
-    def interactive(self, spread, count, at_once):
-        rows = self.rows(spread, count)
+    def interactive(self, multi_range, count, pipelined):
+        rows = self.rows(multi_range, count)
 
         def call():
             with Txn(self.node) as txn:
                 for row in rows:
                     txn.send(put=row)
-                    if not at_once:
+                    if not pipelined:
                         txn.receive()
-                for _ in rows if at_once else ():
+                for _ in rows if pipelined else ():
                     txn.receive()
                 txn.step(commit={})
 
         return call
 
-    def again(self):
-        """The second of two batches over the same keys: the locks of the first are still there when it comes."""
-        rows = self.rows(spread=True)
+    def repeated_batch(self):
+        """Sends a batch and returns a second batch on the same keys, which finds the first one's intents."""
+        rows = self.rows(multi_range=True)
         ops = [{"put": row} for row in rows]
         self.kv.Batch(ops=ops, request_id=self.ids.next())
         return lambda: self.kv.Batch(ops=ops, request_id=self.ids.next())
 
 
-def deeds(client):
-    """What is measured, by name; each makes a call whose preparation does not count."""
+def operations(client):
+    """Returns a map from name to (title, prepare). `prepare()` is not timed; it returns the function to time."""
     first, others = RANGES[:1], RANGES[1:]
     return {
         "put": ("one put", client.put),
-        "one_batch": ("batch: 10 keys, one range", lambda: client.batch(spread=False)),
+        "one_batch": ("batch: 10 keys, one range", lambda: client.batch(multi_range=False)),
         "one_compare": ("comparison and 10 puts, one range", lambda: client.transact(first, False, compare=True)),
-        "five_batch": ("batch: 10 keys, 5 ranges", lambda: client.batch(spread=True)),
+        "five_batch": ("batch: 10 keys, 5 ranges", lambda: client.batch(multi_range=True)),
         "five_gets": ("5 gets and 10 puts, 5 ranges", lambda: client.transact(others, True, compare=False)),
-        "five_again": ("batch: 10 keys, 5 ranges, the same keys again at once", client.again),
+        "five_again": ("batch: 10 keys, 5 ranges, same keys as previous batch", client.repeated_batch),
         "five_compares": ("5 comparisons and 10 puts, 5 ranges", lambda: client.transact(others, True, compare=True)),
-        "txn_one": ("interactive: one put", lambda: client.interactive(False, 1, at_once=False)),
-        "txn_ten": ("interactive: 10 puts, 5 ranges, one by one", lambda: client.interactive(True, 10, at_once=False)),
-        "txn_sent": ("interactive: 10 puts, 5 ranges, sent at once", lambda: client.interactive(True, 10, at_once=True)),
+        "txn_one": ("interactive: one put", lambda: client.interactive(False, 1, pipelined=False)),
+        "txn_ten": (
+            "interactive: 10 puts, 5 ranges, sequential",
+            lambda: client.interactive(True, 10, pipelined=False),
+        ),
+        "txn_sent": ("interactive: 10 puts, 5 ranges, pipelined", lambda: client.interactive(True, 10, pipelined=True)),
     }
 
 
 def measure(node, store, rounds, records):
-    """Seconds of each deed. They take turns, so that the noise of a shared machine hits all alike."""
+    """Returns the latency number of samples per operation, in seconds.
+
+    The operations are interleaved, so that noise on a shared machine affects all of them equally.
+    """
     client = Client(node)
     seconds, failed = collections.defaultdict(list), collections.Counter()
     for number in range(-5, rounds):
         if number % 50 == 0:
-            lead_all(node, store)
+            move_all_leaders(node, store)
             print(f"round {number} of {rounds}", flush=True)
-        for name, (_, prepare) in deeds(client).items():
+        for name, (_, prepare) in operations(client).items():
             try:
                 call = prepare()
                 start = time.perf_counter()
                 call()
-                took = time.perf_counter() - start
+                elapsed = time.perf_counter() - start
             except grpc.RpcError as error:
-                if error.code() not in RETRY:
+                if error.code() not in RETRYABLE:
                     raise
-                # Whether it was done is not known, and not asked.
+                # The result may be ambiguous, so these rows are not verified.
                 failed[flotilla_grpc.reason(error)] += 1
                 continue
-            records.update(client.fresh)
-            # The first rounds find out where the ranges are.
+            records.update(client.written)
+            # Rounds below zero only warm up the range cache.
             if number >= 0:
-                seconds[name].append(took)
-    for why, count in failed.items():
-        print(f"{count} failed: {why}")
-    if failed.total() * 100 > FAILED_MAX * rounds * len(seconds):
+                seconds[name].append(elapsed)
+    for cause, count in failed.items():
+        print(f"{count} failed: {cause}")
+    if failed.total() * 100 > MAX_FAILED_PERCENT * rounds * len(seconds):
         raise Failed("too many operations failed")
     return seconds
 
 
-def show(seconds, names):
-    """The table, and the medians in milliseconds."""
-    medians = {name: statistics.median(all_of) * 1000 for name, all_of in seconds.items()}
+def print_table(seconds, names):
+    """Prints the latency table and returns the medians in milliseconds."""
+    medians = {name: statistics.median(samples) * 1000 for name, samples in seconds.items()}
     print(f"{'':<56}{'median ms':>10}{'p90 ms':>10}{'ratio':>8}")
-    for name, all_of in seconds.items():
-        p90 = statistics.quantiles(all_of, n=10)[-1] * 1000
+    for name, samples in seconds.items():
+        p90 = statistics.quantiles(samples, n=10)[-1] * 1000
         print(f"{names[name]:<56}{medians[name]:>10.2f}{p90:>10.2f}{medians[name] / medians['put']:>8.2f}")
     return medians
 
 
 def run(arguments, stores):
     records = {}
-    with Apart(stores, arguments.delay) as cluster:
+    with DelayedCluster(stores, arguments.delay) as cluster:
         nodes = flotilla_grpc.connect(cluster.addresses)
         split(nodes, RANGES)
-        wait_for("three voters for every range", lambda: replicated(nodes[0], len(RANGES) + 5), 120, 0.5)
-        store = attempt_status(nodes[arguments.leader - 1])
-        took = lead_all(nodes[0], store)
-        print(f"node {arguments.leader} leads all ranges after {took:.1f} s; {arguments.delay} ms each way between nodes", flush=True)
+        wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(RANGES) + 5), 120, 0.5)
+        store = store_id(nodes[arguments.leader - 1])
+        elapsed = move_all_leaders(nodes[0], store)
+        print(
+            f"node {arguments.leader} leads all ranges after {elapsed:.1f} s; one-way delay {arguments.delay} ms",
+            flush=True,
+        )
         seconds = measure(nodes[0], store, arguments.rounds, records)
         intact, _ = verify(nodes, records, set(records))
-    names = {name: title for name, (title, _) in deeds(Client(nodes[0])).items()}
-    medians = show(seconds, names)
+    names = {name: title for name, (title, _) in operations(Client(nodes[0])).items()}
+    medians = print_table(seconds, names)
     ratio = {name: median / medians["put"] for name, median in medians.items()}
     lost = len(records) - len(intact)
     print(
@@ -203,10 +217,10 @@ def run(arguments, stores):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=200, help="samples of each operation")
-    parser.add_argument("--delay", type=float, default=10, help="milliseconds that a message between two nodes takes")
+    parser.add_argument("--rounds", type=int, default=200, help="number of samples per operation")
+    parser.add_argument("--delay", type=float, default=10, help="one-way delay between nodes, in milliseconds")
     parser.add_argument("--leader", type=int, choices=(1, 2, 3), default=1, help="the node that leads all ranges")
-    return enter(parser, run, "latency")
+    return run_script(parser, run, "latency")
 
 
 if __name__ == "__main__":

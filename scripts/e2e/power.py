@@ -1,8 +1,11 @@
-"""The load run with power cuts: each store lies on a file system of its own, which is shut down without writing anything
-back before its node is killed. What was not synced is gone then, as behind a power cut; a killed process alone loses
-nothing that it wrote. Every fourth cut takes all three nodes at once.
+"""Runs the load scenario with simulated power failures.
 
-Needs root, for loop mounts, and says so."""
+Killing a process does not lose data that it has written, because the page cache survives. In this scenario each store
+has its own ext4 file system, which is shut down without writeback before the node is killed, so unsynced data is lost.
+Every fourth failure hits all three nodes at once.
+
+Requires root for loop mounts.
+"""
 
 import argparse
 import fcntl
@@ -12,12 +15,12 @@ import struct
 import subprocess
 import sys
 
-from cluster import Cluster, Failed, enter, wait_for
-from load import options, run
+from cluster import Cluster, Failed, run_script, wait_for
+from load import add_options, run
 
-# _IOR('X', 125, __u32) of ext4, with EXT4_GOING_FLAGS_NOLOGFLUSH: as if the power were gone.
+# EXT4_IOC_SHUTDOWN (_IOR('X', 125, __u32)) with EXT4_GOING_FLAGS_NOLOGFLUSH simulates a power failure.
 SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
-# Sparse: it takes on this disk what is written to it.
+# Size of each disk image. The image is sparse, so only written blocks use space.
 DISK_BYTES = 16 << 30
 
 
@@ -28,7 +31,7 @@ def system(*command):
 
 
 class Disk:
-    """A file system in a file."""
+    """An ext4 file system in a loop-mounted image file."""
 
     def __init__(self, image, mount):
         self.image, self.mount = image, mount
@@ -40,8 +43,8 @@ class Disk:
     def attach(self):
         system("mount", "-o", "loop", str(self.image), str(self.mount))
 
-    def cut(self):
-        """Nothing reaches the disk any more."""
+    def cut_power(self):
+        """Shuts the file system down, discarding all unsynced data."""
         fd = os.open(self.mount, os.O_RDONLY)
         try:
             fcntl.ioctl(fd, SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -49,32 +52,35 @@ class Disk:
             os.close(fd)
 
     def detach(self):
-        wait_for(f"{self.mount} is free", lambda: subprocess.run(["umount", str(self.mount)], capture_output=True).returncode == 0)
+        wait_for(
+            f"{self.mount} to unmount",
+            lambda: subprocess.run(["umount", str(self.mount)], capture_output=True).returncode == 0,
+        )
 
 
-class Cuttable(Cluster):
-    """Three nodes whose disks lose what was not synced."""
+class PowerCutCluster(Cluster):
+    """A cluster whose nodes lose unsynced data when they crash."""
 
     def __init__(self, stores):
         super().__init__(stores)
-        self.disks, self.cuts = {}, 0
+        self.disks, self.power_cuts = {}, 0
         for node in self.nodes:
             disk = Disk(pathlib.Path(stores) / f"disk{node.number}.img", pathlib.Path(stores) / f"disk{node.number}")
             disk.attach()
             self.disks[node.number] = disk
-            # The root of a file system holds things that are not a store's.
+            # Use a subdirectory, because the root of the file system contains lost+found.
             node.store = disk.mount / "store"
 
     def crash(self, node):
-        self.cuts += 1
-        for node in self.nodes if self.cuts % 4 == 0 else [node]:
-            self.disks[node.number].cut()
+        self.power_cuts += 1
+        for node in self.nodes if self.power_cuts % 4 == 0 else [node]:
+            self.disks[node.number].cut_power()
             node.kill()
             self.disks[node.number].detach()
 
-    def revive(self, node):
+    def restart(self, node):
         for node in self.nodes:
-            if node.ended():
+            if node.has_exited():
                 self.disks[node.number].attach()
                 node.start()
 
@@ -86,11 +92,11 @@ class Cuttable(Cluster):
 
 def main():
     if os.geteuid() != 0:
-        print("failed: loop mounts need root: run it with sudo", file=sys.stderr)
+        print("failed: loop mounts require root; run this scenario with sudo", file=sys.stderr)
         return 1
     parser = argparse.ArgumentParser(description=__doc__)
-    options(parser)
-    return enter(parser, lambda arguments, stores: run(arguments, stores, Cuttable), "power")
+    add_options(parser)
+    return run_script(parser, lambda arguments, stores: run(arguments, stores, PowerCutCluster), "power")
 
 
 if __name__ == "__main__":
