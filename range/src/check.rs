@@ -1,4 +1,4 @@
-//! Replica hashing and comparison for consistency checks (docs/design/durability.md, "Checking that replicas agree").
+//! Replica hashing and comparison for consistency checks (docs/design/durability.md, "Consistency checks").
 //!
 //! The hash covers the data that must be identical on all replicas at the same applied index. It excludes data that may
 //! legitimately differ: replica-local records, the `via_snapshot` flag, and versions that garbage collection may remove

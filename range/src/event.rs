@@ -104,7 +104,7 @@ pub enum Event {
         reason: String,
     },
     /// A consistency check found that the local replica differs from the majority of its range
-    /// (docs/design/durability.md, "Checking that replicas agree").
+    /// (docs/design/durability.md, "Consistency checks").
     Inconsistent {
         /// The range.
         range: RangeId,

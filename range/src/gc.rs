@@ -40,7 +40,7 @@ impl Default for GcConfig {
     }
 }
 
-/// Returns the highest GC threshold that a range may have (docs/design/durability.md, "Old versions").
+/// Returns the highest GC threshold that a range may have (docs/design/durability.md, "MVCC garbage collection").
 ///
 /// The result is at most `now - ttl`, where `now` is the current time or the time at which the protected timestamps
 /// were read. It is also below `protected`, the lowest protected timestamp in the range, and below `lock`, the

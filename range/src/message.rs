@@ -56,8 +56,7 @@ pub struct RaftHeartbeatResponse {
     pub commit: LogIndex,
     /// The follower's applied index.
     pub applied: LogIndex,
-    /// The running checksum of the commands applied up to `applied` (docs/design/durability.md, "Checking that replicas
-    /// agree").
+    /// The running checksum of the commands applied up to `applied` (docs/design/durability.md, "Consistency checks").
     pub checksum: u64,
     /// The support epoch of the follower's durable lead support for this leader and term, or 0 if there is none.
     pub lead_epoch: u64,

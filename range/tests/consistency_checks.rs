@@ -1,4 +1,4 @@
-//! How replicas react to the result of a consistency check (docs/design/durability.md, "Checking that replicas agree").
+//! How replicas react to the result of a consistency check (docs/design/durability.md, "Consistency checks").
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Historical reads at followers (docs/design/transactions.md, "Reads of the past").
+//! Historical reads at followers (docs/design/transactions.md, "Follower reads").
 
 use std::time::Duration;
 

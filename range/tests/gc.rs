@@ -1,5 +1,5 @@
 //! MVCC garbage collection: old versions are removed, and reads that would need them are rejected
-//! (docs/design/durability.md, "Old versions").
+//! (docs/design/durability.md, "MVCC garbage collection").
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! MVCC garbage collection in compaction filters (docs/design/durability.md, "Old versions").
+//! MVCC garbage collection in compaction filters (docs/design/durability.md, "MVCC garbage collection").
 //!
 //! Each range has a GC threshold, which is raised through its Raft log. Reads at or below the threshold are rejected.
 //! Of a key's versions at or below the threshold, the remaining reads can see only the newest, and not even that if it

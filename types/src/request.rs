@@ -230,7 +230,7 @@ pub enum Admin {
         target: ConfTarget,
     },
     /// Starts a consistency check: every replica hashes its state at the same applied index (docs/design/durability.md,
-    /// "Checking that replicas agree").
+    /// "Consistency checks").
     Check {
         /// The id under which the caller collects the hashes.
         check: CheckId,

@@ -1,6 +1,6 @@
 //! The consistency checker: periodically has all replicas of each range hash their data, compares the hashes, and
-//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Checking that replicas agree"). It
-//! is active only on the node that leads the system range.
+//! quarantines replicas that disagree with the majority (docs/design/durability.md, "Consistency checks"). It is active
+//! only on the node that leads the system range.
 //!
 //! Ranges are checked one at a time, so the load does not depend on their number. A range is due:
 //!

@@ -84,8 +84,8 @@ pub enum Command {
         /// The closed timestamp. No further write is applied at or below it, except by resolving an existing intent.
         at: Timestamp,
     },
-    /// Raises the GC threshold, so that old versions can be garbage-collected (docs/design/durability.md, "Old
-    /// versions").
+    /// Raises the GC threshold, so that old versions can be garbage-collected (docs/design/durability.md,
+    /// "MVCC garbage collection").
     Gc {
         /// The new threshold. Reads at or below it are rejected. A value below the current threshold has no effect.
         threshold: Timestamp,

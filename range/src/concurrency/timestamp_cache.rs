@@ -7,9 +7,8 @@
 //!
 //! Point reads are keyed by a fingerprint of the key and kept in two generations. Span reads are split at each other's
 //! bounds into segments, stored as a map from start key to timestamp. A segment extends to the next start key. Reads
-//! older than `CLOSED_TIMESTAMP_LAG` are evicted, because leaders no longer write there
-//! (docs/design/transactions.md, "Reads of the past"). A store's memory use therefore depends on its read rate, not
-//! on its number of ranges.
+//! older than `CLOSED_TIMESTAMP_LAG` are evicted, because leaders no longer write there (docs/design/transactions.md,
+//! "Follower reads"). A store's memory use therefore depends on its read rate, not on its number of ranges.
 
 use std::collections::BTreeMap;
 

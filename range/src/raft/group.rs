@@ -286,7 +286,7 @@ fn check_boot(boot: &GroupBoot<'_>) -> Result<(), QuarantineReason> {
 }
 
 impl Group {
-    /// Starts the group from its durable state (docs/design/durability.md, "The directory, and a start").
+    /// Starts the group from its durable state (docs/design/durability.md, "Startup").
     ///
     /// # Errors
     /// The log and the applied state contradict each other, or raft-rs panicked. The replica must be quarantined.

@@ -219,7 +219,7 @@ fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<By
     engine.get(&keys::range_record(range, record))?.ok_or(missing)
 }
 
-/// Checks that a replica's log matches its applied state (docs/design/durability.md, "The directory, and a start").
+/// Checks that a replica's log matches its applied state (docs/design/durability.md, "Startup").
 fn check_log(head: Option<&LogHead>, me: ReplicaId, applied: LogPos) -> Result<LogHead, &'static str> {
     let head = head.ok_or("the replica has state in the engine but no Raft log")?;
     if head.replica != me {

@@ -1,4 +1,4 @@
-//! The store-wide part of MVCC garbage collection (docs/design/durability.md, "Old versions").
+//! The store-wide part of MVCC garbage collection (docs/design/durability.md, "MVCC garbage collection").
 //!
 //! Leaders raise their GC thresholds (`replica::leader::gc`) with the settings and protected timestamps held here. Once
 //! a threshold is flushed, it is published to the engine's compaction filter and may start a tombstone GC scan. While a

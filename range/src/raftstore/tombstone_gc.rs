@@ -1,4 +1,4 @@
-//! Removes MVCC tombstones of keys that are never written again (docs/design/durability.md, "Old versions").
+//! Removes MVCC tombstones of keys that are never written again (docs/design/durability.md, "MVCC garbage collection").
 //!
 //! A compaction may drop a tombstone only if it includes all SSTs, which rarely happens on a large store. When the
 //! leader has counted enough tombstones below a new GC threshold, each store therefore scans the range once, one page

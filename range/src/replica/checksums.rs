@@ -1,7 +1,7 @@
 //! Running checksums of the applied commands, which the leader compares with its followers' at equal log indexes.
 //!
 //! This catches replicas that applied different commands, at almost no cost. Differences in stored data are found by
-//! the periodic consistency check (docs/design/durability.md, "Checking that replicas agree").
+//! the periodic consistency check (docs/design/durability.md, "Consistency checks").
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,4 +1,4 @@
-//! What consistency checks have found about a replica (docs/design/durability.md, "Checking that replicas agree").
+//! What consistency checks have found about a replica (docs/design/durability.md, "Consistency checks").
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Opens and validates a store's engines. These steps complete before the store sends any message
-//! (docs/design/durability.md, "The directory, and a start").
+//! (docs/design/durability.md, "Startup").
 
 use std::sync::Arc;
 

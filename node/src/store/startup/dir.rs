@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A directory is never repaired, and unknown files are never overwritten. Each error states what was found and what
-//! the operator can do (docs/design/durability.md, "The directory, and a start").
+//! the operator can do (docs/design/durability.md, "Startup").
 
 use std::fs::{self, File};
 use std::io;

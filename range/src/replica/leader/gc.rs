@@ -1,4 +1,5 @@
-//! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md, "Old versions").
+//! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md,
+//! "MVCC garbage collection").
 //!
 //! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they are
 //! sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
