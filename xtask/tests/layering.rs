@@ -92,8 +92,8 @@ fn identifiers(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
-/// Returns the imports between the top-level modules of a crate. An import of a name that the crate root re-exports counts
-/// as an import of the module that defines it.
+/// Returns the imports between the top-level modules of a crate. An import of a name that the crate root re-exports
+/// counts as an import of the module that defines it.
 fn module_imports(src: &Path) -> BTreeSet<(String, String)> {
     let root = code_of(
         &["lib.rs", "main.rs"]

@@ -126,8 +126,8 @@ impl RangeState {
         }
     }
 
-    /// Rejects a read at or below the GC threshold. The threshold itself is excluded, because the tombstone of a key that was
-    /// deleted at exactly that time may be gone.
+    /// Rejects a read at or below the GC threshold. The threshold itself is excluded, because the tombstone of a key
+    /// that was deleted at exactly that time may be gone.
     pub(crate) fn check_gc_threshold(&self, timestamp: Timestamp) -> Result<(), RangeError> {
         check_above(self.thresholds.gc, timestamp)
     }

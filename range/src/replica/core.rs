@@ -96,8 +96,8 @@ impl ReplicaCore {
         self.state.descriptor.replica(leader).map(|replica| replica.store)
     }
 
-    /// Returns whether this replica can either serve a request or redirect it. A quarantined replica will never learn of a
-    /// leader, so waiting for one is pointless there too.
+    /// Returns whether this replica can either serve a request or redirect it. A quarantined replica will never learn
+    /// of a leader, so waiting for one is pointless there too.
     pub(super) fn leader_is_known(&self) -> bool {
         let role = self.group.role();
         self.group.quarantine_reason().is_some()
@@ -110,7 +110,8 @@ impl ReplicaCore {
         self.leader_wait.is_open(ctx.mono) && !self.leader_is_known()
     }
 
-    /// Returns whether the follower `replica` is close to the end of the log, both in entries and in bytes. A few entries can be large.
+    /// Returns whether the follower `replica` is close to the end of the log, both in entries and in bytes. A few
+    /// entries can be large.
     pub(super) fn has_caught_up(&self, replica: ReplicaId) -> bool {
         let group = &self.group;
         let lag_bytes = |matched| self.retention.bytes_above(matched, group.truncated().index, group.last().index);
@@ -128,7 +129,8 @@ impl ReplicaCore {
         RangeError::NotLeaseholder { range: self.range(), leader, term: self.group.term() }
     }
 
-    /// Returns the error for a `span` that is not entirely within the range, with the descriptors that this replica knows.
+    /// Returns the error for a `span` that is not entirely within the range, with the descriptors that this replica
+    /// knows.
     pub(super) fn range_mismatch(&self, span: KeySpan) -> RangeError {
         let split_off = self.split_off.as_deref().filter(|right| right.span.overlaps(&span)).cloned();
         let known = split_off.into_iter().chain([self.state.descriptor.clone()]).collect();
@@ -180,7 +182,8 @@ impl ReplicaCore {
         ReadWindow { at, limit: at.plus(self.group.max_offset()) }
     }
 
-    /// Returns whether the lease, or a ReadIndex round of this term, allows serving a read (docs/design/leases.md, 6.1).
+    /// Returns whether the lease, or a ReadIndex round of this term, allows serving a read (docs/design/leases.md,
+    /// 6.1).
     ///
     /// The lease must cover the uncertainty limit and not only the read timestamp: a successor whose clock is ahead may
     /// already have acknowledged a write at a timestamp that the local clock has not reached.

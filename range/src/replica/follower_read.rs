@@ -71,8 +71,8 @@ fn evaluate(
     match command {
         RangeCommand::Read { read, .. } => eval::read(engine, read, ReadWindow::exactly(oldest)).map(Some),
         RangeCommand::Txn { header, op } => {
-            // The transaction will read other ranges at the same timestamp. Stay far enough behind that their followers,
-            // which learn of commits through heartbeats, have closed it too.
+            // The transaction will read other ranges at the same timestamp. Stay far enough behind that their
+            // followers, which learn of commits through heartbeats, have closed it too.
             let latest = resolved.minus(CLOSE_INTERVAL * 2 + core.group.heartbeat_interval());
             let read = if header.can_forward { latest.max(oldest) } else { oldest };
             // Below the resolved timestamp no lock matters, and a historical transaction holds none of its own.
@@ -86,8 +86,8 @@ fn evaluate(
     }
 }
 
-/// Returns the highest timestamp that is closed and below every intent in `span`. The scan stops as soon as the result is
-/// below `oldest`. Returns zero if there are too many locks to scan; the leaseholder pages through them.
+/// Returns the highest timestamp that is closed and below every intent in `span`. The scan stops as soon as the result
+/// is below `oldest`. Returns zero if there are too many locks to scan; the leaseholder pages through them.
 fn resolved_timestamp(
     core: &mut ReplicaCore,
     ctx: &Ctx<'_>,

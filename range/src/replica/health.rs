@@ -43,7 +43,8 @@ impl Health {
         self.diverged = diverged;
     }
 
-    /// Returns whether the replica was found inconsistent so recently that a leader may still try to transfer leadership.
+    /// Returns whether the replica was found inconsistent so recently that a leader may still try to transfer
+    /// leadership.
     pub(super) fn in_transfer_grace(&self, mono: Duration) -> bool {
         self.inconsistency.as_ref().is_some_and(|found| mono.saturating_sub(found.found_at) < TRANSFER_GRACE)
     }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use super::request::PendingRequest;
 
-/// Longest wait. A transfer takes a few round trips and syncs, and half a second more if the old leader has to take over
-/// again.
+/// Longest wait. A transfer takes a few round trips and syncs, and half a second more if the old leader has to take
+/// over again.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 
 /// Requests that wait until the range has a known leader that can serve.
@@ -43,8 +43,8 @@ impl LeaderWaitQueue {
         self.waiting.push(pending.restarted());
     }
 
-    /// Removes the requests whose deadline has passed. Once the leader is known or the wait is over, removes all of them
-    /// and closes the queue.
+    /// Removes the requests whose deadline has passed. Once the leader is known or the wait is over, removes all of
+    /// them and closes the queue.
     pub(super) fn take_due(&mut self, leader_is_known: bool, mono: Duration) -> Vec<PendingRequest> {
         if leader_is_known || !self.is_open(mono) {
             return std::mem::take(self).waiting;

@@ -8,11 +8,12 @@
 //!  └── Option<Leader>  for one term of leadership: latches, timestamp cache, proposals, lock waits, GC
 //! ```
 //!
-//! [`Replica::role_changed`] creates and drops the [`Leader`], so nothing from one term can leak into the next. `Replica`
-//! itself is the interface for the raftstore: it routes requests to the leader, serves follower reads, and applies
-//! committed entries.
+//! [`Replica::role_changed`] creates and drops the [`Leader`], so nothing from one term can leak into the next.
+//! `Replica` itself is the interface for the raftstore: it routes requests to the leader, serves follower reads, and
+//! applies committed entries.
 //!
-//! Every request receives exactly one [`Effect::Reply`], whichever step it ends in. The [`leader`] module shows the steps.
+//! Every request receives exactly one [`Effect::Reply`], whichever step it ends in. The [`leader`] module shows the
+//! steps.
 
 pub(crate) mod apply;
 mod checksums;
@@ -274,8 +275,8 @@ impl Replica {
         }
     }
 
-    /// Evaluates the requests that hold their latches, proposes their writes, and starts a ReadIndex round for the reads
-    /// that the lease does not cover.
+    /// Evaluates the requests that hold their latches, proposes their writes, and starts a ReadIndex round for the
+    /// reads that the lease does not cover.
     pub(crate) fn evaluate(&mut self, ctx: &Ctx<'_>, gc: &GcConfig, engine: &dyn Reader, out: &mut IterationOutput) {
         self.core.propose_lease_start(ctx);
         if let Some((leader, core)) = self.leading() {
@@ -348,7 +349,8 @@ impl Replica {
         }
     }
 
-    /// Ends the lease and campaigns in a new term, to reach a follower whose term is ahead (docs/design/leases.md, 5.4).
+    /// Ends the lease and campaigns in a new term, to reach a follower whose term is ahead (docs/design/leases.md,
+    /// 5.4).
     pub(crate) fn catch_up_term(&mut self, ctx: &Ctx<'_>) {
         if let Some((leader, core)) = self.leading() {
             leader.catch_up_term(core, ctx);
@@ -418,8 +420,8 @@ impl Replica {
 
     // Health.
 
-    /// Records a follower's applied index and compares its checksum with the leader's. Returns `true` the first time that
-    /// the follower is found to differ. The caller has checked that the response is for the current term.
+    /// Records a follower's applied index and compares its checksum with the leader's. Returns `true` the first time
+    /// that the follower is found to differ. The caller has checked that the response is for the current term.
     pub(crate) fn on_follower_applied(&mut self, response: &RaftHeartbeatResponse) -> bool {
         if let Some(leader) = &mut self.leader {
             leader.record_follower_applied(response.from, response.applied);
@@ -465,7 +467,8 @@ impl Replica {
 
     // Background work of the leader.
 
-    /// Runs the leader's periodic work that is due: dedup record expiry, abandoned lock cleanup and MVCC garbage collection.
+    /// Runs the leader's periodic work that is due: dedup record expiry, abandoned lock cleanup and MVCC garbage
+    /// collection.
     pub(crate) fn run_maintenance(
         &mut self,
         ctx: &Ctx<'_>,
@@ -489,8 +492,8 @@ impl Replica {
         self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, gc, engine))
     }
 
-    /// Returns whether any live replica of the range is on a full disk. A follower regains space only when its leader raises
-    /// the GC threshold.
+    /// Returns whether any live replica of the range is on a full disk. A follower regains space only when its leader
+    /// raises the GC threshold.
     pub(crate) fn has_full_disk(&self, ctx: &Ctx<'_>, local_disk_full: bool) -> bool {
         let is_full = |store: StoreId| ctx.support.full_disks().contains(&store) && ctx.support.supports(store);
         local_disk_full || self.descriptor().replicas.iter().any(|replica| is_full(replica.store))
@@ -577,8 +580,8 @@ impl Replica {
         sleep::supporters(&self.core.group, self.descriptor(), ctx)
     }
 
-    /// Wakes the replica. With `briefly`, only a heartbeat is due, and the leader offers sleep again without waiting for
-    /// `idle` to pass.
+    /// Wakes the replica. With `briefly`, only a heartbeat is due, and the leader offers sleep again without waiting
+    /// for `idle` to pass.
     pub(crate) fn wake(&mut self, ctx: &Ctx<'_>, idle: Duration, briefly: bool) {
         if let Some((leader, core)) = self.leading() {
             let idle_since = if briefly { ctx.mono.saturating_sub(idle) } else { ctx.mono };

@@ -75,8 +75,8 @@ pub(super) struct LockWaitState {
 }
 
 impl LockWaitState {
-    /// Returns whether the request has waited for a lock. Such a request is exempt from queue limits, because a rejection
-    /// would cost it its position.
+    /// Returns whether the request has waited for a lock. Such a request is exempt from queue limits, because a
+    /// rejection would cost it its position.
     pub(super) const fn has_waited(&self) -> bool {
         self.arrival != 0
     }

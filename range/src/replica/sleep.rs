@@ -1,7 +1,8 @@
 //! The conditions under which the replicas of an idle range fall asleep (docs/design/leases.md, 7.2).
 //!
 //! 1. An idle leader offers sleep by putting its last log index into its heartbeats.
-//! 2. A follower whose log ends at that index, and whose lead support is active, falls asleep and says so in its response.
+//! 2. A follower whose log ends at that index, and whose lead support is active, falls asleep and says so in its
+//!    response.
 //! 3. When every live follower has accepted, the leader falls asleep too.
 //!
 //! A sleeping range is not ticked and sends no messages. Its lease stays valid through store liveness.

@@ -1,8 +1,8 @@
 //! Cleans up the locks of transactions whose coordinator has died.
 //!
 //! A request that is blocked by a lock pushes its transaction. This module covers the locks that block no request: the
-//! leader scans its range page by page and pushes the owners of old locks. The transaction's record decides the outcome,
-//! as for any push. A range that has locks does not sleep, so the scan always finishes.
+//! leader scans its range page by page and pushes the owners of old locks. The transaction's record decides the
+//! outcome, as for any push. A range that has locks does not sleep, so the scan always finishes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -116,7 +116,8 @@ impl AbandonedLocks {
     }
 }
 
-/// Pushes a transaction that looks abandoned. If it has ended or its heartbeat has expired, its locks on `keys` are resolved.
+/// Pushes a transaction that looks abandoned. If it has ended or its heartbeat has expired, its locks on `keys` are
+/// resolved.
 pub(super) fn push_abandoned(range: RangeId, pushee: TxnMeta, keys: Vec<Key>, effects: &mut Vec<Effect>) {
     let push = PushTxn {
         pushee,

@@ -1,8 +1,8 @@
 //! Admin commands that take no latches: membership changes, leadership transfers and consistency checks.
 //!
-//! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the term
-//! serves nothing. The command carries the highest timestamp that was served, so the next leader can write above it
-//! without waiting for the lease to expire.
+//! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the
+//! term serves nothing. The command carries the highest timestamp that was served, so the next leader can write above
+//! it without waiting for the lease to expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,8 +88,8 @@ impl RangeAdmin {
         self.follower_applied.record(follower, applied);
     }
 
-    /// Runs an admin command other than a split. Returns the reply if there is nothing to do, and `None` if a command was
-    /// proposed, in which case `on_applied` replies.
+    /// Runs an admin command other than a split. Returns the reply if there is nothing to do, and `None` if a command
+    /// was proposed, in which case `on_applied` replies.
     pub(super) fn run(
         &mut self,
         core: &mut ReplicaCore,
@@ -176,8 +176,8 @@ impl RangeAdmin {
         }
     }
 
-    /// Proposes leaving a joint configuration as soon as that is possible. The proposal is rejected on a leader that is being
-    /// demoted; such a leader transfers leadership when the placement driver repeats its request.
+    /// Proposes leaving a joint configuration as soon as that is possible. The proposal is rejected on a leader that is
+    /// being demoted; such a leader transfers leadership when the placement driver repeats its request.
     pub(super) fn leave_joint(&self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
         if !core.state.descriptor.is_joint() || !core.group.usable() || core.group.has_pending_conf() {
             return;
@@ -260,8 +260,8 @@ impl RangeAdmin {
             && self.follower_applied.get(replica).is_none_or(|applied| last.saturating_sub(applied.0) <= CAUGHT_UP_LAG)
     }
 
-    /// Proposes `EndLease`, and moves all unproposed requests to the queue that waits for the next leader. Commands that
-    /// are already in the log precede `EndLease` and still take effect.
+    /// Proposes `EndLease`, and moves all unproposed requests to the queue that waits for the next leader. Commands
+    /// that are already in the log precede `EndLease` and still take effect.
     fn end_lease(
         &mut self,
         core: &mut ReplicaCore,

@@ -61,7 +61,8 @@ impl ClosedTimestampState {
         self.requested |= timestamp <= now.minus(CLOSED_TIMESTAMP_LAG);
     }
 
-    /// Returns whether the closed timestamp should be proposed although there is no write. Consumes a pending `request`.
+    /// Returns whether the closed timestamp should be proposed although there is no write. Consumes a pending
+    /// `request`.
     pub(super) fn needs_own_entry(&mut self, mono: Duration, heartbeat_interval: Duration) -> bool {
         let idle = self.stall(mono) >= heartbeat_interval * IDLE_CLOSE_HEARTBEATS;
         !self.proposed && (std::mem::take(&mut self.requested) || idle)

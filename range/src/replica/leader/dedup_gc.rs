@@ -1,12 +1,12 @@
 //! Expires dedup records (docs/design/durability.md, "Requests take effect once").
 //!
 //! Most writes are recognised as retries by the request id in their versions. Range deletions and transactions instead
-//! leave a dedup record, which is needed for as long as the client may retry. While the range is awake, the leader scans
-//! these records page by page and lists the expired ones in a command, so that followers delete the same records without
-//! scanning.
+//! leave a dedup record, which is needed for as long as the client may retry. While the range is awake, the leader
+//! scans these records page by page and lists the expired ones in a command, so that followers delete the same records
+//! without scanning.
 //!
-//! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected as
-//! too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
+//! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected
+//! as too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
 
 use std::time::Duration;
 
@@ -178,7 +178,8 @@ impl DedupGc {
         self.may_have_records = self.usage() != Usage::default();
     }
 
-    /// Reads the next page, consuming `resume_key`, and counts the records that stay. Records that cannot be decoded stay.
+    /// Reads the next page, consuming `resume_key`, and counts the records that stay. Records that cannot be decoded
+    /// stay.
     fn scan_page(
         &mut self,
         engine: &dyn Reader,

@@ -1,11 +1,11 @@
 //! Evaluates a request that holds its latches on the leaseholder.
 //!
-//! The `eval` module computes a request's result from the engine. This module surrounds it with the rules that depend on
-//! the lease and on the leader's memory:
+//! The `eval` module computes a request's result from the engine. This module surrounds it with the rules that depend
+//! on the lease and on the leader's memory:
 //!
 //! - A write is placed above the lease start, the closed timestamp, the GC threshold and every read of its keys.
-//! - Anything that reveals the contents of keys is a read. It needs the lease or a ReadIndex round, and is recorded in the
-//!   timestamp cache before the reply is sent (docs/design/leases.md, 3.8 and 6.1).
+//! - Anything that reveals the contents of keys is a read. It needs the lease or a ReadIndex round, and is recorded in
+//!   the timestamp cache before the reply is sent (docs/design/leases.md, 3.8 and 6.1).
 //! - A request is rejected if the versions or records that would identify it as a retry may have been collected.
 
 use std::collections::BTreeSet;
@@ -249,8 +249,8 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Finishes a write that changes nothing, such as a failed compare-and-swap. Its reply reveals the current value, so it
-    /// counts as a read.
+    /// Finishes a write that changes nothing, such as a failed compare-and-swap. Its reply reveals the current value,
+    /// so it counts as a read.
     fn finish_no_op_write(&mut self, span: &KeySpan, reply: RangeReply) -> Evaluated {
         let at = self.core.current_window(self.ctx).at.max(reply.timestamp);
         if self.core.can_serve(self.ctx, ReadWindow { at, limit: at.plus(self.core.group.max_offset()) }, None) {
@@ -266,8 +266,8 @@ impl Evaluator<'_> {
         Evaluated::Propose(Command::Write(empty), reply)
     }
 
-    /// Records a read at the commit timestamp for each key that a conditional transaction reads without writing it. Returns
-    /// the window to wait for if leadership has to be confirmed first.
+    /// Records a read at the commit timestamp for each key that a conditional transaction reads without writing it.
+    /// Returns the window to wait for if leadership has to be confirmed first.
     fn record_compared_keys(
         &mut self,
         txn: &ConditionalTxn,
@@ -277,8 +277,8 @@ impl Evaluator<'_> {
         let written: BTreeSet<&Key> = versions.changes.iter().map(|(key, _)| key).collect();
         let read: Vec<&Key> = txn.accessed_keys().into_keys().filter(|key| !written.contains(key)).collect();
         let window = ReadWindow::exactly(versions.timestamp);
-        // Up to the current time, the commit of the proposal is proof enough: it carries this store's clock to a quorum,
-        // so any later lease starts above it.
+        // Up to the current time, the commit of the proposal is proof enough: it carries this store's clock to a
+        // quorum, so any later lease starts above it.
         if !read.is_empty() && window.at > self.ctx.now && !self.core.can_serve(self.ctx, window, proof) {
             return Some(window);
         }
@@ -362,8 +362,8 @@ impl Evaluator<'_> {
             }
             _ => above_reads(span),
         };
-        // A GC threshold that is proposed before this lock is applied cannot take the lock into account. Thresholds are a
-        // full TTL old, so a lock that is at most half a TTL old stays above them.
+        // A GC threshold that is proposed before this lock is applied cannot take the lock into account. Thresholds are
+        // a full TTL old, so a lock that is at most half a TTL old stays above them.
         let above_gc = self.ctx.now.minus(self.gc_ttl / 2).max(self.core.state.thresholds.gc.next());
         above_reads.max(above_gc).max(self.core.state.lease.start).max(self.closed.next())
     }
@@ -441,8 +441,8 @@ impl Evaluator<'_> {
             return Ok(Evaluated::NeedsReadIndex(window));
         }
         Ok(match evaluated {
-            // A caller that is told that no intents remain lets the transaction record be deleted. Without a lease, a newer
-            // leader could hold such intents, so an empty command has to prove leadership first.
+            // A caller that is told that no intents remain lets the transaction record be deleted. Without a lease, a
+            // newer leader could hold such intents, so an empty command has to prove leadership first.
             Evaluated::Respond(reply) if !self.core.can_serve_current_reads(self.ctx) => {
                 Evaluated::Propose(Command::Edit(Vec::new()), reply)
             }
@@ -450,9 +450,9 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Records a read at the commit timestamp for each lock that is released without writing a version. Transactions below
-    /// SERIALIZABLE do not refresh their reads, and rely on such a key being unchanged up to their commit. Returns the window
-    /// to wait for if leadership has to be confirmed first.
+    /// Records a read at the commit timestamp for each lock that is released without writing a version. Transactions
+    /// below SERIALIZABLE do not refresh their reads, and rely on such a key being unchanged up to their commit.
+    /// Returns the window to wait for if leadership has to be confirmed first.
     fn record_released_locks(
         &mut self,
         isolation: Isolation,
@@ -477,8 +477,8 @@ impl Evaluator<'_> {
     }
 }
 
-/// Returns the locks that block a non-transactional read. For a scan, only the part covered by `reply` is checked, and the
-/// reply is shortened if that part has too many locks.
+/// Returns the locks that block a non-transactional read. For a scan, only the part covered by `reply` is checked, and
+/// the reply is shortened if that part has too many locks.
 fn read_blockers(
     locks: LockView<'_>,
     read: &Read,

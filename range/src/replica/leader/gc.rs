@@ -1,10 +1,10 @@
 //! Estimates a range's MVCC garbage and decides when to raise its GC threshold (docs/design/durability.md,
 //! "MVCC garbage collection").
 //!
-//! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they are
-//! sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
-//! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below it.
-//! A sleeping range is woken for this only when a disk is full.
+//! The leader learns how much a write overwrites from the reads that evaluate it. Blind writes read nothing, so they
+//! are sampled (see `eval::recent_writes`). Garbage from earlier terms is found by a paged background scan. When enough
+//! garbage is older than the TTL, the leader proposes a higher threshold, and compactions then drop the versions below
+//! it. A sleeping range is woken for this only when a disk is full.
 
 use std::time::Duration;
 
@@ -89,7 +89,8 @@ impl GarbageTracker {
         recent + self.bytes.up_to(Timestamp::MAX) >= config.min_garbage_bytes.max(1)
     }
 
-    /// Records the garbage of a write that was evaluated on `reader`: the versions that it overwrites and its own tombstones.
+    /// Records the garbage of a write that was evaluated on `reader`: the versions that it overwrites and its own
+    /// tombstones.
     pub(super) fn record_write(
         &mut self,
         reader: &MeteredReader<'_>,
@@ -128,9 +129,9 @@ impl GarbageTracker {
         }
     }
 
-    /// Acknowledges that `timestamp` is protected by a record written at `recorded` (docs/design/durability.md, "Protected
-    /// timestamps"). The caller has checked that the lease covers a read at `recorded`. Every later lease therefore starts
-    /// above it, and later leaders will see the record without being told.
+    /// Acknowledges that `timestamp` is protected by a record written at `recorded` (docs/design/durability.md,
+    /// "Protected timestamps"). The caller has checked that the lease covers a read at `recorded`. Every later lease
+    /// therefore starts above it, and later leaders will see the record without being told.
     ///
     /// # Errors
     /// `BelowGcThreshold` if an applied or proposed threshold has already reached `timestamp`.
@@ -229,7 +230,8 @@ impl GarbageTracker {
     /// Scans the next page for garbage from earlier terms. Returns whether more pages remain.
     pub(super) fn scan_page(&mut self, core: &ReplicaCore, config: &GcConfig, engine: &dyn Reader) -> bool {
         let Some(scan) = &mut self.scan else { return false };
-        // Garbage of this term was counted when it was created, and garbage below the threshold is already being dropped.
+        // Garbage of this term was counted when it was created, and garbage below the threshold is already being
+        // dropped.
         let (threshold, lease_start) = (core.state.thresholds.gc, core.state.lease.start);
         let count = |overwritten_at, bytes, is_tombstone| {
             if threshold < overwritten_at && overwritten_at < lease_start {
@@ -262,8 +264,8 @@ struct GarbageScan {
 }
 
 impl GarbageScan {
-    /// Calls `count(overwritten_at, bytes, is_tombstone)` for each garbage version of the next page. Returns whether more
-    /// pages remain.
+    /// Calls `count(overwritten_at, bytes, is_tombstone)` for each garbage version of the next page. Returns whether
+    /// more pages remain.
     fn next_page(
         &mut self,
         engine: &dyn Reader,
@@ -277,7 +279,8 @@ impl GarbageScan {
         while valid && versions < PAGE_VERSIONS && page_bytes < mvcc::SCAN_BUDGET_BYTES as u64 {
             let bytes = (cursor.key().len() + cursor.value().len()) as u64;
             if let Some((prefix, at)) = keys::split_version(cursor.key()) {
-                // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer version.
+                // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer
+                // version.
                 let is_tombstone = mvcc::is_deletion(cursor.value())?;
                 let newer = self.previous.as_ref().filter(|(key, _)| key == prefix).map(|(_, at)| *at);
                 if let Some(overwritten_at) = if is_tombstone { Some(at) } else { newer } {

@@ -5,9 +5,9 @@
 //!          └──► writer: joins the key's lock wait queue ──► reaches its head ──► admitted again ──► next in the queue
 //! ```
 //!
-//! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, or a
-//! run of shared ones. Everyone else, including new arrivals, waits until those have released their latches. This keeps
-//! locking fair, and a contended key costs one evaluation per iteration instead of one per waiter.
+//! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, or
+//! a run of shared ones. Everyone else, including new arrivals, waits until those have released their latches. This
+//! keeps locking fair, and a contended key costs one evaluation per iteration instead of one per waiter.
 //!
 //! A waiter pushes the transactions that block it, with growing pauses. A push finds out whether the holder has ended
 //! without resolving its locks, whether its coordinator has died, or whether there is a deadlock.
@@ -50,8 +50,8 @@ struct Waiter {
 }
 
 impl Waiter {
-    /// Returns the locks that block this waiter. For the key that it queues on, these are the locks that the head of the
-    /// queue saw last, which are more recent than its own.
+    /// Returns the locks that block this waiter. For the key that it queues on, these are the locks that the head of
+    /// the queue saw last, which are more recent than its own.
     fn blockers<'a>(&'a self, queues: &'a BTreeMap<Key, KeyQueue>) -> impl Iterator<Item = &'a Blocker> {
         let (key, own_txn) = (self.pending.lock_wait.queue.as_ref(), txn_of(&self.pending).map(|txn| txn.id));
         let holders = key.and_then(|key| queues.get(key)).map_or(&[][..], |queue| &queue.holders);
@@ -116,14 +116,16 @@ impl LockWaits {
         self.push_timers.first().into_iter().chain(self.deadlines.first()).map(|(at, _)| *at).min()
     }
 
-    /// Returns a new number. Deriving it from the time keeps it unique in this process even when this value is recreated.
+    /// Returns a new number. Deriving it from the time keeps it unique in this process even when this value is
+    /// recreated.
     fn next_number(&mut self, mono: Duration) -> u64 {
         self.last_number = (self.last_number + 1).max(nanoseconds(mono));
         self.last_number
     }
 
-    /// Returns the key on which the request must queue behind earlier requests, even if that key is unlocked at the moment.
-    /// Requests for several keys do not queue in advance, because they would have to reach the head of every queue at once.
+    /// Returns the key on which the request must queue behind earlier requests, even if that key is unlocked at the
+    /// moment. Requests for several keys do not queue in advance, because they would have to reach the head of every
+    /// queue at once.
     pub(super) fn must_queue_for(&self, pending: &PendingRequest, locks: LockView<'_>) -> Option<Key> {
         if self.queues.is_empty() || !uses_queue(pending) {
             return None;
@@ -276,7 +278,8 @@ impl LockWaits {
         }
     }
 
-    /// Removes the head of every ready queue: one exclusive request, or all shared requests up to the first exclusive one.
+    /// Removes the head of every ready queue: one exclusive request, or all shared requests up to the first exclusive
+    /// one.
     pub(super) fn take_queue_heads(&mut self) -> Vec<PendingRequest> {
         let mut heads = Vec::new();
         for key in std::mem::take(&mut self.ready) {
@@ -511,7 +514,8 @@ fn retry_id(pending: &PendingRequest) -> Option<RequestId> {
     }
 }
 
-/// Returns whether the request's transaction may hold other locks. It holds none while it is still locking its anchor key.
+/// Returns whether the request's transaction may hold other locks. It holds none while it is still locking its anchor
+/// key.
 fn may_hold_locks(pending: &PendingRequest) -> bool {
     txn_of(pending).is_some_and(|txn| pending.request.command.span().is_none_or(|span| !span.contains(&txn.anchor)))
 }
@@ -521,8 +525,8 @@ fn push_pause(pending: &PendingRequest) -> Duration {
     Duration::from_millis(pauses[pending.lock_wait.pushes.min(pauses.len() - 1)])
 }
 
-/// Returns whether the request uses NOWAIT or SKIP LOCKED. It still pushes once, immediately, because the lock may belong
-/// to a transaction that has ended.
+/// Returns whether the request uses NOWAIT or SKIP LOCKED. It still pushes once, immediately, because the lock may
+/// belong to a transaction that has ended.
 fn is_nowait(pending: &PendingRequest) -> bool {
     matches!(&pending.request.command, RangeCommand::Txn { header, .. } if header.wait != Wait::Block)
 }

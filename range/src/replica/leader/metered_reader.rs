@@ -1,5 +1,5 @@
-//! An engine reader that counts what is read through it. The counts limit the work of one iteration and estimate how much
-//! data a write turns into garbage.
+//! An engine reader that counts what is read through it. The counts limit the work of one iteration and estimate how
+//! much data a write turns into garbage.
 
 use std::cell::Cell;
 use std::time::Duration;

@@ -70,7 +70,8 @@ const MAX_ITERATION_BYTES: usize = 4 << 20;
 /// Upper bound for the bytes that a Raft message adds to a command that fills an entry by itself.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// After this long without a usable lease or without a commit, the circuit breaker fails requests instead of queueing them.
+/// After this long without a usable lease or without a commit, the circuit breaker fails requests instead of queueing
+/// them.
 const BREAKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Everything that a replica keeps for one term of leadership.
@@ -108,8 +109,8 @@ impl Leader {
         }
     }
 
-    /// Ends the term. Commands in the log may still commit under the next leader, so their outcome is ambiguous. All other
-    /// requests have had no effect and are redirected.
+    /// Ends the term. Commands in the log may still commit under the next leader, so their outcome is ambiguous. All
+    /// other requests have had no effect and are redirected.
     pub(super) fn step_down(mut self, core: &ReplicaCore, effects: &mut Vec<Effect>) {
         let reason = "leadership changed after the command was proposed".to_owned();
         let ambiguous = RangeError::Ambiguous { reason };
@@ -191,8 +192,8 @@ impl Leader {
         Ok(sequencer::latch_spans(command, span))
     }
 
-    /// Fails a request immediately if the range is unavailable (docs/design/leases.md, 6.5). Reads need only the lease, so
-    /// a log that does not commit does not stop them.
+    /// Fails a request immediately if the range is unavailable (docs/design/leases.md, 6.5). Reads need only the lease,
+    /// so a log that does not commit does not stop them.
     fn check_breaker(&self, core: &ReplicaCore, ctx: &Ctx<'_>, is_read: bool) -> Result<(), RangeError> {
         let tripped = |since: Option<Duration>| since.is_some_and(|at| ctx.mono.saturating_sub(at) >= BREAKER_TIMEOUT);
         let reason = if tripped(self.unusable_since) {
@@ -212,8 +213,8 @@ impl Leader {
 
     // Evaluation and proposal.
 
-    /// Evaluates the requests that hold their latches and proposes their commands, many to an entry. Requests beyond the
-    /// iteration's budget of bytes and time stay queued.
+    /// Evaluates the requests that hold their latches and proposes their commands, many to an entry. Requests beyond
+    /// the iteration's budget of bytes and time stay queued.
     pub(super) fn evaluate(
         &mut self,
         core: &mut ReplicaCore,
@@ -254,8 +255,8 @@ impl Leader {
         }
     }
 
-    /// Evaluates one request. If it writes, returns the command, the reply to send once that is applied, and the request.
-    /// Otherwise the request has been replied to or is waiting.
+    /// Evaluates one request. If it writes, returns the command, the reply to send once that is applied, and the
+    /// request. Otherwise the request has been replied to or is waiting.
     fn evaluate_request(
         &mut self,
         core: &mut ReplicaCore,
@@ -296,8 +297,8 @@ impl Leader {
         None
     }
 
-    /// Adds a command to the entry being built, first proposing that entry if it is full. Returns `false`, after replying,
-    /// if the command is too large.
+    /// Adds a command to the entry being built, first proposing that entry if it is full. Returns `false`, after
+    /// replying, if the command is too large.
     #[expect(clippy::too_many_arguments)]
     fn add_to_entry(
         &mut self,
@@ -444,7 +445,8 @@ impl Leader {
 
     // Waiting requests.
 
-    /// Fails the requests whose deadline has passed, resubmits those whose wait is over, and sends the pushes that are due.
+    /// Fails the requests whose deadline has passed, resubmits those whose wait is over, and sends the pushes that are
+    /// due.
     pub(super) fn poll_requests(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
         let range = core.range();
         for caller in self.proposals.take_expired(ctx.mono) {
@@ -513,7 +515,8 @@ impl Leader {
 
     // Membership and leadership changes.
 
-    /// Runs an admin command other than a split. The reply follows when the command is applied, or now if it is rejected.
+    /// Runs an admin command other than a split. The reply follows when the command is applied, or now if it is
+    /// rejected.
     pub(super) fn run_admin(
         &mut self,
         core: &mut ReplicaCore,
@@ -596,7 +599,8 @@ impl Leader {
         self.sleep.offer()
     }
 
-    /// Returns whether nothing is in flight. A range with locks is not idle, because the leader must clean up abandoned ones.
+    /// Returns whether nothing is in flight. A range with locks is not idle, because the leader must clean up abandoned
+    /// ones.
     fn is_idle(&self, core: &ReplicaCore) -> bool {
         self.sequencer.is_empty()
             && self.proposals.is_empty()

@@ -1,8 +1,8 @@
 //! Reads that the lease does not cover (docs/design/leases.md, 6.2 and 6.3).
 //!
-//! Such a read first waits for the clock if its timestamp is in the future. It then waits for a ReadIndex round (Ongaro's
-//! thesis, section 6.4), which proves that this replica still led after the read arrived. The round's heartbeats carry
-//! this store's clock to a quorum, so every later leader writes above the read.
+//! Such a read first waits for the clock if its timestamp is in the future. It then waits for a ReadIndex round
+//! (Ongaro's thesis, section 6.4), which proves that this replica still led after the read arrived. The round's
+//! heartbeats carry this store's clock to a quorum, so every later leader writes above the read.
 
 use std::time::Duration;
 

@@ -19,8 +19,8 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Writes that hold their latches but wait in order to share a Raft entry, as in a group commit.
 ///
-/// Each entry has a fixed CPU cost on every replica. While the store is short of CPU, a write that arrives when the range
-/// already has an entry in flight therefore waits until that entry is applied.
+/// Each entry has a fixed CPU cost on every replica. While the store is short of CPU, a write that arrives when the
+/// range already has an entry in flight therefore waits until that entry is applied.
 #[derive(Default)]
 struct ProposalBatcher {
     writes: Vec<LatchId>,
@@ -130,8 +130,8 @@ impl Sequencer {
         requests
     }
 
-    /// Returns the number of requests that count against the range's queue limit. Lock waiters have a limit of their own,
-    /// because they must not keep out the requests that release their locks.
+    /// Returns the number of requests that count against the range's queue limit. Lock waiters have a limit of their
+    /// own, because they must not keep out the requests that release their locks.
     pub(super) fn queued(&self) -> usize {
         self.latches.len() + self.read_waits.len()
     }

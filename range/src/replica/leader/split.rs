@@ -1,8 +1,8 @@
 //! Validates and proposes splits (docs/design/durability.md, "Splits"; docs/design/leases.md, 5.7).
 //!
-//! A split latches the whole right-hand side and keeps the latch until it is applied. No read of those keys can therefore
-//! be served between the moment at which the split records the highest read timestamp and the first lease of the new
-//! range, which starts above that timestamp.
+//! A split latches the whole right-hand side and keeps the latch until it is applied. No read of those keys can
+//! therefore be served between the moment at which the split records the highest read timestamp and the first lease of
+//! the new range, which starts above that timestamp.
 
 use flotilla_storage::log::LogPos;
 use flotilla_types::{Admin, KeySpan, RangeDescriptor, RangeError, RangeId, RangeReply, Reply, keys};

@@ -34,7 +34,8 @@ impl Default for TxnState {
 }
 
 impl TxnState {
-    /// Returns a view of all locks of the range. With `replicated` false, the engine is known to hold none and is not read.
+    /// Returns a view of all locks of the range. With `replicated` false, the engine is known to hold none and is not
+    /// read.
     pub(super) fn locks<'a>(&'a self, reader: &'a dyn Reader, replicated: bool) -> LockView<'a> {
         LockView { reader, replicated, unreplicated: &self.unreplicated, aborted: &self.aborted }
     }
