@@ -192,7 +192,8 @@ pub struct Group {
     /// Whether `lead_support` is durable in the log.
     pub(super) lead_support_durable: bool,
     pub(super) lease: LeaseSeen,
-    /// Set exactly while this replica is the leader and is not quarantined. `observe` creates and drops it.
+    /// Set exactly while this replica is the leader and is not quarantined. `observe` creates and drops it, and
+    /// `quarantine` also drops it.
     pub(super) leader: Option<Box<LeaderTerm>>,
     pub(super) former: LazyBox<FormerLeader>,
     pub(super) elections: Elections,

@@ -230,8 +230,8 @@ impl Group {
             if let Some(leader) = &mut group.leader {
                 leader.tick_at = ctx.mono + group.config.heartbeat_interval / 2;
                 leader.oldest = None;
-                // The check-quorum period of raft-rs continues where it paused. That cannot depose a healthy leader,
-                // because a quorum responded to the heartbeats that preceded the sleep.
+                // The check-quorum period of raft-rs continues where it paused. A quorum responded to the heartbeats
+                // that preceded the sleep, so the next check passes unless those responses had already stopped.
                 return;
             }
             if !group.lead_support_is_active(ctx) {

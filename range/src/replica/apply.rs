@@ -232,8 +232,8 @@ impl RangeState {
                 for (key, value) in &versions.changes {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
                 }
-                if let Some((anchor, answer)) = versions.dedup_record {
-                    batch.put(keys::dedup_record(&anchor, request), answer);
+                if let Some((anchor, record)) = versions.dedup_record {
+                    batch.put(keys::dedup_record(&anchor, request), record);
                 }
             }
             Command::Edit(edits) => {
@@ -265,11 +265,11 @@ impl RangeState {
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
             }
-            Command::Gc { threshold, garbage, tombstone_gc: sweep } if threshold > self.thresholds.gc => {
+            Command::Gc { threshold, garbage, tombstone_gc } if threshold > self.thresholds.gc => {
                 self.thresholds.gc = threshold;
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
-                outcome.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc: sweep });
+                outcome.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc });
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }

@@ -280,7 +280,7 @@ impl ReplicaCore {
         let close = Command::Close { at: ctx.now.minus(CLOSED_TIMESTAMP_LAG) };
         let data = self.encode_entry(vec![internal(&lease_start), internal(&close)]);
         if let Err(error) = self.group.propose_lease_start(ctx, data) {
-            tracing::debug!(range = %self.range(), %error, "could not propose LeaseStart; retrying in the next iteration");
+            tracing::debug!(range = %self.range(), %error, "could not propose LeaseStart; will retry");
         }
     }
 

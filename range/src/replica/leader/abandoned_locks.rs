@@ -2,7 +2,7 @@
 //!
 //! A request that is blocked by a lock pushes its transaction. This module covers the locks that block no request: the
 //! leader scans its range page by page and pushes the owners of old locks. The transaction's record decides the
-//! outcome, as for any push. A range that has locks does not sleep, so the scan always finishes.
+//! outcome, as for any push. A range with replicated locks does not sleep, so the scan always finishes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,7 @@ const PAGE_INTERVAL: Duration = Duration::from_secs(5);
 const PAGE_LOCKS: usize = 256;
 /// Locks and transaction heartbeats older than this are suspected of being abandoned.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(10);
-/// The number of a push whose result no request waits for. Lock waiters number their pushes from 1.
+/// The number of a push whose result no request waits for. Lock waiters never use this number.
 const UNAWAITED_PUSH: u64 = 0;
 
 /// A summary of the replicated locks in one or more ranges.

@@ -202,7 +202,7 @@ impl GarbageTracker {
         let range = core.range();
         // Every acknowledged protection was acknowledged either by this leader or before its lease started.
         if protections.as_of < core.state.lease.start.max(self.protections_needed) {
-            tracing::debug!(%range, as_of = %protections.as_of, "not raising the GC threshold: protections may be stale");
+            tracing::debug!(%range, as_of = %protections.as_of, "skipping GC: protections may be stale");
             return;
         }
         let oldest_lock = match oldest_lock(core, ctx, engine) {

@@ -599,8 +599,8 @@ impl Leader {
         self.sleep.offer()
     }
 
-    /// Returns whether nothing is in flight. A range with locks is not idle, because the leader must clean up abandoned
-    /// ones.
+    /// Returns whether nothing is in flight. A range with replicated locks is not idle, because the leader must clean
+    /// up abandoned ones.
     fn is_idle(&self, core: &ReplicaCore) -> bool {
         self.sequencer.is_empty()
             && self.proposals.is_empty()
