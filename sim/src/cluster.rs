@@ -117,8 +117,8 @@ impl Cluster {
 
     /// Returns the value of the named event counter, or 0 if the event has not occurred.
     #[must_use]
-    pub fn count(&self, what: &str) -> u64 {
-        self.world.trace.counts.get(what).copied().unwrap_or(0)
+    pub fn count(&self, name: &str) -> u64 {
+        self.world.trace.counts.get(name).copied().unwrap_or(0)
     }
 
     /// Returns a running store that considers itself the leader of the range containing `key`.
@@ -200,7 +200,7 @@ impl Cluster {
         let write = Write::Put { key: key.clone(), value: Bytes::copy_from_slice(value.as_bytes()) };
         self.call(gateway, timeout, move |router, deadline| async move {
             let id = router.request_id()?;
-            router.write(id, write, deadline).await.map(|(result, _)| debug_assert_eq!(result, WriteResult::Done))
+            router.write(id, write, deadline).await.map(|(result, _)| assert_eq!(result, WriteResult::Done))
         })
     }
 

@@ -416,7 +416,7 @@ impl Host {
             Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
             Effect::Discard { files } => {
                 let discarded: Result<Vec<()>, _> = files.iter().map(|file| engine.discard_ssts(file)).collect();
-                debug_assert!(discarded.is_ok());
+                assert!(discarded.is_ok(), "failed to discard {files:?}: {discarded:?}");
             }
             Effect::Hash { descriptor, replica, check, applied } => {
                 if let Ok(hash) = hash(engine.snapshot().as_ref(), &descriptor, replica, applied) {

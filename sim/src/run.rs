@@ -407,7 +407,7 @@ impl Run {
                 self.world.trace.mix(ended.at, &[ended.client as u64, u64::from(ended.known)]);
             }
             self.world.trace.count(match (&ended.observation, ended.known) {
-                (Observation::Nothing, _) => "operations failed or not recorded",
+                (Observation::Nothing, _) => "operations left out of the history",
                 (Observation::Keys(_), true) => "operations completed",
                 (Observation::Keys(_), false) => "operations ambiguous",
             });
@@ -462,8 +462,8 @@ impl Run {
         let split_keys = transactions::split_keys();
         let first = self.split_keys.pop();
         let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
-        let at = if let Some(cut) = first {
-            cut
+        let at = if let Some(split_key) = first {
+            split_key
         } else if of_txns {
             split_keys[self.world.random.random_range(0..split_keys.len())].clone()
         } else {

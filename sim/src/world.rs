@@ -208,7 +208,7 @@ impl World {
         match event {
             SimEvent::Work(store, boot, work) => self.work(store, boot, work),
             SimEvent::Arrival { from, to, sent, delay, redeliveries, packet } => {
-                self.arrive(from, to, sent, delay, redeliveries, packet)
+                self.arrive(from, to, sent, delay, redeliveries, packet);
             }
             SimEvent::Start(store) => self.start(store),
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
@@ -392,12 +392,8 @@ impl World {
                 self.send_event(to, Event::Request { caller, request });
             }
             Packet::Reply(call, result) => {
-                let hit = |crash_trigger: &CrashTrigger| {
-                    result.as_ref().is_ok_and(|reply| crash_trigger.matches(&reply.reply))
-                };
-                if let Some(CrashTrigger { kills_gateway, .. }) =
-                    self.crash_trigger.take_if(|crash_trigger| hit(crash_trigger))
-                {
+                let hit = |trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| trigger.matches(&reply.reply));
+                if let Some(CrashTrigger { kills_gateway, .. }) = self.crash_trigger.take_if(|trigger| hit(trigger)) {
                     self.trace.count(if kills_gateway {
                         "gateway crashes at a transaction step"
                     } else {
@@ -413,8 +409,10 @@ impl World {
     /// Crashes a store and schedules its restart. With probability 0.5, its in-flight Raft messages are lost too.
     pub(crate) fn crash_and_restart(&mut self, store: StoreId) {
         if self.random.random_bool(0.5) {
-            let sent = |event: &SimEvent| matches!(event, SimEvent::Arrival { from, packet: Packet::Range(_), .. } if *from == store);
-            self.queue.retain(|_, event| !sent(event));
+            self.queue.retain(|_, event| match event {
+                SimEvent::Arrival { from, packet: Packet::Range(_), .. } => *from != store,
+                _ => true,
+            });
         }
         let down = Duration::from_millis(self.random.random_range(100..7000));
         self.crash(store);
@@ -487,7 +485,7 @@ impl World {
                     self.send_event(gateway, Event::Pushed { range, number, result });
                 }
                 TaskOutput::Protections { gateway, protections } => {
-                    self.send_event(gateway, Event::Protections(protections))
+                    self.send_event(gateway, Event::Protections(protections));
                 }
                 // Tasks spawned during a crash, for example by destructors, do not run.
                 TaskOutput::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
@@ -537,7 +535,7 @@ impl World {
         self.next_seq += 1;
         let caller = CallerId(self.next_seq);
         self.in_flight.insert(caller, (store, store, call));
-        self.send_event(store, Event::Request { caller, request: RangeRequest { range, timeout: timeout, command } });
+        self.send_event(store, Event::Request { caller, request: RangeRequest { range, timeout, command } });
         let slot = Arc::new(Mutex::new(None));
         let task_slot = Arc::clone(&slot);
         self.executor.spawn(store, async move {

@@ -115,8 +115,8 @@ pub(crate) fn play(script: &Script, level: Level, pace: Pace, seed: u64) -> Exec
 /// values.
 fn prepared(seed: u64, given: &[(String, i64)]) -> Cluster {
     let mut cluster = Cluster::new(seed, 3);
-    for cut in ["b", "p", "p5"] {
-        assert!(cluster.split(&key(cut)), "failed to split at {cut}");
+    for name in ["b", "p", "p5"] {
+        assert!(cluster.split(&key(name)), "failed to split at {name}");
     }
     for (of, store) in [("a", 1), ("b", 2), ("p", 3), ("p5", 1)] {
         lead(&mut cluster, of, store);
@@ -247,10 +247,11 @@ impl Runner<'_> {
 
     /// Records the completed steps in order of completion, and starts the steps that were queued behind them.
     fn collect_results(&mut self) {
-        let result = self.sessions.iter_mut().filter_map(|(txn, session)| session.take().map(|result| (*txn, result)));
-        let mut result: Vec<_> = result.collect();
-        result.sort_by_key(|(_, result)| result.at);
-        for (txn, result) in result {
+        let completed =
+            self.sessions.iter_mut().filter_map(|(txn, session)| session.take().map(|result| (*txn, result)));
+        let mut completed: Vec<_> = completed.collect();
+        completed.sort_by_key(|(_, result)| result.at);
+        for (txn, result) in completed {
             self.record_result(txn, &result);
             let queued = self.sessions.get_mut(&txn).map(|session| std::mem::take(&mut session.queued));
             for request in queued.unwrap_or_default() {
