@@ -69,11 +69,14 @@ pub enum Anomaly {
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::TooLow(operation, least) => {
-                write!(f, "operation {operation} observed less than {least}, the sum acknowledged before it began")
+            Self::TooLow(operation, lower_bound) => {
+                write!(
+                    f,
+                    "operation {operation} observed less than {lower_bound}, the sum acknowledged before it began"
+                )
             }
-            Self::TooHigh(operation, most) => {
-                write!(f, "operation {operation} observed more than {most}, the sum of all increments begun")
+            Self::TooHigh(operation, upper_bound) => {
+                write!(f, "operation {operation} observed more than {upper_bound}, the sum of all increments begun")
             }
             Self::Decreased(earlier, later) => {
                 write!(f, "the counter decreased between operations {earlier} and {later}")
@@ -94,13 +97,13 @@ pub fn violations(history: &[Operation]) -> Vec<Anomaly> {
             operation.by()
                 + others().map(|(_, other)| other).filter(|other| counts(other)).map(Operation::by).sum::<i64>()
         };
-        let least = sum(&|other| other.ended_before(operation));
-        let most = sum(&|other| !operation.ended_before(other));
-        if value < least {
-            anomalies.push(Anomaly::TooLow(at, least));
+        let lower_bound = sum(&|other| other.ended_before(operation));
+        let upper_bound = sum(&|other| !operation.ended_before(other));
+        if value < lower_bound {
+            anomalies.push(Anomaly::TooLow(at, lower_bound));
         }
-        if value > most {
-            anomalies.push(Anomaly::TooHigh(at, most));
+        if value > upper_bound {
+            anomalies.push(Anomaly::TooHigh(at, upper_bound));
         }
         let higher = others().find(|(_, other)| {
             other.ended_before(operation) && other.value().is_some_and(|before| before + operation.by() > value)

@@ -33,7 +33,7 @@ pub struct Reading {
     pub elements: BTreeSet<u64>,
 }
 
-/// A violation of set semantics. Readings are identified by their index in the history.
+/// A violation of set semantics. A `u64` is an element, and a `usize` is the index of a reading in the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Anomaly {
     /// The reading contains an element whose addition had not begun when the reading ended.
@@ -63,11 +63,11 @@ impl fmt::Display for Anomaly {
     }
 }
 
-/// The earliest time at which an element is known to be in the set, and whether a reading or an acknowledgement proves
-/// it.
+/// The earliest time at which an element is known to be in the set.
 #[derive(Clone, Copy)]
 struct Known {
     since: u64,
+    /// True if a reading is the evidence, false if the addition's acknowledgement is.
     read: bool,
 }
 

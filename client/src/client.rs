@@ -32,6 +32,7 @@ const CLUSTER_TIME_POLL: Duration = Duration::from_millis(50);
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     timeout: Duration,
+    /// The request id that all writes of this clone reuse. Set by [`Client::resuming`].
     resumed: Option<RequestId>,
 }
 
@@ -40,6 +41,7 @@ pub(crate) struct Shared {
     pub(crate) pool: Arc<Pool>,
     pub(crate) options: Options,
     pub(crate) request_ids: Arc<RequestIdGenerator>,
+    /// The task that refreshes the node list, if discovery is enabled.
     discovery: Option<AbortHandle>,
 }
 
@@ -128,7 +130,7 @@ impl Client {
         }
         // The cluster time is unknown if the cluster was uninitialized or the node was starting when the client
         // connected, or if it was invalidated since.
-        let (first, mut attempts, mut uninitialized) = (Instant::now(), 0, true);
+        let (began, mut attempts, mut uninitialized) = (Instant::now(), 0, true);
         loop {
             let response = status(&self.shared.pool, &self.shared.options, self.timeout).await?;
             self.shared.request_ids.observe(response.timestamp.as_ref());
@@ -137,12 +139,12 @@ impl Client {
             }
             attempts += 1;
             uninitialized &= response.cluster_id.is_empty();
-            if uninitialized && attempts >= self.shared.pool.len() && first.elapsed() >= INIT_WAIT.min(self.timeout) {
+            if uninitialized && attempts >= self.shared.pool.len() && began.elapsed() >= INIT_WAIT.min(self.timeout) {
                 let (reason, message) = (Reason::NotInitialized, "the cluster has not been initialized".to_owned());
                 let node = self.shared.pool.first().address.clone();
                 return Err(Error::Rejected { reason, message, node, retry_after: None, conflict: None });
             }
-            if first.elapsed() >= self.timeout {
+            if began.elapsed() >= self.timeout {
                 return Err(Error::Unreachable { message: "no node can report the cluster time yet".to_owned() });
             }
             tokio::time::sleep(CLUSTER_TIME_POLL).await;
@@ -210,8 +212,8 @@ impl Client {
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
         let policy = self.policy(safety, self.shared.options.attempt_timeout);
-        let size = self.shared.options.message_bytes_max;
-        let attempt = |channel, request| method(kv_client(channel, size), request);
+        let bytes_max = self.shared.options.message_bytes_max;
+        let attempt = |channel, request| method(kv_client(channel, bytes_max), request);
         self.check_clock_drift(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await)
     }
 
@@ -226,8 +228,8 @@ impl Client {
         let attempt_timeout =
             if safety == RetrySafety::Idempotent { self.shared.options.attempt_timeout } else { self.timeout };
         let policy = self.policy(safety, attempt_timeout);
-        let size = self.shared.options.message_bytes_max;
-        let attempt = |channel, request| method(admin_client(channel, size), request);
+        let bytes_max = self.shared.options.message_bytes_max;
+        let attempt = |channel, request| method(admin_client(channel, bytes_max), request);
         Ok(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await?.response)
     }
 
@@ -259,20 +261,20 @@ pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
 async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1::StatusResponse, Error> {
     let attempt_timeout = options.attempt_timeout;
     let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
-    let size = options.message_bytes_max;
-    let attempt = |channel, request| async move { admin_client(channel, size).status(request).await };
+    let bytes_max = options.message_bytes_max;
+    let attempt = |channel, request| async move { admin_client(channel, bytes_max).status(request).await };
     Ok(call(pool, options, policy, v1::StatusRequest {}, attempt).await?.response)
 }
 
 /// Refreshes the pool's node list periodically until the client is dropped. Errors are ignored: requests report their
 /// own.
 async fn discover_nodes(pool: Arc<Pool>, options: Options) {
-    let size = options.message_bytes_max;
+    let bytes_max = options.message_bytes_max;
     let (timeout, attempt_timeout) = (options.discovery_interval, options.attempt_timeout);
     let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
     loop {
         let response = call(&pool, &options, policy, v1::NodesRequest {}, |channel, request| async move {
-            admin_client(channel, size).nodes(request).await
+            admin_client(channel, bytes_max).nodes(request).await
         });
         if let Ok(Completed { response, .. }) = response.await {
             let addresses = response.nodes.into_iter().map(|node| node.address);

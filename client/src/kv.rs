@@ -11,7 +11,7 @@ use crate::error::Error;
 use crate::scan::Span;
 use crate::transport::retry::{Completed, RetrySafety};
 
-/// Maximum number of keys that one request of a range deletion deletes, so that each request meets its deadline.
+/// Maximum number of keys that one `DeleteRange` request deletes, so that each request meets its deadline.
 const DELETE_PAGE: u64 = 10_000;
 
 /// A value with its write timestamp.
@@ -147,7 +147,9 @@ impl Client {
             match response.resume {
                 Some(resume) if resume >= start => start = resume,
                 Some(_) => {
-                    return Err(Error::BadResponse { message: "the resume key of a range deletion moved backwards" });
+                    return Err(Error::BadResponse {
+                        message: "the resume key of a DeleteRange request moved backwards",
+                    });
                 }
                 None => return Ok(removed),
             }
@@ -169,9 +171,9 @@ impl Client {
         let request = v1::CompareAndSwapRequest { key: key.into(), expected, new, ..Default::default() };
         let (id, Completed { response, ambiguous, .. }) = self.write(Operation::CompareAndSwap(request)).await?;
         let Reply::CompareAndSwap(response) = response else { return Err(unexpected_reply()) };
-        let when = self.observe_timestamp(response.timestamp.as_ref());
+        let written_at = self.observe_timestamp(response.timestamp.as_ref());
         match response.swapped {
-            true => Ok(Swap::Swapped(when)),
+            true => Ok(Swap::Swapped(written_at)),
             // A failed comparison leaves no dedup record. An earlier attempt that is still in flight could find the
             // expected value later, and swap.
             false if ambiguous => Err(Error::Ambiguous {

@@ -67,6 +67,6 @@ impl Default for Options {
 /// Upper bound on timeouts, so that computing a deadline cannot overflow `Instant`.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(86_400);
 
-/// Maximum time for which a write is retried. Only ranges with more than 1,000 transactions per second expire their
-/// dedup records sooner.
+/// Maximum time for which a write is retried. A range normally remembers request ids for deduplication at least this
+/// long; only one with more than 1,000 transactions per second forgets them sooner.
 pub(crate) const RETRY_WINDOW: Duration = Duration::from_secs(60);

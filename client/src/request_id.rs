@@ -13,6 +13,7 @@ use flotilla_types::{RequestId, milliseconds};
 
 /// Generates the request ids of one client.
 pub(crate) struct RequestIdGenerator {
+    /// A random number that distinguishes this client's ids from those of other clients.
     instance: u64,
     counter: AtomicU64,
     started: Instant,

@@ -72,11 +72,15 @@ pub struct Row {
 /// A scan in progress, created by [`Client::scan`]. Drop it to stop early.
 pub struct Scan {
     client: Client,
+    /// The part of the span that has not been fetched yet.
     rest: Span,
     options: ScanOptions,
+    /// The maximum number of rows still to fetch, or `u64::MAX` for no limit.
     rows_left: u64,
     stream: Option<Streaming<v1::ScanResponse>>,
+    /// Rows that have been fetched but not yet returned.
     rows: std::vec::IntoIter<v1::Row>,
+    /// Whether the last chunk has been fetched.
     done: bool,
 }
 
@@ -141,19 +145,19 @@ impl Scan {
                 None => (self.open(deadline).await?, true),
             };
             let began_late = is_new && Instant::now() + self.client.timeout() / 2 > deadline;
-            let time = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
-            let failure = match tokio::time::timeout(time, stream.message()).await {
+            let timeout = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
+            let failure = match tokio::time::timeout(timeout, stream.message()).await {
                 Ok(Ok(Some(chunk))) => {
                     self.stream = (!began_late).then_some(stream);
-                    return self.take(chunk);
+                    return self.buffer_chunk(chunk);
                 }
                 // The node ended the stream early, for example because it is shutting down. Open a new one.
                 Ok(Ok(None)) => None,
                 Ok(Err(status)) => Some(Failure::from_status(&status, "the node serving the scan")),
                 Err(_) => {
                     // A slow chunk, such as a large row on a busy link, restarts from scratch and would time out again.
-                    attempt_timeout = time * 2;
-                    Some(Failure::timed_out("the node serving the scan", time))
+                    attempt_timeout = timeout * 2;
+                    Some(Failure::timed_out("the node serving the scan", timeout))
                 }
             };
             let retry_after = match failure.as_ref().map(|failure| failure.next) {
@@ -191,7 +195,7 @@ impl Scan {
     }
 
     /// Buffers a chunk's rows and advances the resume position.
-    fn take(&mut self, chunk: v1::ScanResponse) -> Result<(), Error> {
+    fn buffer_chunk(&mut self, chunk: v1::ScanResponse) -> Result<(), Error> {
         if let Some(at) = &chunk.timestamp {
             // Every chunk carries the read timestamp. It reflects the current time only in the first chunk of a scan
             // that is not historical.

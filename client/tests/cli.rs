@@ -221,7 +221,7 @@ async fn failed_import_reports_resume_line() {
     assert_eq!(cluster.world().rows.len(), 3);
     let skipped = flotilla(&cluster, &["kv", "import", &file, "--skip-bad-lines"]).await;
     assert!(matches!(skipped.outcome, Ok(Outcome::Negative)));
-    assert_eq!(skipped.text, "3 rows written, 1 invalid lines skipped\n");
+    assert_eq!(skipped.text, "3 rows written, 1 invalid line skipped\n");
 
     cluster.inject([Fault::Reject(Reason::TooLarge)]);
     let failure = flotilla(&cluster, &["kv", "import", &file, "--in-flight", "1"]).await.outcome.unwrap_err();

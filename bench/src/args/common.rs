@@ -79,7 +79,7 @@ impl RunArgs {
     }
 }
 
-/// How to connect to the cluster and where to collect its metrics.
+/// How to connect to the cluster and where to read its metrics.
 #[derive(Debug, Clone, Default, Args, Serialize)]
 pub(crate) struct ClusterArgs {
     /// Client addresses of the nodes, as comma-separated host:port pairs.

@@ -200,13 +200,13 @@ pub(crate) async fn spread_leaders(servers: &mut Servers) -> Result<(), BenchErr
 /// measurement. Prints a warning and returns after [`IDLE_TIMEOUT`].
 ///
 /// A process that waits for the disk is not idle: a stalled compaction uses no CPU but has not finished.
-pub(crate) async fn wait_until_idle(nodes: &[u32]) -> Result<(), BenchError> {
+pub(crate) async fn wait_until_idle(pids: &[u32]) -> Result<(), BenchError> {
     let began = Instant::now();
     while began.elapsed() < IDLE_TIMEOUT {
-        let before = total_cpu(nodes)?;
+        let before = total_cpu(pids)?;
         tokio::time::sleep(IDLE_SAMPLE).await;
-        if total_cpu(nodes)? - before < IDLE_CORES * IDLE_SAMPLE.as_secs_f64()
-            && !nodes.iter().copied().any(waits_for_disk)
+        if total_cpu(pids)? - before < IDLE_CORES * IDLE_SAMPLE.as_secs_f64()
+            && !pids.iter().copied().any(waits_for_disk)
         {
             return Ok(());
         }
@@ -221,13 +221,13 @@ pub(crate) fn assigned_leader(index: usize, range: &Range) -> Option<u64> {
     voters.get(index % voters.len().max(1)).copied()
 }
 
-/// Splits the keys `0..numbers` from `from` equal ranges into `into` equal ranges. `into` must be a multiple of `from`.
-pub(crate) async fn split_evenly(client: &Client, numbers: u64, from: u64, into: u64) -> Result<(), BenchError> {
+/// Splits the keys `0..key_count` from `from` equal ranges into `into` equal ranges, a multiple of `from`.
+pub(crate) async fn split_evenly(client: &Client, key_count: u64, from: u64, into: u64) -> Result<(), BenchError> {
     assert!(into.is_multiple_of(from), "cannot split {from} ranges evenly into {into}");
-    let each = into / from;
+    let factor = into / from;
     let split_one = |old: u64| async move {
-        for new in old * each + 1..(old + 1) * each {
-            split_at(client, &keys::user(&key(numbers * new / into))).await?;
+        for new in old * factor + 1..(old + 1) * factor {
+            split_at(client, &keys::user(&key(key_count * new / into))).await?;
         }
         Ok(())
     };

@@ -143,6 +143,7 @@ fn forward(mut from: TcpStream, to: TcpStream, link: Arc<Link>) {
     });
 }
 
+/// Writes each buffered chunk to `to` once the link allows it, and then passes on the end of the stream.
 fn release(buffered: &Receiver<(Instant, Vec<u8>)>, mut to: TcpStream, link: &Link) {
     for (since, bytes) in buffered {
         link.pass(since);

@@ -52,8 +52,10 @@ pub(crate) fn free_ports() -> Result<Vec<Ports>, ServerError> {
 
 /// The processes of one cluster. Dropping the value kills them.
 pub(crate) struct Servers {
+    /// The cluster's name, for log file names and error messages.
     cluster: &'static str,
     program: PathBuf,
+    /// Directory of the nodes' log files.
     logs: PathBuf,
     nodes: Vec<Node>,
 }

@@ -24,9 +24,12 @@ pub(crate) struct Run {
     pub(crate) clients: u32,
     /// Offered rate in operations per second, or `None` in a closed loop.
     pub(crate) rate: Option<u32>,
+    /// Length of the measurement.
     seconds: f64,
     pub(crate) operations_per_second: f64,
+    /// Throughput and latency of each kind of operation that succeeded at least once.
     pub(crate) kinds: Vec<LatencyStats>,
+    /// Number of failed operations by error code.
     pub(crate) errors: BTreeMap<String, u64>,
     /// Number of operations that the target rejected because it was overloaded. In a closed loop without `--no-wait`,
     /// they are counted in `errors` instead.

@@ -33,9 +33,11 @@ pub(crate) struct Arrivals {
 
 struct Schedule {
     began: Instant,
+    /// Operations per second.
     rate: f64,
     /// One permit for each operation that is due and has not been taken by a client.
     due: Semaphore,
+    /// Number of operations that clients have taken so far.
     taken: AtomicU64,
 }
 
@@ -83,10 +85,12 @@ impl Drop for Arrivals {
 }
 
 impl Schedule {
+    /// Returns the scheduled start of the operation with this zero-based number.
     fn at(&self, number: u64) -> Instant {
         self.began + Duration::from_secs_f64(number as f64 / self.rate)
     }
 
+    /// Adds permits as operations become due, until the semaphore is closed. Runs on the pacer thread.
     fn release(&self) {
         let mut released = 0;
         while !self.due.is_closed() {

@@ -176,7 +176,7 @@ impl Recorder {
         self.rejected += other.rejected;
         self.unsent += other.unsent;
         self.seconds.resize_with(self.seconds.len().max(other.seconds.len()), SecondBucket::new);
-        self.seconds.iter_mut().zip(&other.seconds).for_each(|(second, theirs)| second.merge(theirs));
+        self.seconds.iter_mut().zip(&other.seconds).for_each(|(second, bucket)| second.merge(bucket));
     }
 
     /// Returns the combined statistics of `recorders` for one second, and their total error count.
@@ -187,7 +187,7 @@ impl Recorder {
         let (mut all, mut errors) = (SecondBucket::new(), 0);
         for recorder in recorders {
             errors += recorder.errors.values().sum::<u64>();
-            recorder.seconds.get(second).into_iter().for_each(|theirs| all.merge(theirs));
+            recorder.seconds.get(second).into_iter().for_each(|bucket| all.merge(bucket));
         }
         (SecondStats::from(&all), errors)
     }

@@ -52,9 +52,10 @@ const NO_OP_CASES: [(&str, OpKind, bool); 2] =
 const NO_OP_PAIRS: [(&str, &str); 4] =
     [("empty-call", "put"), ("empty-call", "get"), ("empty-stream", "stream-put"), ("empty-stream", "stream-get")];
 
-/// One line of the output of `flotilla microbench measure_storage`.
+/// One line of the output of `flotilla microbench disk`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Microbench {
+    /// Name of the measured component.
     part: String,
     /// Number of writes per batch.
     at_once: u32,
@@ -286,6 +287,7 @@ impl<'a> Row<'a> {
 /// The cost of a component in isolation, compared with an operation that includes it.
 struct Comparison<'a> {
     name: &'a str,
+    /// Batch size of a storage component, or number of clients of a no-op RPC.
     at_once: u32,
     per_second: f64,
     cpu_us: Option<f64>,
@@ -311,7 +313,7 @@ impl Comparison<'_> {
         ]
     }
 
-    /// Formats the machine-readable `comparison` line.
+    /// Formats the machine-readable line, which starts with `limit`.
     fn line(&self) -> String {
         let Self { name, at_once, per_second, operation, .. } = self;
         let [cpu, rate, times] = [self.cpu_us, self.times_slower, self.times_cpu].map(|value| or_dash(value, 1));

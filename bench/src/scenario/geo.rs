@@ -39,6 +39,7 @@ const LOCAL_ROUND_TRIP: f64 = 0.5;
 /// Number of keys whose leader is in each region.
 const KEYS: u64 = 1_000;
 
+/// Returns the round-trip time between two regions in milliseconds, or 0 if they are the same.
 fn round_trip(a: usize, b: usize) -> f64 {
     let pair = (a.min(b), a.max(b));
     ROUND_TRIPS.iter().find(|(of, _)| *of == pair).map_or(0.0, |(_, milliseconds)| *milliseconds)
@@ -69,7 +70,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     })
     .await?;
     print(&cells, &mut std::io::stdout().lock())?;
-    let good = cells.iter().all(|cell| !cell.run.failed());
+    let passed = cells.iter().all(|cell| !cell.run.failed());
     if args.timed.local.json.is_some() {
         let series = cells.into_iter().map(|Cell { client, leader, run }| Series {
             name: format!("client in {}, leader in {}", REGIONS[client], REGIONS[leader]),
@@ -78,7 +79,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
         let report = Report { workload: "geo", environment, series: series.collect() };
         save(args.timed.local.json.as_deref(), &report)?;
     }
-    Ok(good)
+    Ok(passed)
 }
 
 async fn cells(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
@@ -136,6 +137,7 @@ async fn from_region(
 
 /// An even mix of puts and gets on the keys of one range.
 struct OneRange {
+    /// Number of the range's first key.
     first: u64,
     values: Arc<ValueGenerator>,
 }

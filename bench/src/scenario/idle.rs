@@ -1,5 +1,5 @@
-//! `flotilla-bench idle`: measures the cost of many idle ranges while they are asleep, while they are awake, and when a
-//! node fails.
+//! `flotilla-bench idle`: measures the cost of many idle ranges while they are asleep (quiesced: they do not tick or
+//! send Raft heartbeats), while they are awake, and when a node fails.
 //!
 //! The scenario repeats this sequence for each range count:
 //!

@@ -79,14 +79,14 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     })
     .await?;
     print(&cells, &mut std::io::stdout().lock())?;
-    let good = cells.iter().all(|cell| !cell.run.failed());
+    let passed = cells.iter().all(|cell| !cell.run.failed());
     let series = cells.iter().map(|Cell { ranges, transport, run, .. }| {
         let operation = if *transport == Transport::Unary { "put" } else { "stream-put" };
         Series { name: format!("{operation} ranges={ranges}"), runs: vec![run.clone()] }
     });
     let series = series.collect();
     save(args.timed.local.json.as_deref(), &Report { workload: "scaling", environment, series, cells })?;
-    Ok(good)
+    Ok(passed)
 }
 
 /// A cluster with a given number of ranges, and its runs in round order.
@@ -181,8 +181,8 @@ fn print(cells: &[Cell], out: &mut impl Write) -> std::io::Result<()> {
     let header =
         ["ranges", "transport", "relative to best", "puts/s", "p50 ms", "p99 ms", "server µs CPU/op", "writes/entry"];
     let row = |cell: &Cell| {
-        let named = [cell.ranges.to_string(), cell.transport.name().to_owned(), cell.share_of_best.to_string()];
-        named.into_iter().chain(columns(&cell.run)).collect()
+        let labels = [cell.ranges.to_string(), cell.transport.name().to_owned(), cell.share_of_best.to_string()];
+        labels.into_iter().chain(columns(&cell.run)).collect()
     };
     writeln!(out, "{}\n", table(&header, cells.iter().map(row)))?;
     for Cell { ranges, transport, share_of_best, run, .. } in cells {

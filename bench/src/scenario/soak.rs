@@ -36,6 +36,7 @@ const MIB: f64 = (1 << 20) as f64;
 /// The resource usage of the nodes at one point in time.
 #[derive(Debug, Clone, Copy, Serialize)]
 struct Sample {
+    /// Seconds since the start of the measurement.
     second: f64,
     /// The largest resident set size of any node.
     memory_mib: f64,
@@ -68,9 +69,9 @@ struct Report {
 /// Runs the scenario. Returns `false` if an operation failed, or if the cluster stalled outside the restart window.
 pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
     let report = cluster::with_temp_dir(&args.local, async |dir| measure(args, dir).await).await?;
-    let good = print(&report, &mut std::io::stdout().lock())?;
+    let passed = print(&report, &mut std::io::stdout().lock())?;
     save(args.local.json.as_deref(), &report)?;
-    Ok(good)
+    Ok(passed)
 }
 
 async fn measure(args: &Args, dir: &Path) -> Result<Report, BenchError> {
@@ -139,6 +140,7 @@ async fn monitor(servers: &mut Servers, client: &Client, duration: Duration) -> 
     Ok((killed_at.unwrap_or_default(), samples))
 }
 
+/// Prints the report and returns whether the run passed.
 fn print(report: &Report, out: &mut impl Write) -> std::io::Result<bool> {
     let [run] = &report.runs;
     let restart = &(report.killed_at.floor()..report.killed_at + RESTART_WINDOW.as_secs_f64());
@@ -177,14 +179,14 @@ fn print(report: &Report, out: &mut impl Write) -> std::io::Result<bool> {
         )?;
     }
     let quiet = quietest(false);
-    let good = quiet > 0 && pause(false) <= PAUSE_MAX_MS && !run.failed();
+    let passed = quiet > 0 && pause(false) <= PAUSE_MAX_MS && !run.failed();
     writeln!(
         out,
         "result workload=soak ok={} operations_per_second={:.0} quietest_second={quiet} slowest_second_p99_ms={} \
          longest_pause_ms={} restart_quietest_second={} restart_slowest_second_p99_ms={} restart_longest_pause_ms={} \
          errors={} ranges={}..{} memory_mib={:.0} engine_mib={:.0} log_mib={:.0} records_mib={:.0} \
          longest_sync_ms={}",
-        good,
+        passed,
         run.operations_per_second,
         slowest(false),
         pause(false),
@@ -200,7 +202,7 @@ fn print(report: &Report, out: &mut impl Write) -> std::io::Result<bool> {
         report.records_mib,
         report.sync_ms.iter().max().unwrap_or(&0),
     )?;
-    Ok(good)
+    Ok(passed)
 }
 
 /// Returns the longest fsync that finished during a stall of `pause_ms` that ended in second `at`. The window is

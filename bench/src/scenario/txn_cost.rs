@@ -28,6 +28,7 @@ const RECORDS: u64 = 10_000;
 /// A transaction shape and transport to measure.
 struct Case {
     name: &'static str,
+    /// Number of keys that each transaction writes.
     keys: u32,
     /// Number of ranges over which the keys are spread.
     ranges: u32,

@@ -9,7 +9,7 @@ use crate::args::ClusterArgs;
 use crate::error::TargetError;
 
 /// Maximum number of concurrent connection attempts. It is below the usual listen backlog.
-const CONNECTING: usize = 64;
+const CONNECT_CONCURRENCY: usize = 64;
 
 /// A client of a key-value store under test. Clones share their connections.
 pub(crate) trait Target: Clone + Send + Sync + 'static {
@@ -35,7 +35,10 @@ pub(crate) trait Target: Clone + Send + Sync + 'static {
 /// Creates `clients` single-connection clients, assigned to the nodes round-robin.
 pub(crate) async fn open_each<T: Target>(args: &ClusterArgs, clients: u32) -> Result<Vec<T>, TargetError> {
     let addresses = args.host.iter().cycle().take(clients as usize);
-    futures::stream::iter(addresses.map(|address| T::open_one(address, args))).buffered(CONNECTING).try_collect().await
+    futures::stream::iter(addresses.map(|address| T::open_one(address, args)))
+        .buffered(CONNECT_CONCURRENCY)
+        .try_collect()
+        .await
 }
 
 /// Converts the result of a read that found nothing into [`TargetError::Missing`].

@@ -67,6 +67,7 @@ struct Ramp {
     sustained: u32,
     /// Lowest rate that the target did not sustain.
     unsustained: Option<u32>,
+    /// The rate to try next, or `None` when the search has finished.
     next: Option<u32>,
 }
 

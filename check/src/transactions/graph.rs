@@ -57,12 +57,15 @@ impl Graph {
         graph
     }
 
+    /// Adds an edge, unless it is a self-loop or one of the transactions does not count as committed.
     fn add(&mut self, versions: &Versions, earlier: usize, later: usize, edge: Dependency) {
         if earlier != later && versions.committed[earlier] && versions.committed[later] {
             self.successors[earlier].entry(later).or_default().insert(edge);
         }
     }
 
+    /// Adds the edges of one read: wr from the writer of the version that it saw, and `anti_dependency` to the writer
+    /// of the next version.
     fn read(
         &mut self,
         history: &[Transaction],

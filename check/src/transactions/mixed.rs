@@ -15,8 +15,9 @@ use super::search::violation;
 /// Returns [`Malformed`] if the history is invalid.
 pub fn violation_of_levels(history: &[(Level, Transaction)]) -> Result<Option<Finding>, Malformed> {
     for level in [Level::ReadCommitted, Level::Snapshot, Level::Serializable, Level::Strict] {
-        if history.iter().any(|(own, _)| *own == level) {
-            let seen: Vec<Transaction> = history.iter().map(|(own, one)| as_seen_at(level, *own, one)).collect();
+        if history.iter().any(|(txn_level, _)| *txn_level == level) {
+            let seen: Vec<Transaction> =
+                history.iter().map(|(txn_level, transaction)| as_seen_at(level, *txn_level, transaction)).collect();
             if let Some(finding) = violation(&seen, level)? {
                 return Ok(Some(finding));
             }
@@ -25,14 +26,14 @@ pub fn violation_of_levels(history: &[(Level, Transaction)]) -> Result<Option<Fi
     Ok(None)
 }
 
-/// Reduces a transaction that ran at level `own` to the parts that matter when checking `level`.
-fn as_seen_at(level: Level, own: Level, transaction: &Transaction) -> Transaction {
-    let reads_count = own >= level && transaction.ended != Ended::Aborted;
+/// Reduces a transaction that ran at `txn_level` to the parts that matter when checking `level`.
+fn as_seen_at(level: Level, txn_level: Level, transaction: &Transaction) -> Transaction {
+    let reads_count = txn_level >= level && transaction.ended != Ended::Aborted;
     let counts = |op: &&TxnOp| reads_count || matches!(op, TxnOp::Append { .. });
     let ops = transaction.ops.iter().filter(counts).cloned().collect();
     // Only strict transactions are ordered in real time. All others are made to span the whole history.
     let (began, ended) = match transaction.ended {
-        ended if own == Level::Strict => (transaction.began, ended),
+        ended if txn_level == Level::Strict => (transaction.began, ended),
         Ended::Committed(_) => (0, Ended::Committed(u64::MAX)),
         ended => (0, ended),
     };

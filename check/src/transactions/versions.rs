@@ -110,8 +110,8 @@ impl Versions {
         writers.dedup();
         for writer in writers {
             let shown = list.iter().filter(|element| self.writer.get(element) == Some(&writer));
-            let put = appends(&history[writer]).filter(|append| append.0 == key).map(|append| append.1);
-            if !shown.copied().zip(put).all(|(shown, put)| shown == put) {
+            let appended_by_writer = appends(&history[writer]).filter(|append| append.0 == key).map(|append| append.1);
+            if !shown.copied().zip(appended_by_writer).all(|(read, appended)| read == appended) {
                 let explanation =
                     format!("{} read {list:?}, which reorders the appends of {}", name(reader), name(writer));
                 found(Phenomenon::IncompatibleOrder, Some(writer), explanation);
@@ -120,8 +120,8 @@ impl Versions {
         // Only the last element can be an intermediate version: all earlier ones were overwritten.
         let last = list.last().and_then(|element| Some((*element, *self.writer.get(element)?)));
         if let Some((element, writer)) = last.filter(|(_, writer)| *writer != reader) {
-            let final_one = appends(&history[writer]).filter(|append| append.0 == key).last();
-            if final_one.is_some_and(|append| append.1 != element) {
+            let last_append = appends(&history[writer]).filter(|append| append.0 == key).last();
+            if last_append.is_some_and(|append| append.1 != element) {
                 let explanation = format!(
                     "{} read key {key} up to {element}, an intermediate write of {}",
                     name(reader),
@@ -194,7 +194,7 @@ fn reads(history: &[Transaction]) -> impl Iterator<Item = (usize, u64, &[u64])> 
 /// Checks internal consistency: each read must end with the transaction's earlier appends to that key, and must contain
 /// none of its later ones.
 fn internal(index: usize, transaction: &Transaction) -> Option<Finding> {
-    let ever: HashSet<u64> = appends(transaction).map(|(_, element)| element).collect();
+    let all_appended: HashSet<u64> = appends(transaction).map(|(_, element)| element).collect();
     let mut own: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for op in &transaction.ops {
         match op {
@@ -202,7 +202,7 @@ fn internal(index: usize, transaction: &Transaction) -> Option<Finding> {
             TxnOp::Read { key, list, .. } => {
                 let expected = own.get(key).map_or(&[][..], Vec::as_slice);
                 let foreign = list.len().saturating_sub(expected.len());
-                if !list.ends_with(expected) || list[..foreign].iter().any(|element| ever.contains(element)) {
+                if !list.ends_with(expected) || list[..foreign].iter().any(|element| all_appended.contains(element)) {
                     let explanation =
                         format!("{} read key {key} as {list:?} after it appended {expected:?}", name(index));
                     return Some(Finding { phenomenon: Phenomenon::Internal, transactions: vec![index], explanation });

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::args::{DebugCommand, Encoding, NodeCommand, RangeCommand};
 use super::failure::{Failure, Outcome};
-use super::output::Output;
+use super::output::{Output, counted};
 use crate::{Client, Error};
 
 pub(crate) async fn init(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
@@ -34,8 +34,13 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         None => format!("version {}, not initialized: run `flotilla init`", status.version),
         Some(id) => format!(
             "cluster   {id}\nnodes     {} of {} live\n\
-             gateway   node {}, version {}\nreplicas  {} on this node, {} leaders",
-            status.nodes_live, status.nodes, status.node_id, status.version, status.replicas, status.leaders
+             gateway   node {}, version {}\nreplicas  {} on this node, {}",
+            status.nodes_live,
+            status.nodes,
+            status.node_id,
+            status.version,
+            status.replicas,
+            counted(status.leaders, "leader")
         ),
     })?;
     Ok(Outcome::Done)

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::args::{Encoding, Export};
 use super::failure::{Failure, Outcome};
-use super::output::Output;
+use super::output::{Output, counted};
 use super::progress;
 use super::rows::{self, RowWriter};
 use crate::{Client, ScanOptions};
@@ -45,21 +45,23 @@ pub(crate) async fn run(
         // A partial export is useless and may be large.
         let _ = fs::remove_file(&part);
     })?;
-    output.result(&json!({ "rows": rows }), || format!("{rows} rows written to {}", args.file.display()))?;
+    output
+        .result(&json!({ "rows": rows }), || format!("{} written to {}", counted(rows, "row"), args.file.display()))?;
     Ok(Outcome::Done)
 }
 
+/// Writes the rows of `span` to `to` and returns their number.
 async fn export(
     client: &Client,
     encoding: Encoding,
     args: &Export,
     span: crate::Span,
     to: &mut (dyn Write + Send),
-    quiet: bool,
+    hide_progress: bool,
 ) -> Result<u64, Failure> {
     let failed = || Failure::file(format!("write {}", args.file.display()));
     let mut writer = RowWriter::new(to, encoding, rows::format_of(args.format, &args.file)).map_err(failed())?;
-    let bar = progress::bar(None, quiet);
+    let bar = progress::bar(None, hide_progress);
     let mut scan = client.scan(span, ScanOptions { at: args.at, ..ScanOptions::default() });
     let mut count = 0_u64;
     while let Some(row) = scan.next().await? {

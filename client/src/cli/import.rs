@@ -20,7 +20,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 
 use super::args::{Encoding, Import};
 use super::failure::{Failure, Outcome};
-use super::output::{Output, print_stderr};
+use super::output::{Output, counted, print_stderr};
 use super::progress;
 use super::rows::{self, Line};
 use crate::{Client, Error};
@@ -66,21 +66,22 @@ pub(crate) async fn run(
     drop(lines);
     let stop = writes.finish().await.or(stop);
     bar.finish_and_clear();
-    let rows = writes.rows;
+    let (rows, written) = (writes.rows, counted(writes.rows, "row"));
     // Report the error without joining the parser thread, which may be blocked on standard input indefinitely.
     if let Some((line, message)) = stop {
         let line = writes.failed.first().copied().unwrap_or(line).min(line);
-        return Err(Failure::Stopped(format!("{message}\n{rows} rows written; resume with --from-line {line}")));
+        return Err(Failure::Stopped(format!("{message}\n{written} written; resume with --from-line {line}")));
     }
     let read = reading.await.map_err(|error| Failure::Data(error.to_string()))?;
     read.map_err(Failure::file(format!("read {}", args.file.display())))?;
     output.result(&json!({ "rows": rows, "bad_lines": bad }), || match bad {
-        0 => format!("{rows} rows written"),
-        _ => format!("{rows} rows written, {bad} invalid lines skipped"),
+        0 => format!("{written} written"),
+        _ => format!("{written} written, {} skipped", counted(bad, "invalid line")),
     })?;
     Ok(if bad == 0 { Outcome::Done } else { Outcome::Negative })
 }
 
+/// Opens the input. Also returns its size in bytes, or `None` for standard input.
 fn open(file: &Path) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> {
     if file == Path::new("-") {
         return Ok((Box::new(BufReader::new(std::io::stdin())), None));
@@ -99,10 +100,13 @@ struct Writes<'a> {
     client: &'a Client,
     in_flight_max: usize,
     tasks: JoinSet<Finished>,
+    /// The keys of the writes in flight.
     keys: HashSet<Bytes>,
     /// The lines whose writes failed or were ambiguous.
     failed: BTreeSet<u64>,
+    /// The message of the first failure.
     error: Option<String>,
+    /// Number of rows written successfully.
     rows: u64,
     bar: ProgressBar,
 }
@@ -122,7 +126,7 @@ impl<'a> Writes<'a> {
     }
 
     /// Starts a write once a slot is free and no write to the same key is in flight. If an earlier write has failed,
-    /// returns `line` and that error instead.
+    /// returns `line` and that write's error message instead.
     async fn add(&mut self, line: u64, key: Bytes, value: Bytes) -> Result<(), (u64, String)> {
         while self.tasks.len() >= self.in_flight_max || self.keys.contains(&key) {
             self.join_one().await;

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::args::{Encoding, Kv, KvCommand};
 use super::failure::{Failure, Outcome, printed};
-use super::output::Output;
+use super::output::{Output, counted};
 use super::{export, import, rows};
 use crate::{Client, ScanOptions, Span, Swap, Timestamp};
 
@@ -35,7 +35,7 @@ pub(crate) async fn run(client: &Client, kv: Kv, output: &mut Output<'_>) -> Res
                 return Err(Failure::Usage("the span is empty: --to must be greater than <KEY>".to_owned()));
             }
             let keys = client.delete_range(Span { start, end: Some(end) }).await?;
-            output.result(&json!({ "keys": keys }), || format!("deleted {keys} keys"))?;
+            output.result(&json!({ "keys": keys }), || format!("deleted {}", counted(keys, "key")))?;
             Ok(Outcome::Done)
         }
         KvCommand::Scan { span, reverse, limit, at } => {

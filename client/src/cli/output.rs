@@ -40,6 +40,11 @@ impl Output<'_> {
     }
 }
 
+/// Formats a count with its noun, such as "1 key" or "2 keys".
+pub(crate) fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 /// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is a closed pipe.
 pub(crate) fn print_stderr(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");

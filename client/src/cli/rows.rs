@@ -113,7 +113,7 @@ fn read_csv(reader: impl BufRead, encoding: Encoding, mut each: impl FnMut(Line)
         let Some(encoding) = header else {
             let forms =
                 [(Encoding::default(), encoding), (Encoding::HEX, Encoding::HEX), (Encoding::BASE64, Encoding::BASE64)];
-            let explicit = forms.into_iter().find(|(named, _)| record == names(*named)[..]);
+            let explicit = forms.into_iter().find(|(header_encoding, _)| record == names(*header_encoding)[..]);
             let (_, explicit) =
                 explicit.ok_or_else(|| io::Error::other("the first line must be the CSV header key,value"))?;
             header = Some(explicit);

@@ -55,6 +55,7 @@ pub(crate) async fn run(client: &Client, command: &TxnCommand, output: &mut Outp
 /// The responses of all nodes, and the errors of those that did not respond.
 struct NodeResponses {
     responses: Vec<v1::TransactionsResponse>,
+    /// Pairs of a node id and an error message.
     unresponsive: Vec<(u64, String)>,
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Failure {
     pub(crate) maybe_applied: bool,
     /// Whether and where to retry.
     pub(crate) next: Next,
-    /// Whether the whole node is overloaded, as opposed to one range.
+    /// Whether the node rejected the request because the whole node is overloaded, as opposed to one range.
     pub(crate) node_overloaded: bool,
     /// Whether the error came from a node that is serving requests.
     pub(crate) node_healthy: bool,
@@ -106,7 +106,7 @@ impl Failure {
     /// Classifies a status without a Flotilla reason, which comes from tonic, a proxy or a different service.
     fn without_reason(status: &Status, node: &str) -> Self {
         let message = cause(status);
-        let lost = matches!(
+        let transport_error = matches!(
             status.code(),
             Code::Unavailable
                 | Code::Cancelled
@@ -117,7 +117,7 @@ impl Failure {
                 // h2 closes a connection with too many stream resets, which fails all its other RPCs with this code.
                 | Code::ResourceExhausted
         );
-        if lost {
+        if transport_error {
             let message = format!("{node}: {message}");
             // A status that tonic creates locally has a source error. One without was sent by the server, for example
             // by a rate-limiting proxy, and a retry would get it again.

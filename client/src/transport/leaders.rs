@@ -24,7 +24,7 @@ struct Range<N> {
 
 impl<N> Range<N> {
     /// Returns whether `key` is below the range's end.
-    fn reaches(&self, key: &Bytes) -> bool {
+    fn ends_after(&self, key: &Bytes) -> bool {
         self.end.as_ref().is_none_or(|end| key < end)
     }
 }
@@ -40,7 +40,7 @@ impl<N: Clone> LeaderCache<N> {
     pub(crate) fn get(&self, key: &Bytes) -> Option<N> {
         let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
         let (_, range) = ranges.range::<Bytes, _>(..=key).next_back()?;
-        range.reaches(key).then(|| range.leader.clone())
+        range.ends_after(key).then(|| range.leader.clone())
     }
 
     /// Caches a range. Truncates an overlapping entry that starts before it, and removes all other overlapping entries.
@@ -67,15 +67,15 @@ impl<N: Clone> LeaderCache<N> {
     /// Removes the entry that contains `key` if its leader satisfies `matches`.
     pub(crate) fn evict(&self, key: &Bytes, matches: impl Fn(&N) -> bool) {
         let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
-        let known = ranges.range::<Bytes, _>(..=key).next_back().filter(|(_, range)| range.reaches(key));
+        let known = ranges.range::<Bytes, _>(..=key).next_back().filter(|(_, range)| range.ends_after(key));
         let start = known.filter(|(_, range)| matches(&range.leader)).map(|(start, _)| start.clone());
         start.map(|start| ranges.remove(&start));
     }
 
-    /// Removes all entries whose leader satisfies `gone`.
-    pub(crate) fn evict_all(&self, gone: impl Fn(&N) -> bool) {
+    /// Removes all entries whose leader satisfies `matches`.
+    pub(crate) fn evict_all(&self, matches: impl Fn(&N) -> bool) {
         let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
-        ranges.retain(|_, range| !gone(&range.leader));
+        ranges.retain(|_, range| !matches(&range.leader));
     }
 }
 

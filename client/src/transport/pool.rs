@@ -1,9 +1,13 @@
 //! The known nodes, their health, and the choice of a node for each attempt.
 //!
-//! An operation goes to the cached leader of its key (leaders.rs). All other requests are spread round-robin over the
-//! healthy nodes. Each node has a circuit breaker: after a failure, the node is excluded for a period that doubles with
-//! each consecutive failure. Then a single request probes it, and a response closes the breaker. If all nodes are
-//! excluded, the one whose exclusion ends first is used.
+//! Key-value operations (gets, puts, batches and the other types that `Kv.Stream` can carry) go to the cached leader of
+//! their key, if there is one (leaders.rs). All other requests, such as scans, interactive transactions and admin RPCs,
+//! are spread round-robin over the healthy nodes.
+//!
+//! Each node has a circuit breaker: after a failure, the node is excluded for a period that doubles with each
+//! consecutive failure. Then a single request probes it, and a response closes the breaker. Exclusion is only a
+//! preference: a retry goes to an excluded node that the request has not tried yet before it returns to one that it has
+//! tried (see [`Pool::pick`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -34,10 +38,14 @@ pub(crate) struct Node {
     pub(crate) stream: SharedStream,
     /// Limits the operations in flight to this node.
     pub(crate) window: Window,
-    /// Cleared if the node does not implement `Kv.Stream`. Reset when the node fails, since it may restart upgraded.
+    /// Whether operations are sent over `stream`. Starts as `Options::streams` and becomes false if the node does not
+    /// implement `Kv.Stream`. A node failure restores the initial value, because the node may restart with a newer
+    /// version.
     has_streams: AtomicBool,
     channels: Vec<Channel>,
+    /// Round-robin position in `channels`.
     cursor: AtomicUsize,
+    /// Number of consecutive failures. 0 means that the circuit breaker is closed.
     failures: AtomicU32,
     /// End of the exclusion period, in milliseconds since the pool was created.
     excluded_until_ms: AtomicU64,
@@ -84,8 +92,9 @@ impl Node {
 
     /// Returns whether the circuit breaker admits a request.
     ///
-    /// After an exclusion period, one probe is admitted until the node responds or `EXCLUSION_MAX` passes. Otherwise a
-    /// dead host would stall all callers for a full timeout each time.
+    /// When the exclusion period of a failed node has ended, the first caller is admitted as a probe and extends the
+    /// exclusion by `EXCLUSION_MAX`. Other callers thus avoid the node until it responds or that time has passed. If
+    /// all were admitted, a dead host would stall each of them for a full timeout.
     fn admits(&self, now_ms: u64) -> bool {
         let until = self.excluded_until_ms.load(Ordering::Relaxed);
         if until > now_ms {
@@ -116,6 +125,7 @@ pub(crate) struct Pool {
     nodes: RwLock<Vec<Arc<Node>>>,
     /// The number of seed nodes, which the application passed to `connect`. They are never removed.
     seed_count: usize,
+    /// Round-robin position in `nodes`.
     cursor: AtomicUsize,
     leaders: LeaderCache<Arc<Node>>,
     /// The first seed node, which receives `init`.
@@ -173,12 +183,12 @@ impl Pool {
         addresses.iter().for_each(|address| self.add(address));
         let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
         let discovered = nodes.split_off(self.seed_count);
-        let (named, gone): (Vec<_>, Vec<_>) =
+        let (still_listed, removed): (Vec<_>, Vec<_>) =
             discovered.into_iter().partition(|node| addresses.contains(&node.address));
-        nodes.extend(named);
+        nodes.extend(still_listed);
         drop(nodes);
-        if !gone.is_empty() {
-            self.leaders.evict_all(|leader| gone.iter().any(|node| Arc::ptr_eq(node, leader)));
+        if !removed.is_empty() {
+            self.leaders.evict_all(|leader| removed.iter().any(|node| Arc::ptr_eq(node, leader)));
         }
     }
 
@@ -206,7 +216,14 @@ impl Pool {
         }
     }
 
-    /// Picks the node for the next attempt, avoiding those in `tried` if possible. Prefers the cached leader of `key`.
+    /// Picks the node for the next attempt. `tried` lists the nodes on which this request has already failed.
+    ///
+    /// In order of preference:
+    ///
+    /// 1. the cached leader of `key`, if it is untried and its circuit breaker admits the request;
+    /// 2. the next such node in round-robin order;
+    /// 3. the untried node whose exclusion ends first;
+    /// 4. if all nodes have been tried, the one whose exclusion ends first.
     pub(crate) fn pick(&self, tried: &[Arc<Node>], key: Option<&Bytes>) -> Arc<Node> {
         let now = self.now_ms();
         let untried = |node: &&Arc<Node>| tried.iter().all(|other| !Arc::ptr_eq(node, other));

@@ -41,9 +41,9 @@ const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
 pub(crate) const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 /// How long to wait for an uninitialized cluster to be initialized, even if the request's timeout is longer.
 pub(crate) const INIT_WAIT: Duration = Duration::from_secs(5);
-/// Upper bound on the time reserved for another attempt. It exceeds any round trip, so a slower rejection means that
-/// the node was waiting for something.
-const ATTEMPT_MAX: Duration = Duration::from_millis(200);
+/// Upper bound on the remaining time that a retry after a rejection requires. The requirement is twice the duration of
+/// the rejected attempt, but an attempt slower than this was waiting on the node, not on the network.
+const TIME_NEEDED_MAX: Duration = Duration::from_millis(200);
 
 /// Whether a request can be retried after an attempt with an ambiguous result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,6 +60,7 @@ pub(crate) enum RetrySafety {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RetryPolicy {
     pub(crate) safety: RetrySafety,
+    /// Timeout of the whole request, including its retries.
     pub(crate) timeout: Duration,
     /// Timeout of the first attempt. Doubles after each attempt that used most of its time.
     pub(crate) attempt_timeout: Duration,
@@ -138,26 +139,27 @@ where
     F: Fn(Arc<Node>, Duration) -> Fut,
     Fut: Future<Output = Result<T, Failure>>,
 {
-    let window = if matches!(policy.safety, RetrySafety::Deduplicated(_)) { RETRY_WINDOW } else { TIMEOUT_MAX };
-    let first = Instant::now();
-    let deadline = first + policy.timeout.min(window);
+    let timeout_max = if matches!(policy.safety, RetrySafety::Deduplicated(_)) { RETRY_WINDOW } else { TIMEOUT_MAX };
+    let request_start = Instant::now();
+    let deadline = request_start + policy.timeout.min(timeout_max);
     let mut backoff = Backoff::new(options);
     let mut tried: Vec<Arc<Node>> = Vec::new();
-    let (mut maybe_applied, mut last) = (policy.ambiguous, None);
+    // `last_failure` is the previous attempt's error, with the remaining time that another attempt requires.
+    let (mut maybe_applied, mut last_failure) = (policy.ambiguous, None);
     // True while every failure so far was `NOT_INITIALIZED`.
     let mut uninitialized = !policy.ambiguous;
-    let mut longest = policy.attempt_timeout;
+    let mut attempt_timeout = policy.attempt_timeout;
     loop {
         let began = Instant::now();
         let left = deadline.saturating_duration_since(began);
         // The backoff sleep may have overrun, so check the remaining time again.
-        if let Some((error, needs)) = last.take()
-            && left <= needs
+        if let Some((error, time_needed)) = last_failure.take()
+            && left <= time_needed
         {
             return Err(final_error(policy.safety, maybe_applied, error));
         }
         let node = pool.pick(&tried, key);
-        let timeout = longest.min(left);
+        let timeout = attempt_timeout.min(left);
         let failure = match attempt(Arc::clone(&node), timeout).await {
             Ok(response) => {
                 node.mark_healthy();
@@ -173,7 +175,7 @@ where
         // A slow request, such as a large value on a busy link or a lock wait, restarts from scratch and would time out
         // again. The threshold is below 100% because a node reports its deadline slightly early.
         if began.elapsed() * 4 >= timeout * 3 {
-            longest = timeout * 2;
+            attempt_timeout = timeout * 2;
         }
         let pause = match failure.next {
             Next::Later(_) if !options.wait_for_capacity && failure.error.reason() == Some(Reason::Overloaded) => {
@@ -183,7 +185,7 @@ where
             Next::OtherNode => {
                 pool.mark_failed(&node);
                 tried.push(node);
-                if uninitialized && tried.len() >= pool.len() && first.elapsed() >= INIT_WAIT {
+                if uninitialized && tried.len() >= pool.len() && request_start.elapsed() >= INIT_WAIT {
                     return Err(final_error(policy.safety, maybe_applied, failure.error));
                 }
                 if tried.len() < pool.len() { Duration::ZERO } else { backoff.pause(None) }
@@ -196,13 +198,16 @@ where
             }
         };
         // Skip an attempt that the deadline would cut off: it would turn this definite error into an ambiguous one.
-        let needs =
-            if failure.node_healthy { (began.elapsed() * 2).clamp(ATTEMPT_MIN, ATTEMPT_MAX) } else { Duration::ZERO };
-        let no_time = Instant::now() + pause + needs >= deadline;
+        let time_needed = if failure.node_healthy {
+            (began.elapsed() * 2).clamp(ATTEMPT_MIN, TIME_NEEDED_MAX)
+        } else {
+            Duration::ZERO
+        };
+        let no_time = Instant::now() + pause + time_needed >= deadline;
         if no_time || (maybe_applied && policy.safety == RetrySafety::Unsafe) {
             return Err(final_error(policy.safety, maybe_applied, failure.error));
         }
-        last = Some((failure.error, needs));
+        last_failure = Some((failure.error, time_needed));
         if tried.len() >= pool.len() {
             tried.clear();
         }
@@ -268,7 +273,7 @@ async fn attempt_operation(
     operation: &Operation,
     avoid_stream: &AtomicBool,
 ) -> Result<Reply, Failure> {
-    let (bytes, size) = (operation.encoded_len(), pool.message_bytes_max());
+    let (bytes, bytes_max) = (operation.encoded_len(), pool.message_bytes_max());
     if node.has_streams() && !avoid_stream.load(Ordering::Relaxed) && bytes <= STREAM_OPERATION_BYTES_MAX {
         let response = node.stream.send(operation.clone(), timeout, || {
             // The pool owns the stream, so a strong reference would keep both alive forever.
@@ -278,7 +283,7 @@ async fn attempt_operation(
                     pool.record_leaders(leaders);
                 }
             };
-            (kv_client(node.channel(), size), on_leaders)
+            (kv_client(node.channel(), bytes_max), on_leaders)
         });
         match tokio::time::timeout(with_grace(timeout), response).await {
             Ok(Ok(Ok(Reply::Failure(failure)))) => return Err(Failure::from_stream(failure, &node.address)),
@@ -295,10 +300,10 @@ async fn attempt_operation(
             Ok(Err(_)) | Err(_) => return Err(Failure::timed_out(&node.address, timeout)),
         }
     }
-    if bytes > size {
-        return Err(Failure::too_large(&node.address, bytes, size));
+    if bytes > bytes_max {
+        return Err(Failure::too_large(&node.address, bytes, bytes_max));
     }
-    let method = |channel, request| call_unary(kv_client(channel, size), request);
+    let method = |channel, request| call_unary(kv_client(channel, bytes_max), request);
     let result = attempt_rpc(pool, Arc::clone(node), timeout, operation.clone(), &method).await;
     // The request was within the size limit, so a size error refers to the response. The write may have been applied.
     let may_return_values = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
@@ -308,8 +313,9 @@ async fn attempt_operation(
     })
 }
 
-/// Extends the timeout given to the node, so that the node's own deadline error can arrive first. tonic's
-/// channel also enforces the unextended timeout on a unary RPC, from the moment that it has a connection.
+/// Returns how long the client waits for an attempt whose gRPC timeout is `timeout`. The extra time lets the node's own
+/// deadline error arrive first. On a unary RPC, tonic's channel also enforces `timeout` itself, from the moment that it
+/// has a connection.
 fn with_grace(timeout: Duration) -> Duration {
     timeout + timeout / 8
 }

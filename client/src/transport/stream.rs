@@ -97,6 +97,7 @@ struct State {
     callers: Slab<oneshot::Sender<Outcome>>,
     /// Wakes the task that polls the request stream. Set while the queue is empty.
     waker: Option<Waker>,
+    /// Whether the stream has ended, so that it accepts no more operations.
     ended: bool,
 }
 
@@ -109,7 +110,7 @@ impl State {
     fn take_batch(&mut self) -> Vec<v1::StreamOperation> {
         let mut message = std::mem::take(&mut self.queue);
         let mut bytes = 0;
-        let mut fits = 0;
+        let mut batch_len = 0;
         message.retain(|operation| {
             let caller = self.callers.get(operation.operation_id as usize);
             if caller.is_none_or(oneshot::Sender::is_closed) {
@@ -118,11 +119,11 @@ impl State {
             }
             if bytes < MESSAGE_BYTES {
                 bytes += operation.operation.as_ref().map_or(0, Operation::encoded_len);
-                fits += 1;
+                batch_len += 1;
             }
             true
         });
-        self.queue = message.split_off(fits);
+        self.queue = message.split_off(batch_len);
         message
     }
 }
@@ -220,6 +221,7 @@ impl Stream for RequestStream {
 /// Guard that fails the pending operations when the reader task ends or is aborted.
 struct Reader {
     shared: Arc<Shared>,
+    /// The error that the pending operations receive.
     end: StreamError,
 }
 

@@ -34,7 +34,8 @@ struct State {
     /// The current limit on `in_flight`, between 1 and `max`.
     size: f64,
     max: f64,
-    /// The number of decreases so far. Operations that were in flight together cause at most one decrease.
+    /// The number of decreases so far. A rejection shrinks the window only if there has been no decrease since its
+    /// operation was sent, so that a burst of rejections counts once.
     decreases: u64,
     /// The node's most recent retry delay.
     retry_after: Duration,
@@ -78,6 +79,7 @@ pub(crate) struct Permit<'a> {
     window: &'a Window,
     /// The number of operations in flight when this one was sent, including itself.
     position: usize,
+    /// The value of `State::decreases` when the operation was sent.
     decreases: u64,
 }
 

@@ -28,7 +28,7 @@ use crate::transport::pool::Node;
 use crate::transport::retry::{Completed, RetrySafety};
 use crate::txn_handle::TxnHandle;
 
-/// Maximum number of contended keys that retries of one closure lock on read.
+/// Maximum size of `Session::contended`.
 const CONTENDED_MAX: usize = 64;
 /// Upper bound on the encoded size of a `TxnRequest` without its step.
 const ENVELOPE_BYTES: usize = 16;
@@ -53,7 +53,8 @@ pub(super) struct Session {
     terminal_error: Option<Error>,
     /// Whether rerunning the whole transaction may avoid the last failure.
     pub(super) retryable: bool,
-    /// The keys that caused conflicts in earlier runs of the same closure. Reads lock them to avoid another conflict.
+    /// The keys that caused conflicts in earlier attempts of the same `Client::run` call. Reads lock them to avoid
+    /// another conflict.
     pub(super) contended: BTreeSet<Bytes>,
 }
 
@@ -226,10 +227,10 @@ impl Session {
         // A commit waits for no locks, so a node that exceeds the attempt timeout is more likely dead than busy. The
         // commit may have to refresh the transaction's reads, which takes at most as long as the transaction has run.
         // Half of the remaining time is kept for resolving a lost response.
-        let (left, usual) = (self.time_left(), self.client.shared.options.attempt_timeout);
-        let time = left.min(usual.max(self.began.elapsed().min(left / 2)));
+        let (left, attempt_timeout) = (self.time_left(), self.client.shared.options.attempt_timeout);
+        let timeout = left.min(attempt_timeout.max(self.began.elapsed().min(left / 2)));
         let commit = v1::TxnCommit { failures: self.failures };
-        let (error, lost) = match self.execute(Step::Commit(commit), Wait::Block, time).await {
+        let (error, response_lost) = match self.execute(Step::Commit(commit), Wait::Block, timeout).await {
             Ok(Reply::Committed(committed)) => {
                 let message = "the transaction has already committed".to_owned();
                 self.terminal_error = Some(self.rejection(Reason::TxnFailed, message));
@@ -242,7 +243,7 @@ impl Session {
         };
         let unknown = error.reason() == Some(Reason::Ambiguous);
         match self.handle.clone() {
-            Some(handle) if lost || unknown => self.resolve_commit(handle, &error).await,
+            Some(handle) if response_lost || unknown => self.resolve_commit(handle, &error).await,
             None if unknown => {
                 self.retryable = false;
                 Err(Error::Ambiguous { request_id: None, message: error.to_string() })
@@ -253,22 +254,22 @@ impl Session {
     }
 
     /// Resolves an ambiguous commit by querying the transaction's outcome.
-    async fn resolve_commit(&mut self, handle: TxnHandle, lost: &Error) -> Result<Timestamp, Error> {
-        let time = self.time_left().max(RESOLVE_TIMEOUT_MIN);
+    async fn resolve_commit(&mut self, handle: TxnHandle, cause: &Error) -> Result<Timestamp, Error> {
+        let timeout = self.time_left().max(RESOLVE_TIMEOUT_MIN);
         self.retryable = false;
-        match self.client.with_timeout(time).outcome(&handle).await {
+        match self.client.with_timeout(timeout).outcome(&handle).await {
             Ok(Outcome::Committed(at)) => Ok(at),
             Ok(Outcome::Aborted) => {
                 self.retryable = true;
-                let message = format!("the commit got no definite response ({lost}), and the transaction was aborted");
+                let message = format!("the commit got no definite response ({cause}), and the transaction was aborted");
                 Err(self.rejection(Reason::TxnAborted, message))
             }
             Ok(Outcome::Forgotten) => Err(Error::CommitUnknown {
                 handle,
-                message: format!("{lost}; the cluster no longer records the outcome"),
+                message: format!("{cause}; the cluster no longer records the outcome"),
             }),
             Err(error) => {
-                Err(Error::CommitUnknown { handle, message: format!("{lost}; querying the outcome failed: {error}") })
+                Err(Error::CommitUnknown { handle, message: format!("{cause}; querying the outcome failed: {error}") })
             }
         }
     }
@@ -294,10 +295,10 @@ fn request(step: Step, wait: Wait, timeout: Duration) -> v1::TxnRequest {
         Wait::Error => v1::WaitPolicy::Error,
         Wait::Skip => v1::WaitPolicy::Skip,
     };
-    let for_node = timeout - timeout / 8;
-    let for_node = if let Wait::BlockFor(longest) = wait { for_node.min(longest) } else { for_node };
+    let node_timeout = timeout - timeout / 8;
+    let node_timeout = if let Wait::BlockFor(longest) = wait { node_timeout.min(longest) } else { node_timeout };
     // Zero would select the node's default timeout.
-    let timeout_ms = milliseconds(for_node).max(1);
+    let timeout_ms = milliseconds(node_timeout).max(1);
     v1::TxnRequest { step: Some(step), wait: policy.into(), timeout_ms }
 }
 

@@ -54,21 +54,22 @@ impl Cell {
             measurements.iter().filter(move |m| (m.side, m.operation, m.clients) == (side, operation, clients))
         };
         let rounds: Vec<(Metrics, Metrics)> = of(side, operation)
-            .filter_map(|ours| {
-                let theirs = of(Side::Etcd, operation.unary()).find(|theirs| theirs.round == ours.round)?;
-                Some((Metrics::of(&ours.run)?, Metrics::of(&theirs.run)?))
+            .filter_map(|flotilla| {
+                let etcd = of(Side::Etcd, operation.unary()).find(|etcd| etcd.round == flotilla.round)?;
+                Some((Metrics::of(&flotilla.run)?, Metrics::of(&etcd.run)?))
             })
             .collect();
-        let ratio =
-            |of: fn(&Metrics, &Metrics) -> f64| Ratio::new(rounds.iter().map(|(us, them)| of(us, them)).collect());
+        let ratio = |of: fn(&Metrics, &Metrics) -> f64| {
+            Ratio::new(rounds.iter().map(|(flotilla, etcd)| of(flotilla, etcd)).collect())
+        };
         Some(Self {
             side,
             operation,
             clients,
-            throughput: ratio(|us, them| us.per_second / them.per_second)?,
-            p50: ratio(|us, them| them.p50 / us.p50)?,
-            p99: ratio(|us, them| them.p99 / us.p99)?,
-            cpu: ratio(|us, them| them.cpu / us.cpu)?,
+            throughput: ratio(|flotilla, etcd| flotilla.per_second / etcd.per_second)?,
+            p50: ratio(|flotilla, etcd| etcd.p50 / flotilla.p50)?,
+            p99: ratio(|flotilla, etcd| etcd.p99 / flotilla.p99)?,
+            cpu: ratio(|flotilla, etcd| etcd.cpu / flotilla.cpu)?,
         })
     }
 

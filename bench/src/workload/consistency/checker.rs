@@ -264,8 +264,9 @@ impl Versions {
         }
     }
 
-    /// Returns the versions of a register up to and including `element`, or `None` if that element's position is
-    /// unknown.
+    /// Returns the versions of a register up to and including `element`. Returns `None` if `element` comes from an
+    /// ambiguous write whose position is unknown. An element that no committed or ambiguous transaction wrote is
+    /// returned on its own, so that the checker reports it.
     fn up_to(&self, register: u8, element: Option<u64>) -> Option<Vec<u64>> {
         let Some(element) = element else { return Some(Vec::new()) };
         let versions = self.registers.get(&register).map_or(&[][..], Vec::as_slice);

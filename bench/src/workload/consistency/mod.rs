@@ -66,6 +66,7 @@ struct HistoryRecorder {
     /// Included in every key, to separate this run from earlier ones.
     run_id: u64,
     epoch: Instant,
+    /// Number of transactions started so far.
     started: AtomicU64,
     rounds: Mutex<BTreeMap<u64, Vec<HistoryEntry>>>,
 }

@@ -54,6 +54,7 @@ pub(super) fn encode(element: u64) -> Bytes {
     Bytes::copy_from_slice(&element.to_be_bytes())
 }
 
+/// Decodes a counter. A missing value is 0. A malformed one becomes `i64::MIN`, so the checker reports it.
 pub(super) fn count(value: Option<&Bytes>) -> i64 {
     value.map_or(0, |value| value[..].try_into().map_or(i64::MIN, i64::from_be_bytes))
 }

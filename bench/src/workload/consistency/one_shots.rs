@@ -18,11 +18,10 @@ struct PlannedTxn {
     transact: Transact,
     /// The reads that are implied if the comparisons succeed.
     compared: Vec<Op>,
-    /// The operations of the success branch. Read results are filled in from the
-    /// response.
-    then: Vec<Op>,
+    /// The operations of the success branch. Read results are filled in from the response.
+    success: Vec<Op>,
     /// The operations of the failure branch.
-    otherwise: Vec<Op>,
+    failure: Vec<Op>,
 }
 
 impl TxnGenerator<'_> {
@@ -40,14 +39,14 @@ impl TxnGenerator<'_> {
             async move { client.transact(transact).await }
         };
         match retry_while_ambiguous(client, transact).await {
-            (Ok(Transacted { succeeded: held, results, timestamp }), settled) => {
+            (Ok(Transacted { succeeded, results, timestamp }), settled) => {
                 let (implied_reads, steps) =
-                    if held { (plan.compared, plan.then) } else { (Vec::new(), plan.otherwise) };
+                    if succeeded { (plan.compared, plan.success) } else { (Vec::new(), plan.failure) };
                 self.ops = implied_reads.into_iter().chain(with_results(steps, &results)).collect();
                 TxnResult::committed(Some(timestamp), settled)
             }
             (Err(error), settled) => {
-                self.ops = with_results(plan.then, &[]);
+                self.ops = with_results(plan.success, &[]);
                 TxnResult::failed(error, settled)
             }
         }
@@ -79,7 +78,7 @@ impl TxnGenerator<'_> {
             branch = branch.increment(self.round.counter(counter), 1);
             ops.push(Op::Increment { counter, to: None });
         }
-        PlannedTxn { transact: Transact::new().success(branch), then: ops, ..PlannedTxn::default() }
+        PlannedTxn { transact: Transact::new().success(branch), success: ops, ..PlannedTxn::default() }
     }
 
     /// Reads two lists and builds a compare-and-swap that appends to both. If either list has changed, the transaction
@@ -87,19 +86,19 @@ impl TxnGenerator<'_> {
     async fn appends(&mut self, client: &Client) -> Result<PlannedTxn, Error> {
         let first = self.random.random_range(0..LISTS);
         let second = (first + self.random.random_range(1..LISTS)) % LISTS;
-        let (mut plan, mut then, mut otherwise) = (PlannedTxn::default(), Branch::new(), Branch::new());
+        let (mut plan, mut success, mut failure) = (PlannedTxn::default(), Branch::new(), Branch::new());
         for list in [first, second] {
             let (key, element) = (self.round.list(list), self.next_element());
             let found = client.get(key.clone()).await?.map(|found| found.value);
             let value = found.clone().unwrap_or_default();
             plan.transact = plan.transact.compare(key.clone(), found);
             plan.compared.push(Op::ReadList { list, elements: elements(&value) });
-            then = then.put(key.clone(), [&value[..], &element.to_be_bytes()].concat());
-            plan.then.push(Op::Append { list, element });
-            otherwise = otherwise.get(key);
-            plan.otherwise.push(Op::ReadList { list, elements: Vec::new() });
+            success = success.put(key.clone(), [&value[..], &element.to_be_bytes()].concat());
+            plan.success.push(Op::Append { list, element });
+            failure = failure.get(key);
+            plan.failure.push(Op::ReadList { list, elements: Vec::new() });
         }
-        plan.transact = plan.transact.success(then).failure(otherwise);
+        plan.transact = plan.transact.success(success).failure(failure);
         Ok(plan)
     }
 

@@ -21,6 +21,7 @@ const ABANDON_DELAY_MAX_US: u64 = 10_000;
 pub(super) struct TxnResult {
     pub(super) outcome: TxnOutcome,
     pub(super) commit_ts: Option<Timestamp>,
+    /// Whether the outcome was ambiguous at first, so that the client had to query it or retry.
     pub(super) settled: bool,
     pub(super) error: Option<Error>,
 }
