@@ -50,10 +50,10 @@ pub struct ChunkedHash {
 
 impl ChunkedHash {
     fn new(replica: ReplicaId, applied: LogIndex, chunks: Vec<Chunk>) -> Self {
-        let mut whole = Hasher::default();
-        chunks.iter().for_each(|chunk| whole.add(&chunk.hash.to_be_bytes()));
+        let mut hasher = Hasher::default();
+        chunks.iter().for_each(|chunk| hasher.add(&chunk.hash.to_be_bytes()));
         let pairs = chunks.iter().map(|chunk| chunk.pairs).sum();
-        Self { hash: ReplicaHash { replica, applied, hash: whole.finish(), pairs }, chunks }
+        Self { hash: ReplicaHash { replica, applied, hash: hasher.finish(), pairs }, chunks }
     }
 }
 
@@ -162,12 +162,14 @@ fn damaged(error: impl ToString) -> EngineError {
 
 #[derive(Default)]
 struct ChunkBuilder {
+    /// The range's GC threshold.
     gc: Timestamp,
     /// The key of the range's applied state.
     applied: Vec<u8>,
     /// The last key whose newest version at or below the GC threshold has been seen.
     last_retained: Vec<u8>,
     chunks: Vec<Chunk>,
+    /// The first key of the current chunk. The fields below also describe that chunk.
     first: Vec<u8>,
     hasher: Hasher,
     bytes: usize,

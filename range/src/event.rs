@@ -74,7 +74,8 @@ pub enum Event {
         /// The epoch for which support was withdrawn.
         epoch: u64,
     },
-    /// Support epochs or hints changed, so elections and sleeping ranges must be re-evaluated.
+    /// Store liveness changed: a support epoch, or a peer's hint that it withdrew support from another store. Elections
+    /// and sleeping ranges must be re-evaluated.
     SupportChanged,
     /// A connection to this peer broke, or messages to it were dropped because its send queue was full.
     Unreachable(StoreId),
@@ -132,7 +133,7 @@ pub enum Event {
     Pushed {
         /// The range that issued the push.
         range: RangeId,
-        /// The number that the [`Effect::Push`] carried.
+        /// The push id that the [`Effect::Push`] carried in its `number`.
         number: u64,
         /// The outcome, or `None` if no response arrived in time.
         result: Option<PushResult>,
@@ -233,10 +234,10 @@ pub enum Effect {
         span: KeySpan,
         /// The GC threshold. Reads at or below it are rejected.
         threshold: Timestamp,
-        /// The leader's estimate of the collectable bytes, or 0 if there is no estimate.
+        /// The leader's estimate of the bytes that the threshold lets compactions drop, or 0 if there is no estimate.
         garbage: u64,
     },
-    /// Remove the GC threshold of a destroyed replica's span. Compactions collect no versions there until another
+    /// Remove the GC threshold of a destroyed replica's span. Compactions drop no versions there until another
     /// threshold is published.
     WithdrawGc {
         /// The span, in logical keys.
@@ -244,8 +245,8 @@ pub enum Effect {
     },
     /// Flush the engine soon, because an action is waiting for a flush mark.
     Flush,
-    /// Bring the range's addressing records up to date. Emitted when the local replica becomes leader, and when it
-    /// applies a new descriptor as leader.
+    /// Bring the range's addressing records (meta1 or meta2) up to date. Emitted when the local replica becomes leader,
+    /// and when it applies a new descriptor as leader.
     PublishDescriptor {
         /// The range's current descriptor.
         descriptor: Box<RangeDescriptor>,

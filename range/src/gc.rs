@@ -1,8 +1,8 @@
 //! MVCC garbage collection policy: the settings, the upper limit for a range's GC threshold, and the garbage estimate.
 //!
-//! Only the leader decides to raise the threshold (`replica::gc`), based on its clock and its estimate of the garbage.
-//! The new threshold takes effect on each replica when that replica applies the command. Each store then removes the
-//! old versions from disk independently (`flotilla_storage::gc`).
+//! Only the leader decides to raise the threshold (`replica::leader::gc`), based on its clock and its estimate of the
+//! garbage. The new threshold takes effect on each replica when that replica applies the command. Each store then
+//! removes the old versions from disk independently (`flotilla_storage::gc`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -65,7 +65,8 @@ fn before(timestamp: Timestamp) -> Timestamp {
 }
 
 /// A histogram of garbage (bytes or MVCC tombstones) by the time at which it became garbage, which is when the newer
-/// version was written. The histogram is an estimate and has a bounded size.
+/// version was written. Each key is the wall time, in nanoseconds, at which a bucket ends. The histogram is an estimate
+/// and has a bounded size.
 #[derive(Debug, Default)]
 pub(crate) struct GarbageByAge(BTreeMap<u64, u64>);
 

@@ -15,8 +15,8 @@ pub struct Envelope {
     pub from: ReplicaId,
     /// The receiving replica. A store that holds a different replica of the range drops the message.
     pub to: ReplicaId,
-    /// The support epoch of the sender's durable lead support for the receiver in this term, or 0 if there is none
-    /// (docs/design/leases.md, 3.3).
+    /// The support epoch of the sender's durable lead support for the receiver in this term, or 0 if there is none.
+    /// Lead support is a follower's promise not to vote for another leader (docs/design/leases.md, 3.3).
     pub lead_epoch: u64,
     /// The raft-rs message, in Flotilla's own encoding.
     pub message: Bytes,
@@ -35,7 +35,8 @@ pub struct RaftHeartbeat {
     pub term: Term,
     /// The lower of the leader's commit index and the follower's match index. Coalescing must never raise it.
     pub commit: LogIndex,
-    /// The last index at which the leader offers to sleep, or 0 if it does not (docs/design/leases.md, 7.2).
+    /// The leader's last log index if it offers to let the idle range sleep, or 0 if it does not
+    /// (docs/design/leases.md, 7.2).
     pub sleep_at: LogIndex,
     /// No live replica needs the entries below this index, so the follower may truncate them once they are flushed.
     pub keep_from: LogIndex,
@@ -97,7 +98,7 @@ pub enum PeerMessage {
 pub struct SnapshotId {
     /// The sending store.
     pub from: StoreId,
-    /// A counter of that store. The upper 32 bits are its boot counter.
+    /// A counter of the sending store. The upper 32 bits count how many times that store has started.
     pub number: u64,
 }
 

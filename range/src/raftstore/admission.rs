@@ -41,21 +41,21 @@ pub(super) fn check(
     Ok(())
 }
 
-/// Returns a store with a nearly full disk, if the range is led here and its live replicas on other disks are no
-/// quorum.
+/// Returns a store with a nearly full disk, if this store leads the range and the live replicas with free space do not
+/// form a quorum.
 ///
 /// The leader's disk gets no special treatment: followers write as much as the leader, and any node exits when its disk
 /// runs out of space.
 fn required_full_disk(ctx: &Ctx<'_>, disk_full: bool, replicas: &ReplicaTable, range: RangeId) -> Option<StoreId> {
-    let (own, full_peers) = (replicas.store(), ctx.support.full_disks());
+    let (local_store, full_peers) = (replicas.store(), ctx.support.full_disks());
     // A follower lets the request pass, so that the caller is redirected to the leader.
     if (!disk_full && full_peers.is_empty()) || !replicas.is_leader(range) {
         return None;
     }
     let is_full = |replica: &ReplicaDescriptor| {
-        if replica.store == own { disk_full } else { full_peers.contains(&replica.store) }
+        if replica.store == local_store { disk_full } else { full_peers.contains(&replica.store) }
     };
-    let is_live = |store: StoreId| store == own || ctx.support.supports(store);
+    let is_live = |store: StoreId| store == local_store || ctx.support.supports(store);
     let descriptor = replicas.get(range)?.descriptor();
     if descriptor.is_quorum(|replica| !is_full(replica) && is_live(replica.store)) {
         return None;
@@ -63,8 +63,8 @@ fn required_full_disk(ctx: &Ctx<'_>, disk_full: bool, replicas: &ReplicaTable, r
     descriptor.replicas.iter().find(|replica| is_full(replica)).map(|replica| replica.store)
 }
 
-/// Returns the engine backlog, in percent, at which the command is rejected. All limits are below 100, because a write
-/// stall would block every range of the store.
+/// Returns the engine backlog at which the command is rejected, in percent of the level at which the engine stalls
+/// writes. All limits are below 100, because a write stall would block every range of the store.
 fn backlog_max(command: &Command) -> u8 {
     let priority = if let Command::Txn { header, .. } = command { header.meta.priority } else { Priority::Normal };
     match priority {

@@ -45,12 +45,12 @@ pub enum BootError {
     },
 }
 
-/// Builds the part that the store `here` holds of a new cluster's ranges: meta1, meta2, system, SQL and user data, each
-/// replicated on `stores`.
+/// Builds the initial state of `local_store` in a new cluster. The cluster starts with five ranges (meta1, meta2,
+/// system, SQL and user data), each replicated on `stores`.
 ///
 /// The caller must write and flush the engine batch first, and then write the log operations.
 #[must_use]
-pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) {
+pub fn bootstrap(stores: &[StoreId], local_store: StoreId) -> (WriteBatch, Vec<LogOp>) {
     let bounds = [Key::MIN, logical::META2, logical::SYSTEM, logical::SQL, logical::USER, Key::MAX];
     let replicas = stores.iter().zip(1..).map(|(store, replica)| ReplicaDescriptor {
         replica: ReplicaId(replica),
@@ -73,7 +73,7 @@ pub fn bootstrap(stores: &[StoreId], here: StoreId) -> (WriteBatch, Vec<LogOp>) 
         if let Some(key) = logical::meta_record(&descriptor.span.start, &descriptor.span.end) {
             mvcc::write(&mut batch, &key, Timestamp { wall: 1, logical: 0 }, Some(&descriptor.encode()), None);
         }
-        let Some(me) = descriptor.on_store(here) else { continue };
+        let Some(me) = descriptor.on_store(local_store) else { continue };
         let record = |record| keys::range_record(descriptor.range, record);
         let applied = Applied { pos: INITIAL, ..Applied::default() };
         batch.put(record(RangeRecord::Descriptor), descriptor.encode());

@@ -17,6 +17,7 @@ const GRANULARITY: usize = 4 << 10;
 /// Tracks the size of each group's entry cache.
 #[derive(Debug, Default)]
 pub(super) struct CacheBudget {
+    /// The sum of all recorded sizes, in bytes.
     total: usize,
     sizes: BTreeSet<(usize, RangeId)>,
     by_range: RangeMap<usize>,

@@ -34,7 +34,7 @@ use crate::replica::{ORPHAN_TIMEOUT, Replica};
 pub(super) struct Destroyer {
     /// The ranges whose destruction is not flushed yet, each with the span to compact afterwards, if any.
     destroying: BTreeMap<RangeId, Option<KeySpan>>,
-    /// When to look up the descriptors of the unstartable replicas next.
+    /// When to next look up the descriptors of the unstartable replicas, which have data but no running Raft group.
     next_lookup: Duration,
 }
 

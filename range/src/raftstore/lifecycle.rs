@@ -356,7 +356,8 @@ impl RaftStore {
         if self.replicas.get(range).is_some_and(|replica| replica.id() < next) {
             self.destroy_initialized(ctx, range, next, out);
         } else if let Some(replica) = self.replicas.remove_unstartable(range, next) {
-            self.destroyer.destroy_data(&replica.descriptor, next, true, out);
+            let damaged = true;
+            self.destroyer.destroy_data(&replica.descriptor, next, damaged, out);
         } else if self.replicas.uninit_id(range).is_some_and(|id| id < next) && !self.snapshots.is_receiving(range) {
             self.replicas.remove_uninit(range);
             self.destroyer.destroy_empty(range, next, out);

@@ -202,9 +202,9 @@ impl RaftStore {
                 }
             }
             Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),
-            Event::Pushed { range, number, result } => {
+            Event::Pushed { range, number: push_id, result } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
-                    replica.on_push_result(ctx, number, result.as_ref(), &mut out.effects);
+                    replica.on_push_result(ctx, push_id, result.as_ref(), &mut out.effects);
                     self.scheduler.enqueue(range);
                 }
             }
@@ -296,7 +296,7 @@ impl RaftStore {
         }
     }
 
-    /// Handles a leader's heartbeat. A follower stays asleep if the heartbeat only repeats the sleep proposal that it
+    /// Handles a leader's heartbeat. A follower stays asleep if the heartbeat only repeats the sleep offer that it
     /// accepted.
     fn handle_heartbeat(&mut self, ctx: &Ctx<'_>, from: StoreId, heartbeat: &RaftHeartbeat) {
         let range = heartbeat.range;
@@ -409,7 +409,7 @@ impl RaftStore {
     /// Processes one range: ticks it, evaluates its requests, handles its Raft readies, and schedules its next run.
     fn process_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: &dyn Reader, out: &mut IterationOutput) {
         let Some(replica) = self.replicas.get_mut(range) else { return self.process_uninit(ctx, range, out) };
-        // Periodic work sets the range's timer, so none is due while a timer is pending.
+        // Periodic work is skipped while the range's timer is pending. It runs when the timer fires, and sets it again.
         let periodic = !self.scheduler.has_timer(range);
         self.sleep.tick(ctx, replica, self.snapshots.is_sending(range));
         replica.poll_requests(ctx, &mut out.effects);
@@ -483,7 +483,7 @@ impl RaftStore {
             out.messages.push((to, PeerMessage::Release { range, replica: replica.id(), term }));
         }
         if ready.wants_catch_up {
-            replica.catch_up_term(ctx);
+            replica.end_lease_and_campaign(ctx);
         }
         if let Some(role) = ready.role {
             replica.role_changed(ctx, role, &mut out.effects);

@@ -99,7 +99,7 @@ impl MvccGc {
     }
 
     /// While space is low, lets one leader read one page to estimate its garbage, even if it is asleep. Leaders are
-    /// served round-robin. Returns the range if it has enough garbage and must be woken to collect it.
+    /// served round-robin. Returns the range if it has enough garbage and must be woken to raise its GC threshold.
     pub(super) fn estimate_if_low_on_space(
         &mut self,
         ctx: &Ctx<'_>,
@@ -123,7 +123,7 @@ impl MvccGc {
         replica.has_enough_garbage(&self.config).then_some(range)
     }
 
-    /// Returns whether a leader must stay awake until its garbage is old enough to collect, because one of the range's
+    /// Returns whether a leader must stay awake until its garbage is older than the GC TTL, because one of the range's
     /// disks is nearly full.
     pub(super) fn keeps_awake(&self, ctx: &Ctx<'_>, disk_full: bool, replica: &Replica) -> bool {
         replica.has_full_disk(ctx, disk_full) && replica.has_enough_garbage(&self.config)
@@ -134,7 +134,8 @@ impl MvccGc {
     }
 }
 
-/// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet.
+/// Returns the effect that publishes a durable GC threshold, or `None` if the range has no threshold yet. `garbage` is
+/// the estimated number of bytes below the threshold, or 0 if unknown.
 pub(super) fn publish(descriptor: &RangeDescriptor, threshold: Timestamp, garbage: u64) -> Option<Effect> {
     (threshold > Timestamp::ZERO).then(|| Effect::PublishGc { span: descriptor.span.clone(), threshold, garbage })
 }

@@ -1,8 +1,10 @@
-//! Puts idle ranges to sleep and wakes them (docs/design/leases.md, section 7).
+//! Puts idle ranges to sleep (CockroachDB: quiescence, TiKV: hibernation) and wakes them. See docs/design/leases.md,
+//! section 7.
 //!
-//! A sleeping range is not ticked and sends no heartbeats. Its lease stays valid through the support between stores.
-//! `replica::sleep` decides whether one replica may sleep. This module performs the transitions, and keeps sleeping
-//! ranges in [`Sleepers`] so that a change in support wakes only those that it affects.
+//! A sleeping range is not ticked and sends no heartbeats. Its lease stays valid through store liveness, in which
+//! stores give each other time-bounded *support*. `replica::sleep` decides whether one replica may sleep. This module
+//! performs the transitions, and keeps sleeping ranges in [`Sleepers`] so that a change in support wakes only those
+//! that it affects.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use crate::raft::{Ctx, Outbox, Role};
 use crate::replica::Replica;
 use crate::util::hash::RangeSet;
 
-/// A range is idle after this many heartbeat intervals without a proposal.
+/// A leader offers sleep after this many heartbeat intervals without activity.
 const IDLE_INTERVALS: u32 = 10;
 
 /// Tracks which of a store's replicas are awake and which are asleep.
@@ -26,6 +28,7 @@ pub(super) struct SleepTracker {
     sleepers: Sleepers,
     /// Whether support changed since the sleeping ranges were last checked against it.
     support_changed: bool,
+    /// Whether `start_once` has run.
     started: bool,
 }
 
@@ -61,10 +64,11 @@ impl SleepTracker {
 
     /// Wakes a replica if it is asleep. A leader then stays awake for at least the idle period.
     pub(super) fn wake(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, scheduler: &mut Scheduler) {
-        self.wake_with(ctx, replica, false, scheduler);
+        let briefly = false;
+        self.wake_with(ctx, replica, briefly, scheduler);
     }
 
-    /// Wakes a replica if it is asleep. With `briefly`, a leader proposes to sleep again in its next heartbeat.
+    /// Wakes a replica if it is asleep. With `briefly`, a leader offers sleep again in its next heartbeat.
     fn wake_with(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, briefly: bool, scheduler: &mut Scheduler) {
         let range = replica.descriptor().range;
         if self.sleepers.remove(range) {
@@ -104,7 +108,8 @@ impl SleepTracker {
         while let Some(range) = self.sleepers.next_due(ctx.mono) {
             if let Some(replica) = replicas.get_mut(range) {
                 // A leader that still has its quorum only needs to send one heartbeat.
-                self.wake_with(ctx, replica, true, scheduler);
+                let briefly = true;
+                self.wake_with(ctx, replica, briefly, scheduler);
             }
         }
     }
@@ -123,7 +128,7 @@ impl SleepTracker {
         self.support_changed = true;
     }
 
-    /// Ticks a replica's Raft group unless it is asleep. A leader first decides whether its heartbeats propose sleep.
+    /// Ticks a replica's Raft group unless it is asleep. A leader first decides whether its heartbeats offer sleep.
     pub(super) fn tick(&self, ctx: &Ctx<'_>, replica: &mut Replica, sending_snapshot: bool) {
         if replica.is_asleep() {
             return;
@@ -134,8 +139,8 @@ impl SleepTracker {
         replica.group_mut().tick(ctx);
     }
 
-    /// Fills in the sleep fields of outgoing heartbeats and their responses. A follower that accepts its leader's
-    /// proposal falls asleep here, before its response reports that.
+    /// Fills in the sleep fields of outgoing heartbeats and their responses. A follower that accepts its leader's offer
+    /// falls asleep here, before its response reports that.
     pub(super) fn fill_heartbeats(&mut self, ctx: &Ctx<'_>, replica: &mut Replica, outbox: &mut Outbox) {
         outbox.heartbeats.iter_mut().for_each(|(_, heartbeat)| heartbeat.sleep_at = replica.sleep_offer());
         if outbox.heartbeat_responses.is_empty() {

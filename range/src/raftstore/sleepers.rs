@@ -76,6 +76,7 @@ struct WakeQueue {
     interval: Duration,
     /// The earliest time of the next wake.
     next: Duration,
+    /// Pairs of `is_user` and range, so that system ranges sort first.
     waiting: BTreeSet<(bool, RangeId)>,
 }
 
@@ -105,11 +106,11 @@ impl WakeQueue {
 /// The sleeping ranges of a store, indexed by the support that they depend on.
 #[derive(Debug)]
 pub(super) struct Sleepers {
-    own: StoreId,
+    local_store: StoreId,
     group_of: RangeMap<GroupKey>,
     following: BTreeMap<Arc<FollowerKey>, BTreeSet<RangeId>>,
-    /// Followers whose leader's store lost this store's support in the given epoch, but that cannot win an election
-    /// yet.
+    /// Followers that cannot win an election yet, although this store has withdrawn its support for their leader's
+    /// store. The `u64` is the withdrawn epoch.
     awaiting_election: BTreeMap<Arc<FollowerKey>, (u64, BTreeSet<RangeId>)>,
     leading: BTreeMap<Arc<SupporterSet>, LeaderGroup>,
     fast: WakeQueue,
@@ -118,9 +119,9 @@ pub(super) struct Sleepers {
 }
 
 impl Sleepers {
-    pub(super) fn new(own: StoreId) -> Self {
+    pub(super) fn new(local_store: StoreId) -> Self {
         Self {
-            own,
+            local_store,
             group_of: RangeMap::default(),
             following: BTreeMap::new(),
             awaiting_election: BTreeMap::new(),
@@ -229,11 +230,13 @@ impl Sleepers {
         }
     }
 
-    /// Queues the groups that can no longer sleep, after support or hints changed.
+    /// Queues the groups that can no longer sleep, after a change in support or in the peers' hints about the support
+    /// that they have withdrawn.
     pub(super) fn queue_affected(&mut self, now: Timestamp, support: &dyn Support) {
-        let own = self.own;
+        let local_store = self.local_store;
         let winnable = |FollowerKey { leader, voters, .. }: &FollowerKey, epoch| {
-            let withdrawn = |store: &&StoreId| **store == own || support.hinted_withdrawn(**store, *leader, epoch);
+            let withdrawn =
+                |store: &&StoreId| **store == local_store || support.hinted_withdrawn(**store, *leader, epoch);
             voters.iter().filter(withdrawn).count() * 2 > voters.len()
         };
         let ready = self.awaiting_election.iter().filter(|(key, (epoch, _))| winnable(key, *epoch));
@@ -242,8 +245,9 @@ impl Sleepers {
             self.fast.extend(key.is_user, &ranges);
         }
         for (key, group) in &mut self.leading {
-            let returned = |supporter: &&Supporter| supporter.store != own && has_returned(supporter, now, support);
-            if quorum_support_until(&key.supporters, own, support) <= now
+            let returned =
+                |supporter: &&Supporter| supporter.store != local_store && has_returned(supporter, now, support);
+            if quorum_support_until(&key.supporters, local_store, support) <= now
                 || key.supporters.iter().filter(returned).any(|supporter| supporter.behind)
             {
                 self.fast.extend(key.is_user, &group.ranges);
@@ -279,9 +283,9 @@ impl Sleepers {
 }
 
 /// Returns the time until which a quorum of `supporters` supports the leader (docs/design/leases.md, 3.4).
-fn quorum_support_until(supporters: &[Supporter], own: StoreId, support: &dyn Support) -> Timestamp {
+fn quorum_support_until(supporters: &[Supporter], local_store: StoreId, support: &dyn Support) -> Timestamp {
     let value = |supporter: &Supporter| {
-        if supporter.store == own {
+        if supporter.store == local_store {
             support.own_bound()
         } else {
             support.received_until(supporter.store, supporter.epoch)

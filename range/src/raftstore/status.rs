@@ -9,7 +9,8 @@ use crate::replica::Replica;
 pub struct RangeStatus {
     /// The applied descriptor.
     pub descriptor: RangeDescriptor,
-    /// Whether this replica is the leader and may propose commands.
+    /// Whether this replica is the leader, has applied its lease and is not ending its term. The lease may have
+    /// expired.
     pub leads: bool,
     /// The highest Raft term that the replica has seen.
     pub term: Term,

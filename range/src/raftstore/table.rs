@@ -112,9 +112,10 @@ impl ReplicaTable {
     /// Returns a range whose local data overlaps the span of `descriptor`. The initialized replica of the descriptor's
     /// own range does not count.
     pub(super) fn overlapping(&self, descriptor: &RangeDescriptor) -> Option<RangeId> {
-        let others = self.iter().map(|replica| replica.descriptor()).filter(|held| held.range != descriptor.range);
-        let mut held = others.chain(self.unstartable().map(|replica| &replica.descriptor));
-        held.find(|held| held.span.overlaps(&descriptor.span)).map(|held| held.range)
+        let others =
+            self.iter().map(|replica| replica.descriptor()).filter(|existing| existing.range != descriptor.range);
+        let mut existing = others.chain(self.unstartable().map(|replica| &replica.descriptor));
+        existing.find(|existing| existing.span.overlaps(&descriptor.span)).map(|existing| existing.range)
     }
 
     /// Starts the Raft group for a replica with the given applied state. The log is known to be committed through at

@@ -24,7 +24,8 @@ use crate::raft::Ctx;
 /// The number of versions per page, and the pause between pages. Both bound how long disk reads block the raftstore.
 const PAGE_VERSIONS: usize = 256;
 pub(super) const PAGE_INTERVAL: Duration = Duration::from_millis(20);
-/// A key with more versions, or more bytes, below its tombstone is skipped. Compactions will remove most of them first.
+/// A key is skipped if the versions below its tombstone exceed this number or size. Compactions will remove most of
+/// them first.
 const SHADOWED_VERSIONS_MAX: usize = 4096;
 const SHADOWED_BYTES_MAX: usize = 32 << 20;
 
@@ -48,7 +49,7 @@ impl TombstoneGc {
     /// Schedules a scan of a range below a durable GC threshold. A scan in progress continues with the higher threshold
     /// and then restarts.
     pub(super) fn add(&mut self, range: RangeId, threshold: Timestamp) {
-        match self.queue.iter_mut().find(|(of, _)| *of == range) {
+        match self.queue.iter_mut().find(|(queued, _)| *queued == range) {
             Some((_, scan)) if scan.threshold < threshold => {
                 scan.threshold = threshold;
                 scan.rescan = scan.cursor.is_some();
@@ -136,9 +137,9 @@ impl Scan {
                     delete_start = Some((deletes.len(), bytes_read));
                 }
                 newest_seen = true;
-                if let Some((begin, before)) = delete_start {
+                if let Some((begin, bytes_before)) = delete_start {
                     deletes.push(cursor.key().to_vec());
-                    if deletes.len() - begin > SHADOWED_VERSIONS_MAX || bytes_read - before > SHADOWED_BYTES_MAX {
+                    if deletes.len() - begin > SHADOWED_VERSIONS_MAX || bytes_read - bytes_before > SHADOWED_BYTES_MAX {
                         deletes.truncate(begin);
                         delete_start = None;
                     }

@@ -16,7 +16,8 @@ use crate::raft::{Ctx, Role};
 use crate::replica::Replica;
 use crate::replica::truncation::FollowerProgress;
 
-/// A peer counts as restarting for this long after it lost support. The period covers a restart and the catch-up.
+/// A peer counts as restarting for this long after this store withdrew its support for it in store liveness. The period
+/// covers a restart and the catch-up.
 const RESTART_GRACE: Duration = Duration::from_secs(600);
 
 /// Truncates logs, and remembers which peers may be restarting so that their missing entries are kept.

@@ -107,8 +107,8 @@ impl RangeState {
         Ok(outcome)
     }
 
-    /// Adds the applied index to `batch`. Applying an entry implies that the log reset after a snapshot is durable, so
-    /// the snapshot flag is cleared.
+    /// Adds the applied state to `batch`, clearing `via_snapshot`. That flag marks a snapshot whose Raft log reset may
+    /// not be durable yet, and applying an entry implies that it is.
     pub(crate) fn write_applied(&mut self, batch: &mut WriteBatch) {
         self.applied.via_snapshot = false;
         batch.put(keys::range_record(self.descriptor.range, RangeRecord::Applied), self.applied.encode());

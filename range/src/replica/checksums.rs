@@ -40,11 +40,11 @@ impl ApplyChecksums {
         self.recent = VecDeque::new();
     }
 
-    /// Returns whether a follower's checksum differs from the local one at the same index. Returns `false` if that
-    /// index is not known here. `now` is the local applied state.
-    pub(crate) fn differs(&self, now: &Applied, response: &RaftHeartbeatResponse) -> bool {
-        let now = (now.pos.index, now.checksum);
-        let local = self.recent.iter().chain([&now]).find(|(index, _)| *index == response.applied);
+    /// Returns whether a follower's checksum differs from this replica's at the same index. Returns `false` if this
+    /// replica has no checksum for that index. `current` is this replica's applied state.
+    pub(crate) fn differs(&self, current: &Applied, response: &RaftHeartbeatResponse) -> bool {
+        let current = (current.pos.index, current.checksum);
+        let local = self.recent.iter().chain([&current]).find(|(index, _)| *index == response.applied);
         local.is_some_and(|(_, sum)| *sum != response.checksum)
     }
 

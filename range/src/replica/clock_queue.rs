@@ -16,7 +16,8 @@ type Slot = (Timestamp, u64);
 /// Items ordered by the timestamp that they wait for.
 pub(super) struct ClockQueue<T> {
     last_seq: u64,
-    /// Each item with its deadline. Boxed because a map node has space for eleven values, and most queues hold one.
+    /// Each item with its deadline. Boxed because a `BTreeMap` node allocates space for eleven values, and most queues
+    /// hold one.
     items: BTreeMap<Slot, (Duration, Box<T>)>,
     deadlines: BTreeSet<(Duration, Slot)>,
     /// Monotonic time at which the clock is expected to reach the first timestamp. `None` if the queue is empty.

@@ -49,7 +49,8 @@ pub(super) struct ReplicaCore {
     pub(super) health: Health,
     pub(super) sleep: SleepState,
     pub(super) leader_wait: LeaderWaitQueue,
-    /// Replies that are held until the clock reaches their timestamp. They stay valid when leadership is lost.
+    /// Replies that are held until the clock reaches their timestamp (commit wait). They stay valid when leadership is
+    /// lost.
     commit_waits: ClockQueue<(CallerId, RangeReply)>,
     /// The highest timestamp at which a read was served. Later leases start above it (docs/design/leases.md, 3.8).
     max_served: Timestamp,
@@ -89,7 +90,8 @@ impl ReplicaCore {
 
     /// Returns the store of the Raft leader, if this replica knows it.
     pub(super) fn leader_store(&self) -> Option<StoreId> {
-        // A replica that started asleep has received no heartbeat, but its log says which leader it supports.
+        // A replica that has slept since the store started has received no heartbeat, but its persisted lead support
+        // names the leader.
         let supported =
             || self.group.lead_support().filter(|_| self.sleep.is_asleep()).map(|given| given.leader_replica);
         let leader = self.group.role().leader.or_else(supported)?;
@@ -137,7 +139,8 @@ impl ReplicaCore {
         RangeError::RangeMismatch { range: self.range(), span, known }
     }
 
-    /// Checks that a read or write names keys of this range and that the range is not diverged. Returns the keys' span.
+    /// Checks that the keys of a read or write lie within this range, and that no consistency check has marked the
+    /// range as diverged. Returns the keys' span.
     pub(super) fn validate(&self, command: &RangeCommand) -> Result<KeySpan, RangeError> {
         let Some(span) = command.span() else {
             return Err(RangeError::Invalid { message: "the request contains no keys".to_owned() });
@@ -156,7 +159,8 @@ impl ReplicaCore {
         Ok(span)
     }
 
-    /// Rejects a new request if too many are queued here and, as counted by `queued_at_leader`, in the leader.
+    /// Rejects a new request if the range has reached `MAX_QUEUED_REQUESTS`. The limit covers the leader's queues,
+    /// whose length is `queued_at_leader`, the commit waits, and the requests that wait for a leader.
     pub(super) fn check_capacity(&self, queued_at_leader: usize) -> Result<(), RangeError> {
         if queued_at_leader + self.commit_waits.len() + self.leader_wait.len() >= MAX_QUEUED_REQUESTS {
             return Err(overloaded("the range's latch queue"));
@@ -216,12 +220,12 @@ impl ReplicaCore {
     }
 
     /// Returns whether the range is known to contain no replicated lock, without reading the engine.
-    pub(super) const fn is_lock_free(&self) -> bool {
+    pub(super) const fn has_no_replicated_locks(&self) -> bool {
         self.locks.known_empty
     }
 
     /// Records that a scan of the whole range found no replicated lock.
-    pub(super) const fn mark_lock_free(&mut self) {
+    pub(super) const fn mark_no_replicated_locks(&mut self) {
         self.locks.known_empty = true;
     }
 
@@ -334,7 +338,8 @@ impl ReplicaCore {
         self.sleep = SleepState::default();
         self.group.wake(ctx);
         if let Some(support) = self.group.lead_support().filter(|_| !self.group.lead_support_is_active(ctx)) {
-            // Support was withdrawn during the sleep. Awake followers scheduled an election then; this one does so now.
+            // This store withdrew its support for the leader's store while the replica slept. Awake followers scheduled
+            // an election then; this one does so now.
             self.group.support_withdrawn(ctx, support.leader_store, support.epoch);
         }
     }

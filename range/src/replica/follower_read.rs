@@ -16,7 +16,7 @@ use crate::eval::txn::ops::Evaluation;
 use crate::eval::{self, EvalError, Evaluated};
 use crate::raft::Ctx;
 
-/// How often a leader that is writing continuously advances the closed timestamp. Each time costs 34 bytes of log.
+/// How often a leader that is writing continuously advances the closed timestamp. Each advance costs 34 bytes of log.
 pub(super) const CLOSE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The outcome of an attempted follower read.
@@ -41,7 +41,7 @@ pub(super) fn serve(
         return FollowerRead::NeedsLeaseholder;
     }
     let oldest = match command {
-        // A bounded-staleness read accepts any later timestamp, so garbage collection need not fail it.
+        // A bounded-staleness read accepts any later timestamp, so it moves above the GC threshold instead of failing.
         RangeCommand::Txn { header, .. } if header.can_forward => oldest.max(core.state.thresholds.gc.next()),
         _ => oldest,
     };
@@ -55,7 +55,8 @@ pub(super) fn serve(
     }
 }
 
-/// Evaluates the read at `oldest`, or later if the request allows it. Returns `None` if the leaseholder has to decide.
+/// Evaluates the read at `oldest`, or later if the request allows it. Returns `None` if only the leaseholder can serve
+/// or reject it.
 fn evaluate(
     core: &mut ReplicaCore,
     ctx: &Ctx<'_>,
@@ -97,7 +98,8 @@ fn resolved_timestamp(
 ) -> Result<Timestamp, EvalError> {
     let mut resolved = core.state.applied.closed;
     if core.may_have_locks(ctx, engine)? {
-        let unscanned = locks::walk(engine, span, false, SCAN_BUDGET_BYTES, |_, lock| {
+        let reverse = false;
+        let unscanned = locks::walk(engine, span, reverse, SCAN_BUDGET_BYTES, |_, lock| {
             if lock.strength == Strength::Intent && lock.ts <= resolved {
                 resolved = lock.ts.minus(Duration::from_nanos(1));
             }

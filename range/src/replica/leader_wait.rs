@@ -1,8 +1,8 @@
-//! Holds requests while leadership of a range changes hands.
+//! Holds requests while leadership of a range is being transferred.
 //!
-//! The old leader knows its successor but not when the transfer completes, and the successor needs a few log syncs
-//! before its lease is usable. If both rejected requests during that time, the router would alternate between them with
-//! growing backoff. Instead, both hold requests until they can serve or redirect them.
+//! The old leader knows its successor but not when the transfer completes, and the successor cannot serve until it has
+//! applied its `LeaseStart`, which takes a few log syncs. If both rejected requests during that time, the gateway would
+//! alternate between them with growing backoff. Instead, both hold requests until they can serve or redirect them.
 
 use std::time::Duration;
 

@@ -211,19 +211,20 @@ mod tests {
 
     #[test]
     fn readded_replica_gets_a_new_id_and_is_promoted_after_catching_up() {
-        let back = target(&[1, 2, 3], &[]);
-        let Step::Change(_, gone) = next_step(&start(&[1, 2, 3]), &target(&[1, 2], &[]), ReplicaId(1), |_| true) else {
+        let original = target(&[1, 2, 3], &[]);
+        let Step::Change(_, shrunk) = next_step(&start(&[1, 2, 3]), &target(&[1, 2], &[]), ReplicaId(1), |_| true)
+        else {
             panic!("expected a demotion")
         };
-        let Step::Change(_, gone) = next_step(&gone, &target(&[1, 2], &[]), ReplicaId(1), |_| true) else {
+        let Step::Change(_, shrunk) = next_step(&shrunk, &target(&[1, 2], &[]), ReplicaId(1), |_| true) else {
             panic!("expected a removal")
         };
-        let Step::Change(_, there) = next_step(&gone, &back, ReplicaId(1), |_| true) else {
+        let Step::Change(_, readded) = next_step(&shrunk, &original, ReplicaId(1), |_| true) else {
             panic!("expected an addition")
         };
-        assert_eq!(there.on_store(StoreId(3)).unwrap().replica, ReplicaId(10));
-        assert_eq!(next_step(&there, &back, ReplicaId(1), |_| false), Step::Wait);
-        assert!(matches!(next_step(&there, &back, ReplicaId(1), |_| true), Step::Change(..)));
+        assert_eq!(readded.on_store(StoreId(3)).unwrap().replica, ReplicaId(10));
+        assert_eq!(next_step(&readded, &original, ReplicaId(1), |_| false), Step::Wait);
+        assert!(matches!(next_step(&readded, &original, ReplicaId(1), |_| true), Step::Change(..)));
     }
 
     #[test]

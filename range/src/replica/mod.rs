@@ -60,7 +60,7 @@ use crate::util::lazy_box::LazyBox;
 /// A replica that has not heard from a leader for this long looks up its descriptor, in case it was removed.
 pub(crate) const ORPHAN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A replica that has state, in any Raft role.
+/// An initialized replica, in any Raft role.
 pub(crate) struct Replica {
     core: ReplicaCore,
     /// Present from the `role_changed` that reports an election until the next `role_changed`.
@@ -140,7 +140,7 @@ impl Replica {
         self.leader.as_ref().and_then(|leader| leader.transferee()).or_else(|| self.core.leader_store())
     }
 
-    /// Returns whether the lease is valid long enough to serve a read at the current time.
+    /// Returns whether the lease covers a read at the current time, including its uncertainty interval.
     pub(crate) fn can_serve_current_reads(&mut self, ctx: &Ctx<'_>) -> bool {
         self.core.can_serve_current_reads(ctx)
     }
@@ -208,7 +208,7 @@ impl Replica {
             }
             FollowerRead::NotClosed(timestamp) => {
                 if let Some((leader, core)) = self.leading() {
-                    leader.request_close(core, ctx, timestamp);
+                    leader.request_closed_timestamp(core, ctx, timestamp);
                 }
                 false
             }
@@ -216,7 +216,8 @@ impl Replica {
         }
     }
 
-    /// Accepts a request. The reply is pushed to `effects` now if the request is rejected, and later otherwise.
+    /// Accepts a request. If it can be answered at once, the reply is pushed to `effects`; otherwise a later call emits
+    /// it.
     pub(crate) fn request(
         &mut self,
         ctx: &Ctx<'_>,
@@ -247,7 +248,8 @@ impl Replica {
         if let Some((leader, core)) = self.leading() {
             return leader.submit(core, ctx, pending, effects);
         }
-        // A wrong range or span is more useful to the caller than the identity of the leader.
+        // If the request is invalid or its keys are outside the range, that error is more useful than a redirect to the
+        // leader.
         let error = match &pending.request.command {
             RangeCommand::Admin(_) => None,
             command => self.core.validate(command).err(),
@@ -303,12 +305,12 @@ impl Replica {
     pub(crate) fn on_push_result(
         &mut self,
         ctx: &Ctx<'_>,
-        number: u64,
+        push_id: u64,
         result: Option<&PushResult>,
         effects: &mut Vec<Effect>,
     ) {
         if let Some((leader, core)) = self.leading() {
-            leader.on_push_result(core, ctx, number, result, effects);
+            leader.on_push_result(core, ctx, push_id, result, effects);
         }
     }
 
@@ -351,9 +353,9 @@ impl Replica {
 
     /// Ends the lease and campaigns in a new term, to reach a follower whose term is ahead (docs/design/leases.md,
     /// 5.4).
-    pub(crate) fn catch_up_term(&mut self, ctx: &Ctx<'_>) {
+    pub(crate) fn end_lease_and_campaign(&mut self, ctx: &Ctx<'_>) {
         if let Some((leader, core)) = self.leading() {
-            leader.catch_up_term(core, ctx);
+            leader.end_lease_and_campaign(core, ctx);
         }
     }
 
@@ -377,8 +379,8 @@ impl Replica {
         entries: &[LogEntry],
         out: &mut IterationOutput,
     ) -> Result<(usize, Option<Box<SplitChild>>), String> {
-        // Writes collect in a separate batch, so that a corrupt entry leaves no data in the engine without the matching
-        // applied index (docs/design/durability.md, "Apply").
+        // The writes are staged in a separate batch, so that a corrupt entry leaves no data in the engine without the
+        // matching applied index (docs/design/durability.md, "Apply").
         let mut batch = std::mem::take(&mut out.scratch_batch);
         let (mut count, mut child) = (0, None);
         for entry in entries {
@@ -482,7 +484,8 @@ impl Replica {
         }
     }
 
-    /// Returns whether the leader knows of enough garbage to raise the GC threshold once it is old enough.
+    /// Returns whether the leader's estimate of its MVCC garbage, of any age, is enough to justify raising the GC
+    /// threshold.
     pub(crate) fn has_enough_garbage(&self, gc: &GcConfig) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.has_enough_garbage(gc))
     }
@@ -492,8 +495,8 @@ impl Replica {
         self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, gc, engine))
     }
 
-    /// Returns whether any live replica of the range is on a full disk. A follower regains space only when its leader
-    /// raises the GC threshold.
+    /// Returns whether this store, or a live store with a replica of the range, has a nearly full disk. Followers count
+    /// because they regain space only when their leader raises the GC threshold.
     pub(crate) fn has_full_disk(&self, ctx: &Ctx<'_>, local_disk_full: bool) -> bool {
         let is_full = |store: StoreId| ctx.support.full_disks().contains(&store) && ctx.support.supports(store);
         local_disk_full || self.descriptor().replicas.iter().any(|replica| is_full(replica.store))
@@ -509,7 +512,7 @@ impl Replica {
         self.leader.as_ref().map(|leader| leader.closed_timestamp_stall(mono)).unwrap_or_default()
     }
 
-    // Sleep. The `sleep` module describes the protocol.
+    // Sleep (CockroachDB: quiescence, TiKV: hibernation). The `sleep` module describes the protocol.
 
     pub(crate) const fn is_asleep(&self) -> bool {
         self.core.sleep.is_asleep()
@@ -520,10 +523,11 @@ impl Replica {
         self.leader.as_ref().map_or(LogIndex(0), |leader| leader.sleep_offer())
     }
 
-    /// Decides whether the leader's next heartbeats offer sleep. Called once per iteration, before the group ticks.
-    pub(crate) fn update_sleep_offer(&mut self, ctx: &Ctx<'_>, idle: Duration, sending_snapshot: bool) {
+    /// Decides whether the leader's next heartbeats offer sleep, which requires `idle_after` without activity. Called
+    /// once per iteration, before the group ticks.
+    pub(crate) fn update_sleep_offer(&mut self, ctx: &Ctx<'_>, idle_after: Duration, sending_snapshot: bool) {
         if let Some((leader, core)) = self.leading() {
-            leader.update_sleep_offer(core, ctx, idle, sending_snapshot);
+            leader.update_sleep_offer(core, ctx, idle_after, sending_snapshot);
         }
     }
 
@@ -581,10 +585,10 @@ impl Replica {
     }
 
     /// Wakes the replica. With `briefly`, only a heartbeat is due, and the leader offers sleep again without waiting
-    /// for `idle` to pass.
-    pub(crate) fn wake(&mut self, ctx: &Ctx<'_>, idle: Duration, briefly: bool) {
+    /// for `idle_after` to pass.
+    pub(crate) fn wake(&mut self, ctx: &Ctx<'_>, idle_after: Duration, briefly: bool) {
         if let Some((leader, core)) = self.leading() {
-            let idle_since = if briefly { ctx.mono.saturating_sub(idle) } else { ctx.mono };
+            let idle_since = if briefly { ctx.mono.saturating_sub(idle_after) } else { ctx.mono };
             leader.wake(core, ctx, idle_since);
         }
         self.core.wake(ctx);

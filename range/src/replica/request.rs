@@ -8,8 +8,9 @@ use flotilla_types::{Key, RangeError, RangeRequest, Term, Timestamp};
 use crate::eval::txn::conflicts::PushedTxns;
 use crate::event::{CallerId, Effect};
 
-/// Maximum number of requests that hold or wait for latches in one range: enough for several consensus rounds at full
-/// load. The same number again may wait for locks.
+/// Maximum number of requests per range that hold latches or wait for latches, the clock, a ReadIndex round or a
+/// leader: enough for several consensus rounds at full load. Requests that wait for locks have a separate limit of the
+/// same size.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 4096;
 
 /// Backoff suggested to the caller when one of a range's request queues is full.
@@ -26,8 +27,10 @@ pub(super) struct PendingRequest {
     pub(super) request: RangeRequest,
     /// Monotonic time at which the request fails.
     pub(super) deadline: Duration,
-    /// The window chosen for a current read before it had to wait. Keeping it fixed guarantees that the wait ends.
+    /// The timestamp and uncertainty limit that a non-transactional read had when it began to wait. The next attempt
+    /// reuses them; a fresh timestamp could need another wait, without end.
     pub(super) window: Option<ReadWindow>,
+    /// The result of the ReadIndex round that the request has waited for, if any.
     pub(super) proof: Option<LeadershipProof>,
     pub(super) lock_wait: LockWaitState,
 }
@@ -62,11 +65,13 @@ pub(super) struct LeadershipProof {
 pub(super) struct LockWaitState {
     /// Arrival number, which orders the lock wait queues. 0 if the request has never waited.
     pub(super) arrival: u64,
-    /// The key in whose queue the request waits, or from whose head it is being evaluated.
+    /// The key of the lock wait queue that the request is in, or whose head it has just left to be evaluated.
     pub(super) queue: Option<Key>,
-    /// Pushes sent since the request joined its queue, or in total if it is in none.
+    /// Rounds of pushes sent so far, which select the next pause. Reset when the request joins a queue or the key's
+    /// lock holders change.
     pub(super) pushes: usize,
-    /// All previous blockers let the request pass. It has waited long enough, and pushes the next ones without delay.
+    /// The request has pushed all its previous blockers successfully. It has waited long enough, and pushes the next
+    /// ones without delay.
     pub(super) push_immediately: bool,
     /// When the current wait began.
     pub(super) since: Duration,

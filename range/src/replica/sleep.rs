@@ -1,8 +1,9 @@
-//! The conditions under which the replicas of an idle range fall asleep (docs/design/leases.md, 7.2).
+//! The conditions under which the replicas of an idle range fall asleep (CockroachDB: quiescence, TiKV: hibernation).
+//! See docs/design/leases.md, 7.2.
 //!
 //! 1. An idle leader offers sleep by putting its last log index into its heartbeats.
-//! 2. A follower whose log ends at that index, and whose lead support is active, falls asleep and says so in its
-//!    response.
+//! 2. A follower whose log ends at that index, and whose lead support (its promise not to vote for another leader) is
+//!    active, falls asleep and reports that in its response.
 //! 3. When every live follower has accepted, the leader falls asleep too.
 //!
 //! A sleeping range is not ticked and sends no messages. Its lease stays valid through store liveness.
@@ -124,7 +125,7 @@ pub(crate) struct Supporter {
     pub(crate) votes: bool,
     /// The store liveness epoch of the replica's lead support, or 0 if it has given none.
     pub(crate) epoch: u64,
-    /// How often the replica's store had been started.
+    /// The boot counter of the replica's store, taken from the upper 32 bits of its support epoch. 0 if unknown.
     pub(crate) boot: u64,
     /// Whether the replica is missing log entries, because its store was down.
     pub(crate) behind: bool,
@@ -148,9 +149,9 @@ pub(super) fn supporters(group: &Group, descriptor: &RangeDescriptor, ctx: &Ctx<
     supporters
 }
 
-/// Returns whether the leader holds a valid lease, a quorum is live, and every live follower has the whole log and
-/// supports the leader.
-pub(super) fn is_quiescent(group: &Group, descriptor: &RangeDescriptor, ctx: &Ctx<'_>) -> bool {
+/// Returns whether the leader's Raft group has nothing in flight, its lease is usable and has not expired, a quorum is
+/// live, and every live follower has the whole log and supports the leader.
+pub(super) fn is_ready_to_sleep(group: &Group, descriptor: &RangeDescriptor, ctx: &Ctx<'_>) -> bool {
     if !group.usable() || !group.is_quiescent() || group.quorum_support_until(ctx) <= ctx.now {
         return false;
     }
@@ -168,8 +169,8 @@ pub(super) fn is_from_leader(group: &Group, heartbeat: &RaftHeartbeat) -> bool {
     role.role == Role::Follower && role.term == heartbeat.term && role.leader == Some(heartbeat.from)
 }
 
-/// Returns whether support flows in either direction between this store and `store`. One direction suffices, because a
-/// store that has no initialised replica in common with this one gives support but does not request any.
+/// Returns whether this store supports `store` in store liveness, or is supported by it. One direction suffices,
+/// because a store that has no initialized replica in common with this one gives support but does not request any.
 pub(super) fn is_live(ctx: &Ctx<'_>, store: StoreId) -> bool {
     ctx.support.is_supported_by(store) || ctx.support.supports(store)
 }

@@ -38,7 +38,8 @@ const MAX_MARKS: usize = 16;
 pub(crate) struct LogRetention {
     /// The highest index that is applied and flushed.
     pub(crate) flushed: LogIndex,
-    /// The applied index as of each flush mark that is not known to be flushed yet, in ascending order.
+    /// The applied index as of each flush mark (a count of engine writes) that is not known to be flushed yet, in
+    /// ascending order.
     marks: VecDeque<(FlushMark, LogIndex)>,
     /// The log prevents old log files from being deleted, so it is truncated as far as possible.
     pub(crate) urgent: bool,
@@ -101,7 +102,7 @@ impl LogRetention {
     }
 
     /// Returns the highest index that this leader need not keep for any follower. `snapshot_index` is the lowest index
-    /// of a snapshot in flight. The result is not yet limited to flushed entries.
+    /// that the receiver of a snapshot still needs. The caller must still limit the result to flushed entries.
     pub(crate) fn leader_limit(
         &self,
         followers: impl IntoIterator<Item = FollowerProgress>,
@@ -109,14 +110,15 @@ impl LogRetention {
         last: LogIndex,
     ) -> LogIndex {
         let small = self.is_small();
-        let counts = |follower: &FollowerProgress| {
+        let is_retained_for = |follower: &FollowerProgress| {
             let slow = follower.live && self.bytes <= KEEP_BYTES_LIVE;
             let may_return = follower.restarting && !self.is_too_large() && !self.urgent;
             (small || slow || may_return) && !follower.in_snapshot
         };
-        let matched = followers.into_iter().filter(counts).map(|follower| follower.matched).min().unwrap_or(last);
-        // The receiver of the snapshot continues with the entry after it, and the append that carries that entry names
-        // the snapshot's.
+        let matched =
+            followers.into_iter().filter(is_retained_for).map(|follower| follower.matched).min().unwrap_or(last);
+        // Keep the entry at `snapshot_index` too: the next append to the receiver carries its term as the previous log
+        // term.
         matched.min(snapshot_index.map_or(last, |at| LogIndex(at.0.saturating_sub(1))))
     }
 
@@ -129,8 +131,8 @@ impl LogRetention {
         LogIndex(self.keep_from.0.saturating_sub(1))
     }
 
-    /// Returns the index to truncate through, or `None` if too few entries would go. A sleeping range truncates any
-    /// number, because an empty log takes no memory.
+    /// Returns the index to truncate through, or `None` if that would remove too few entries. The minimum does not
+    /// apply if truncation is urgent, or if the range is asleep, because an empty log takes no memory.
     pub(crate) fn truncation_point(&self, limit: LogIndex, truncated: LogIndex, asleep: bool) -> Option<LogIndex> {
         let through = limit.min(self.flushed);
         let step = if self.urgent || asleep { 1 } else { MIN_TRUNCATION };
@@ -149,7 +151,7 @@ impl LogRetention {
         (u128::from(self.bytes) * u128::from(above.min(all)) / u128::from(all)) as u64
     }
 
-    /// Starts over after a snapshot at index `at` has replaced the log and the state.
+    /// Resets the state after a snapshot at index `at` has replaced the log and the range's data.
     pub(crate) fn reset(&mut self, at: LogIndex) {
         // Ingestion has made the snapshot durable, so it counts as flushed.
         let marks = std::mem::take(&mut self.marks);

@@ -20,7 +20,7 @@ const PAGE_INTERVAL: Duration = Duration::from_secs(5);
 const PAGE_LOCKS: usize = 256;
 /// Locks and transaction heartbeats older than this are suspected of being abandoned.
 pub(super) const ABANDONED_AFTER: Duration = Duration::from_secs(10);
-/// The number of a push whose result no request waits for. Lock waiters never use this number.
+/// The id of a push whose result no request waits for. Lock waiters never use this id.
 const UNAWAITED_PUSH: u64 = 0;
 
 /// A summary of the replicated locks in one or more ranges.
@@ -57,7 +57,7 @@ impl AbandonedLocks {
 
     /// Returns when `run` is due, or `None` if the range has no locks.
     pub(super) fn next_wake(&self, core: &ReplicaCore, txns: &TxnState) -> Option<Duration> {
-        (!core.is_lock_free() || !txns.unreplicated.is_empty()).then_some(self.run_at)
+        (!core.has_no_replicated_locks() || !txns.unreplicated.is_empty()).then_some(self.run_at)
     }
 
     /// Scans one page of locks and pushes the owners of the old ones. Does nothing before `next_wake`.
@@ -110,7 +110,7 @@ impl AbandonedLocks {
             self.last_pass = self.current_pass;
         }
         if is_first_page && page.count == 0 {
-            core.mark_lock_free();
+            core.mark_no_replicated_locks();
         }
         Ok(old)
     }

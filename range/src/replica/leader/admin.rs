@@ -1,8 +1,8 @@
 //! Admin commands that take no latches: membership changes, leadership transfers and consistency checks.
 //!
 //! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the
-//! term serves nothing. The command carries the highest timestamp that was served, so the next leader can write above
-//! it without waiting for the lease to expire.
+//! leader serves no requests in this term. The command carries the highest timestamp that was served, so the next
+//! leader can write above it without waiting for the lease to expire.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use crate::util::max_by_replica::MaxByReplica;
 /// Backoff suggested to the caller of an admin command that cannot proceed yet.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// What an admin command waits for, as named in its `Overloaded` error.
+/// The queue names in the `Overloaded` errors of admin commands that cannot proceed yet.
 pub(super) const MEMBERSHIP_QUEUE: &str = "the range's membership changes (another one is in progress)";
 const TRANSFER_QUEUE: &str = "the range's membership changes (leadership must move first)";
 const PROPOSAL_QUEUE: &str = "the range's queue of uncommitted proposals";
@@ -79,7 +79,8 @@ impl RangeAdmin {
         core.redirect_to(self.transferee)
     }
 
-    /// Checks that the lease has been applied and has not ended.
+    /// Checks that the lease is usable: this term's `LeaseStart` is applied, and the term is not ending. Expiry is not
+    /// checked.
     pub(super) fn check_lease(&self, core: &ReplicaCore) -> Result<(), RangeError> {
         if core.group.usable() { Ok(()) } else { Err(self.not_leaseholder(core)) }
     }
@@ -245,8 +246,9 @@ impl RangeAdmin {
         }
     }
 
-    /// Ends the lease and campaigns again, so that the next term reaches a follower whose term is ahead.
-    pub(super) fn catch_up_term(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+    /// Ends the lease and campaigns in a higher term. A follower whose term is ahead of the leader's rejects its
+    /// messages until then.
+    pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
         if let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::SelfTransfer) {
             tracing::debug!(range = %core.range(), %error, "could not end the lease to start a new term");
         }

@@ -16,7 +16,7 @@ use crate::replica::follower_read::CLOSE_INTERVAL;
 /// idle time before sleep, so a range that is about to sleep, or woke only for a heartbeat, appends nothing.
 const IDLE_CLOSE_HEARTBEATS: u32 = 20;
 
-/// The timestamp that the leader has closed, and whether the log already says so.
+/// The timestamp that the leader has closed, and whether a `Close` command for it has been proposed.
 #[derive(Debug)]
 pub(super) struct ClosedTimestampState {
     /// Advances only before an iteration evaluates requests, so every write that follows a `Close` in the log is above

@@ -1,9 +1,9 @@
 //! Expires dedup records (docs/design/durability.md, "Requests take effect once").
 //!
-//! Most writes are recognised as retries by the request id in their versions. Range deletions and transactions instead
-//! leave a dedup record, which is needed for as long as the client may retry. While the range is awake, the leader
-//! scans these records page by page and lists the expired ones in a command, so that followers delete the same records
-//! without scanning.
+//! Most writes are recognised as retries by the request id in their MVCC versions. `DeleteRange` requests and
+//! transactions instead leave a dedup record, which is needed for as long as the client may retry. While the range is
+//! awake, the leader scans these records page by page and lists the expired ones in a command, so that followers delete
+//! the same records without scanning.
 //!
 //! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected
 //! as too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
@@ -25,8 +25,8 @@ use crate::replica::request::overloaded;
 
 /// Records younger than this are never deleted.
 const MIN_AGE: Duration = Duration::from_secs(5);
-/// Limits per range. They keep a thousand transactions per second recognisable for a minute. A pass over `MAX_RECORDS`
-/// takes ten seconds.
+/// Limits on the number and size of a range's records. They hold at least a minute of records at a thousand
+/// transactions per second. A pass over `MAX_RECORDS` takes ten seconds.
 const MAX_RECORDS: u64 = 256 << 10;
 const MAX_BYTES: u64 = 32 << 20;
 /// From this percentage of the limits, records expire after `MIN_AGE` and passes run ten times as often.
@@ -144,7 +144,7 @@ impl DedupGc {
         if self.resume_key.is_none() {
             (self.kept_in_pass, self.added_before_pass) = (Usage::default(), self.added);
         }
-        // After a failure the next pass starts from the beginning and finds the same records.
+        // Set first, so that an early return on failure schedules a new pass, which finds the same records again.
         self.run_at = ctx.mono + PASS_INTERVAL;
         let page = match self.scan_page(engine, core.span(), floor_ms, ctx.now.minus(ABANDONED_AFTER)) {
             Ok(page) => page,
@@ -178,8 +178,9 @@ impl DedupGc {
         self.may_have_records = self.usage() != Usage::default();
     }
 
-    /// Reads the next page, consuming `resume_key`, and counts the records that stay. Records that cannot be decoded
-    /// stay.
+    /// Reads the next page, consuming `resume_key`, and counts the records that are kept. A dedup record expires if its
+    /// request was issued and ended before `floor_ms` (Unix milliseconds). Any other key in the span is kept; if it
+    /// holds a transaction record last heartbeated before `heartbeat_floor`, that transaction is reported as abandoned.
     fn scan_page(
         &mut self,
         engine: &dyn Reader,

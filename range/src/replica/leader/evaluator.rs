@@ -6,7 +6,11 @@
 //! - A write is placed above the lease start, the closed timestamp, the GC threshold and every read of its keys.
 //! - Anything that reveals the contents of keys is a read. It needs the lease or a ReadIndex round, and is recorded in
 //!   the timestamp cache before the reply is sent (docs/design/leases.md, 3.8 and 6.1).
-//! - A request is rejected if the versions or records that would identify it as a retry may have been collected.
+//! - A request is rejected if the versions or dedup records that would identify it as a retry may have been
+//!   garbage-collected.
+//!
+//! A `ReadWindow` is a read timestamp with its uncertainty limit. A `LeadershipProof` is the result of a ReadIndex
+//! round that the request has already waited for.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -39,9 +43,11 @@ use crate::raft::Ctx;
 use crate::replica::core::ReplicaCore;
 use crate::replica::request::{LeadershipProof, PendingRequest};
 
-/// How often a non-transactional read is retried at the timestamp of a version in its uncertainty interval.
+/// Maximum number of times that a non-transactional read is retried at the timestamp of a version in its uncertainty
+/// interval.
 const MAX_UNCERTAINTY_RETRIES: u32 = 16;
-/// How often a transaction's operation is retried at a newer timestamp, if the transaction allows that.
+/// Maximum number of times that a transaction's operation is retried at a newer timestamp. This requires `can_forward`:
+/// the transaction has no earlier reads to refresh.
 const MAX_FORWARD_RETRIES: u32 = 4;
 
 /// The leader's memory of recent reads, writes and transactions. It is complete only from the start of the lease.
@@ -127,7 +133,8 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Records a read, so that no write is placed at or below it. `owner` is a transaction that is exempt from this.
+    /// Records a read in the timestamp cache, so that no write is placed at or below it. Writes of the transaction
+    /// `owner` are exempt.
     fn record_read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
         self.caches.reads.read(span, at, owner);
         self.core.record_served(at);
@@ -169,7 +176,7 @@ impl Evaluator<'_> {
             let mut result = eval::read(engine, read, window);
             if may_have_locks {
                 let blockers = read_blockers(
-                    self.caches.txns.locks(engine, true),
+                    self.caches.txns.locks(engine, may_have_locks),
                     read,
                     result.as_mut().ok(),
                     window,
@@ -183,7 +190,8 @@ impl Evaluator<'_> {
             // A failed read is recorded too, because its error reveals something about the keys.
             self.record_read(span, window.at, None);
             match result {
-                // A leader whose clock was ahead may have acknowledged that version before this read began.
+                // Retry at the uncertain version's timestamp: a leader whose clock was ahead may have acknowledged it
+                // before this read began.
                 Err(EvalError::Rejected(RangeError::Uncertain { existing, .. }))
                     if matches!(at, ReadAt::Leaseholder) && retries < MAX_UNCERTAINTY_RETRIES =>
                 {
@@ -260,7 +268,7 @@ impl Evaluator<'_> {
         if reply.timestamp > self.ctx.now {
             return Evaluated::NeedsReadIndex(ReadWindow::exactly(reply.timestamp));
         }
-        // Without a lease, committing an empty command proves leadership.
+        // The lease does not cover the read, so prove leadership by committing an empty command before replying.
         self.record_read(span, reply.timestamp, None);
         let empty = Versions { timestamp: reply.timestamp, changes: Vec::new(), dedup_record: None };
         Evaluated::Propose(Command::Write(empty), reply)
@@ -277,8 +285,8 @@ impl Evaluator<'_> {
         let written: BTreeSet<&Key> = versions.changes.iter().map(|(key, _)| key).collect();
         let read: Vec<&Key> = txn.accessed_keys().into_keys().filter(|key| !written.contains(key)).collect();
         let window = ReadWindow::exactly(versions.timestamp);
-        // Up to the current time, the commit of the proposal is proof enough: it carries this store's clock to a
-        // quorum, so any later lease starts above it.
+        // A timestamp at or below the current time needs no lease: committing the proposal carries this store's clock
+        // to a quorum, so any later lease starts above it.
         if !read.is_empty() && window.at > self.ctx.now && !self.core.can_serve(self.ctx, window, proof) {
             return Some(window);
         }
@@ -302,7 +310,8 @@ impl Evaluator<'_> {
         }
         let mut read = header.read;
         if header.historical && header.can_forward && state.check_gc_threshold(read).is_err() {
-            // Move a bounded-staleness read to a timestamp that other ranges are not about to collect either.
+            // Move a bounded-staleness read up to the closed timestamp, which is also well above the GC thresholds of
+            // the other ranges that it may read.
             read = self.closed.next();
         }
         let (oldest, latest) = match op {

@@ -30,9 +30,10 @@ const PAGE_VERSIONS: usize = 256;
 /// Pages that are scanned before the threshold is reconsidered.
 const PAGES_PER_PASS: u32 = 32;
 const PAGE_INTERVAL: Duration = Duration::from_secs(1);
-/// Writes that are recorded individually between two runs. Further writes are merged into the last one.
+/// Maximum number of writes that are recorded individually between two runs. Further writes are merged into the last
+/// one.
 const MAX_RECENT_WRITES: usize = 64;
-/// Locks that are read to find the oldest one.
+/// Maximum number of locks that are read to find the oldest one.
 const MAX_LOCKS_SCANNED: usize = 4096;
 /// Approximate size of a version in addition to its key and value.
 const VERSION_OVERHEAD_BYTES: u64 = 40;
@@ -56,6 +57,7 @@ pub(super) struct GarbageTracker {
     recent: Vec<Overwrite>,
     /// The scan for garbage from earlier terms, or `None` once it has finished.
     scan: Option<GarbageScan>,
+    /// Whether `run` has yet to be called. The first call only schedules the next one.
     first_run: bool,
     run_at: Duration,
     /// The highest threshold proposed in this term. It may still be applied.
@@ -129,9 +131,10 @@ impl GarbageTracker {
         }
     }
 
-    /// Acknowledges that `timestamp` is protected by a record written at `recorded` (docs/design/durability.md,
-    /// "Protected timestamps"). The caller has checked that the lease covers a read at `recorded`. Every later lease
-    /// therefore starts above it, and later leaders will see the record without being told.
+    /// Acknowledges a protected timestamp at `timestamp`, whose protection record was written at `recorded`
+    /// (docs/design/durability.md, "Protected timestamps"). The caller has checked that the lease covers a read at
+    /// `recorded`. Every later lease therefore starts above it, and a leader raises the threshold only with protections
+    /// read since its lease started, so later leaders will see the record.
     ///
     /// # Errors
     /// `BelowGcThreshold` if an applied or proposed threshold has already reached `timestamp`.
@@ -200,7 +203,8 @@ impl GarbageTracker {
         effects: &mut Vec<Effect>,
     ) {
         let range = core.range();
-        // Every acknowledged protection was acknowledged either by this leader or before its lease started.
+        // The protections must include every acknowledged one. Each was acknowledged either by this leader, which
+        // `protections_needed` covers, or before its lease started.
         if protections.as_of < core.state.lease.start.max(self.protections_needed) {
             tracing::debug!(%range, as_of = %protections.as_of, "skipping GC: protections may be stale");
             return;
@@ -260,6 +264,7 @@ struct GarbageScan {
     resume_key: Option<Vec<u8>>,
     /// The key prefix and timestamp of the last version seen. Versions of a key are ordered from newest to oldest.
     previous: Option<(Vec<u8>, Timestamp)>,
+    /// The number of pages after which `run` found more to scan.
     pages: u32,
 }
 
@@ -296,7 +301,8 @@ impl GarbageScan {
     }
 }
 
-/// Returns the lowest timestamp of any lock in the range. The GC threshold must stay below it.
+/// Returns the lowest timestamp of any replicated lock in the range, or zero if there are too many locks to scan. The
+/// GC threshold must stay below it.
 fn oldest_lock(core: &mut ReplicaCore, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<Option<Timestamp>, EngineError> {
     if !core.may_have_locks(ctx, engine)? {
         return Ok(None);

@@ -45,7 +45,7 @@ struct Waiter {
     pending: PendingRequest,
     blockers: Vec<Blocker>,
     push_at: Duration,
-    /// Pushes in flight, by number.
+    /// The pushes in flight, by push id, each with its pushee and kind.
     pushes: BTreeMap<u64, (TxnId, PushKind)>,
 }
 
@@ -84,7 +84,7 @@ pub(super) enum LockWaitOutcome {
 /// would ever advance it.
 #[derive(Default)]
 pub(super) struct LockWaits {
-    /// The last number used for an arrival or a push.
+    /// The last value used as an arrival number or a push id.
     last_number: u64,
     waiters: BTreeMap<Arrival, Waiter>,
     /// The waiters that are in no queue, by the transactions that block them.
@@ -98,7 +98,7 @@ pub(super) struct LockWaits {
     saved_positions: BTreeMap<(RequestId, Key), (Arrival, Duration)>,
     push_timers: BTreeSet<(Duration, Arrival)>,
     deadlines: BTreeSet<(Duration, Arrival)>,
-    /// The waiter that sent each push in flight, by push number.
+    /// The waiter that sent each push in flight, by push id.
     pushers: BTreeMap<u64, Arrival>,
 }
 
@@ -116,8 +116,8 @@ impl LockWaits {
         self.push_timers.first().into_iter().chain(self.deadlines.first()).map(|(at, _)| *at).min()
     }
 
-    /// Returns a new number. Deriving it from the time keeps it unique in this process even when this value is
-    /// recreated.
+    /// Returns a new arrival number or push id. Deriving it from the time keeps it unique in this process even when the
+    /// `LockWaits` is recreated.
     fn next_number(&mut self, mono: Duration) -> u64 {
         self.last_number = (self.last_number + 1).max(nanoseconds(mono));
         self.last_number
@@ -318,8 +318,8 @@ impl LockWaits {
         }
         self.push_timers.remove(&(waiter.push_at, arrival));
         self.deadlines.remove(&(waiter.pending.deadline, arrival));
-        for number in waiter.pushes.keys() {
-            self.pushers.remove(number);
+        for push_id in waiter.pushes.keys() {
+            self.pushers.remove(push_id);
         }
         Some(waiter.pending)
     }
@@ -360,13 +360,13 @@ impl LockWaits {
     /// Handles the result of a push, or its timeout if `result` is `None`. Returns `None` if the pusher keeps waiting.
     pub(super) fn on_push_result(
         &mut self,
-        number: u64,
+        push_id: u64,
         result: Option<&PushResult>,
         now: Timestamp,
     ) -> Option<LockWaitOutcome> {
-        let arrival = self.pushers.remove(&number)?;
+        let arrival = self.pushers.remove(&push_id)?;
         let waiter = self.waiters.get_mut(&arrival)?;
-        let (txn, kind) = waiter.pushes.remove(&number)?;
+        let (txn, kind) = waiter.pushes.remove(&push_id)?;
         match result? {
             PushResult::Passed => {
                 waiter.pending.lock_wait.pushed_txns.insert(txn, kind);
@@ -440,10 +440,10 @@ impl LockWaits {
 
     /// Sends one push to each transaction that blocks the waiter, and schedules the next round.
     fn push_blockers(&mut self, range: RangeId, arrival: Arrival, mono: Duration, effects: &mut Vec<Effect>) {
-        let first_number = self.next_number(mono);
+        let first_push_id = self.next_number(mono);
         let Some(waiter) = self.waiters.get_mut(&arrival) else { return };
         waiter.pending.lock_wait.pushes += 1;
-        // If the previous round is still unanswered, abandon it and give this one more time.
+        // If the previous round is still unanswered, abandon it and wait longer for this one.
         let pause = push_pause(&waiter.pending);
         waiter.push_at = mono + if waiter.pushes.is_empty() { pause } else { PUSH_TIMEOUT.min(pause * 4) };
         self.push_timers.insert((waiter.push_at, arrival));
@@ -458,7 +458,7 @@ impl LockWaits {
         // A request that will not wait cannot be part of a deadlock, so it adds no edge to the wait-for graph.
         let pusher = own_txn.filter(|_| !is_nowait(&waiter.pending));
         let mut pushes = BTreeMap::new();
-        for (number, (txn, blockers)) in (first_number..).zip(by_txn) {
+        for (push_id, (txn, blockers)) in (first_push_id..).zip(by_txn) {
             let first = blockers[0];
             let push = PushTxn {
                 pushee: first.txn.clone(),
@@ -468,12 +468,12 @@ impl LockWaits {
                 lock_acquired_at: blockers.iter().map(|blocker| blocker.seen).max().unwrap_or_default(),
                 victim: false,
             };
-            self.last_number = number;
-            pushes.insert(number, (txn, first.kind));
-            self.pushers.insert(number, arrival);
+            self.last_number = push_id;
+            pushes.insert(push_id, (txn, first.kind));
+            self.pushers.insert(push_id, arrival);
             let keys = blockers.iter().map(|blocker| blocker.key.clone()).collect();
             effects.push(Effect::Count("flotilla_txn_pushes_total", 1));
-            effects.push(Effect::Push { range, number, keys, push: Box::new(push) });
+            effects.push(Effect::Push { range, number: push_id, keys, push: Box::new(push) });
         }
         if pushes.is_empty()
             && let Some(key) = &waiter.pending.lock_wait.queue
@@ -514,8 +514,8 @@ fn retry_id(pending: &PendingRequest) -> Option<RequestId> {
     }
 }
 
-/// Returns whether the request's transaction may hold other locks. It holds none while it is still locking its anchor
-/// key.
+/// Returns whether the request's transaction may hold other locks. The anchor is the first key that a transaction
+/// locks, so a request that includes the anchor is assumed to hold none.
 fn may_hold_locks(pending: &PendingRequest) -> bool {
     txn_of(pending).is_some_and(|txn| pending.request.command.span().is_none_or(|span| !span.contains(&txn.anchor)))
 }

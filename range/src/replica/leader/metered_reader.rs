@@ -8,7 +8,8 @@ use bytes::Bytes;
 use flotilla_storage::engine::{Cursor, EngineError, Reader};
 use flotilla_storage::mvcc;
 
-/// Wraps a [`Reader`] and counts the bytes of keys and values that it returns.
+/// Wraps a [`Reader`] and counts the key and value bytes of its MVCC point lookups and cursor reads. Plain `get`s are
+/// not counted.
 pub(super) struct MeteredReader<'a> {
     engine: &'a dyn Reader,
     point_bytes: Cell<u64>,

@@ -12,8 +12,12 @@
 //! of all earlier writes to its keys. A request that waits for a lock, the clock or a ReadIndex round releases its
 //! latches and starts again at admission, because the range may have split or changed leader in the meantime.
 //!
-//! Nothing here has to survive the term. The next lease starts above every timestamp that this one served, which makes
-//! the timestamp cache unnecessary, and transactions do not rely on unreplicated locks for correctness.
+//! The lease is *usable* once this term's `LeaseStart` is applied, and until the leader starts to end its term. That
+//! does not include a test for expiry: each read checks separately that the lease covers its timestamp.
+//!
+//! Nothing here has to survive the term. The timestamp cache is dropped with it, because the next lease starts above
+//! every timestamp that this one served, and the next leader's cache starts with that as its low-water mark.
+//! Unreplicated locks are dropped too; transactions do not rely on them for correctness.
 
 mod abandoned_locks;
 mod admin;
@@ -70,8 +74,8 @@ const MAX_ITERATION_BYTES: usize = 4 << 20;
 /// Upper bound for the bytes that a Raft message adds to a command that fills an entry by itself.
 const MESSAGE_OVERHEAD_BYTES: usize = 1 << 10;
 
-/// After this long without a usable lease or without a commit, the circuit breaker fails requests instead of queueing
-/// them.
+/// The circuit breaker fails requests instead of queueing them once the lease has been unusable for this long, or the
+/// oldest unapplied proposal is this old.
 const BREAKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Everything that a replica keeps for one term of leadership.
@@ -88,7 +92,7 @@ pub(super) struct Leader {
     dedup: DedupGc,
     abandoned_locks: AbandonedLocks,
     sleep: SleepOffer,
-    /// Since when the lease has not been usable, or `None` if it is.
+    /// The monotonic time since which the lease has been unusable, or `None` while it is usable.
     unusable_since: Option<Duration>,
 }
 
@@ -158,7 +162,9 @@ impl Leader {
     ) {
         match self.admit(core, ctx, &pending) {
             Ok(spans) => {
-                // Transaction steps are not delayed for batching: their clients wait for many of them in sequence.
+                // While the node is CPU-bound, a non-transactional write waits for the entries in flight, so that it
+                // can share the next entry with other writes. Transactional operations never wait: a client issues many
+                // of them in sequence, so the delays would add up.
                 let is_write = matches!(pending.request.command, RangeCommand::Write { .. });
                 let batch = ctx.busy && is_write && !self.proposals.is_empty();
                 self.sequencer.enqueue(spans, pending, batch, ctx.mono);
@@ -170,7 +176,8 @@ impl Leader {
         }
     }
 
-    /// Checks that the request can be served here and returns the spans that it must latch.
+    /// Checks that this leader can serve the request and returns the spans that it must latch. The only admin command
+    /// that arrives here is a split; the others take no latches and go to `run_admin`.
     fn admit(
         &self,
         core: &ReplicaCore,
@@ -192,14 +199,15 @@ impl Leader {
         Ok(sequencer::latch_spans(command, span))
     }
 
-    /// Fails a request immediately if the range is unavailable (docs/design/leases.md, 6.5). Reads need only the lease,
-    /// so a log that does not commit does not stop them.
+    /// Fails a request immediately if the lease has been unusable, or a proposal has stayed unapplied, for
+    /// `BREAKER_TIMEOUT` (docs/design/leases.md, 6.5). Non-transactional reads need only the lease, so a stuck proposal
+    /// does not fail them.
     fn check_breaker(&self, core: &ReplicaCore, ctx: &Ctx<'_>, is_read: bool) -> Result<(), RangeError> {
         let tripped = |since: Option<Duration>| since.is_some_and(|at| ctx.mono.saturating_sub(at) >= BREAKER_TIMEOUT);
         let reason = if tripped(self.unusable_since) {
-            "its leader has had no valid lease for several seconds"
+            "its leader has had no usable lease for several seconds"
         } else if !is_read && tripped(self.proposals.oldest_proposed_at()) {
-            "its leader has committed nothing for several seconds because a quorum of replicas is not responding"
+            "its leader has not applied a proposal made several seconds ago; a quorum of replicas may be unreachable"
         } else {
             return Ok(());
         };
@@ -267,7 +275,9 @@ impl Leader {
         effects: &mut Vec<Effect>,
     ) -> Option<(Command, RangeReply, Box<PendingRequest>)> {
         let lock_waits = &mut self.sequencer.lock_waits;
-        if let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, true)) {
+        // Locks are looked up only for a contended key, so it is not worth checking first whether the range has any.
+        let may_have_locks = true;
+        if let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, may_have_locks)) {
             lock_waits.wait_in_queue(*pending, &key, ctx.mono, effects);
             return None;
         }
@@ -485,11 +495,11 @@ impl Leader {
         &mut self,
         core: &ReplicaCore,
         ctx: &Ctx<'_>,
-        number: u64,
+        push_id: u64,
         result: Option<&PushResult>,
         effects: &mut Vec<Effect>,
     ) {
-        match self.sequencer.lock_waits.on_push_result(number, result, ctx.now) {
+        match self.sequencer.lock_waits.on_push_result(push_id, result, ctx.now) {
             Some(LockWaitOutcome::Retry(pending)) => self.end_lock_waits(core, ctx, vec![pending], effects),
             Some(LockWaitOutcome::Finished(pending, result)) => {
                 effects.push(lock_waits::wait_time(&pending, ctx.mono));
@@ -534,8 +544,9 @@ impl Leader {
         self.admin.transfer_away(core, &mut self.sequencer, ctx);
     }
 
-    pub(super) fn catch_up_term(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
-        self.admin.catch_up_term(core, &mut self.sequencer, ctx);
+    /// Ends the lease and campaigns in a higher term, because a follower's term is ahead of this leader's.
+    pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.end_lease_and_campaign(core, &mut self.sequencer, ctx);
     }
 
     pub(super) fn leave_joint(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
@@ -579,11 +590,12 @@ impl Leader {
     }
 
     pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {
-        if core.is_lock_free() { LockStats::default() } else { self.abandoned_locks.stats() }
+        if core.has_no_replicated_locks() { LockStats::default() } else { self.abandoned_locks.stats() }
     }
 
-    /// Notes that a follower read at `timestamp` was not possible because that timestamp is not closed.
-    pub(super) fn request_close(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, timestamp: Timestamp) {
+    /// Records that a follower read failed because `timestamp` is not closed yet. If it is old enough to be closed, the
+    /// leader then proposes the closed timestamp without waiting for a write.
+    pub(super) fn request_closed_timestamp(&mut self, core: &ReplicaCore, ctx: &Ctx<'_>, timestamp: Timestamp) {
         if core.group.usable() {
             self.closed.request(timestamp, ctx.now);
         }
@@ -593,7 +605,7 @@ impl Leader {
         self.closed.stall(mono)
     }
 
-    // Sleep.
+    // Sleep (CockroachDB: quiescence, TiKV: hibernation). `replica::sleep` describes the protocol.
 
     pub(super) const fn sleep_offer(&self) -> LogIndex {
         self.sleep.offer()
@@ -606,19 +618,20 @@ impl Leader {
             && self.proposals.is_empty()
             && self.admin.is_idle()
             && !core.has_commit_waits()
-            && core.is_lock_free()
+            && core.has_no_replicated_locks()
     }
 
+    /// Offers sleep to the followers if the range has been idle for `idle_after`, and withdraws the offer otherwise.
     pub(super) fn update_sleep_offer(
         &mut self,
         core: &ReplicaCore,
         ctx: &Ctx<'_>,
-        idle: Duration,
+        idle_after: Duration,
         sending_snapshot: bool,
     ) {
         let idle_time = self.sleep.idle_time(core.group.last().index, !self.is_idle(core), ctx.mono);
-        let offer = idle_time >= idle && !sending_snapshot;
-        self.sleep.set_offered(offer && sleep::is_quiescent(&core.group, &core.state.descriptor, ctx));
+        let offer = idle_time >= idle_after && !sending_snapshot;
+        self.sleep.set_offered(offer && sleep::is_ready_to_sleep(&core.group, &core.state.descriptor, ctx));
     }
 
     pub(super) fn on_follower_asleep(&mut self, response: &RaftHeartbeatResponse) {
@@ -630,12 +643,12 @@ impl Leader {
     pub(super) fn can_sleep(&self, core: &ReplicaCore, ctx: &Ctx<'_>) -> bool {
         self.sleep.is_accepted(core.group.me(), &core.state.descriptor, ctx)
             && self.is_idle(core)
-            && sleep::is_quiescent(&core.group, &core.state.descriptor, ctx)
+            && sleep::is_ready_to_sleep(&core.group, &core.state.descriptor, ctx)
     }
 
     /// Releases memory before the range sleeps. The queues are empty, but an emptied map keeps its last node allocated.
     pub(super) fn shrink(&mut self) {
-        assert!(self.sequencer.is_empty(), "a leader fell asleep with {} queued requests", self.sequencer.queued());
+        assert!(self.sequencer.is_empty(), "a leader fell asleep with requests that were not evaluated");
         assert!(self.proposals.is_empty() && self.admin.is_idle(), "a leader fell asleep with commands in flight");
         self.sequencer = Sequencer::default();
         self.proposals = Proposals::default();

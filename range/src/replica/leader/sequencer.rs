@@ -20,7 +20,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Writes that hold their latches but wait in order to share a Raft entry, as in a group commit.
 ///
 /// Each entry has a fixed CPU cost on every replica. While the store is short of CPU, a write that arrives when the
-/// range already has an entry in flight therefore waits until that entry is applied.
+/// range already has entries in flight therefore waits until they are applied, or for at most `MAX_BATCH_DELAY`.
 #[derive(Default)]
 struct ProposalBatcher {
     writes: Vec<LatchId>,
@@ -44,7 +44,7 @@ impl ProposalBatcher {
 #[derive(Default)]
 pub(super) struct Sequencer {
     latches: Latches,
-    /// Requests that hold or wait for latches. Boxed because a map node has space for eleven values.
+    /// Requests that hold or wait for latches. Boxed because a `BTreeMap` node allocates space for eleven values.
     latched: BTreeMap<LatchId, Box<PendingRequest>>,
     /// The deadlines of exactly the requests in `latched`.
     deadlines: BTreeSet<(Duration, LatchId)>,
@@ -162,7 +162,8 @@ fn record_latch(id: [u8; 16]) -> (KeySpan, Access) {
     write_latch(&Key::new([&[RECORD_PREFIX][..], &id].concat()))
 }
 
-/// Returns the latches of a split. They cover the right-hand side and all records, since any record may move there.
+/// Returns the latches of a split. They cover the right-hand side and all transaction and dedup records, since any
+/// record may move there.
 pub(super) fn split_spans(right: KeySpan) -> Vec<(KeySpan, Access)> {
     let records = KeySpan { start: Key::new(vec![RECORD_PREFIX]), end: Key::new(vec![RECORD_PREFIX; 18]) };
     vec![(right, Access::Write), (records, Access::Write)]

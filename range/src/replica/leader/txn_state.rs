@@ -1,4 +1,4 @@
-//! What the leader remembers about transactions. All of it is in memory and may be lost with the lease.
+//! The leader's in-memory state about transactions. All of it may be lost with the lease.
 
 use flotilla_storage::engine::Reader;
 use flotilla_types::{Key, KeySpan, TxnId};
@@ -34,8 +34,8 @@ impl Default for TxnState {
 }
 
 impl TxnState {
-    /// Returns a view of all locks of the range. With `replicated` false, the engine is known to hold none and is not
-    /// read.
+    /// Returns a view of all locks of the range. Pass `false` for `replicated` only if the engine is known to hold no
+    /// locks of the range; the view then does not read it.
     pub(super) fn locks<'a>(&'a self, reader: &'a dyn Reader, replicated: bool) -> LockView<'a> {
         LockView { reader, replicated, unreplicated: &self.unreplicated, aborted: &self.aborted }
     }
