@@ -5,7 +5,8 @@
 //!   (docs/design/durability.md, law 1).
 //! - A write is not durable by itself. [`Engine::flush`] makes all earlier writes durable.
 //! - [`Engine::get_flushed`] sees only data that would survive a crash.
-//! - [`Engine::ingest`] is atomic, and durable when it returns. The caller must flush first to preserve law 1.
+//! - [`Engine::ingest`] is atomic, and durable when it returns. The caller must flush first, or a crash could
+//!   keep the ingested data but lose earlier writes.
 //!
 //! Any call may block on disk I/O, so never call the engine from a tokio thread.
 

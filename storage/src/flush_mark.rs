@@ -1,10 +1,9 @@
 //! The flush mark: one record that shows how much of the KV engine's history is durable (docs/design/durability.md,
 //! "Apply").
 //!
-//! The store counts its engine writes and periodically stores the count under the key `00 mark`. A crash loses only a
-//! suffix of the writes (law 1), so once the record is visible in flushed data, all earlier writes are flushed too. One
-//! read per store thus replaces one read per range. The count restarts at each boot, so the record includes the boot
-//! number.
+//! The store counts its engine writes and periodically stores the count under [`keys::flush_mark`]. A crash loses only
+//! a suffix of the writes, so once the record is visible in flushed data, all earlier writes are flushed too. One read
+//! per store thus replaces one read per range. The count restarts at each boot, so the record includes the boot number.
 
 use bytes::Bytes;
 use flotilla_types::{RecordReader, RecordWriter};

@@ -33,18 +33,22 @@ use crate::mvcc;
 #[derive(Debug, Default)]
 pub struct GcThresholds {
     state: Mutex<State>,
+    /// The number of versions that finished compactions have dropped.
     versions: AtomicU64,
+    /// The total size of those versions.
     bytes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// The thresholds that new compaction filters use.
     active: Arc<Thresholds>,
     /// Thresholds that become active when all snapshots from epochs below the given one are closed.
     sealed: Option<(u64, Thresholds)>,
     /// Thresholds published while `sealed` is occupied. Keeping them separate means that the sealed thresholds never
     /// wait for newer snapshots, and that two pending sets suffice.
     incoming: Thresholds,
+    /// A counter that increases each time thresholds are sealed. It orders snapshots relative to sealed thresholds.
     epoch: u64,
     /// The number of open engine snapshots, by the epoch in which they were taken.
     snapshots: BTreeMap<u64, usize>,
@@ -121,6 +125,7 @@ impl GcThresholds {
 }
 
 impl State {
+    /// Seals the incoming thresholds, and activates sealed ones whose older snapshots are all closed.
     fn advance(&mut self) {
         loop {
             if self.sealed.is_none() && !self.incoming.by_start.is_empty() {
@@ -161,6 +166,7 @@ impl Drop for SnapshotGuard {
 /// which limits the size of the map.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Thresholds {
+    /// Maps the start key of each span to its end key and threshold.
     by_start: BTreeMap<Vec<u8>, (Vec<u8>, Timestamp)>,
 }
 
@@ -223,7 +229,7 @@ impl Thresholds {
 /// the threshold is an MVCC tombstone, it is dropped only by a full compaction. Otherwise an older version in a file
 /// outside the compaction would reappear.
 ///
-/// The filter never writes, and decides from keys and values alone. It also sees versions that a range deletion hides,
+/// The filter never writes, and decides from keys and values alone. It also sees versions that `DeleteRange` hides,
 /// as after a replica was destroyed. Such a version can still justify dropping older ones, because it is part of the
 /// key's true history.
 ///
@@ -233,13 +239,16 @@ impl Thresholds {
 pub struct Collector {
     thresholds: Arc<GcThresholds>,
     active: Arc<Thresholds>,
+    /// Whether the compaction includes all SSTs.
     full: bool,
     /// The version prefix of the current key, to which `threshold` applies.
     current: Vec<u8>,
     threshold: Option<Timestamp>,
     /// Whether the current key's newest version at or below the threshold has been seen.
     seen_newest: bool,
+    /// The number of versions dropped so far.
     versions: u64,
+    /// The total size of those versions.
     bytes: u64,
 }
 

@@ -1,6 +1,6 @@
 //! The physical key layout of the KV engine. No other module knows it.
 //!
-//! The first byte of a key selects a region:
+//! The first byte of a key selects a region of the key space (unrelated to a TiKV region, which is a range here):
 //!
 //! ```text
 //! 00 name                                  store-local         flush mark, copy of the store's identity

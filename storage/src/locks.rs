@@ -1,4 +1,4 @@
-//! Reads of the replicated lock table, which is stored in its own key region, separate from the MVCC versions.
+//! Reads of the replicated lock table, which is stored under its own key prefix, separate from the MVCC versions.
 
 use flotilla_types::{Key, KeySpan, LockRecord, Strength};
 

@@ -6,12 +6,15 @@
 //!   would use more memory than everything else that a sleeping replica needs.
 //! - The rest of a range's log state is one record, the [`LogHead`]. All heads share 256 groups.
 //!
+//! To *clean* a group is to drop all of its contents with raft-engine's `Clean` command. A *purge* deletes old log
+//! files, after copying the live data out of them.
+//!
 //! Heads and metadata are also cached in memory. Entries are read from raft-engine, but recent ones rarely, because
 //! replicas keep their unapplied entries in memory.
 //!
-//! raft-engine recovers from a corrupt tail by truncating it, even if it had been synced. The sync mark detects this
-//! when the log is opened. The caller must then fence the store, which may have forgotten votes and acknowledged
-//! entries.
+//! raft-engine recovers from a corrupt tail by truncating it, even if it had been synced. The sync mark, a separate
+//! file that records the last synced batch, detects this when the log is opened. The caller must then fence the store
+//! (keep it out of all Raft groups), because it may have forgotten votes and acknowledged entries.
 
 mod files;
 #[cfg(test)]
@@ -94,6 +97,7 @@ pub enum Tail {
 /// B-tree node allocates all of its slots and most batches change few heads.
 type StagedHeads = BTreeMap<RangeId, Option<Box<LogHead>>>;
 
+/// The in-memory copy of all heads and metadata, as of the last synced batch.
 #[derive(Debug, Default)]
 struct Memory {
     /// Heads are boxed because up to half of the hash table's slots are empty.
@@ -114,6 +118,7 @@ impl Memory {
 /// for each cleaned group. So their number is limited, and the groups are cleaned again afterwards.
 #[derive(Debug, Default)]
 struct Cleaned {
+    /// The number of empty groups cleaned since the last purge.
     count: usize,
     /// Groups that existed after the last purge. The empty ones still have to be cleaned again.
     to_reclean: Vec<u64>,
@@ -261,6 +266,7 @@ fn to_fatal(action: &str, error: &Error) -> LogFatal {
     }
 }
 
+/// Reads all heads and metadata, and finds the last entry of each log.
 fn recover(engine: &Engine) -> Result<Memory, LogFatal> {
     let damaged = |range: RangeId, message: &str| LogFatal::Damaged(format!("the log of {range}: {message}"));
     let read_error = |error| to_fatal("read log heads and store metadata", &error);

@@ -32,11 +32,12 @@ pub use point_reader::PointReader;
 use point_reader::Stopwatch;
 
 const MIB: usize = 1 << 20;
-/// The thresholds at which RocksDB starts to stall writes: the number of L0 files, the number of memtables (the stall
-/// begins at one less), and the estimated pending compaction bytes. The last is very high because RocksDB derives the
-/// estimate from the target level sizes, so that a Raft snapshot ingested into an upper level counts about 15 times.
+/// Number of L0 files at which RocksDB starts to stall writes.
 const L0_SLOWDOWN_FILES: u16 = 36;
+/// Maximum number of memtables. RocksDB starts to stall writes at one less.
 const MEMTABLES_MAX: u16 = 24;
+/// Pending compaction bytes at which RocksDB starts to stall writes. This is very high because RocksDB estimates them
+/// from the target level sizes, so that a Raft snapshot ingested into an upper level counts about 15 times.
 const PENDING_COMPACTION_SLOWDOWN_BYTES: u64 = 4 << 40;
 /// Size of one memtable. Inserts get slower as the skip list outgrows the CPU caches, so memtables are kept small.
 const MEMTABLE_BYTES: usize = 16 * MIB;
@@ -261,10 +262,10 @@ fn prefix_options(upper: &[u8]) -> ReadOptions {
     options
 }
 
-fn seek_first(found: &mut DBRawIterator<'_>, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-    found.seek(seek);
-    found.status().map_err(|error| engine_error("read a version", &error))?;
-    Ok(found.item().map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))))
+fn seek_first(iterator: &mut DBRawIterator<'_>, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+    iterator.seek(seek);
+    iterator.status().map_err(|error| engine_error("read a version", &error))?;
+    Ok(iterator.item().map(|(key, value)| (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value))))
 }
 
 impl Reader for RocksEngine {
@@ -353,8 +354,8 @@ impl Engine for RocksEngine {
     fn ingest(&self, names: &[String]) -> Result<(), EngineError> {
         let mut options = IngestExternalFileOptions::default();
         options.set_move_files(true);
-        // The caller has flushed, but RocksDB treats the exclusive end of a file's range deletion as its last key. If
-        // the adjacent replica was destroyed since the flush, its range deletion overlaps that key and RocksDB must
+        // The caller has flushed, but RocksDB treats the exclusive end of a file's range tombstone as its last key. If
+        // the adjacent replica was destroyed since the flush, its range tombstone overlaps that key and RocksDB must
         // flush again.
         options.set_allow_blocking_flush(true);
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
@@ -423,7 +424,7 @@ impl SstBuilder for RocksSst {
     }
 
     fn finish(mut self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
-        // The range deletion has the same sequence number as the file's keys, so it hides only older data.
+        // The range tombstone has the same sequence number as the file's keys, so it hides only older data.
         let finished =
             self.0.with_dependent_mut(|_, writer| writer.delete_range(start, end).and_then(|()| writer.finish()));
         finished.map_err(|error| engine_error("write an SST", &error))

@@ -23,10 +23,10 @@ pub(crate) fn use_normal_policy() -> io::Result<()> {
 /// Sets the calling thread's policy to `to` if it is currently `from`.
 #[expect(unsafe_code, reason = "rustix does not wrap sched_setscheduler")]
 fn change(from: libc::c_int, to: libc::c_int) -> io::Result<()> {
-    let normal = libc::sched_param { sched_priority: 0 };
-    // SAFETY: pid 0 means the calling thread. `sched_setscheduler` only reads `normal` and does not retain the pointer.
+    let param = libc::sched_param { sched_priority: 0 };
+    // SAFETY: pid 0 means the calling thread. `sched_setscheduler` only reads `param` and does not retain the pointer.
     let failed =
-        unsafe { libc::sched_getscheduler(0) == from && libc::sched_setscheduler(0, to, &raw const normal) != 0 };
+        unsafe { libc::sched_getscheduler(0) == from && libc::sched_setscheduler(0, to, &raw const param) != 0 };
     if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-/// The contents of an SST, or of part of one. A file never spans several regions of the key layout.
+/// The contents of an SST, or of part of one. All keys of a file have the same first byte (see [`crate::keys`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SstFile {
     /// Inclusive start of the span that ingestion clears first. All pairs lie in this span.

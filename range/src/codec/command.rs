@@ -10,6 +10,7 @@ use flotilla_types::{
 
 use crate::codec::edit::Edit;
 
+/// The format version, which is the first byte of a command. The second byte is one of the tags below.
 const VERSION: u8 = 1;
 const LEASE_START: u8 = 1;
 const WRITE: u8 = 2;
@@ -73,8 +74,8 @@ pub enum Command {
     /// effect once"). The leader lists the records, so that followers need not scan for them and all replicas delete
     /// the same ones.
     DedupGc {
-        /// The new dedup floor, in milliseconds since the Unix epoch. Range deletions issued before it are rejected as
-        /// too old. The floor never decreases.
+        /// The new dedup floor, in milliseconds since the Unix epoch. A request that relies on a dedup record is
+        /// rejected as too old if it was issued before the floor. The floor never decreases.
         floor_ms: u64,
         /// Anchor key and request id of each record to delete. All of these requests were issued before the floor.
         records: Vec<(Key, RequestId)>,

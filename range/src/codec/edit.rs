@@ -8,7 +8,7 @@ use flotilla_types::{Key, LockRecord, RecordError, RecordReader, RecordWriter, R
 
 const PUT_LOCK: u8 = 1;
 const RELEASE: u8 = 2;
-const VERSION: u8 = 3;
+const PUT_VERSION: u8 = 3;
 const RECORD: u8 = 4;
 const DROP_RECORD: u8 = 5;
 const FINISH: u8 = 6;
@@ -74,7 +74,8 @@ pub enum Edit {
     },
 }
 
-const fn kind(shared: bool) -> Strength {
+/// Returns the strength that selects the lock key. Intents and exclusive locks have the same key.
+const fn strength(shared: bool) -> Strength {
     if shared { Strength::Shared } else { Strength::Exclusive }
 }
 
@@ -104,8 +105,8 @@ impl Edit {
     /// Adds the edit to an engine write batch.
     pub(crate) fn apply(self, batch: &mut WriteBatch) {
         match self {
-            Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, kind(shared), txn), lock),
-            Self::Release { key, txn, shared } => batch.delete(keys::lock(&key, kind(shared), txn)),
+            Self::PutLock { key, txn, shared, lock } => batch.put(keys::lock(&key, strength(shared), txn), lock),
+            Self::Release { key, txn, shared } => batch.delete(keys::lock(&key, strength(shared), txn)),
             Self::Version { key, timestamp, value, request } => {
                 mvcc::write(batch, &key, timestamp, value.as_deref(), Some(request));
             }
@@ -124,7 +125,7 @@ impl Edit {
                 record.u8(RELEASE).bytes(key.as_bytes()).bytes(&txn.0).u8(u8::from(*shared))
             }
             Self::Version { key, timestamp, value, request } => {
-                let record = record.u8(VERSION).bytes(key.as_bytes()).timestamp(*timestamp);
+                let record = record.u8(PUT_VERSION).bytes(key.as_bytes()).timestamp(*timestamp);
                 let record = record.u8(u8::from(value.is_some())).bytes(value.as_deref().unwrap_or_default());
                 record.bytes(&request.0)
             }
@@ -147,7 +148,7 @@ impl Edit {
                 Self::PutLock { key, txn, shared, lock: Bytes::copy_from_slice(record.bytes()?) }
             }
             RELEASE => Self::Release { key, txn: TxnId(id(record)?), shared: record.flag()? },
-            VERSION => {
+            PUT_VERSION => {
                 let (timestamp, present) = (record.timestamp()?, record.flag()?);
                 let value = Bytes::copy_from_slice(record.bytes()?);
                 Self::Version { key, timestamp, value: present.then_some(value), request: RequestId(id(record)?) }

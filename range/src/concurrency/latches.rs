@@ -39,6 +39,7 @@ struct Command {
 /// The latches of one range.
 #[derive(Debug)]
 pub struct Latches {
+    /// The id of the next command.
     next: u64,
     commands: BTreeMap<LatchId, Command>,
     /// Latches on single keys, held or requested.

@@ -17,7 +17,8 @@ use rustc_hash::FxBuildHasher;
 
 use crate::util::hash::{ByFingerprint, fingerprint};
 
-/// A read timestamp. `owner` is set if exactly one transaction read at that timestamp, and lets it write there too.
+/// A read timestamp. `owner` is set if exactly one transaction read at that timestamp. That transaction may write at
+/// the same timestamp, while all others must write above it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct ReadStamp {
     at: Timestamp,
@@ -44,6 +45,7 @@ impl ReadStamp {
 struct Points {
     /// Keys with the same fingerprint share an entry.
     reads: ByFingerprint<ReadStamp>,
+    /// The highest timestamp in `reads`.
     newest: Timestamp,
 }
 
@@ -63,11 +65,15 @@ impl Points {
 /// The read timestamps of one range, by key.
 #[derive(Debug)]
 pub struct TimestampCache {
+    /// All keys count as read at this timestamp.
     low_water: Timestamp,
+    /// The generation that records new point reads.
     young: Points,
+    /// The previous generation, which the next rotation evicts.
     old: Points,
     /// The highest span read of each segment, by start key. Zero if no read was above the low-water mark.
     segments: BTreeMap<Key, ReadStamp>,
+    /// Maximum number of segments, and of point reads per generation.
     segments_max: usize,
     /// The read timestamp at which the generations were last rotated.
     rotated_at: Timestamp,

@@ -1,7 +1,8 @@
 //! Detects retries of a write that was already applied (docs/design/durability.md, "Requests take effect once").
 //!
-//! Every version stores the id of the request that wrote it, so each key answers the question by itself, whichever
-//! range holds it after a split. A request id contains its issue time, which bounds the versions to search.
+//! Every version stores the id of the request that wrote it, so a retry is detected from the key's own versions,
+//! whichever range holds the key after a split. A request id contains its issue time, which bounds the versions to
+//! search.
 
 use std::time::Duration;
 

@@ -73,13 +73,13 @@ pub(crate) fn write(
         Write::Delete { key } => blind(vec![(key.clone(), None)]),
         Write::Batch { ops } => blind(validate_batch(ops)?),
         Write::CompareAndSwap { key, expected, new } => {
-            swap(reader, id, floor, key, expected.as_ref(), new.as_ref(), hint)
+            compare_and_swap(reader, id, floor, key, expected.as_ref(), new.as_ref(), hint)
         }
         Write::Increment(Increment { key, by }) => increment(reader, id, floor, key, *by, hint),
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),
-        Write::ConditionalTxn(whole) => {
+        Write::ConditionalTxn(txn) => {
             let Executed { timestamp, changes, dedup_record, result } =
-                conditional::evaluate(reader, id, whole, floor, now, hint)?;
+                conditional::evaluate(reader, id, txn, floor, now, hint)?;
             let reply = done(timestamp, result);
             Ok(if changes.is_empty() {
                 Evaluated::Respond(reply)
@@ -152,7 +152,7 @@ fn blind(
     Ok(propose(timestamp, changes, WriteResult::Done))
 }
 
-fn swap(
+fn compare_and_swap(
     reader: &dyn Reader,
     id: RequestId,
     floor: Timestamp,
@@ -173,6 +173,8 @@ fn swap(
     Ok(propose(timestamp, vec![(key.clone(), new.cloned())], WriteResult::Done))
 }
 
+/// Deletes one chunk of `span`, of at most `keys_max` keys. A retry cannot tell from the versions which keys the first
+/// attempt deleted, so the response is stored in a dedup record at the start key.
 fn delete_range(
     reader: &dyn Reader,
     id: RequestId,
@@ -197,7 +199,7 @@ fn delete_range(
     Ok(Evaluated::Propose(Command::Write(Versions { timestamp, changes, dedup_record }), reply))
 }
 
-/// Encodes the dedup record of a range deletion, including the key at which the chunk ended. After a split, a retry may
+/// Encodes the dedup record of a `DeleteRange`, including the key at which the chunk ended. After a split, a retry may
 /// cover a shorter span. It must resume after the keys that the first attempt deleted, not at its own end key, or it
 /// would delete values written there since.
 fn encode_dedup_record(reply: &RangeReply, end: &Key) -> Bytes {
@@ -210,9 +212,9 @@ fn encode_dedup_record(reply: &RangeReply, end: &Key) -> Bytes {
 
 fn decode_dedup_record(bytes: &[u8], end: &Key) -> Result<RangeReply, RecordError> {
     let mut record = RecordReader::new("dedup record", DEDUP_RECORD_VERSION, bytes)?;
-    let (timestamp, keys, done_to) = (record.timestamp()?, record.u64()?, Key::new(record.bytes()?.to_vec()));
+    let (timestamp, keys, deleted_until) = (record.timestamp()?, record.u64()?, Key::new(record.bytes()?.to_vec()));
     record.end()?;
-    let resume = (done_to != *end).then_some(done_to);
+    let resume = (deleted_until != *end).then_some(deleted_until);
     Ok(done(timestamp, WriteResult::Deleted { keys, resume }))
 }
 
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn retried_range_deletion_resumes_after_the_deleted_keys() {
+    fn retried_delete_range_resumes_after_the_deleted_keys() {
         let (m, z) = (keys::user(b"m"), keys::user(b"z"));
         let reply = done(Timestamp::from_wall(7), WriteResult::Deleted { keys: 3, resume: None });
         let record = encode_dedup_record(&reply, &z);

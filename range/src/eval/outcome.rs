@@ -39,7 +39,7 @@ pub(crate) struct Blocker {
     /// The transaction that holds the lock.
     pub(crate) txn: TxnMeta,
     /// When the lock was acquired. Its holder was alive at that time.
-    pub(crate) seen: Timestamp,
+    pub(crate) acquired_at: Timestamp,
     /// The kind of push that would unblock the request.
     pub(crate) kind: PushKind,
 }
@@ -49,7 +49,8 @@ pub(crate) struct Blocker {
 pub(crate) enum EvalError {
     /// The request is rejected, and the caller receives this error.
     Rejected(RangeError),
-    /// The request was issued before this timestamp, and searching for an earlier attempt would take too long.
+    /// The request is past its retry window, and searching for an earlier attempt would take too long. Holds the oldest
+    /// issue time that is within the window.
     TooOld(Timestamp),
     /// The engine failed or returned a corrupt record. The replica must be quarantined.
     Engine(String),

@@ -14,21 +14,24 @@ use rustc_hash::FxBuildHasher;
 
 use crate::util::hash::{ByFingerprint, fingerprint};
 
-/// A generation is rotated after this long, or when it has `KEYS_MAX` keys. Two generations are kept, which is meant to
-/// cover a client's retries and the lag of its clock.
+/// A generation is rotated after this long, or when it has `KEYS_MAX` keys. Two generations are kept, so that the
+/// summary usually reaches back to the issue time of a request, even if the client's clock is behind.
 const GENERATION: Duration = Duration::from_secs(5);
 const KEYS_MAX: usize = 1 << 16;
 /// After this many bytes were written, the next write reads the engine anyway, as a sample for the estimate of MVCC
-/// garbage. Samples are rare because garbage matters only by the MiB, and a read that waits for the disk blocks all
-/// ranges on the thread.
+/// garbage. Samples are rare because the estimate need only be accurate to a few MiB, and a read that waits for the
+/// disk blocks all ranges on the thread.
 const SAMPLE_BYTES: usize = 128 << 10;
 
 struct Generation {
     /// Timestamp of the newest version of each key.
     keys: ByFingerprint<Timestamp>,
+    /// The ids of the requests that wrote.
     requests: ByFingerprint<()>,
+    /// The highest timestamp in `keys`.
     newest: Timestamp,
-    since: Duration,
+    /// When the generation started, in monotonic time.
+    started_at: Duration,
 }
 
 impl Generation {
@@ -36,7 +39,7 @@ impl Generation {
         keys: ByFingerprint::with_hasher(FxBuildHasher),
         requests: ByFingerprint::with_hasher(FxBuildHasher),
         newest: Timestamp::ZERO,
-        since: Duration::ZERO,
+        started_at: Duration::ZERO,
     };
 }
 
@@ -61,8 +64,9 @@ pub(crate) enum WriteHint {
     FirstAttempt,
     /// Like `SkipRead`, but the write reads its keys anyway, as a sample that represents this many writes.
     Sampled(u64),
-    /// No earlier attempt was applied, and no version of the keys is above both this timestamp and the `above` argument
-    /// of `hint`. The write need not read the engine.
+    /// No earlier attempt was applied, so the write need not read the engine. Holds the newest timestamp at which this
+    /// leader recently wrote any of the keys, or zero. Any other version of the keys is at or below the `above`
+    /// argument of [`RecentWrites::hint`].
     SkipRead(Timestamp),
 }
 
@@ -101,9 +105,9 @@ impl RecentWrites {
         mono: Duration,
     ) {
         self.unsampled_bytes += key.as_bytes().len() + value.map_or(0, Bytes::len);
-        if self.young.keys.len() >= KEYS_MAX || mono.saturating_sub(self.young.since) >= GENERATION {
+        if self.young.keys.len() >= KEYS_MAX || mono.saturating_sub(self.young.started_at) >= GENERATION {
             self.complete_above = self.complete_above.max(self.old.newest);
-            self.old = std::mem::replace(&mut self.young, Generation { since: mono, ..Generation::NEW });
+            self.old = std::mem::replace(&mut self.young, Generation { started_at: mono, ..Generation::NEW });
         }
         let newest = self.young.keys.entry(fingerprint(key.as_bytes())).or_default();
         *newest = at.max(*newest);
@@ -115,7 +119,8 @@ impl RecentWrites {
     /// wrote above `above`.
     pub(crate) fn is_first_attempt(&self, request: RequestId, above: Timestamp) -> bool {
         let request = fingerprint(&request.0);
-        above > self.complete_above && ![&self.young, &self.old].iter().any(|of| of.requests.contains_key(&request))
+        above > self.complete_above
+            && ![&self.young, &self.old].iter().any(|generation| generation.requests.contains_key(&request))
     }
 
     /// Returns the hint for a blind write to `keys`. Earlier attempts, and all versions that matter to the write, must

@@ -60,11 +60,12 @@ pub struct SupportHint {
     pub active: bool,
 }
 
-/// A request for support. The default value only asks for the receiver's clock reading: a sender that has not heard
-/// from the receiver gets no support (docs/design/leases.md, 2.4).
+/// A request for support. The default value only requests the receiver's clock reading: support is granted only to a
+/// sender that echoes a recent reading in `observed_clock` (docs/design/leases.md, 2.4).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Heartbeat {
-    /// The epoch in which support is requested.
+    /// The epoch in which support is requested. Its upper 32 bits are the sender's boot counter. The lower bits
+    /// increase each time the receiver withdraws its support.
     pub epoch: u64,
     /// The requested end of support. Never above the sender's durable HLC upper bound.
     pub until: Timestamp,
@@ -182,6 +183,7 @@ struct Giving {
     change: Option<Change>,
 }
 
+/// A support record that is being written to the log.
 #[derive(Debug)]
 struct Change {
     seq: LogWriteSeq,
@@ -205,9 +207,13 @@ struct Receiving {
 #[derive(Debug)]
 pub struct Liveness {
     config: LivenessConfig,
+    /// This store's boot counter, which forms the upper 32 bits of the epochs that it requests.
     boot: u32,
+    /// The durable HLC upper bound.
     bound: Timestamp,
+    /// The log write of the next bound, and that bound, while the write is in flight.
     bound_write: Option<(LogWriteSeq, Timestamp)>,
+    /// When the next bound is due, in monotonic time.
     next_bound_at: Duration,
     /// When the last liveness write became durable. A store whose log disk is stalled extends no support
     /// (docs/design/leases.md, 2.4).
@@ -219,6 +225,7 @@ pub struct Liveness {
     receiving: BTreeMap<StoreId, Receiving>,
     /// Peers with unacknowledged Raft traffic, and the monotonic time since when it has been waiting.
     unacknowledged: BTreeMap<StoreId, Duration>,
+    /// The latest hints from each peer, and the HLC reading at which they arrived.
     hints: BTreeMap<StoreId, (Timestamp, Vec<SupportHint>)>,
     /// Whether this store's disk is nearly full. `full_peers` holds the peers that last reported the same of theirs.
     is_full: bool,
@@ -348,8 +355,8 @@ impl Liveness {
                 self.on_heartbeat(from, heartbeat, now, &mut effects);
             }
             LivenessEvent::Message { from, sent, message: LivenessMessage::Response(response) } => {
-                let first = self.observe_clock(from, sent);
-                self.on_response(from, response, first, now, &mut effects);
+                let first_contact = self.observe_clock(from, sent);
+                self.on_response(from, response, first_contact, now, &mut effects);
             }
         }
         self.withdraw_expired(now, &mut effects);
@@ -360,9 +367,9 @@ impl Liveness {
     /// Records a peer's HLC reading. Returns true if it is the first reading from that peer.
     fn observe_clock(&mut self, from: StoreId, sent: Timestamp) -> bool {
         let receiving = self.receiving.entry(from).or_default();
-        let first = receiving.last_seen == Timestamp::ZERO;
+        let first_contact = receiving.last_seen == Timestamp::ZERO;
         receiving.last_seen = receiving.last_seen.max(sent);
-        first
+        first_contact
     }
 
     fn write(&mut self, key: MetaKey, value: Bytes, effects: &mut Vec<LivenessEffect>) -> LogWriteSeq {
@@ -538,7 +545,7 @@ impl Liveness {
         &mut self,
         from: StoreId,
         response: HeartbeatResponse,
-        first: bool,
+        first_contact: bool,
         now: LivenessNow,
         effects: &mut Vec<LivenessEffect>,
     ) {
@@ -554,7 +561,7 @@ impl Liveness {
         }
         // On first contact, send another heartbeat immediately. The peer grants nothing until it sees its own clock
         // reading echoed.
-        if first && self.peers.contains(&from) {
+        if first_contact && self.peers.contains(&from) {
             effects.extend(self.heartbeat_for(from, now));
         }
     }

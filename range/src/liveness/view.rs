@@ -14,7 +14,9 @@ use crate::raft::{GivenSupport, Support};
 pub struct SupportView {
     /// The HLC reading at which the view was taken.
     pub(super) as_of: Timestamp,
+    /// The durable upper bound of this store's HLC.
     pub(super) bound: Timestamp,
+    /// The support that this store gives to each peer.
     pub(super) given: BTreeMap<StoreId, GivenSupport>,
     /// The epoch and end of the support received from each peer.
     pub(super) received: BTreeMap<StoreId, (u64, Timestamp)>,

@@ -67,6 +67,7 @@ struct Measured {
 #[derive(Debug)]
 pub struct ClockWatch {
     max_offset: Duration,
+    /// The (wall, monotonic) clock readings of the previous check.
     last: Option<(Duration, Duration)>,
     peers: BTreeMap<StoreId, Measured>,
     suspended: Option<Suspended>,
@@ -91,9 +92,9 @@ impl ClockWatch {
     pub fn check(&mut self, wall: Duration, mono: Duration) -> ClockVerdict {
         if let Some((last_wall, last_mono)) = self.last.replace((wall, mono)) {
             let expected = last_wall + mono.saturating_sub(last_mono);
-            let apart = expected.abs_diff(wall);
-            if apart > self.max_offset / 2 {
-                self.suspend(SuspendReason::Stepped(apart));
+            let jump = expected.abs_diff(wall);
+            if jump > self.max_offset / 2 {
+                self.suspend(SuspendReason::Stepped(jump));
             }
         }
         let offset = self.majority_offset();
@@ -103,28 +104,30 @@ impl ClockWatch {
         self.verdict(mono)
     }
 
-    /// Records a peer's wall clock reading `theirs`, from the response to a heartbeat sent at monotonic time `sent_at`.
+    /// Records a peer's wall clock reading, from the response to a heartbeat sent at monotonic time `sent_at`.
     pub fn on_response(
         &mut self,
         from: StoreId,
         sent_at: Duration,
-        theirs: Duration,
+        peer_wall: Duration,
         (wall, mono): (Duration, Duration),
     ) {
         let tolerated = self.tolerated();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         // A response to an earlier process on this store may echo a time that is in the future.
-        let Some(sent_wall) = mono.checked_sub(sent_at).and_then(|took| wall.checked_sub(took)) else { return };
+        let Some(sent_wall) = mono.checked_sub(sent_at).and_then(|round_trip| wall.checked_sub(round_trip)) else {
+            return;
+        };
         // The peer read its clock at some point during the round trip, most likely in the middle.
-        peer.offset = theirs.saturating_sub(wall).max(sent_wall.saturating_sub(theirs));
-        let close = theirs.abs_diff((sent_wall + wall) / 2) < tolerated;
+        peer.offset = peer_wall.saturating_sub(wall).max(sent_wall.saturating_sub(peer_wall));
+        let close = peer_wall.abs_diff((sent_wall + wall) / 2) < tolerated;
         if !close {
             peer.far_until = Some(mono + SETTLE_TIME);
         }
         let settled = peer.far_until.is_none_or(|until| mono >= until);
         if let Some(suspended) = &mut self.suspended {
-            let waits = matches!(suspended.reason, SuspendReason::Offset(_)) && !settled;
-            if close && !waits {
+            let still_settling = matches!(suspended.reason, SuspendReason::Offset(_)) && !settled;
+            if close && !still_settling {
                 suspended.close.insert(from);
             } else {
                 suspended.close.remove(&from);

@@ -2,10 +2,12 @@
 //!
 //! | situation | delay before campaigning |
 //! |---|---|
-//! | support withdrawn, and hints show a free quorum | rank × `rank_delay` + 0..50 ms |
+//! | a quorum has withdrawn its support for the leader's store | rank × `rank_delay` + 0..50 ms |
 //! | no lead support, after the last leader message | `support_duration` × 1..1.5 |
 //! | after failed attempt k | 500 ms × 2^k (at most 4 s) × 0.5..1.5 |
-//! | the same for a split child, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
+//! | the same for a range that a split just created, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
+//!
+//! A replica's rank is its position among the live voters, ordered by id. Staggering by rank avoids split votes.
 
 use std::time::Duration;
 
@@ -40,20 +42,22 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// usually takes only a moment.
 const EAGER_FIRST: Duration = Duration::from_millis(15);
 const EAGER_TRIES: u32 = 6;
-/// 500 ms × 2^3 = 4 s.
+/// Number of times that the retry delay doubles, up to 500 ms × 2^3 = 4 s.
 const RETRY_DOUBLINGS: u32 = 3;
 /// After this many failed attempts, a replica campaigns even if a quorum does not support its store.
 pub(crate) const TRIES_WITH_SUPPORT: u32 = 4;
 
+/// The election schedule of one replica.
 #[derive(Debug)]
 pub(crate) struct Elections {
+    /// When the next election starts, in monotonic time, or `None` if none is scheduled.
     pub(crate) campaign_at: Option<Duration>,
     /// Attempts since a leader was last heard from.
     pub(crate) tries: u32,
     /// When the last leader message was accepted, in monotonic time.
     pub(crate) last_leader_contact: Duration,
     /// The number of fast retries that remain.
-    eager: u32,
+    eager_tries_left: u32,
     /// Whether the last leader message was accepted without active lead support.
     pub(crate) heard_without_support: bool,
     rng: ElectionRng,
@@ -61,44 +65,52 @@ pub(crate) struct Elections {
 
 impl Elections {
     pub(crate) const fn new(rng: ElectionRng, mono: Duration) -> Self {
-        Self { campaign_at: None, tries: 0, last_leader_contact: mono, eager: 0, heard_without_support: false, rng }
+        Self {
+            campaign_at: None,
+            tries: 0,
+            last_leader_contact: mono,
+            eager_tries_left: 0,
+            heard_without_support: false,
+            rng,
+        }
     }
 
-    /// Resets the schedule after a leader's message. With active lead support, no election is scheduled.
-    pub(crate) fn on_leader_message(&mut self, mono: Duration, support: Duration, supported: bool) {
+    /// Resets the schedule after a leader's message. `supported` is whether this replica has active lead support, in
+    /// which case no election is scheduled.
+    pub(crate) fn on_leader_message(&mut self, mono: Duration, support_duration: Duration, supported: bool) {
         self.last_leader_contact = mono;
-        self.eager = 0;
+        self.eager_tries_left = 0;
         self.heard_without_support = !supported;
         self.tries = 0;
         self.campaign_at = None;
         if !supported {
-            self.schedule_after_timeout(mono, support);
+            self.schedule_after_timeout(mono, support_duration);
         }
     }
 
     /// Schedules an election after 1 to 1.5 support durations.
-    pub(crate) fn schedule_after_timeout(&mut self, mono: Duration, support: Duration) {
-        self.campaign_at = Some(mono + support + self.rng.below(support / 2));
+    pub(crate) fn schedule_after_timeout(&mut self, mono: Duration, support_duration: Duration) {
+        self.campaign_at = Some(mono + support_duration + self.rng.below(support_duration / 2));
     }
 
     /// Schedules an election by rank, once the leader has lost its support and an election can be won. Never postpones
     /// a scheduled election.
-    pub(crate) fn schedule_ranked(&mut self, mono: Duration, rank: u32, delay: Duration) {
-        let at = mono + delay * rank + self.rng.below(RANK_JITTER);
+    pub(crate) fn schedule_ranked(&mut self, mono: Duration, rank: u32, rank_delay: Duration) {
+        let at = mono + rank_delay * rank + self.rng.below(RANK_JITTER);
         self.campaign_at = Some(self.campaign_at.map_or(at, |planned| planned.min(at)));
     }
 
     /// Schedules an immediate election with fast retries, for a split child.
     pub(crate) fn schedule_eagerly(&mut self, mono: Duration) {
-        self.eager = EAGER_TRIES;
+        self.eager_tries_left = EAGER_TRIES;
         self.campaign_at = Some(mono);
     }
 
     /// Records an attempt and schedules the next one with exponential backoff.
     pub(crate) fn on_attempt(&mut self, mono: Duration) {
-        if let Some(left) = self.eager.checked_sub(1) {
-            let base = EAGER_FIRST * (1 << (EAGER_TRIES - self.eager));
-            self.eager = left;
+        if let Some(left) = self.eager_tries_left.checked_sub(1) {
+            let base = EAGER_FIRST * (1 << (EAGER_TRIES - self.eager_tries_left));
+            self.eager_tries_left = left;
             self.campaign_at = Some(mono + base / 2 + self.rng.below(base));
             return;
         }
@@ -110,7 +122,7 @@ impl Elections {
     pub(crate) fn on_elected(&mut self) {
         self.campaign_at = None;
         self.tries = 0;
-        self.eager = 0;
+        self.eager_tries_left = 0;
         self.heard_without_support = false;
     }
 }

@@ -2,8 +2,11 @@
 //! docs/design/leases.md, section 4.
 //!
 //! On its own, raft-rs would vote for any candidate with an up-to-date log, obey `MsgTimeoutNow` from any peer in its
-//! term, and step down on any response with a higher term. The filter drops such messages when they would violate lead
-//! support, a hold, or the leader's own lease.
+//! term, and step down on any response with a higher term. The filter drops such messages when they would violate:
+//! - *lead support*: a follower's commitment to vote for no other candidate while its store supports the leader's
+//!   store;
+//! - a *hold*: a deposed leader neither votes nor campaigns until its lease has expired;
+//! - the leader's own lease.
 
 use flotilla_storage::log::LeadSupport;
 use flotilla_types::{LogIndex, Term, Timestamp};
@@ -12,16 +15,20 @@ use raft::{CAMPAIGN_TRANSFER, StateRole};
 
 /// The replica state on which the filter decides.
 pub(crate) struct FilterState {
+    /// Whether the replica has a descriptor and data, as opposed to waiting for its first snapshot.
     pub(crate) initialised: bool,
     pub(crate) role: StateRole,
     pub(crate) term: u64,
+    /// The replica id of the leader that raft-rs knows, or 0.
     pub(crate) leader: u64,
     /// The leader of the current term, even if `leader` was cleared.
     pub(crate) term_leader: u64,
+    /// The index of the last log entry.
     pub(crate) last: u64,
     pub(crate) now: Timestamp,
     /// The replica's lead support, whether or not it is active.
     pub(crate) lead_support: Option<LeadSupport>,
+    /// Whether the lead support still binds: this store still supports the store of that leader in the same epoch.
     pub(crate) lead_support_active: bool,
     /// A former leader's hold, or a current leader's term and `lead_support_until`.
     pub(crate) hold: Option<(Term, Timestamp)>,
@@ -51,20 +58,23 @@ pub(crate) fn always_passes(m: &Message, term: u64) -> bool {
 }
 
 impl FilterState {
-    fn held(&self) -> Option<Term> {
+    /// Returns the term of the hold, unless it has expired.
+    fn active_hold(&self) -> Option<Term> {
         self.hold.and_then(|(term, until)| (self.now < until).then_some(term))
     }
 
+    /// Returns whether lead support or a hold forbids this replica to vote or campaign.
     fn blocked(&self) -> bool {
-        self.lead_support_active || self.held().is_some()
+        self.lead_support_active || self.active_hold().is_some()
     }
 
-    /// Returns whether a vote request proves that the supported leader's lease has ended (exceptions X1 to X3).
+    /// Returns whether a vote request proves that the supported leader's lease has ended: the candidate is that leader
+    /// (X1), is its transferee (X2), or has an entry of a later term (X3).
     fn is_overridden(&self, lead_support: &LeadSupport, m: &Message) -> bool {
         let leader_itself = m.from == lead_support.leader_replica.0 && m.term > lead_support.term.0;
-        let handed_over = m.context == CAMPAIGN_TRANSFER && m.term == lead_support.term.0 + 1;
+        let transferred = m.context == CAMPAIGN_TRANSFER && m.term == lead_support.term.0 + 1;
         // The last comparison must be strict: every follower of the supported leader has entries of its term.
-        leader_itself || handed_over || m.log_term > lead_support.term.0
+        leader_itself || transferred || m.log_term > lead_support.term.0
     }
 
     fn vote_request(&self, m: &Message) -> Verdict {
@@ -79,10 +89,10 @@ impl FilterState {
             }
             forget = true;
         }
-        if self.held().is_some_and(|led| m.log_term <= led.0) {
+        if self.active_hold().is_some_and(|hold_term| m.log_term <= hold_term.0) {
             return Verdict::Drop("F1: held");
         }
-        // A leader is never cleared. raft-rs rejects the vote on its behalf.
+        // Never make a leader forget that it leads: raft-rs then rejects the vote request itself.
         Verdict::Step { forget_leader: forget && self.role != StateRole::Leader && self.leader != 0 }
     }
 
@@ -92,7 +102,7 @@ impl FilterState {
             || self.lead_support.is_some_and(|lead_support| lead_support.leader_replica.0 == m.from);
         // The hold is checked in addition to rule F2: a message must not make a former leader campaign when it may not
         // do so on its own.
-        if !self.initialised || !from_leader || !lead_support_allows || self.held().is_some() {
+        if !self.initialised || !from_leader || !lead_support_allows || self.active_hold().is_some() {
             return Verdict::Drop("F2");
         }
         Verdict::Step { forget_leader: false }
@@ -100,8 +110,8 @@ impl FilterState {
 
     fn other(&self, m: &Message, kind: MessageType) -> Verdict {
         use MessageType::{MsgAppend, MsgHeartbeat, MsgSnapshot};
-        let leads = matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot);
-        if m.term > self.term && !leads {
+        let from_leader = matches!(kind, MsgAppend | MsgHeartbeat | MsgSnapshot);
+        if m.term > self.term && !from_leader {
             return match self.role {
                 StateRole::Leader if self.leased_leader => Verdict::CatchUp,
                 StateRole::Follower if self.blocked() => Verdict::Drop("F3: blocked"),

@@ -64,7 +64,8 @@ pub(super) struct LeaderTerm {
     pub(super) ending: bool,
     /// Whether `LeaseStart` was proposed.
     pub(super) start_proposed: bool,
-    /// The support epoch of each follower's durable lead support in this term.
+    /// The followers that have reported durable lead support in this term, each with the store liveness epoch that it
+    /// depends on.
     pub(super) fortified: MaxByReplica<u64>,
     /// The next step once `EndLease` is applied.
     pub(super) after_end: Option<AfterEnd>,
@@ -74,7 +75,7 @@ pub(super) struct LeaderTerm {
     /// commit index.
     pub(super) tick_at: Duration,
     /// The index of the oldest uncommitted entry, and when it was first seen uncommitted.
-    pub(super) oldest: Option<(u64, Duration)>,
+    pub(super) oldest_uncommitted: Option<(u64, Duration)>,
     /// Whether the leader has failed to commit for too long. It then steps down once its lease expires
     /// (docs/design/leases.md, 5.8).
     pub(super) stuck: bool,
@@ -99,7 +100,7 @@ impl LeaderTerm {
             after_end: None,
             transfer_deadline: None,
             tick_at,
-            oldest: None,
+            oldest_uncommitted: None,
             stuck: false,
             announced_commit,
             eager_commit: false,
@@ -126,11 +127,11 @@ pub(super) struct FormerLeader {
     /// `Release` messages for the next ready.
     pub(super) releases: Vec<(StoreId, Term)>,
     /// When this replica last became stuck as a leader, in monotonic time.
-    pub(super) stuck: Option<Duration>,
+    pub(super) stuck_at: Option<Duration>,
 }
 
 impl ConstDefault for FormerLeader {
-    const NEW: Self = Self { hold: None, release: None, releases: Vec::new(), stuck: None };
+    const NEW: Self = Self { hold: None, release: None, releases: Vec::new(), stuck_at: None };
     const NEW_REF: &'static Self = &Self::NEW;
 }
 
@@ -154,14 +155,17 @@ impl LeaseSeen {
 
 /// A ready that raft-rs has not yet been told is durable.
 pub(super) struct Pending {
+    /// The number that raft-rs assigned to the ready.
     pub(super) number: u64,
     /// Whether the ready has log ops that are not known to be durable. If not, it waits only for earlier readies.
     pub(super) writes: bool,
+    /// Messages that may be sent only once the ready is durable.
     pub(super) messages: Vec<Message>,
     /// Whether the ready changes the term or vote.
-    pub(super) elects: bool,
+    pub(super) changes_term_or_vote: bool,
     /// Whether the group must act as soon as the ready is durable, for example by sending its messages.
     pub(super) awaited: bool,
+    /// The replica's lead support when the ready was taken. It is durable once the ready is.
     pub(super) lead_support: Option<LeadSupport>,
     /// The index of the snapshot that the ready restores. It is reported to raft-rs as applied only once the ready is
     /// durable.
@@ -170,7 +174,9 @@ pub(super) struct Pending {
 
 /// A snapshot that was returned by `ready` and for which `restored` has not been called yet.
 pub(super) struct Restoring {
+    /// The number of the ready that returned the snapshot.
     pub(super) number: u64,
+    /// The log reset and any entries that follow it, to be written once the snapshot is ingested.
     pub(super) ops: Vec<LogOp>,
     pub(super) snapshot: SnapshotIn,
 }
@@ -183,9 +189,12 @@ pub struct Group {
     pub(super) config: Arc<GroupConfig>,
     pub(super) node: RawNode<LogView>,
     pub(super) quarantined: Option<Box<QuarantineReason>>,
+    /// Whether the replica has a descriptor and data, as opposed to waiting for its first snapshot.
     pub(super) initialised: bool,
     /// The store of each replica, from the descriptor and from the senders of received messages.
     pub(super) stores: Stores,
+    /// This replica's commitment not to vote against a leader. It binds only while it is active; see
+    /// `lead_support_is_active`.
     pub(super) lead_support: Option<LeadSupport>,
     /// Whether `lead_support` has changed since it was last submitted to the log.
     pub(super) lead_support_dirty: bool,
@@ -203,6 +212,7 @@ pub struct Group {
     pub(super) term_leader: (u64, u64),
     /// The hard state that was last submitted to the log.
     pub(super) written: HardState,
+    /// The readies that are not yet reported to raft-rs as durable, oldest first.
     pub(super) pending: VecDeque<Pending>,
     pub(super) restoring: Option<Box<Restoring>>,
     /// Role, term, leader and vote at the last call to `observe`.
@@ -258,6 +268,7 @@ pub(super) fn panic_text(payload: &(dyn std::any::Any + Send)) -> String {
     text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_else(|| "no message".to_owned())
 }
 
+/// Checks that the Raft log and the applied state are consistent with each other.
 fn check_boot(boot: &GroupBoot<'_>) -> Result<(), QuarantineReason> {
     let head = &boot.head;
     let fail = |reason: String| Err(QuarantineReason::Contradiction(reason));

@@ -188,22 +188,23 @@ impl Group {
     /// Reacts to changes of role, term, leader or vote. Must follow every call into raft-rs that can change them.
     pub(super) fn observe(&mut self, ctx: &Ctx<'_>) {
         let raft = &mut self.node.raft;
-        let now = (raft.state, raft.term, raft.leader_id, raft.vote);
-        if now == self.seen {
+        let current = (raft.state, raft.term, raft.leader_id, raft.vote);
+        if current == self.seen {
             return;
         }
-        let before = std::mem::replace(&mut self.seen, now);
+        let (role, term, leader, vote) = current;
+        let (old_role, old_term, _, old_vote) = std::mem::replace(&mut self.seen, current);
         // raft-rs has drawn a new timeout from the thread's random generator. Override it to stay deterministic.
         raft.set_randomized_election_timeout(Self::fixed_timeout());
-        if now.2 != INVALID_ID {
-            self.term_leader = (now.1, now.2);
+        if leader != INVALID_ID {
+            self.term_leader = (term, leader);
         }
-        let voted = now.3 != INVALID_ID && (before.1, before.3) != (now.1, now.3);
+        let voted = vote != INVALID_ID && (old_term, old_vote) != (term, vote);
         if voted {
             // A vote, including one for itself, clears the replica's lead support in the same log batch.
             self.set_lead_support(None);
         }
-        if now.0 == StateRole::Candidate && self.elections.campaign_at.is_none() {
+        if role == StateRole::Candidate && self.elections.campaign_at.is_none() {
             // A transferee campaigns without a schedule. Schedule a retry in case the election fails.
             self.elections.on_attempt(ctx.mono);
         }
@@ -212,11 +213,11 @@ impl Group {
             // trigger an election.
             self.elections.schedule_after_timeout(ctx.mono, self.config.support_duration);
         }
-        let (led, leads) = (before.0 == StateRole::Leader, now.0 == StateRole::Leader);
-        if led && (!leads || before.1 != now.1) {
-            self.on_stepped_down(ctx, now.1);
+        let (led, leads) = (old_role == StateRole::Leader, role == StateRole::Leader);
+        if led && (!leads || old_term != term) {
+            self.on_stepped_down(ctx, term);
         }
-        if leads && (!led || before.1 != now.1) {
+        if leads && (!led || old_term != term) {
             self.on_became_leader(ctx);
         }
     }
@@ -241,6 +242,8 @@ impl Group {
         }
     }
 
+    /// Drops the leader state. Unless its `EndLease` was applied, the replica is held until its lease expires. `term`
+    /// is the replica's term after stepping down.
     fn on_stepped_down(&mut self, ctx: &Ctx<'_>, term: u64) {
         let Some(leader) = self.leader.take() else { return };
         let ended = self.lease.ended_in(leader.term);

@@ -33,7 +33,7 @@ pub(crate) struct LogView {
     cache_bytes: usize,
 }
 
-fn weight(entry: &Entry) -> usize {
+fn cached_size(entry: &Entry) -> usize {
     entry.data.len() + entry.context.len() + ENTRY_OVERHEAD
 }
 
@@ -95,28 +95,28 @@ impl LogView {
             "append at {first} is not contiguous with the log ({trunc}, {last}]"
         );
         while self.cache.back().is_some_and(|entry| entry.index >= first) {
-            self.cache_bytes -= self.cache.pop_back().map_or(0, |entry| weight(&entry));
+            self.cache_bytes -= self.cache.pop_back().map_or(0, |entry| cached_size(&entry));
         }
         if self.cache.back().is_some_and(|entry| entry.index + 1 != first) {
             self.cache.clear();
             self.cache_bytes = 0;
         }
         for entry in entries {
-            self.cache_bytes += weight(&entry);
+            self.cache_bytes += cached_size(&entry);
             self.last = position(&entry);
             self.cache.push_back(entry);
         }
     }
 
     /// Evicts entries at or below `needed_above`, and then further entries until the cache fits `budget` bytes. Never
-    /// evicts entries above `at_most`.
-    pub(crate) fn evict(&mut self, needed_above: u64, at_most: u64, budget: usize) {
+    /// evicts entries above `evictable_through`.
+    pub(crate) fn evict(&mut self, needed_above: u64, evictable_through: u64, budget: usize) {
         while let Some(front) = self.cache.front() {
             let needless = front.index <= needed_above;
-            if front.index > at_most || !(needless || self.cache_bytes > budget) {
+            if front.index > evictable_through || !(needless || self.cache_bytes > budget) {
                 break;
             }
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |entry| weight(&entry));
+            self.cache_bytes -= self.cache.pop_front().map_or(0, |entry| cached_size(&entry));
         }
     }
 
@@ -203,10 +203,10 @@ impl Storage for LogView {
             assert!(bytes_max < usize::MAX, "an unlimited log read of [{low}, {cached_from}) stopped at {read_to}");
             return Ok(out);
         }
-        let mut bytes: usize = out.iter().map(weight).sum();
+        let mut bytes: usize = out.iter().map(cached_size).sum();
         for index in cached_from..high {
             let Some(entry) = self.cached(index) else { return Err(Error::Store(StorageError::Unavailable)) };
-            bytes = bytes.saturating_add(weight(entry));
+            bytes = bytes.saturating_add(cached_size(entry));
             if bytes > bytes_max && !out.is_empty() {
                 break;
             }

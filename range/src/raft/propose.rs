@@ -119,8 +119,8 @@ impl Group {
         let conf = self.conf();
         // In a joint configuration, only a leader that is being demoted transfers. Any other leader completes the
         // change first.
-        let due = conf.voters_outgoing.is_empty() || !conf.voters.contains(&self.me.0);
-        let voter = conf.voters.contains(&to.0) && due && to != self.me;
+        let may_transfer = conf.voters_outgoing.is_empty() || !conf.voters.contains(&self.me.0);
+        let voter = conf.voters.contains(&to.0) && may_transfer && to != self.me;
         let alive = |store| ctx.support.is_supported_by(store) && ctx.support.supports(store);
         let eligible = voter && self.is_nearly_caught_up(to) && self.stores.get(to).is_some_and(alive);
         if eligible { Ok(()) } else { Err(ProposeError::IneligibleTransferee) }

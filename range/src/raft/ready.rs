@@ -59,15 +59,17 @@ impl Group {
             vote: ReplicaId(raft_hard.vote),
             commit: LogIndex(raft_hard.commit),
         };
-        let elected = hard.term != self.written.term || hard.vote != self.written.vote;
+        let changes_term_or_vote = hard.term != self.written.term || hard.vote != self.written.vote;
         let committed = ready.take_committed_entries().into_iter().map(to_log).collect();
         let mut out = GroupReady { reads: reads(&mut ready), committed, ..GroupReady::default() };
-        let mut waiting = ready.take_persisted_messages();
+        let mut held = ready.take_persisted_messages();
         let immediate = ready.take_messages();
-        if self.node.raft.state == StateRole::Leader && (elected || self.pending.iter().any(|earlier| earlier.elects)) {
+        if self.node.raft.state == StateRole::Leader
+            && (changes_term_or_vote || self.pending.iter().any(|earlier| earlier.changes_term_or_vote))
+        {
             // A single voter becomes leader before its own vote is durable, and raft-rs would send appends to learners
             // immediately. After a crash, it could then lead the same term again with different entries.
-            waiting.extend(immediate);
+            held.extend(immediate);
         } else {
             out.sends = self.outbox(immediate);
         }
@@ -77,21 +79,21 @@ impl Group {
             let pos = LogPos { index: LogIndex(metadata.index), term: Term(metadata.term) };
             SnapshotIn { pos, conf: metadata.get_conf_state().clone(), data: snapshot.data.clone() }
         });
-        let mut after = Vec::new();
+        let mut ops_after_ingest = Vec::new();
         if let Some(snapshot) = &snapshot {
-            after.push(LogOp::Reset { range, at: snapshot.pos, hard });
+            ops_after_ingest.push(LogOp::Reset { range, at: snapshot.pos, hard });
             self.node.mut_store().reset(snapshot.pos);
             // Until the ingest is durable, the stored commit index must not exceed the end of the log
             // (docs/design/durability.md, "Snapshots").
             hard.commit = self.written.commit;
         }
-        if self.must_write_hard_state(&entries, elected, snapshot.is_some()) {
+        if self.must_write_hard_state(&entries, changes_term_or_vote, snapshot.is_some()) {
             out.log_ops.push(LogOp::Hard { range, hard });
         }
         if !entries.is_empty() {
             let append = LogOp::Append { range, entries: entries.iter().cloned().map(to_log).collect() };
             self.node.mut_store().append(entries);
-            if snapshot.is_some() { after.push(append) } else { out.log_ops.insert(0, append) }
+            if snapshot.is_some() { ops_after_ingest.push(append) } else { out.log_ops.insert(0, append) }
         }
         if !out.log_ops.is_empty() {
             self.written = hard;
@@ -99,20 +101,20 @@ impl Group {
         if std::mem::take(&mut self.lead_support_dirty) {
             out.log_ops.push(LogOp::LeadSupport { range, lead_support: self.lead_support });
         }
-        if self.can_ack_from_log_writer(&out.log_ops, &waiting) {
-            out.acks = self.outbox(std::mem::take(&mut waiting)).messages;
+        if self.can_ack_from_log_writer(&out.log_ops, &held) {
+            out.acks = self.outbox(std::mem::take(&mut held)).messages;
         }
         let number = ready.number();
         self.node.advance_append_async(ready);
         let writes = !out.log_ops.is_empty() || snapshot.is_some();
         let restores = snapshot.as_ref().map(|snapshot| snapshot.pos.index.0);
         let lead_support = self.lead_support;
-        let awaited = !waiting.is_empty() || (writes && !only_entries(&out.log_ops));
-        let pending = Pending { number, writes, messages: waiting, elects: elected, awaited, lead_support, restores };
+        let awaited = !held.is_empty() || (writes && !only_entries(&out.log_ops));
+        let pending = Pending { number, writes, messages: held, changes_term_or_vote, awaited, lead_support, restores };
         self.pending.push_back(pending);
         if let Some(snapshot) = snapshot {
             out.snapshot = Some(snapshot.clone());
-            self.restoring = Some(Box::new(Restoring { number, ops: after, snapshot }));
+            self.restoring = Some(Box::new(Restoring { number, ops: ops_after_ingest, snapshot }));
         } else if writes {
             out.number = Some(number);
         } else if self.pending.len() == 1 {
@@ -123,14 +125,14 @@ impl Group {
 
     /// Returns whether the held messages can be sent directly after the log sync, without another call into the group.
     ///
-    /// That is safe for append responses to plain entries: whatever happens in between, the result is the same as a
-    /// network delay. It does not apply while lead support is not yet durable, because the responses would omit it, nor
-    /// to an uninitialised replica, whose log a split may replace.
-    fn can_ack_from_log_writer(&self, log_ops: &[LogOp], waiting: &[Message]) -> bool {
+    /// That is safe if the ready only appends entries and all held messages are append responses: whatever happens in
+    /// between, the result is the same as a network delay. It does not apply while lead support is not yet durable,
+    /// because the responses would omit it, nor to an uninitialised replica, whose log a split may replace.
+    fn can_ack_from_log_writer(&self, log_ops: &[LogOp], held: &[Message]) -> bool {
         self.initialised
             && only_entries(log_ops)
             && (self.lead_support_durable || self.lead_support.is_none())
-            && waiting.iter().all(|message| message.get_msg_type() == MessageType::MsgAppendResponse)
+            && held.iter().all(|message| message.get_msg_type() == MessageType::MsgAppendResponse)
     }
 
     /// Returns whether the group can make progress as soon as its pending log writes are durable: it can send held
@@ -138,17 +140,20 @@ impl Group {
     /// into account when a follower's response arrives.
     pub(crate) fn awaits_log(&self) -> bool {
         let (raft, persisted) = (&self.node.raft, self.node.raft.raft_log.persisted);
-        let others = || raft.prs().iter().any(|(id, progress)| *id != self.me.0 && progress.matched > persisted);
-        let confirmed = || raft.state == StateRole::Leader && (raft.prs().is_singleton() || others());
+        let follower_is_ahead =
+            || raft.prs().iter().any(|(id, progress)| *id != self.me.0 && progress.matched > persisted);
+        let can_commit = || raft.state == StateRole::Leader && (raft.prs().is_singleton() || follower_is_ahead());
         !self.pending.is_empty()
-            && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || confirmed())
+            && (self.pending.iter().any(|ready| ready.awaited) || raft.raft_log.committed > persisted || can_commit())
     }
 
-    /// Returns whether the hard state must be written together with these entries (docs/design/durability.md, "Log").
-    fn must_write_hard_state(&self, entries: &[Entry], elected: bool, snapshot: bool) -> bool {
+    /// Returns whether the hard state must be written together with these entries: if the term or vote changed, or if
+    /// the entries contain a configuration change or overwrite existing ones (docs/design/durability.md, "Log"). With a
+    /// snapshot, the log reset writes the hard state, so only a changed term or vote counts.
+    fn must_write_hard_state(&self, entries: &[Entry], changes_term_or_vote: bool, snapshot: bool) -> bool {
         let conf = entries.iter().any(|entry| entry.get_entry_type() != EntryType::EntryNormal);
         let rewrites = entries.first().is_some_and(|first| first.index <= self.view().last.index.0);
-        elected || (!snapshot && (conf || rewrites))
+        changes_term_or_vote || (!snapshot && (conf || rewrites))
     }
 
     /// Reports that the log ops of ready `number` and all earlier ones are durable. Returns the messages that were held
@@ -165,11 +170,11 @@ impl Group {
     /// during the next call into the group, when its state is in the CPU cache anyway. If this returns false, the
     /// caller must call `persisted`.
     pub(crate) fn try_defer_persisted(&mut self, number: u64) -> bool {
-        let quiet = !self.awaits_log();
-        if quiet {
+        let can_defer = !self.awaits_log();
+        if can_defer {
             self.pending.iter_mut().filter(|ready| ready.number <= number).for_each(|ready| ready.writes = false);
         }
-        quiet
+        can_defer
     }
 
     fn release_pending(&mut self, number: u64) -> Outbox {
@@ -237,23 +242,25 @@ impl Group {
     /// Evicts cached entries that are durable and applied. A leader keeps those that followers still need, within its
     /// budget.
     fn evict(&mut self) {
-        let (raft, settled) = (&self.node.raft, self.settled());
+        let (raft, durable_and_applied) = (&self.node.raft, self.durable_and_applied());
         let needed_above = match raft.state {
-            StateRole::Leader => raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(settled),
-            _ => settled,
+            StateRole::Leader => {
+                raft.prs().iter().map(|(_, progress)| progress.matched).min().unwrap_or(durable_and_applied)
+            }
+            _ => durable_and_applied,
         };
         let budget = self.config.cache_bytes_max;
-        self.node.mut_store().evict(needed_above.min(settled), settled, budget);
+        self.node.mut_store().evict(needed_above.min(durable_and_applied), durable_and_applied, budget);
     }
 
     /// Evicts all cached entries that are durable and applied. Lagging followers are then served from the disk.
     pub(crate) fn evict_cache(&mut self) {
-        let settled = self.settled();
-        self.node.mut_store().evict(settled, settled, 0);
+        let durable_and_applied = self.durable_and_applied();
+        self.node.mut_store().evict(durable_and_applied, durable_and_applied, 0);
     }
 
     /// Returns the last index that is both durable and applied.
-    fn settled(&self) -> u64 {
+    fn durable_and_applied(&self) -> u64 {
         self.persisted_index().min(self.applied().index).0
     }
 
@@ -279,8 +286,8 @@ impl Group {
         // An append that was queued before the leader stepped down keeps the commit index that raft-rs gave it.
         let Some(leader) = &mut self.leader else { return committed };
         let bytes: usize = append.entries.iter().map(|entry| entry.data.len()).sum();
-        let much = bytes >= LARGE_APPEND || committed.0 >= leader.announced_commit.0 + UNANNOUNCED_MAX;
-        if much || leader.eager_commit || leader.ending || self.node.raft.has_pending_conf() {
+        let backlog_is_large = bytes >= LARGE_APPEND || committed.0 >= leader.announced_commit.0 + UNANNOUNCED_MAX;
+        if backlog_is_large || leader.eager_commit || leader.ending || self.node.raft.has_pending_conf() {
             leader.announced_commit = committed;
         }
         leader.announced_commit

@@ -100,7 +100,7 @@ impl Group {
         });
     }
 
-    fn filter_view(&mut self, ctx: &Ctx<'_>) -> FilterState {
+    fn filter_state(&mut self, ctx: &Ctx<'_>) -> FilterState {
         let until = self.lead_support_until(ctx);
         // An applied `EndLease` frees the leader as well as its followers (docs/design/leases.md, 3.7).
         let ended = self.lease.ended_in(self.term_now());
@@ -129,7 +129,7 @@ impl Group {
         if always_passes(&message, self.node.raft.term) {
             return self.step(ctx, from, message, lead_epoch);
         }
-        match self.filter_view(ctx).decide(&message) {
+        match self.filter_state(ctx).decide(&message) {
             Verdict::Drop(_) => {}
             Verdict::CatchUp => {
                 if let Some(leader) = &mut self.leader {
@@ -149,6 +149,7 @@ impl Group {
         }
     }
 
+    /// Passes a message to raft-rs. `lead_epoch` is the epoch of the lead support that a response reports, or 0.
     fn step(&mut self, ctx: &Ctx<'_>, from: StoreId, message: Message, lead_epoch: u64) {
         use MessageType::{MsgAppend, MsgAppendResponse, MsgHeartbeat, MsgHeartbeatResponse, MsgSnapshot};
         let (kind, sender, term) = (message.get_msg_type(), message.from, message.term);

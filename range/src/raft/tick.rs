@@ -1,4 +1,5 @@
-//! Time-driven behaviour: leader heartbeats, elections, expiring holds, transfer timeouts, and stuck leaders.
+//! Time-driven behaviour: leader heartbeats, elections, transfer timeouts, leaders that cannot commit, and the end of a
+//! deposed leader's hold (the wait for its lease to expire).
 
 use std::time::Duration;
 
@@ -91,16 +92,16 @@ impl Group {
             }
             return;
         }
-        leader.oldest = match leader.oldest {
+        leader.oldest_uncommitted = match leader.oldest_uncommitted {
             Some((index, since)) if index > committed => Some((index, since)),
             _ if last > committed => Some((committed + 1, ctx.mono)),
             _ => None,
         };
         let timeout = self.config.support_duration * 2;
-        let late = leader.oldest.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
-        let paused_enough = self.former.stuck.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
+        let late = leader.oldest_uncommitted.is_some_and(|(_, since)| ctx.mono.saturating_sub(since) >= timeout);
+        let paused_enough = self.former.stuck_at.is_none_or(|at| ctx.mono.saturating_sub(at) >= STUCK_PAUSE);
         if late && paused_enough {
-            self.former.stuck = Some(ctx.mono);
+            self.former.stuck_at = Some(ctx.mono);
             leader.stuck = true;
             leader.frozen = true;
         }
@@ -112,6 +113,7 @@ impl Group {
         }
     }
 
+    /// Returns whether active lead support or an unexpired hold forbids this replica to campaign.
     fn is_blocked(&self, ctx: &Ctx<'_>) -> bool {
         self.lead_support_is_active(ctx) || self.former.hold.is_some_and(|(_, until)| ctx.now < until)
     }
@@ -126,6 +128,8 @@ impl Group {
         majority(&conf.voters) && majority(&conf.voters_outgoing)
     }
 
+    /// Returns whether a quorum supports this store, so that it could hold a lease if elected. Always true after
+    /// `TRIES_WITH_SUPPORT` failed attempts.
     fn is_supported(&self, ctx: &Ctx<'_>) -> bool {
         let supported = |id| {
             let store = self.stores.get(id);
@@ -199,12 +203,12 @@ impl Group {
     /// Schedules an early election once a quorum has withdrawn its support for the leader, judging by hints
     /// (docs/design/leases.md, 2.9). A flapping link therefore starts no election that cannot be won.
     fn schedule_if_winnable(&mut self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) {
-        let free = |id| {
+        let has_withdrawn = |id| {
             let store = self.stores.get(id);
             let hinted = |store| ctx.support.hinted_withdrawn(store, withdrawn.leader_store, withdrawn.epoch);
             id == self.me || store.is_some_and(hinted)
         };
-        if self.is_quorum(free) {
+        if self.is_quorum(has_withdrawn) {
             self.withdrawn_support = None;
             self.schedule_ranked_election(ctx, withdrawn.leader_replica);
         }
@@ -229,7 +233,7 @@ impl Group {
         self.guard(ctx, |group| {
             if let Some(leader) = &mut group.leader {
                 leader.tick_at = ctx.mono + group.config.heartbeat_interval / 2;
-                leader.oldest = None;
+                leader.oldest_uncommitted = None;
                 // The check-quorum period of raft-rs continues where it paused. A quorum responded to the heartbeats
                 // that preceded the sleep, so the next check passes unless those responses had already stopped.
                 return;

@@ -17,7 +17,7 @@ const ENTRY_BYTES: usize = 25;
 
 /// Returns the integer fields, which are encoded only if they are not zero. The priority is never encoded, because all
 /// replicas have the same one.
-fn numbers(message: &mut Message) -> [&mut u64; 9] {
+fn integer_fields(message: &mut Message) -> [&mut u64; 9] {
     [
         &mut message.to,
         &mut message.from,
@@ -34,13 +34,13 @@ fn numbers(message: &mut Message) -> [&mut u64; 9] {
 /// Encodes a Raft message.
 pub(crate) fn write(mut message: Message) -> Bytes {
     let entries: usize = message.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len() + entry.context.len()).sum();
-    let numbers = numbers(&mut message).map(|number| *number);
-    let present = numbers.iter().enumerate().filter(|(_, number)| **number != 0);
+    let integer_fields = integer_fields(&mut message).map(|number| *number);
+    let present = integer_fields.iter().enumerate().filter(|(_, number)| **number != 0);
     let present: u32 = present.fold(0, |present, (at, _)| present | (1 << at));
     let size = HEADER_BYTES + 8 * present.count_ones() as usize + message.context.len() + entries;
     let record = RecordWriter::with_capacity(VERSION, size);
     let mut record = record.u8(message.get_msg_type() as u8).u8(u8::from(message.reject)).u32(present);
-    for number in numbers.into_iter().filter(|number| *number != 0) {
+    for number in integer_fields.into_iter().filter(|number| *number != 0) {
         record = record.u64(number);
     }
     record = record.bytes(&message.context).u32(message.entries.len() as u32);
@@ -79,7 +79,7 @@ fn read(bytes: &Bytes) -> Result<Message, RecordError> {
     message.set_msg_type(kind);
     message.reject = record.flag()?;
     let present = record.u32()?;
-    for (at, number) in numbers(&mut message).into_iter().enumerate() {
+    for (at, number) in integer_fields(&mut message).into_iter().enumerate() {
         if present & (1 << at) != 0 {
             *number = record.u64()?;
         }
@@ -154,7 +154,7 @@ mod tests {
         (0..19, any::<bool>(), values, entries, snapshot).prop_map(|(kind, reject, values, entries, snapshot)| {
             let mut message = Message { reject, context: Bytes::from_static(b"why"), ..Message::default() };
             message.set_msg_type(MessageType::from_i32(kind).unwrap());
-            numbers(&mut message).into_iter().zip(values).for_each(|(number, value)| *number = value);
+            integer_fields(&mut message).into_iter().zip(values).for_each(|(number, value)| *number = value);
             message.set_entries(entries.into());
             snapshot.into_iter().for_each(|snapshot| message.set_snapshot(snapshot));
             message

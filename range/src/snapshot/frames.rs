@@ -62,12 +62,16 @@ pub struct FrameWriter<'a> {
     reader: &'a dyn Reader,
     id: SnapshotId,
     spans: [PhysicalSpan; 4],
+    /// The index in `spans` of the span being read.
     span: usize,
     /// The key in the current span at which the next frame begins.
     from: Vec<u8>,
+    /// The number of the next frame.
     number: u32,
+    /// The pair count so far. It goes into the trailer, together with `checksum` over all bodies.
     pairs: u64,
     checksum: u32,
+    /// Whether the trailer was returned.
     done: bool,
 }
 
@@ -129,6 +133,7 @@ impl<'a> FrameWriter<'a> {
         Ok((body, count))
     }
 
+    /// Compresses `body` and builds the next frame from it.
     fn seal(&mut self, span: u8, pairs: u32, body: &[u8]) -> Bytes {
         let packed = lz4_flex::compress_prepend_size(body);
         let mut frame = BytesMut::with_capacity(HEADER + packed.len());
@@ -208,10 +213,14 @@ pub enum Progress {
 pub struct FrameDecoder {
     id: SnapshotId,
     pub(super) spans: [PhysicalSpan; 4],
+    /// The index in `spans` of the span being received.
     span: usize,
+    /// The chunk being filled. Its end key is set when it is closed.
     open: SstFile,
     open_bytes: usize,
+    /// The number of the next expected frame.
     number: u32,
+    /// The pair count so far. The trailer must match it, and `checksum` over all bodies.
     pairs: u64,
     checksum: u32,
 }

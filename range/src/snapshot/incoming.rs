@@ -30,6 +30,7 @@ pub(crate) enum Stage {
 #[derive(Debug)]
 pub(crate) struct IncomingSnapshot {
     pub(crate) header: SnapshotHeader,
+    /// The names of the SSTs that were built from the frames.
     pub(crate) files: Vec<String>,
     pub(crate) stage: Stage,
 }

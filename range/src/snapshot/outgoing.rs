@@ -54,8 +54,9 @@ struct CatchUp {
 #[derive(Debug)]
 pub(crate) struct OutgoingSnapshots {
     store: StoreId,
-    next: u64,
-    open: BTreeMap<SnapshotId, Transfer>,
+    /// The number of the last transfer. Its upper 32 bits are the boot counter, so ids are unique across restarts.
+    last_number: u64,
+    running: BTreeMap<SnapshotId, Transfer>,
     /// Requested snapshots, with the earliest monotonic time at which each may start.
     requested: BTreeMap<(RangeId, ReplicaId), Duration>,
     /// Recently finished transfers, with the end of their pause.
@@ -65,9 +66,9 @@ pub(crate) struct OutgoingSnapshots {
 
 impl OutgoingSnapshots {
     pub(crate) fn new(store: StoreId, boot: u32) -> Self {
-        let next = u64::from(boot) << 32;
-        let (open, requested, pauses, catching_up) = Default::default();
-        Self { store, next, open, requested, pauses, catching_up }
+        let last_number = u64::from(boot) << 32;
+        let (running, requested, pauses, catching_up) = Default::default();
+        Self { store, last_number, running, requested, pauses, catching_up }
     }
 
     /// Queues a snapshot for replica `to`.
@@ -80,8 +81,9 @@ impl OutgoingSnapshots {
     pub(crate) fn due(&mut self, mono: Duration) -> Vec<(RangeId, ReplicaId)> {
         let mut due: Vec<(RangeId, ReplicaId)> = Vec::new();
         for (key, from) in &self.requested {
-            let busy = self.open.values().any(|open| open.range == key.0) || due.iter().any(|other| other.0 == key.0);
-            if self.open.len() + due.len() < TRANSFERS_MAX && *from <= mono && !busy {
+            let busy = self.running.values().any(|transfer| transfer.range == key.0)
+                || due.iter().any(|other| other.0 == key.0);
+            if self.running.len() + due.len() < TRANSFERS_MAX && *from <= mono && !busy {
                 due.push(*key);
             }
         }
@@ -94,36 +96,40 @@ impl OutgoingSnapshots {
     /// Returns the earliest monotonic time at which a queued request may start, or `None` if none can until a transfer
     /// ends.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        if self.open.len() >= TRANSFERS_MAX {
+        if self.running.len() >= TRANSFERS_MAX {
             return None;
         }
-        let free = self.requested.iter().filter(|((range, _), _)| !self.open.values().any(|open| open.range == *range));
+        let free = self
+            .requested
+            .iter()
+            .filter(|((range, _), _)| !self.running.values().any(|transfer| transfer.range == *range));
         free.map(|(_, from)| *from).min()
     }
 
     /// Registers a transfer and returns its id.
-    pub(crate) fn begin(&mut self, open: Transfer) -> SnapshotId {
-        self.next += 1;
-        let id = SnapshotId { from: self.store, number: self.next };
-        self.open.insert(id, open);
+    pub(crate) fn begin(&mut self, transfer: Transfer) -> SnapshotId {
+        self.last_number += 1;
+        let id = SnapshotId { from: self.store, number: self.last_number };
+        self.running.insert(id, transfer);
         id
     }
 
     /// Records the end of a transfer. Returns `None` if the id is unknown.
     pub(crate) fn finish(&mut self, id: SnapshotId, delivered: bool, mono: Duration) -> Option<Transfer> {
-        let open = self.open.remove(&id)?;
+        let transfer = self.running.remove(&id)?;
         if delivered {
-            self.catching_up.insert((open.range, open.to), CatchUp { at: open.at, since: mono, log_bytes: u64::MAX });
+            self.catching_up
+                .insert((transfer.range, transfer.to), CatchUp { at: transfer.at, since: mono, log_bytes: u64::MAX });
         }
         self.pauses.retain(|_, until| *until > mono);
-        self.pauses.insert((open.range, open.to), mono + PAUSE);
-        Some(open)
+        self.pauses.insert((transfer.range, transfer.to), mono + PAUSE);
+        Some(transfer)
     }
 
     /// Returns the lowest index after which a transfer or a catching-up replica of the range needs the log.
     pub(crate) fn retained_index(&self, range: RangeId) -> Option<LogIndex> {
-        let open = self.open.values().filter(|open| open.range == range).map(|open| open.at);
-        open.chain(self.catching_up_in(range).map(|(_, catching_up)| catching_up.at)).min()
+        let running = self.running.values().filter(|transfer| transfer.range == range).map(|transfer| transfer.at);
+        running.chain(self.catching_up_in(range).map(|(_, catching_up)| catching_up.at)).min()
     }
 
     fn catching_up_in(&self, range: RangeId) -> impl Iterator<Item = (&(RangeId, ReplicaId), &CatchUp)> {
@@ -183,7 +189,7 @@ mod tests {
         let ids: Vec<_> = due.into_iter().map(|due| outgoing.begin(begin(due))).collect();
         assert_eq!((outgoing.due(start), outgoing.next_wake()), (vec![], None), "the store is at its transfer limit");
         assert_eq!(outgoing.retained_index(RangeId(1)), Some(LogIndex(10)));
-        assert_eq!(outgoing.finish(ids[0], false, start).map(|open| open.range), Some(RangeId(1)));
+        assert_eq!(outgoing.finish(ids[0], false, start).map(|transfer| transfer.range), Some(RangeId(1)));
         assert_eq!((outgoing.retained_index(RangeId(1)), outgoing.finish(ids[0], false, start)), (None, None));
         outgoing.request(RangeId(1), ReplicaId(4), start);
         assert_eq!(outgoing.due(start), [(RangeId(1), ReplicaId(5))], "the pause applies only to the same replica");

@@ -53,6 +53,7 @@ pub struct SnapshotReceiver {
 /// An SST that can take more chunks.
 struct OpenFile {
     builder: Box<dyn SstBuilder>,
+    /// The start key of the first chunk.
     start: Vec<u8>,
     chunks: usize,
 }
@@ -152,8 +153,9 @@ impl SnapshotReceiver {
     }
 }
 
-/// Carries out `Effect::Ingest`: flushes all earlier writes, then ingests all files atomically. The flush ensures that
-/// the engine recovers to a consistent earlier state after a crash (docs/design/durability.md, law 1).
+/// Carries out `Effect::Ingest`: flushes all earlier writes, then atomically ingests the snapshot's `files` together
+/// with the empty SSTs in `cleared`, which delete stale data. The flush ensures that the engine recovers to a
+/// consistent earlier state after a crash (docs/design/durability.md, law 1).
 ///
 /// # Errors
 /// The engine failed, and the store must stop.

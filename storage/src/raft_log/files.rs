@@ -25,12 +25,12 @@ pub(super) struct Files;
 pub(super) struct Handle {
     file: Arc<Plain>,
     /// Whether preallocated space is zero-filled.
-    filled: bool,
+    zero_fill: bool,
 }
 
 impl Handle {
     fn new(path: &Path, file: Plain) -> Self {
-        Self { file: Arc::new(file), filled: path.extension().is_some_and(|extension| extension == "raftlog") }
+        Self { file: Arc::new(file), zero_fill: path.extension().is_some_and(|extension| extension == "raftlog") }
     }
 }
 
@@ -75,14 +75,14 @@ impl FileSystem for Files {
 
     fn new_writer(&self, handle: Arc<Handle>) -> Result<Writer> {
         let file = DefaultFileSystem.new_writer(Arc::clone(&handle.file))?;
-        Ok(Writer { file, filled: handle.filled })
+        Ok(Writer { file, zero_fill: handle.zero_fill })
     }
 }
 
 /// A writer for one log file.
 pub(super) struct Writer {
     file: <DefaultFileSystem as FileSystem>::Writer,
-    filled: bool,
+    zero_fill: bool,
 }
 
 impl Write for Writer {
@@ -109,14 +109,14 @@ impl WriteExt for Writer {
     /// Preallocates space, and zero-fills it in `.raftlog` files.
     fn allocate(&mut self, offset: usize, size: usize) -> Result<()> {
         self.file.allocate(offset, size)?;
-        if !self.filled {
+        if !self.zero_fill {
             return Ok(());
         }
         let next = self.file.stream_position()?;
-        let filled = self.fill(offset, size);
+        let result = self.fill(offset, size);
         // Restore the write position even if filling failed, for example because the disk is full.
         self.file.seek(SeekFrom::Start(next))?;
-        filled
+        result
     }
 }
 

@@ -20,6 +20,7 @@ use crate::eval::recent_writes::WriteHint;
 
 /// The result of evaluating a conditional transaction.
 pub(crate) struct Executed {
+    /// The commit timestamp.
     pub(crate) timestamp: Timestamp,
     /// The versions to write. Empty if the transaction only read, or if an earlier attempt was applied.
     pub(crate) changes: Vec<(Key, Option<Bytes>)>,
@@ -30,8 +31,9 @@ pub(crate) struct Executed {
 
 /// The transaction's view of its keys: its own writes on top of the stored rows.
 struct View {
-    /// The newest rows before the transaction.
+    /// The newest stored row of each key. `None` if there is none, or if the transaction only writes the key.
     before: BTreeMap<Key, Option<Row>>,
+    /// The transaction's own writes so far. `None` is a deletion.
     after: BTreeMap<Key, Option<Bytes>>,
 }
 
@@ -49,23 +51,23 @@ impl View {
 pub(crate) fn evaluate(
     reader: &dyn Reader,
     id: RequestId,
-    whole: &ConditionalTxn,
+    conditional: &ConditionalTxn,
     floor: Timestamp,
     now: Timestamp,
     hint: WriteHint,
 ) -> Result<Executed, EvalError> {
     let mut view = View { before: BTreeMap::new(), after: BTreeMap::new() };
     let (mut timestamp, mut bytes) = (floor, 0);
-    let read_keys = whole.read_keys();
+    let read_keys = conditional.read_keys();
     let keys = if let WriteHint::SkipRead(newest) = hint {
         timestamp = timestamp.max(newest.next());
         None
     } else if hint == WriteHint::Unknown
-        && let Some(done) = earlier_result(reader, id, whole, now)?
+        && let Some(done) = earlier_result(reader, id, conditional, now)?
     {
         return Ok(done);
     } else {
-        Some(whole.keys())
+        Some(conditional.keys())
     };
     for key in keys.into_iter().flatten() {
         if view.before.contains_key(key) {
@@ -80,10 +82,10 @@ pub(crate) fn evaluate(
         check_size(bytes)?;
         view.before.insert(key.clone(), row);
     }
-    let mut compares = whole.compares.iter();
-    let held = compares.all(|compare| view.row(&compare.key, timestamp).map(|row| row.value) == compare.expected);
+    let mut compares = conditional.compares.iter();
+    let succeeded = compares.all(|compare| view.row(&compare.key, timestamp).map(|row| row.value) == compare.expected);
     let mut rows = Vec::new();
-    for step in whole.branch(held) {
+    for step in conditional.branch(succeeded) {
         rows.push(match step {
             ConditionalOp::Get(key) => view.row(key, timestamp),
             ConditionalOp::Write(key, value) => {
@@ -101,21 +103,21 @@ pub(crate) fn evaluate(
         });
     }
     check_size(rows.iter().flatten().map(|row| row.value.len()).sum())?;
-    let held = (!whole.compares.is_empty()).then_some(held);
+    let succeeded = (!conditional.compares.is_empty()).then_some(succeeded);
     let changes: Vec<_> = view.after.into_iter().collect();
     // Without comparisons, every attempt writes the same keys, so their versions are enough to detect a retry.
-    let needs_record = held.is_some() && !changes.is_empty();
-    let dedup_record = if needs_record { anchor(whole) } else { None }.map(|anchor| {
+    let needs_record = succeeded.is_some() && !changes.is_empty();
+    let dedup_record = if needs_record { anchor(conditional) } else { None }.map(|anchor| {
         let outcome = Outcome::Committed { at: timestamp };
         let (txn, ignored) = (TxnId::from(id), Vec::new());
-        let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded: held, aborted_by: None };
+        let record = TxnDedupRecord { outcome, txn, end: now, ignored, succeeded, aborted_by: None };
         (anchor.clone(), record.encode())
     });
     Ok(Executed {
         timestamp,
         changes,
         dedup_record,
-        result: WriteResult::ConditionalTxn { succeeded: held, rows: Some(rows) },
+        result: WriteResult::ConditionalTxn { succeeded, rows: Some(rows) },
     })
 }
 
@@ -132,30 +134,30 @@ fn check_size(bytes: usize) -> Result<(), EvalError> {
 
 /// Returns the key of the dedup record. A multi-range transaction uses the same anchor, so a retry finds the record
 /// whichever way the earlier attempt committed.
-fn anchor(whole: &ConditionalTxn) -> Option<&Key> {
-    whole.keys().min()
+fn anchor(conditional: &ConditionalTxn) -> Option<&Key> {
+    conditional.keys().min()
 }
 
 /// Returns the result of an earlier attempt, if one committed.
 fn earlier_result(
     reader: &dyn Reader,
     id: RequestId,
-    whole: &ConditionalTxn,
+    conditional: &ConditionalTxn,
     now: Timestamp,
 ) -> Result<Option<Executed>, EvalError> {
-    let done = |timestamp, held| {
-        let result = WriteResult::ConditionalTxn { succeeded: held, rows: None };
+    let done = |timestamp, succeeded| {
+        let result = WriteResult::ConditionalTxn { succeeded, rows: None };
         Some(Executed { timestamp, changes: Vec::new(), dedup_record: None, result })
     };
-    if whole.compares.is_empty() {
-        let Some(written) = whole.success.iter().find(|step| step.writes()) else { return Ok(None) };
+    if conditional.compares.is_empty() {
+        let Some(written) = conditional.success.iter().find(|step| step.writes()) else { return Ok(None) };
         return Ok(earlier_attempt(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
     }
-    let Some(anchor) = anchor(whole) else { return Ok(None) };
+    let Some(anchor) = anchor(conditional) else { return Ok(None) };
     let Some(record) = reader.get(&keys::dedup_record(anchor, id))? else { return Ok(None) };
     if !TxnDedupRecord::has_version_tag(&record) {
         return Err(request_id_reused(id));
     }
-    let TxnDedupRecord { outcome, succeeded: held, .. } = TxnDedupRecord::decode(&record)?;
-    Ok(if let Outcome::Committed { at } = outcome { done(at, held) } else { None })
+    let TxnDedupRecord { outcome, succeeded, .. } = TxnDedupRecord::decode(&record)?;
+    Ok(if let Outcome::Committed { at } = outcome { done(at, succeeded) } else { None })
 }

@@ -12,7 +12,8 @@ use crate::eval::outcome::Blocker;
 /// Number of blockers after which the search stops. The request waits for these and finds any others when it retries.
 const BLOCKERS_MAX: usize = 8;
 
-/// The transactions that one request has pushed successfully, so that it may read past their intents.
+/// The transactions that one request has pushed successfully, so that it may read past their intents. Each maps to the
+/// highest push timestamp and the highest uncertainty limit of those pushes.
 ///
 /// The results must not be shared between requests: a reader that began later cannot rely on them, because the
 /// transaction may have committed and been acknowledged in the meantime.
@@ -32,6 +33,7 @@ impl PushedTxns {
         *known = (known.0.max(above), known.1.max(limit));
     }
 
+    /// Returns whether earlier pushes of `txn` make a push of this kind unnecessary.
     fn allow(&self, txn: TxnId, kind: PushKind) -> bool {
         let Some((above, limit)) = self.0.get(&txn) else { return false };
         match kind {
@@ -43,7 +45,7 @@ impl PushedTxns {
 }
 
 fn blocker(key: &Key, lock: &LockRecord, kind: PushKind) -> Blocker {
-    Blocker { key: key.clone(), txn: lock.txn.clone(), seen: lock.acquired_at, kind }
+    Blocker { key: key.clone(), txn: lock.txn.clone(), acquired_at: lock.acquired_at, kind }
 }
 
 /// Returns the blocker if `lock` blocks a non-locking read in `window`. Only intents at or below the uncertainty limit
@@ -120,9 +122,9 @@ pub(crate) fn for_write(locks: LockView<'_>, write: &Write) -> Result<Vec<Blocke
         // Every lock blocks the deletion, so the first ones found are enough and truncating the search cannot hide a
         // conflict.
         Write::DeleteRange { span, .. } => in_span(locks, span, false, &mut ScanResult::default(), conflict),
-        Write::ConditionalTxn(whole) => {
+        Write::ConditionalTxn(conditional) => {
             let mut blockers = Vec::new();
-            for (key, writes) in whole.accessed_keys() {
+            for (key, writes) in conditional.accessed_keys() {
                 // On a key that is only read, only intents block.
                 blockers.extend(on_key(locks, key, |key, lock| {
                     conflict(key, lock).filter(|_| writes || lock.strength == Strength::Intent)

@@ -36,19 +36,19 @@ impl WaitGraph {
 
     /// Removes the edges of a transaction that has ended.
     pub(crate) fn remove(&mut self, txn: TxnId) {
-        let gone: Vec<_> = self.of(txn).map(|(key, _)| *key).collect();
-        for key in gone {
+        let ended: Vec<_> = self.edges_of(txn).map(|(key, _)| *key).collect();
+        for key in ended {
             self.edges.remove(&key);
         }
     }
 
-    fn of(&self, waiter: TxnId) -> impl Iterator<Item = (&(TxnId, TxnId), &(Duration, WaitsFor))> {
+    fn edges_of(&self, waiter: TxnId) -> impl Iterator<Item = (&(TxnId, TxnId), &(Duration, WaitsFor))> {
         self.edges.range((waiter, TxnId([0; 16]))..=(waiter, TxnId([0xff; 16])))
     }
 
     /// Returns the unexpired edges that start at `waiter`.
     pub(crate) fn waits_of(&self, waiter: TxnId, mono: Duration) -> Vec<WaitsFor> {
-        self.of(waiter).filter(|(_, (until, _))| *until > mono).map(|(_, (_, wait))| wait.clone()).collect()
+        self.edges_of(waiter).filter(|(_, (until, _))| *until > mono).map(|(_, (_, wait))| wait.clone()).collect()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A combined view of a range's replicated locks and of the unreplicated locks in its leader's memory.
 //!
-//! A locking read of a SERIALIZABLE transaction is validated by the refresh, and its lock only helps to avoid a
-//! restart. That lock therefore needs no round of consensus and may be lost with the lease
+//! A SERIALIZABLE transaction revalidates its reads before it commits at a later timestamp, so the lock of a locking
+//! read only helps to avoid a restart. That lock therefore needs no round of consensus and may be lost with the lease
 //! (docs/design/transactions.md, "Locks").
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,8 +59,8 @@ impl UnreplicatedLocks {
 
     /// Returns the keys in `span` that `txn` has locked.
     pub(crate) fn keys_of(&self, txn: TxnId, span: &KeySpan) -> Vec<Key> {
-        let mine = self.by_txn.range((txn, span.start.clone())..);
-        mine.take_while(|(id, key)| *id == txn && *key < span.end).map(|(_, key)| key.clone()).collect()
+        let of_txn = self.by_txn.range((txn, span.start.clone())..);
+        of_txn.take_while(|(id, key)| *id == txn && *key < span.end).map(|(_, key)| key.clone()).collect()
     }
 
     /// Drops the locks outside `span`, after a split.
@@ -141,17 +141,17 @@ impl LockView<'_> {
         scan: &mut ScanResult,
         mut visit: impl FnMut(Key, LockRecord) -> bool,
     ) -> Result<(), EngineError> {
-        let mut seen = covered(span, reverse, scan.resume.as_ref());
+        let mut covered_span = covered(span, reverse, scan.resume.as_ref());
         if self.replicated
-            && let Some(next) = locks::walk(self.reader, &seen, reverse, SCAN_BUDGET_BYTES, &mut visit)?
+            && let Some(next) = locks::walk(self.reader, &covered_span, reverse, SCAN_BUDGET_BYTES, &mut visit)?
         {
             scan.rows.retain(|row| (row.key < next) != reverse);
-            seen = covered(span, reverse, Some(&next));
+            covered_span = covered(span, reverse, Some(&next));
             scan.resume = Some(next);
         }
         // Visit all unreplicated locks, whatever `visit` returns: they are few, and their keys count as covered.
-        if seen.start < seen.end {
-            for (key, locks) in self.unreplicated.by_key.range(seen.start..seen.end) {
+        if covered_span.start < covered_span.end {
+            for (key, locks) in self.unreplicated.by_key.range(covered_span.start..covered_span.end) {
                 for lock in locks {
                     visit(key.clone(), lock.clone());
                 }

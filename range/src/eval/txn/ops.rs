@@ -25,9 +25,9 @@ use crate::eval::outcome::{Blocker, EvalError, Evaluated};
 /// unreplicated one.
 type OwnLocks = BTreeMap<Key, LockRecord>;
 
-/// Maximum number of keys that one chunk of a range deletion locks.
+/// Maximum number of keys that one chunk of a `DeleteRange` locks.
 const DELETE_CHUNK_KEYS: u64 = 256;
-/// Maximum bytes of rows that one chunk of a range deletion scans. The scan blocks all ranges on the thread.
+/// Maximum bytes of rows that one chunk of a `DeleteRange` scans. The scan blocks all ranges on the thread.
 pub(crate) const DELETE_CHUNK_BYTES: u64 = 4 << 20;
 
 /// Maximum bytes of earlier values in one lock. A lock is always replicated in full, including its history.
@@ -93,10 +93,12 @@ impl Evaluation<'_> {
         Seq(self.header.seq.0.saturating_sub(1))
     }
 
+    /// Builds the response. `locked` is the highest timestamp of the locks that the operation holds, if any.
     fn reply(&self, result: TxnOpResult, locked: Option<Timestamp>) -> RangeReply {
         RangeReply { timestamp: self.read, reply: Reply::Txn { result, locked } }
     }
 
+    /// Returns this transaction's lock among `found`.
     fn own(&self, found: &[LockRecord]) -> Option<LockRecord> {
         found.iter().find(|lock| lock.txn.id == self.header.meta.id).cloned()
     }
@@ -179,10 +181,10 @@ impl Evaluation<'_> {
             bytes += row.size_bytes();
             fits
         });
-        let most = fits.count().min(usize::try_from(rows_max).unwrap_or(usize::MAX));
-        if result.rows.len() > most {
-            let next = result.rows[most].key.clone();
-            result.rows.truncate(most);
+        let keep = fits.count().min(usize::try_from(rows_max).unwrap_or(usize::MAX));
+        if result.rows.len() > keep {
+            let next = result.rows[keep].key.clone();
+            result.rows.truncate(keep);
             result.resume = Some(if bounds.reverse { next.next() } else { next });
         }
     }
@@ -274,9 +276,11 @@ impl Evaluation<'_> {
         }
     }
 
-    /// Returns the lock's timestamp if the write with this sequence number was already applied. The first attempt may
-    /// have advanced the read timestamp above a newer version, so the caller must repeat that check to advance it
-    /// equally far.
+    /// Returns the lock's timestamp if the write with this sequence number was already applied, or fails with
+    /// `StaleWrite` if a later write overtook it.
+    ///
+    /// The first attempt may have advanced the read timestamp above a newer version. The caller must therefore call
+    /// `newest_within` on a retry too, so that the read timestamp advances equally far.
     fn written_before(&self, key: &Key, own: Option<&LockRecord>) -> Result<Option<Timestamp>, EvalError> {
         let Some(own) = own else { return Ok(None) };
         let seq = self.header.seq;
@@ -286,7 +290,8 @@ impl Evaluation<'_> {
         if own.seq > seq { reject(TxnRejection::StaleWrite { key: key.clone() }) } else { Ok(None) }
     }
 
-    /// Fails with `AlreadyCommitted` if an earlier attempt of the same one-shot request wrote `key`.
+    /// Fails with `AlreadyCommitted` if this is a one-shot transaction, whose request may be retried under a new
+    /// transaction id, and an earlier attempt of that request wrote `key`.
     fn check_not_committed(&self, key: &Key) -> Result<(), EvalError> {
         let meta = &self.header.meta;
         if !meta.is_one_shot() {
@@ -329,14 +334,15 @@ impl Evaluation<'_> {
         Ok(Evaluated::edit(edits, self.reply(TxnOpResult::Written, Some(highest))))
     }
 
-    /// Evaluates `QueryIntent`. If the intent is missing, the caller ensures that it can no longer be written at or
-    /// below `at`.
+    /// Evaluates `QueryIntent`: reports whether write `seq` has an intent at or below `at`. If not, the caller ensures
+    /// that the intent can no longer be written at or below `at`.
     fn query_intent(&self, key: &Key, seq: Seq, at: Timestamp) -> Result<Evaluated, EvalError> {
         let own = self.own(&self.locks.on_key(key)?);
         let present = own.is_some_and(|own| is_intent_of(&own, seq, at));
         Ok(Evaluated::Respond(self.reply(TxnOpResult::IntentFound(present), None)))
     }
 
+    /// Returns the edits that write an intent above the `newest` version and all reads of `key`, and its timestamp.
     fn write_intent(
         &self,
         key: &Key,
@@ -424,15 +430,15 @@ impl Evaluation<'_> {
                 break;
             }
             let lock = own.get(&row.key).cloned();
-            let done = self.written_before(&row.key, lock.as_ref())?;
+            let applied_at = self.written_before(&row.key, lock.as_ref())?;
             let newest = self.newest_within(&row.key)?;
-            if done.is_none() {
+            if applied_at.is_none() {
                 let (acquired, ts) = self.write_intent(&row.key, lock, newest.as_ref(), None)?;
-                bytes += resolve::weight(&acquired);
+                bytes += resolve::estimated_bytes(&acquired);
                 edits.extend(acquired);
                 highest = highest.max(ts);
             }
-            highest = highest.max(done.unwrap_or_default());
+            highest = highest.max(applied_at.unwrap_or_default());
             keys.push(row.key);
         }
         let locked = (!keys.is_empty()).then_some(highest);
@@ -443,18 +449,18 @@ impl Evaluation<'_> {
     /// Checks that no other transaction has committed a write to `span` between `from` and `to`, or has an intent there
     /// at or below `to`.
     fn refresh(&self, span: &KeySpan, from: Timestamp, to: Timestamp) -> Result<Evaluated, EvalError> {
-        let mut seen = match mvcc::changed_in(self.reader, span, from, to)? {
+        let mut checked = match mvcc::changed_in(self.reader, span, from, to)? {
             Changed::First(key, version) => {
                 return reject(TxnRejection::RefreshFailed { key, other: writer(&version) });
             }
             Changed::Nothing { resume } => ScanResult { rows: Vec::new(), resume },
         };
         let conflict = |key: &Key, lock: &LockRecord| self.blocks_read(key, lock, ReadWindow::exactly(to));
-        let blockers = conflicts::in_span(self.locks, span, false, &mut seen, conflict)?;
+        let blockers = conflicts::in_span(self.locks, span, false, &mut checked, conflict)?;
         if let Some(first) = blockers.into_iter().next() {
             return reject(TxnRejection::RefreshFailed { key: first.key, other: Some(first.txn.id) });
         }
-        Ok(Evaluated::Respond(self.reply(TxnOpResult::Refreshed { resume: seen.resume }, None)))
+        Ok(Evaluated::Respond(self.reply(TxnOpResult::Refreshed { resume: checked.resume }, None)))
     }
 }
 

@@ -1,11 +1,14 @@
 //! The state machine of a transaction record (docs/design/transactions.md, "The record").
 //!
 //! The record is stored at the anchor key under the transaction id until the transaction has ended and its locks are
-//! resolved. A smaller dedup record then replaces it. After a commit that record is stored under the id of the logical
-//! request, so that a retry by another transaction finds it.
+//! resolved. A smaller dedup record, which holds the outcome, then replaces it.
+//!
+//! The request of a *one-shot* transaction may be retried under a new transaction id. After a commit, the dedup record
+//! is therefore stored under the request id (`TxnMeta::commit_id`), where the retry finds it. For any other
+//! transaction, the two ids are equal.
 //!
 //! A garbage-collected record can never be recreated: a transaction may create its record only if it chose its anchor
-//! after the dedup floor, and only records that ended before the floor are collected.
+//! after the dedup floor, and only records that ended before the floor are garbage-collected.
 
 use std::time::Duration;
 
@@ -29,6 +32,7 @@ pub(crate) const EXPIRY: Duration = Duration::from_secs(5);
 /// The records stored for a transaction at its anchor.
 #[derive(Debug)]
 struct Records {
+    /// The transaction record. It is PENDING, STAGING, or COMMITTED with locks that may be unresolved.
     open: Option<TxnRecord>,
     /// The dedup record with this transaction's outcome.
     own: Option<TxnDedupRecord>,
@@ -116,8 +120,8 @@ impl RecordContext {
                     status => self.respond(Reply::Queried { status, waits_for: Vec::new() }),
                 }
             }
-            RecordOp::Recover { meta, at, all_intents_found: proven } => self.recover(meta, *at, *proven, records),
-            RecordOp::Collect { meta } => self.collect(meta, records),
+            RecordOp::Recover { meta, at, all_intents_found } => self.recover(meta, *at, *all_intents_found, records),
+            RecordOp::Collect { meta } => self.retire(meta, records),
         }
     }
 
@@ -125,8 +129,8 @@ impl RecordContext {
     fn state(&self, meta: &TxnMeta, records: &Records) -> Option<TxnState> {
         let finished = records.request.as_ref().or(records.own.as_ref());
         match (&records.open, finished) {
-            (_, Some(TxnDedupRecord { outcome, succeeded: held, aborted_by, .. })) => {
-                Some(TxnState::Ended { outcome: *outcome, succeeded: *held, aborted_by: *aborted_by })
+            (_, Some(TxnDedupRecord { outcome, succeeded, aborted_by, .. })) => {
+                Some(TxnState::Ended { outcome: *outcome, succeeded: *succeeded, aborted_by: *aborted_by })
             }
             (Some(open), None) => Some(open.status.clone().into()),
             (None, None) => self.creatable(meta).then_some(TxnState::Open { recorded: false }),
@@ -146,29 +150,28 @@ impl RecordContext {
     /// Returns `AlreadyCommitted` if another transaction has committed the same logical request.
     fn committed_by_another(meta: &TxnMeta, records: &Records) -> Option<TxnRejection> {
         match &records.request {
-            Some(TxnDedupRecord { outcome: Outcome::Committed { at }, txn, succeeded: held, .. })
-                if *txn != meta.id =>
-            {
-                Some(TxnRejection::AlreadyCommitted { at: *at, succeeded: *held })
+            Some(TxnDedupRecord { outcome: Outcome::Committed { at }, txn, succeeded, .. }) if *txn != meta.id => {
+                Some(TxnRejection::AlreadyCommitted { at: *at, succeeded: *succeeded })
             }
             _ => None,
         }
     }
 
-    fn finish(
+    /// Returns the edit that stores the outcome in a dedup record under `id`.
+    fn dedup_edit(
         &self,
         meta: &TxnMeta,
         id: RequestId,
         outcome: Outcome,
         ignored: &[SeqRange],
-        held: Option<bool>,
+        succeeded: Option<bool>,
     ) -> Edit {
         let ignored = ignored.to_vec();
-        let record =
-            TxnDedupRecord { outcome, txn: meta.id, end: self.now, ignored, succeeded: held, aborted_by: None };
+        let record = TxnDedupRecord { outcome, txn: meta.id, end: self.now, ignored, succeeded, aborted_by: None };
         Edit::Finish { anchor: meta.anchor.clone(), id, record: record.encode() }
     }
 
+    /// Returns the edits that replace the transaction record, if there is one, with an aborted dedup record.
     fn abort(&self, meta: &TxnMeta, records: &Records, aborted_by: Option<AbortedBy>) -> Vec<Edit> {
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
         let drop = records.open.is_some().then_some(drop);
@@ -213,12 +216,12 @@ impl RecordContext {
             // readers could push it again each time.
             commit_at = self.min_commit_ts.next();
         }
-        for claim in &end.unverified_writes {
-            let present = locks::of_key(reader, &claim.key)?
+        for write in &end.unverified_writes {
+            let present = locks::of_key(reader, &write.key)?
                 .into_iter()
-                .any(|lock| lock.txn.id == meta.id && is_intent_of(&lock, claim.seq, commit_at));
+                .any(|lock| lock.txn.id == meta.id && is_intent_of(&lock, write.seq, commit_at));
             if !present {
-                let key = claim.key.clone();
+                let key = write.key.clone();
                 return Err(EvalError::Rejected(RangeError::Txn(TxnRejection::IntentMissing { key })));
             }
         }
@@ -240,6 +243,8 @@ impl RecordContext {
         Edit::Record { anchor: meta.anchor.clone(), txn: meta.id, record: record.encode() }
     }
 
+    /// Commits at `at`. If all locks are in this range, the same command resolves them and leaves only a dedup record.
+    /// Otherwise a COMMITTED record remains until `retire`.
     fn commit(
         &self,
         reader: &dyn Reader,
@@ -258,7 +263,7 @@ impl RecordContext {
             edits.push(self.record(meta, TxnStatus::Committed(at), &end.ignored, &end.lock_spans));
         }
         if all_local || meta.is_one_shot() {
-            edits.push(self.finish(meta, meta.commit_id, outcome, &end.ignored, end.succeeded));
+            edits.push(self.dedup_edit(meta, meta.commit_id, outcome, &end.ignored, end.succeeded));
         }
         self.propose(edits, Reply::Ended(outcome))
     }
@@ -278,6 +283,8 @@ impl RecordContext {
         self.propose(vec![record], Reply::Alive)
     }
 
+    /// Decides a push. The pushee is aborted if its heartbeat has expired. It is also aborted if the pusher needs it to
+    /// end, and it has a lower priority or is a deadlock victim. A staged pushee needs recovery instead.
     fn push(&self, push: &PushTxn, records: Records) -> Result<Decision, EvalError> {
         let pushee = &push.pushee;
         let final_result =
@@ -330,9 +337,15 @@ impl RecordContext {
         self.propose(edits, Reply::Pushed(result))
     }
 
-    /// Completes the recovery of a transaction staged at `at`. The caller has checked whether all in-flight writes are
-    /// present.
-    fn recover(&self, meta: &TxnMeta, at: Timestamp, proven: bool, records: Records) -> Result<Decision, EvalError> {
+    /// Completes the recovery of a transaction staged at `at`: commits it if the caller found the intents of all its
+    /// in-flight writes, and aborts it otherwise.
+    fn recover(
+        &self,
+        meta: &TxnMeta,
+        at: Timestamp,
+        all_intents_found: bool,
+        records: Records,
+    ) -> Result<Decision, EvalError> {
         if let Some((outcome, ..)) = self.ended(meta, &records) {
             return self.respond(Reply::Ended(outcome));
         }
@@ -345,25 +358,26 @@ impl RecordContext {
             };
         };
         // Also abort if another transaction has committed the same logical request.
-        if !proven || Self::committed_by_another(meta, &records).is_some() {
+        if !all_intents_found || Self::committed_by_another(meta, &records).is_some() {
             return self.propose(self.abort(meta, &records, None), Reply::Ended(Outcome::Aborted));
         }
         let outcome = Outcome::Committed { at };
         let mut edits = vec![self.record(meta, TxnStatus::Committed(at), &open.ignored, &open.lock_spans)];
         if meta.is_one_shot() {
-            edits.push(self.finish(meta, meta.commit_id, outcome, &open.ignored, None));
+            edits.push(self.dedup_edit(meta, meta.commit_id, outcome, &open.ignored, None));
         }
         self.propose(edits, Reply::Ended(outcome))
     }
 
-    fn collect(&self, meta: &TxnMeta, records: Records) -> Result<Decision, EvalError> {
+    /// Replaces a COMMITTED record with a dedup record, once all of the transaction's locks are resolved.
+    fn retire(&self, meta: &TxnMeta, records: Records) -> Result<Decision, EvalError> {
         let Some(TxnRecord { status: TxnStatus::Committed(at), ignored, .. }) = records.open else {
             return self.respond(Reply::Collected);
         };
         let drop = Edit::DropRecord { anchor: meta.anchor.clone(), txn: meta.id };
         // A one-shot transaction wrote its dedup record when it committed.
-        let finish =
-            (!meta.is_one_shot()).then(|| self.finish(meta, meta.commit_id, Outcome::Committed { at }, &ignored, None));
+        let finish = (!meta.is_one_shot())
+            .then(|| self.dedup_edit(meta, meta.commit_id, Outcome::Committed { at }, &ignored, None));
         self.propose(finish.into_iter().chain([drop]).collect(), Reply::Collected)
     }
 }
@@ -378,7 +392,8 @@ fn staged(record: &TxnRecord) -> Option<&Staged> {
 /// above all bounds set under earlier leases.
 #[derive(Debug, Default)]
 pub(crate) struct MinCommitTs {
-    low: Timestamp,
+    /// The bound that applies to every transaction.
+    low_water: Timestamp,
     by_txn: std::collections::BTreeMap<TxnId, Timestamp>,
 }
 
@@ -386,20 +401,20 @@ pub(crate) struct MinCommitTs {
 const TRACKED_TXNS_MAX: usize = 16 << 10;
 
 impl MinCommitTs {
-    pub(crate) const NONE: Self = Self { low: Timestamp::ZERO, by_txn: std::collections::BTreeMap::new() };
+    pub(crate) const NONE: Self = Self { low_water: Timestamp::ZERO, by_txn: std::collections::BTreeMap::new() };
 
     pub(crate) fn get(&self, txn: TxnId) -> Timestamp {
-        self.by_txn.get(&txn).copied().unwrap_or_default().max(self.low)
+        self.by_txn.get(&txn).copied().unwrap_or_default().max(self.low_water)
     }
 
     pub(crate) fn raise(&mut self, txn: TxnId, to: Timestamp) {
-        if to <= self.low {
+        if to <= self.low_water {
             return;
         }
         if self.by_txn.len() >= TRACKED_TXNS_MAX {
             // Ids begin with their issue time, so this evicts the oldest transaction.
             if let Some((_, evicted)) = self.by_txn.pop_first() {
-                self.low = self.low.max(evicted);
+                self.low_water = self.low_water.max(evicted);
             }
         }
         let min_commit_ts = self.by_txn.entry(txn).or_default();
@@ -408,7 +423,7 @@ impl MinCommitTs {
 
     /// Prevents all transactions from committing at or below `to`.
     pub(crate) fn raise_low_water(&mut self, to: Timestamp) {
-        self.low = self.low.max(to);
+        self.low_water = self.low_water.max(to);
     }
 
     /// Removes the bound of a transaction that has ended.

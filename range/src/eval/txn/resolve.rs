@@ -59,7 +59,7 @@ fn of_key(
 }
 
 /// Estimates the encoded size of `edits` in bytes.
-pub(super) fn weight(edits: &[Edit]) -> usize {
+pub(super) fn estimated_bytes(edits: &[Edit]) -> usize {
     let content = |edit: &Edit| match edit {
         Edit::PutLock { lock: bytes, .. } | Edit::Version { value: Some(bytes), .. } => bytes.len(),
         _ => 0,
@@ -80,7 +80,7 @@ pub(crate) fn evaluate(reader: &dyn Reader, resolve: &Resolve, now: Timestamp) -
                 }
                 let before = edits.len();
                 of_key(reader, resolve.meta.id, resolve.outcome, &resolve.ignored, key, &mut edits)?;
-                bytes += weight(&edits[before..]);
+                bytes += estimated_bytes(&edits[before..]);
             }
             (edits, resume)
         }
@@ -96,7 +96,7 @@ fn in_span(reader: &dyn Reader, resolve: &Resolve, span: &KeySpan) -> Result<(Ve
         if record.txn.id == resolve.meta.id {
             let before = edits.len();
             lock(&key, &record, resolve.outcome, &resolve.ignored, &mut edits);
-            (resolved, bytes) = (resolved + 1, bytes + weight(&edits[before..]));
+            (resolved, bytes) = (resolved + 1, bytes + estimated_bytes(&edits[before..]));
         }
         resolved < BATCH && scanned < SCANNED_MAX && bytes < BATCH_BYTES
     })?;

@@ -465,7 +465,7 @@ impl LockWaits {
                 kind: first.kind,
                 pusher: pusher.cloned(),
                 priority: own_txn.map_or(Priority::Normal, |txn| txn.priority),
-                lock_acquired_at: blockers.iter().map(|blocker| blocker.seen).max().unwrap_or_default(),
+                lock_acquired_at: blockers.iter().map(|blocker| blocker.acquired_at).max().unwrap_or_default(),
                 victim: false,
             };
             self.last_number = push_id;
