@@ -89,7 +89,7 @@ impl NodeClock {
     }
 
     /// Waits until the durable upper bound permits a timestamp, and returns [`NodeClock::now`].
-    pub async fn reading(&self) -> Timestamp {
+    pub async fn wait_for_now(&self) -> Timestamp {
         loop {
             let bound_raised = self.bound_raised.notified();
             match self.now() {
@@ -157,8 +157,8 @@ impl NodeClock {
     pub fn readings(&self) -> Readings {
         let (wall, mono) = self.read_together();
         let skew_ns = self.skew_ns.load(Ordering::Relaxed);
-        let by = Duration::from_nanos(skew_ns.unsigned_abs());
-        let wall = if skew_ns < 0 { wall.saturating_sub(by) } else { wall + by };
+        let skew = Duration::from_nanos(skew_ns.unsigned_abs());
+        let wall = if skew_ns < 0 { wall.saturating_sub(skew) } else { wall + skew };
         Readings { wall, mono }
     }
 
@@ -180,7 +180,7 @@ impl NodeClock {
 
     /// Marks the clock as untrusted, or as trusted again. An untrusted clock may issue timestamps below those that
     /// other nodes have already returned to clients (docs/design/leases.md, 1.4).
-    pub(crate) fn distrust(&self, distrusted: bool) {
+    pub(crate) fn set_distrusted(&self, distrusted: bool) {
         self.distrusted.store(distrusted, Ordering::Release);
     }
 
@@ -253,7 +253,7 @@ mod tests {
         let clock = NodeClock::new(Duration::from_millis(250));
         let bound = clock.peek().plus(Duration::from_secs(60));
         let raise = async { clock.raise_bound(bound) };
-        let (reading, ()) = tokio::join!(clock.reading(), raise);
+        let (reading, ()) = tokio::join!(clock.wait_for_now(), raise);
         assert!(reading < bound);
     }
 

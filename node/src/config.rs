@@ -22,8 +22,8 @@ use thiserror::Error;
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
 
-/// Time that support must last beyond three heartbeat intervals plus the maximum clock offset. Covers one network round
-/// trip and two slow fsyncs (docs/design/leases.md, section 2).
+/// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
+/// one network round trip and two slow fsyncs (docs/design/leases.md, section 2).
 const SUPPORT_MARGIN: Duration = Duration::from_millis(200);
 /// Allowed values of `--support-duration`. With less, every short pause expires leases. With more, failover is
 /// needlessly slow.
@@ -508,6 +508,8 @@ fn check_address(option: &'static str, given: &str, port_min: u16) -> Result<(),
     Ok(())
 }
 
+/// Rejects a wildcard as the address that the node would advertise. `listen` and `advertise` are option names, and
+/// `given` and `advertised` are their values.
 fn check_reachable(
     listen: &'static str,
     given: &str,

@@ -29,8 +29,8 @@ pub trait Network: Send + Sync + 'static {
     fn unacknowledged(&self) -> BTreeMap<StoreId, Duration>;
     /// Returns the other stores that are currently reachable.
     fn reachable(&self) -> BTreeSet<StoreId>;
-    /// Reports that this store has withdrawn its support from `peer` after hearing nothing from it for too long. The
-    /// peer's ranges may elect new leaders, so requests forwarded to it should stop waiting for a response.
+    /// Reports that this store has withdrawn its support from `peer` after receiving no heartbeat from it for too long.
+    /// The peer's ranges may elect new leaders, so requests forwarded to it should stop waiting for a response.
     fn support_withdrawn(&self, peer: StoreId);
     /// Opens a snapshot transfer on a dedicated connection. The calling thread may block.
     fn open_snapshot(&self, to: StoreId, header: SnapshotHeader) -> Box<dyn SnapshotSink>;
@@ -53,13 +53,14 @@ pub trait SnapshotSink: Send {
 #[error("snapshot transfer failed: {0}")]
 pub struct TransferError(pub String);
 
-/// Asynchronous work that ranges need done outside their Raft logs. Implementations use bounded queues and keep only
-/// the latest request for each range.
+/// Asynchronous work that ranges need done outside their Raft logs. Implementations bound their queues: they keep
+/// only the latest descriptor and lookup for each range, and may drop pushes.
 pub trait RangeTasks: Send + Sync + 'static {
     /// Updates the range's addressing records. Called when this store becomes the leader, and when the descriptor of a
     /// range that it leads changes.
     fn publish_descriptor(&self, descriptor: RangeDescriptor);
-    /// Reads the addressing record of the range that owns `key`, and reports it through `StoreHandle::confirmed`.
+    /// Reads the addressing record of the range that owns `key`, and reports it through
+    /// `StoreHandle::descriptor_found`.
     fn lookup_descriptor(&self, range: RangeId, key: Key);
     /// Pushes a transaction that blocks a request on this store, and reports the result through `StoreHandle::pushed`.
     /// The push may be dropped, because the range retries it.

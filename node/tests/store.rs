@@ -112,7 +112,7 @@ async fn restarted_store_is_unready_until_its_clock_passes_the_bound() {
     let has_passed = handle.clock().physical() > bound;
     assert!(has_passed || matches!(early, Err(RangeError::StoreNotServing { .. })), "{early:?}");
     assert_eq!(world::get(&handle, "k").await, Some("v".to_owned()));
-    assert!(handle.clock().reading().await > bound);
+    assert!(handle.clock().wait_for_now().await > bound);
     world::close(store).await;
 }
 

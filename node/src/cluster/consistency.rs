@@ -62,6 +62,7 @@ struct RangeSchedule {
     differs: bool,
     /// A check found no majority, and no later check found all replicas equal.
     diverged: bool,
+    /// Monotonic time at which the next check is due.
     due: Duration,
 }
 
@@ -96,8 +97,8 @@ impl Schedule {
     /// boot counter of a store.
     fn update_ranges(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, boot: impl Fn(StoreId) -> u32) {
         let mut known = std::mem::take(&mut self.ranges);
-        let disputed = known.values().filter(|known| known.differs);
-        let disputed: Vec<_> = disputed.map(|known| (known.span.clone(), known.diverged)).collect();
+        let mismatched = known.values().filter(|known| known.differs);
+        let mismatched: Vec<_> = mismatched.map(|known| (known.span.clone(), known.diverged)).collect();
         for RangeDescriptor { range, span, generation, replicas, .. } in ranges {
             let boots: u64 = replicas.iter().map(|replica| u64::from(boot(replica.store))).sum();
             let mut current = RangeSchedule { span, generation, boots, differs: false, diverged: false, due: soon };
@@ -105,7 +106,7 @@ impl Schedule {
                 let same = (before.generation, before.boots) == (generation, boots);
                 current.due = if same { before.due } else { before.due.min(soon) };
                 (current.differs, current.diverged) = (before.differs, before.diverged);
-            } else if let Some((_, diverged)) = disputed.iter().find(|(span, _)| span.contains(&current.span.start)) {
+            } else if let Some((_, diverged)) = mismatched.iter().find(|(span, _)| span.contains(&current.span.start)) {
                 // If the split happened during the parent's check, no store has been told about this range's mismatch.
                 (current.differs, current.diverged, current.due) = (true, *diverged, Duration::ZERO);
             }
@@ -185,8 +186,8 @@ impl ConsistencyChecker {
             CheckOutcome::Inconsistent(inconsistent) => self.quarantine(&range, inconsistent, &chunked_hashes).await,
             CheckOutcome::NoMajority => {
                 let other = chunked_hashes.iter().find(|chunked| chunked.hash.hash != chunked_hashes[0].hash.hash);
-                let differs = other.and_then(|other| first_difference(&chunked_hashes[0].chunks, &other.chunks));
-                let differs = differs.map_or_else(String::new, |key| describe_difference(&key));
+                let difference = other.and_then(|other| first_difference(&chunked_hashes[0].chunks, &other.chunks));
+                let differs = difference.map_or_else(String::new, |key| describe_difference(&key));
                 tracing::error!(
                     range = %range.range, ?hashes, differs,
                     "replicas are inconsistent and no majority agrees; the range is unavailable until an operator \
@@ -255,6 +256,7 @@ impl ConsistencyChecker {
         self.range_worker.placement_changed.notify_one();
     }
 
+    /// Reports to every store of `range` whether its replicas have diverged, meaning that no majority agrees.
     async fn report_diverged(&self, range: &RangeDescriptor, diverged: bool) {
         let reports =
             range.replicas.iter().map(|replica| self.cluster.report_check(replica.store, range.range, None, diverged));

@@ -60,6 +60,7 @@ struct DriverState {
     /// Monotonic time at which each store was last known to be alive.
     last_alive: BTreeMap<StoreId, Duration>,
     store_states: BTreeMap<StoreId, StoreState>,
+    /// The target configuration of each range that has an operator in flight.
     pending: BTreeMap<RangeId, ConfTarget>,
     /// Number of consecutive failed operators per range. Ranges with fewer failures are planned first.
     failed_attempts: BTreeMap<RangeId, u32>,
@@ -77,17 +78,17 @@ struct DriverState {
 /// A store's response to a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct StoreReport {
-    /// Counter of range changes on the store.
+    /// Number of descriptor changes on the store since it started.
     changes: u64,
     /// Whether the store lacks the disk space for another replica.
-    full: bool,
+    disk_full: bool,
 }
 
 impl DriverState {
-    /// Records that the operator for `range` has finished, successfully if `done`.
-    fn operator_finished(&mut self, range: RangeId, done: bool) {
+    /// Records that the operator for `range` has finished.
+    fn operator_finished(&mut self, range: RangeId, succeeded: bool) {
         self.pending.remove(&range);
-        if done {
+        if succeeded {
             self.failed_attempts.remove(&range);
         } else {
             *self.failed_attempts.entry(range).or_default() += 1;
@@ -97,8 +98,9 @@ impl DriverState {
     /// Keeps a store that this node cannot reach in the suspect state, rather than dead, if most other stores reach it.
     /// The store keeps its replicas but receives no new ones, because its free space is unknown.
     ///
-    /// `others` holds the stores reached by each responding store. If none of several stores responded, this node is
-    /// more likely the one that is partitioned, and all unreachable stores stay suspect.
+    /// `reached` holds the stores that this node reaches, and `others` those that each responding store reaches. If
+    /// none of several stores responded, this node is more likely the one that is partitioned, and all unreachable
+    /// stores stay suspect.
     fn update_indirect_liveness(&mut self, others: &[Vec<u64>], reached: &BTreeSet<StoreId>, mono: Duration) {
         let partitioned = others.is_empty() && self.last_alive.len() > reached.len() + 1;
         for (store, last_alive) in self.last_alive.iter_mut().filter(|(store, _)| !reached.contains(*store)) {
@@ -110,9 +112,9 @@ impl DriverState {
     }
 
     fn store_state(&self, store: StoreId) -> StoreState {
-        let full = self.reports.get(&store).is_some_and(|report| report.full);
+        let disk_full = self.reports.get(&store).is_some_and(|report| report.disk_full);
         match self.store_states.get(&store) {
-            Some(StoreState::Up) if full => StoreState::Full,
+            Some(StoreState::Up) if disk_full => StoreState::Full,
             health => health.copied().unwrap_or(StoreState::Suspect),
         }
     }
@@ -129,9 +131,9 @@ impl Driver {
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
                 () = self.range_worker.placement_changed.notified() => (state.needs_scan, notified) = (true, true),
-                Some(done) = operators.join_next() => {
-                    if let Ok((range, done)) = done {
-                        state.operator_finished(range, done);
+                Some(joined) = operators.join_next() => {
+                    if let Ok((range, succeeded)) = joined {
+                        state.operator_finished(range, succeeded);
                     }
                     state.needs_scan = true;
                 }
@@ -166,12 +168,12 @@ impl Driver {
             if alive {
                 *last_alive = mono;
             }
-            let silent = mono.saturating_sub(*last_alive);
-            let health = match silent {
-                _ if silent < SUSPECT_AFTER => StoreState::Up,
+            let silent_for = mono.saturating_sub(*last_alive);
+            let health = match silent_for {
+                _ if silent_for < SUSPECT_AFTER => StoreState::Up,
                 // A store known only through other stores always appears silent for `SUSPECT_AFTER`. That alone must
                 // not make it dead.
-                _ if silent < self.dead_after.max(SUSPECT_AFTER + TICK) => StoreState::Suspect,
+                _ if silent_for < self.dead_after.max(SUSPECT_AFTER + TICK) => StoreState::Suspect,
                 _ => StoreState::Dead,
             };
             store_states.insert(store, health);
@@ -247,15 +249,15 @@ impl Driver {
         let responses: Vec<_> = join_all(polls).await.into_iter().filter_map(Result::ok).collect();
         let (mut found, changes) = self.store.unhealthy_replicas().await;
         let mut reports = state.reports.clone();
-        reports.insert(self.store.store(), StoreReport { changes, full: self.store.is_disk_full() });
+        reports.insert(self.store.store(), StoreReport { changes, disk_full: self.store.is_disk_full() });
         let mut others = Vec::new();
         for (store, response) in responses {
             if reaches_majority(&response.reached, &reached) {
                 state.unresponsive.remove(&store);
                 others.push(response.reached);
             }
-            reports.insert(store, StoreReport { changes: response.changes, full: response.disk_full });
-            // The first range has no addressing record, so its newest descriptor must come from the stores that host
+            reports.insert(store, StoreReport { changes: response.changes, disk_full: response.disk_full });
+            // The meta1 range has no addressing record, so its newest descriptor must come from the stores that host
             // it.
             if let Some(Ok(root)) = response.root.map(RangeDescriptor::try_from) {
                 self.peers.directory.learn_root(root);
@@ -288,8 +290,9 @@ impl Driver {
     }
 }
 
-/// Returns whether a responding store reaches more than half of the stores that this node reaches. Each node dials its
-/// own connections, so a store that can only accept them receives leaders' messages but can never reply.
+/// Returns whether the stores that a responder `reaches` include more than half of those that this node has `reached`.
+/// Each node dials its own connections, so a store that can only accept them receives leaders' messages but can never
+/// reply.
 fn reaches_majority(reaches: &[u64], reached: &BTreeSet<StoreId>) -> bool {
     let common = reaches.iter().filter(|store| reached.contains(&StoreId(**store))).count();
     // Older versions do not report which stores they reach.
@@ -317,8 +320,8 @@ async fn execute(router: Router, start: Key, operator: Operator) -> (RangeId, bo
     let Operator { range, urgency, target, .. } = operator;
     tracing::debug!(%range, ?urgency, ?target, "starting operator");
     let deadline = router.clock().mono() + OPERATOR_TIMEOUT;
-    let done = router.change_replicas(&start, target, deadline).await;
-    match &done {
+    let result = router.change_replicas(&start, target, deadline).await;
+    match &result {
         Ok(_) => metrics::counter!("flotilla_operators_done_total").increment(1),
         Err(error) => {
             tracing::info!(%range, ?urgency, %error, "operator failed");
@@ -327,7 +330,7 @@ async fn execute(router: Router, start: Key, operator: Operator) -> (RangeId, bo
             tokio::time::sleep(TICK).await;
         }
     }
-    (range, done.is_ok())
+    (range, result.is_ok())
 }
 
 #[cfg(test)]
@@ -393,9 +396,9 @@ mod tests {
         let chosen =
             |state: &DriverState| check(&with_a_learner_on_4(state), &CheckerConfig::default())[0].target.clone();
         assert_eq!(chosen(&state).voters, [1, 3, 4].map(StoreId).into(), "the learner is there already");
-        state.reports.insert(StoreId(4), StoreReport { changes: 0, full: true });
+        state.reports.insert(StoreId(4), StoreReport { changes: 0, disk_full: true });
         assert_eq!(chosen(&state).voters, [1, 3, 5].map(StoreId).into());
-        state.reports.insert(StoreId(2), StoreReport { changes: 0, full: true });
+        state.reports.insert(StoreId(2), StoreReport { changes: 0, disk_full: true });
         assert_eq!(state.store_state(StoreId(2)), StoreState::Dead, "an old report does not keep a store alive");
     }
 }

@@ -34,6 +34,7 @@ impl RangeIds {
     }
 }
 
+/// Reserves the next `BLOCK_SIZE` IDs by compare-and-swap on the counter. `deadline` is a monotonic time.
 async fn reserve_block(router: &Router, deadline: Duration) -> Result<Range<u64>, KvError> {
     let key = keys::system("range_ids");
     loop {

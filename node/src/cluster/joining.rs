@@ -1,5 +1,5 @@
-//! How a fresh node becomes a member: it bootstraps a cluster on `flotilla init`, or joins one through the nodes in
-//! `--join`.
+//! How a fresh node (one without a store) becomes a member: it bootstraps a cluster on `flotilla init`, or joins one
+//! through the nodes in `--join`.
 //!
 //! A node does exactly one of the two, once. Before it bootstraps, it verifies that no node in `--join` has a cluster,
 //! so that a repeated or concurrent `init` cannot create a second one.
@@ -91,7 +91,7 @@ impl InitHandler {
         *lock(&self.state) = InitState::Member(cluster);
     }
 
-    fn joining(&self) {
+    fn set_joining(&self) {
         *lock(&self.state) = InitState::Joining;
     }
 }
@@ -140,7 +140,7 @@ async fn join_cluster(
             };
             match request_join(address, request).await.and_then(|response| accept_join_response(response, peers)) {
                 Ok(membership) => {
-                    handler.joining();
+                    handler.set_joining();
                     return membership;
                 }
                 Err(status) => {
@@ -231,6 +231,7 @@ pub(super) async fn rediscover_peers(cluster: Arc<Cluster>, join: Vec<String>) {
     }
 }
 
+/// Returns the members in `response`, other than `local`, whose addresses this node should adopt.
 fn trusted_members(
     response: wire::RootResponse,
     cluster: ClusterId,
@@ -255,6 +256,7 @@ async fn request_join(address: &str, request: wire::JoinRequest) -> Result<wire:
     with_timeout(async { PeerClient::new(connect(address).await?).join(request).await }).await
 }
 
+/// Fetches the cluster ID, the members and the meta1 descriptor that the node at `address` knows.
 async fn request_root(address: &str) -> Result<wire::RootResponse, Status> {
     with_timeout(async { PeerClient::new(connect(address).await?).root(wire::RootRequest {}).await }).await
 }

@@ -58,6 +58,7 @@ pub struct Cluster {
     router: Router,
     peers: Arc<Peers>,
     store: StoreHandle,
+    /// Allocator of range IDs.
     ids: RangeIds,
     /// Whether this node has recorded its current addresses in the registry since it started.
     registered: AtomicBool,
@@ -300,8 +301,8 @@ impl JoinHandler for Cluster {
             )));
         }
         let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
-        // The first node may not have registered yet. Register it first, so that the joining node does not get its
-        // store ID.
+        // If the registry is empty, this node bootstrapped the cluster and has not registered yet. Register it first,
+        // so that the joining node does not get its store ID.
         let local = (self.local.uuid, &self.local.contact);
         let register = |registry: &mut Registry| {
             if registry.members.is_empty() {

@@ -37,14 +37,16 @@ pub struct RangeWorker {
     /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
     push_receiver: Mutex<Option<mpsc::Receiver<Push>>>,
-    /// Wakes the placement driver when a descriptor changed or a replica was quarantined.
+    /// Wakes the placement driver when a descriptor changed, this store became a leader, or a replica was quarantined.
     pub(super) placement_changed: Notify,
     directory: Arc<Directory>,
 }
 
 #[derive(Default)]
 struct Pending {
+    /// Descriptors to write to their addressing records.
     descriptors: BTreeMap<RangeId, RangeDescriptor>,
+    /// For each requesting range, the key whose current owner must be looked up.
     lookups: BTreeMap<RangeId, Key>,
 }
 

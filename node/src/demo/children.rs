@@ -60,7 +60,9 @@ struct Ports {
 pub(super) struct Children {
     dir: PathBuf,
     ports: Vec<Ports>,
+    /// The client address of each node.
     clients: Vec<String>,
+    /// The process of each node, or `None` while the node is killed.
     children: Vec<Option<Child>>,
 }
 
@@ -129,6 +131,7 @@ impl Children {
         Ok(())
     }
 
+    /// Fails if node `n` has exited without being killed by the demo.
     fn check(&mut self, n: usize) -> Result<(), ChildError> {
         let Some(child) = &mut self.children[n] else { return Ok(()) };
         let Some(status) = child.try_wait().map_err(system("check a node's process"))? else { return Ok(()) };
@@ -200,10 +203,11 @@ impl Children {
 /// Picks free ports for `count` nodes. Another process may take one before the node binds it; the node then exits with
 /// an error.
 fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
-    let held: Vec<TcpListener> = (0..count * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
+    let listeners: Vec<TcpListener> =
+        (0..count * 3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     let addresses: Vec<String> =
-        held.iter().map(|held| Ok(held.local_addr()?.to_string())).collect::<std::io::Result<_>>()?;
-    let node = |three: &[String]| Ports { client: three[0].clone(), peer: three[1].clone(), http: three[2].clone() };
+        listeners.iter().map(|listener| Ok(listener.local_addr()?.to_string())).collect::<std::io::Result<_>>()?;
+    let node = |chunk: &[String]| Ports { client: chunk[0].clone(), peer: chunk[1].clone(), http: chunk[2].clone() };
     Ok(addresses.chunks_exact(3).map(node).collect())
 }
 

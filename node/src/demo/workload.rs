@@ -41,13 +41,14 @@ pub(super) struct Written {
 /// The acknowledged writes of one range, and the times of their acknowledgements.
 #[derive(Default)]
 struct RangeLog {
-    at: Vec<Instant>,
+    ack_times: Vec<Instant>,
     acknowledged: BTreeMap<Bytes, Bytes>,
 }
 
 struct Shared {
     range_logs: Vec<Mutex<RangeLog>>,
     ambiguous: AtomicUsize,
+    /// Sequence number of the next key to write.
     next: AtomicUsize,
     stop: AtomicBool,
 }
@@ -74,7 +75,7 @@ impl Workload {
     }
 
     pub(super) fn acknowledged(&self) -> usize {
-        (0..self.shared.range_logs.len()).map(|range| self.shared.range_log(range).at.len()).sum()
+        (0..self.shared.range_logs.len()).map(|range| self.shared.range_log(range).ack_times.len()).sum()
     }
 
     /// Waits until `count` writes have been acknowledged in total.
@@ -90,14 +91,15 @@ impl Workload {
     }
 
     /// Waits until every range has acknowledged a write at least 500 ms after the kill.
-    pub(super) async fn wait_recovered(&self, killed: Instant, timeout: Duration) -> Result<(), DemoError> {
+    pub(super) async fn wait_recovered(&self, killed_at: Instant, timeout: Duration) -> Result<(), DemoError> {
         // Responses that were already in flight at the kill do not show that a range has recovered.
-        let alive = killed + Duration::from_millis(500);
+        let recovered_after = killed_at + Duration::from_millis(500);
         loop {
-            let stalled = (0..self.shared.range_logs.len())
-                .find(|range| self.shared.range_log(*range).at.last().is_none_or(|last| *last < alive));
+            let stalled = (0..self.shared.range_logs.len()).find(|range| {
+                self.shared.range_log(*range).ack_times.last().is_none_or(|last| *last < recovered_after)
+            });
             let Some(stalled) = stalled else { return Ok(()) };
-            if killed.elapsed() > timeout {
+            if killed_at.elapsed() > timeout {
                 return Err(DemoError::Timeout(format!("writes to {} to resume", prefix(stalled))));
             }
             tokio::time::sleep(POLL_INTERVAL / 10).await;
@@ -105,11 +107,12 @@ impl Workload {
     }
 
     /// Returns each range's longest pause since its last acknowledgement before the kill.
-    pub(super) fn gaps(&self, killed: Instant) -> Vec<Gap> {
+    pub(super) fn gaps(&self, killed_at: Instant) -> Vec<Gap> {
         let gap = |range| {
             let range_log = self.shared.range_log(range);
-            let before = range_log.at.partition_point(|at| *at <= killed).saturating_sub(1);
-            let longest = range_log.at[before..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
+            let before = range_log.ack_times.partition_point(|at| *at <= killed_at).saturating_sub(1);
+            let longest =
+                range_log.ack_times[before..].windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default();
             Gap { prefix: prefix(range), longest }
         };
         (0..self.shared.range_logs.len()).map(gap).collect()
@@ -142,7 +145,7 @@ async fn write(shared: Arc<Shared>, client: Client, range: usize) {
         match client.put(key.clone(), value.clone()).await {
             Ok(_) => {
                 let mut range_log = shared.range_log(range);
-                range_log.at.push(Instant::now());
+                range_log.ack_times.push(Instant::now());
                 range_log.acknowledged.insert(key, value);
             }
             Err(error) => {

@@ -20,7 +20,7 @@ use crate::observability::http::cpu_seconds;
 use crate::store::StoreConfig;
 
 /// Size of one write, in bytes: a 256-byte value plus its key, request ID and timestamp.
-const BYTES: usize = 320;
+const WRITE_BYTES: usize = 320;
 /// Number of ranges in the Raft log. Matches the number into which `flotilla-bench` splits its keys.
 const RANGES: u64 = 32;
 /// Number of distinct RocksDB keys, which are written in random order.
@@ -29,9 +29,11 @@ const KEYS: u64 = 1_000_000;
 /// The result of one measurement, printed as a line of JSON.
 #[derive(Serialize)]
 struct Measurement {
+    /// The component measured: `sync` (a plain file), `log` (the Raft log) or `engine` (RocksDB).
     part: &'static str,
     /// Number of writes per batch.
-    at_once: u16,
+    #[serde(rename = "at_once")]
+    batch_size: u16,
     writes: u64,
     seconds: f64,
     /// CPU time of the whole process, which includes background flushes and compactions.
@@ -41,21 +43,21 @@ struct Measurement {
 pub(super) fn measure(dir: &Path, batch_sizes: &[u16], duration: Duration) -> Result<(), MicrobenchError> {
     std::fs::create_dir_all(dir)?;
     let mut file = File::create(dir.join("file"))?;
-    for at_once in batch_sizes {
-        let bytes = random_bytes(BYTES * usize::from(*at_once));
-        print(&repeat("sync", *at_once, duration, || {
+    for batch_size in batch_sizes {
+        let bytes = random_bytes(WRITE_BYTES * usize::from(*batch_size));
+        print(&repeat("sync", *batch_size, duration, || {
             file.write_all(&bytes)?;
             Ok(file.sync_data()?)
         })?)?;
     }
     let mut log = Log::open(&dir.join("log"))?;
-    for at_once in batch_sizes {
-        print(&repeat("log", *at_once, duration, || log.append(*at_once))?)?;
+    for batch_size in batch_sizes {
+        print(&repeat("log", *batch_size, duration, || log.append(*batch_size))?)?;
     }
     let engine = RocksEngine::open(&dir.join("engine"), StoreConfig::default().engine)?;
-    let mut number = 0;
-    for at_once in batch_sizes {
-        print(&repeat("engine", *at_once, duration, || write(&engine, *at_once, &mut number))?)?;
+    let mut last_wall = 0;
+    for batch_size in batch_sizes {
+        print(&repeat("engine", *batch_size, duration, || write(&engine, *batch_size, &mut last_wall))?)?;
     }
     Ok(())
 }
@@ -67,18 +69,18 @@ fn print(measurement: &Measurement) -> Result<(), std::io::Error> {
 /// Calls `write` repeatedly for `duration`. Each call must write one batch.
 fn repeat(
     part: &'static str,
-    at_once: u16,
+    batch_size: u16,
     duration: Duration,
     mut write: impl FnMut() -> Result<(), MicrobenchError>,
 ) -> Result<Measurement, MicrobenchError> {
     let (started, cpu, mut writes) = (Instant::now(), cpu_seconds(), 0);
     while started.elapsed() < duration {
         write()?;
-        writes += u64::from(at_once);
+        writes += u64::from(batch_size);
     }
     Ok(Measurement {
         part,
-        at_once,
+        batch_size,
         writes,
         seconds: started.elapsed().as_secs_f64(),
         cpu_seconds: cpu_seconds() - cpu,
@@ -88,6 +90,7 @@ fn repeat(
 /// A Raft log whose entries are spread evenly over `RANGES` ranges.
 struct Log {
     log: EngineLog,
+    /// Number of entries appended so far, over all ranges.
     seq: u64,
     data: Bytes,
 }
@@ -103,7 +106,7 @@ impl Log {
             hard: HardState::default(),
         };
         log.write(&LogBatch { ops: (1..=RANGES).map(create).collect() })?;
-        Ok(Self { log, seq: 0, data: random_bytes(BYTES) })
+        Ok(Self { log, seq: 0, data: random_bytes(WRITE_BYTES) })
     }
 
     /// Appends `count` entries to the ranges in round-robin order, with a single fsync.
@@ -120,14 +123,14 @@ impl Log {
     }
 }
 
-/// Writes `count` MVCC versions in one batch.
-fn write(engine: &RocksEngine, count: u16, number: &mut u64) -> Result<(), MicrobenchError> {
+/// Writes `count` MVCC versions in one batch. `last_wall` is a counter that gives each version a new timestamp.
+fn write(engine: &RocksEngine, count: u16, last_wall: &mut u64) -> Result<(), MicrobenchError> {
     let mut batch = WriteBatch::default();
-    let value = random_bytes(BYTES);
+    let value = random_bytes(WRITE_BYTES);
     for _ in 0..count {
-        *number += 1;
+        *last_wall += 1;
         let key = Key::new(format!("sample/{:012}", rand::random_range(0..KEYS)).into_bytes());
-        batch.put(keys::version(&key, Timestamp { wall: *number, logical: 0 }), value.clone());
+        batch.put(keys::version(&key, Timestamp { wall: *last_wall, logical: 0 }), value.clone());
     }
     Ok(engine.write(&batch)?)
 }

@@ -63,7 +63,7 @@ pub(super) async fn dial(peers: &Peers, peer: StoreId) -> Result<TcpStream, Stat
     // Unlike the connector's own timeout, this one includes name resolution.
     match timeout(CONNECT_TIMEOUT, tcp().oneshot(uri)).await {
         Ok(connected) => connected.map(TokioIo::into_inner).map_err(|error| unreachable(&address, &error)),
-        Err(late) => Err(unreachable(&address, &late)),
+        Err(elapsed) => Err(unreachable(&address, &elapsed)),
     }
 }
 
@@ -78,7 +78,7 @@ fn tcp() -> HttpConnector {
 }
 
 fn unreachable(address: &str, error: &dyn std::error::Error) -> Status {
-    Status::unavailable(format!("{address}: {}", chain(error)))
+    Status::unavailable(format!("{address}: {}", error_chain(error)))
 }
 
 fn address(peers: &Peers, peer: StoreId) -> Result<String, Status> {
@@ -87,7 +87,7 @@ fn address(peers: &Peers, peer: StoreId) -> Result<String, Status> {
 }
 
 /// Formats an error with its chain of causes, because tonic's own message is only "transport error".
-fn chain(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
@@ -113,11 +113,11 @@ pub(super) async fn maintain<F>(
     F: Future<Output = Status>,
 {
     let mut pause = BACKOFF_MIN;
-    let mut logged: Option<String> = None;
-    let mut called = link.called.subscribe();
+    let mut last_reason: Option<String> = None;
+    let mut peer_connected = link.peer_connected.subscribe();
     loop {
-        called.mark_unchanged();
-        let begun = peers.clock.mono();
+        peer_connected.mark_unchanged();
+        let started_at = peers.clock.mono();
         let cause = run(Arc::clone(&peers), Arc::clone(&link)).await;
         if peers.stopping() {
             return;
@@ -126,15 +126,15 @@ pub(super) async fn maintain<F>(
             peers.fenced(cause.message());
         }
         // Log only when the reason changes, and not on every attempt.
-        if logged.as_deref() != Some(cause.message()) {
+        if last_reason.as_deref() != Some(cause.message()) {
             tracing::info!(peer = %link.peer, class = class.name(), reason = cause.message(), "not connected to peer");
-            logged = Some(cause.message().to_owned());
+            last_reason = Some(cause.message().to_owned());
         }
-        let lasted = peers.clock.mono().saturating_sub(begun);
+        let lasted = peers.clock.mono().saturating_sub(started_at);
         pause = if lasted > BACKOFF_MAX { BACKOFF_MIN } else { (pause * 2).min(BACKOFF_MAX) };
         let jittered = pause.mul_f64(rand::rng().random_range(0.5..1.0));
         tokio::select! {
-            () = back_off(jittered, &mut called) => {}
+            () = back_off(jittered, &mut peer_connected) => {}
             () = peers.stop.cancelled() => return,
         }
     }
@@ -142,9 +142,9 @@ pub(super) async fn maintain<F>(
 
 /// Waits before reconnecting. An incoming connection from the peer cuts the wait short, because the peer is back and
 /// its replicas need this node's messages.
-async fn back_off(pause: Duration, called: &mut watch::Receiver<()>) {
+async fn back_off(pause: Duration, peer_connected: &mut watch::Receiver<()>) {
     tokio::time::sleep(BACKOFF_MIN.min(pause)).await;
-    let _ = timeout(pause.saturating_sub(BACKOFF_MIN), called.changed()).await;
+    let _ = timeout(pause.saturating_sub(BACKOFF_MIN), peer_connected.changed()).await;
 }
 
 /// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
@@ -198,6 +198,7 @@ struct HeartbeatSender {
     link: Arc<Link>,
     /// The incarnations of the liveness outbox and the Raft heartbeat outbox.
     incarnations: (u64, u64),
+    /// Whether the next frame is the first, which carries only the handshake.
     first: bool,
 }
 
@@ -205,7 +206,7 @@ impl HeartbeatSender {
     async fn next(mut self) -> Option<(wire::HeartbeatFrame, Self)> {
         let mut frame = wire::HeartbeatFrame::default();
         if std::mem::take(&mut self.first) {
-            frame.handshake = Some(self.peers.me()?.handshake(self.link.peer));
+            frame.handshake = Some(self.peers.local_node()?.handshake(self.link.peer));
         } else {
             let items = tokio::select! {
                 biased;
@@ -247,9 +248,9 @@ mod tests {
     #[tokio::test]
     async fn incoming_connection_cuts_the_backoff_short() {
         let caller = watch::Sender::default();
-        let mut called = caller.subscribe();
+        let mut peer_connected = caller.subscribe();
         caller.send_replace(());
-        let waited = timeout(Duration::from_secs(60), back_off(Duration::from_secs(3600), &mut called));
+        let waited = timeout(Duration::from_secs(60), back_off(Duration::from_secs(3600), &mut peer_connected));
         assert!(waited.await.is_ok());
     }
 }

@@ -90,7 +90,7 @@ pub(super) fn liveness_heartbeat_to_wire(heartbeat: &Heartbeat) -> wire::Livenes
         support_ns: nanoseconds(heartbeat.support_duration),
         observed_clock: Some(heartbeat.observed_clock.into()),
         support_hints: hints
-            .map(|g| wire::SupportHint { store_id: g.store.0, boot: g.boot, active: g.active })
+            .map(|hint| wire::SupportHint { store_id: hint.store.0, boot: hint.boot, active: hint.active })
             .collect(),
         request_sent_ns: nanoseconds(heartbeat.request_sent_at),
         disk_full: heartbeat.disk_full,
@@ -105,7 +105,7 @@ pub(super) fn liveness_heartbeat_from_wire(heartbeat: wire::LivenessHeartbeat) -
         support_duration: Duration::from_nanos(heartbeat.support_ns),
         observed_clock: heartbeat.observed_clock.map_or(Timestamp::ZERO, Into::into),
         support_hints: hints
-            .map(|g| SupportHint { store: StoreId(g.store_id), boot: g.boot, active: g.active })
+            .map(|hint| SupportHint { store: StoreId(hint.store_id), boot: hint.boot, active: hint.active })
             .collect(),
         request_sent_at: Duration::from_nanos(heartbeat.request_sent_ns),
         disk_full: heartbeat.disk_full,
@@ -141,7 +141,7 @@ pub(super) fn hash_to_wire(chunked: &ChunkedHash) -> wire::HashResponse {
     }
 }
 
-/// Returns `None` if the peer has no hash for the range.
+/// Returns `None` if the peer has not computed the hash yet.
 pub(crate) fn hash_from_wire(response: wire::HashResponse) -> Option<ChunkedHash> {
     let hash = response.hash?;
     Some(ChunkedHash {

@@ -36,7 +36,7 @@ struct MemberRecord {
     member: Member,
     /// The highest boot count seen in the node's handshakes.
     boot: u32,
-    /// The nonce of the process with that boot count, or 0 if there has been no handshake.
+    /// The random number that identifies the process with that boot count, or 0 if there has been no handshake.
     nonce: u64,
     /// The highest log sequence number that the node has reported as synced.
     synced: LogSeq,
@@ -153,9 +153,9 @@ impl Directory {
     /// nodes that both moved while they were down cannot reach each other to correct them.
     pub fn learn(&self, members: Vec<Member>) {
         let mut state = self.state();
-        let mut new = false;
+        let mut any_changed = false;
         for member in members {
-            new |= match state.members.get_mut(&member.store) {
+            any_changed |= match state.members.get_mut(&member.store) {
                 Some(known) if known.member.uuid == member.uuid => {
                     let changed = !known.verified && known.member != member;
                     if changed {
@@ -171,7 +171,7 @@ impl Directory {
             };
         }
         drop(state);
-        if new {
+        if any_changed {
             self.notify();
         }
     }
@@ -193,8 +193,8 @@ impl Directory {
         if known.member.uuid != presented {
             return Err(HandshakeError::OtherDirectory { store, known: known.member.uuid, presented });
         }
-        let other = boot == known.boot && known.nonce != 0 && known.nonce != nonce;
-        if boot < known.boot || other {
+        let other_process = boot == known.boot && known.nonce != 0 && known.nonce != nonce;
+        if boot < known.boot || other_process {
             return Err(HandshakeError::Copy { store, known: known.boot, presented: boot });
         }
         // Compare only across boots. Within one boot, `recovered` stays fixed while the synced position advances.

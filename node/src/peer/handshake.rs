@@ -24,6 +24,7 @@ const FENCED: &str = "flotilla-fenced";
 #[derive(Debug, Clone)]
 pub(super) struct LocalNode {
     pub(super) identity: Identity,
+    /// Number of times that the store has been started, including this run.
     pub(super) boot: u32,
     /// Chosen at random at process start. It distinguishes two processes with the same boot count.
     pub(super) nonce: u64,
@@ -41,8 +42,8 @@ pub(super) struct Caller {
 }
 
 impl LocalNode {
-    /// Builds the handshake for a connection to store `called`.
-    pub(super) fn handshake(&self, called: StoreId) -> wire::Handshake {
+    /// Builds the handshake for a connection to store `target`.
+    pub(super) fn handshake(&self, target: StoreId) -> wire::Handshake {
         wire::Handshake {
             cluster_id: self.identity.cluster.0.to_vec().into(),
             store_uuid: self.identity.uuid.0.to_vec().into(),
@@ -51,7 +52,7 @@ impl LocalNode {
             nonce: self.nonce,
             contact: Some((&self.contact).into()),
             max_offset_ns: nanoseconds(self.max_offset),
-            called_store_id: called.0,
+            called_store_id: target.0,
             recovered: self.recovered.0,
         }
     }
@@ -91,10 +92,10 @@ impl LocalNode {
                 LogSeq(handshake.recovered),
             )
             .map_err(|error| rejection(&error))?;
-        let called = StoreId(handshake.called_store_id);
-        if called != self.identity.store {
+        let target = StoreId(handshake.called_store_id);
+        if target != self.identity.store {
             return Err(Status::not_found(format!(
-                "{store} tried to reach {called}, but this address now belongs to {}",
+                "{store} tried to reach {target}, but this address now belongs to {}",
                 self.identity.store
             )));
         }
@@ -135,13 +136,14 @@ impl RejectionLog {
 
 /// Verifies that a caller uses the same maximum clock offset. Uncertainty intervals and leases are only safe if all
 /// nodes agree on it.
-pub(crate) fn check_offset(theirs_ns: u64, ours: Duration) -> Result<(), Status> {
-    if theirs_ns == nanoseconds(ours) {
+pub(crate) fn check_offset(remote_ns: u64, local_offset: Duration) -> Result<(), Status> {
+    if remote_ns == nanoseconds(local_offset) {
         return Ok(());
     }
-    let theirs = Duration::from_nanos(theirs_ns);
+    let remote_offset = Duration::from_nanos(remote_ns);
     Err(Status::failed_precondition(format!(
-        "this node runs with --max-offset {ours:?}, the caller with {theirs:?}: it must be the same on all nodes"
+        "this node runs with --max-offset {local_offset:?}, the caller with {remote_offset:?}: it must be the same on \
+         all nodes"
     )))
 }
 

@@ -31,8 +31,9 @@ const HEARTBEAT_ITEMS_MAX: usize = 64 << 10;
 const HEARTBEAT_BYTES_MAX: usize = 8 << 20;
 /// Minimum interval between reports that a peer is unreachable while its messages are being dropped.
 const REPORT_INTERVAL: Duration = Duration::from_millis(500);
-/// A link stops counting as stuck after this long without a sent frame. A link that is really stuck reconnects and
-/// sends again within seconds.
+/// A link is *stuck* if its connections complete their handshakes but their frames are never acknowledged. It stops
+/// counting as stuck after this long without a sent frame, because a link that is really stuck reconnects and sends
+/// again within seconds.
 const STUCK_EXPIRY: Duration = Duration::from_secs(60);
 
 /// An item queued for the Raft connection.
@@ -80,6 +81,7 @@ struct Unacknowledged {
     incarnation: u64,
     /// Whether the peer has responded on the current connection.
     responded: bool,
+    /// The number and monotonic send time of each unacknowledged frame on the current connection, oldest first.
     frames: VecDeque<(u64, Duration)>,
     /// Send times of the first and last frames that earlier connections left unacknowledged. On a path that drops large
     /// packets, each new connection completes its handshake and then gets stuck, so the wait must be measured across
@@ -88,6 +90,7 @@ struct Unacknowledged {
 }
 
 impl Unacknowledged {
+    /// Returns the monotonic time since which an acknowledgement has been outstanding, if one is.
     fn since(&self) -> Option<Duration> {
         let stuck = self.stuck.map(|(first, _)| first);
         if self.incarnation == 0 {
@@ -109,11 +112,13 @@ pub(super) struct Link {
     /// Whether the heartbeat connection is open and the peer has responded on it.
     pub(super) up: AtomicBool,
     /// Notified when the peer connects to this node, which cuts the reconnect backoff short.
-    pub(super) called: watch::Sender<()>,
+    pub(super) peer_connected: watch::Sender<()>,
     next_request: AtomicU64,
+    /// Response channels of the forwarded requests that are queued or sent, by request id.
     waiting: Mutex<HashMap<u64, ResponseSender>>,
     unacknowledged: Mutex<Unacknowledged>,
-    reported: Mutex<Option<Duration>>,
+    /// Monotonic time at which the peer was last reported as unreachable.
+    reported_at: Mutex<Option<Duration>>,
 }
 
 impl Link {
@@ -124,11 +129,11 @@ impl Link {
             heartbeats: Outbox::new(HEARTBEAT_ITEMS_MAX, HEARTBEAT_BYTES_MAX),
             liveness: Outbox::new(64, HEARTBEAT_BYTES_MAX),
             up: AtomicBool::new(false),
-            called: watch::Sender::default(),
+            peer_connected: watch::Sender::default(),
             next_request: AtomicU64::new(1),
             waiting: Mutex::default(),
             unacknowledged: Mutex::default(),
-            reported: Mutex::default(),
+            reported_at: Mutex::default(),
         }
     }
 
@@ -139,10 +144,10 @@ impl Link {
 
     /// Returns whether the peer should be reported as unreachable now, and if so records the report.
     pub(super) fn report_due(&self, mono: Duration) -> bool {
-        let mut reported = lock(&self.reported);
-        let due = reported.is_none_or(|at| mono.saturating_sub(at) >= REPORT_INTERVAL);
+        let mut reported_at = lock(&self.reported_at);
+        let due = reported_at.is_none_or(|at| mono.saturating_sub(at) >= REPORT_INTERVAL);
         if due {
-            *reported = Some(mono);
+            *reported_at = Some(mono);
         }
         due
     }

@@ -50,6 +50,8 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
     }
 }
 
+/// Passes a connection to the gRPC server if it starts like the HTTP/2 preface (`PRI`), and to the Raft server
+/// otherwise.
 async fn dispatch(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<TcpStream>) {
     // Fails only if the caller has already disconnected.
     let _ = connection.set_nodelay(true);

@@ -23,7 +23,7 @@ pub struct Contact {
 impl Contact {
     /// Returns a loopback contact with `port` as the peer port, and the other ports derived from it.
     pub(crate) fn local(port: u16) -> Self {
-        let address = |more: u16| format!("127.0.0.1:{}", port.wrapping_add(more));
+        let address = |offset: u16| format!("127.0.0.1:{}", port.wrapping_add(offset));
         Self {
             peer_address: address(0),
             client_address: address(1000),

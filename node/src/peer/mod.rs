@@ -88,7 +88,7 @@ pub struct Peers {
     clock: Arc<NodeClock>,
     links: DashMap<StoreId, Arc<Link>>,
     metrics: DashMap<StoreId, Arc<PeerMetrics>>,
-    me: OnceLock<LocalNode>,
+    local_node: OnceLock<LocalNode>,
     store: OnceLock<StoreHandle>,
     join_handler: OnceLock<Arc<dyn JoinHandler>>,
     on_fenced: Box<dyn Fn(&str) + Send + Sync>,
@@ -100,6 +100,7 @@ pub struct Peers {
     runtime: Handle,
     tasks: TaskTracker,
     stop: CancellationToken,
+    /// Maximum size of a gRPC message or Raft frame.
     message_bytes_max: usize,
 }
 
@@ -121,7 +122,7 @@ impl Peers {
             clock,
             links: DashMap::new(),
             metrics: DashMap::new(),
-            me: OnceLock::new(),
+            local_node: OnceLock::new(),
             store: OnceLock::new(),
             join_handler: OnceLock::new(),
             on_fenced: Box::new(on_fenced),
@@ -146,7 +147,7 @@ impl Peers {
 
     /// Attaches the node's running store, and starts connecting to peers and accepting their handshakes.
     pub fn attach(self: &Arc<Self>, store: StoreHandle, contact: Contact) {
-        let me = LocalNode {
+        let local_node = LocalNode {
             identity: store.identity(),
             boot: store.boot(),
             nonce: rand::random(),
@@ -154,9 +155,9 @@ impl Peers {
             contact,
             max_offset: self.clock.max_offset(),
         };
-        self.directory.learn(vec![me.member()]);
+        self.directory.learn(vec![local_node.member()]);
         // A node has one store, so only the first call sets these.
-        let _ = self.me.set(me);
+        let _ = self.local_node.set(local_node);
         let _ = self.store.set(store);
         self.spawn(Arc::clone(self).follow_directory());
     }
@@ -192,14 +193,15 @@ impl Peers {
         self.unknown_caller.subscribe()
     }
 
-    /// Performs a handshake with an unknown caller, to find out whether this node is fenced.
+    /// Performs a handshake with an unknown caller, to find out whether this node is fenced (must exit).
     ///
     /// A node restored from an image taken before it had peers connects to no other node, so this is its only way to
     /// learn that its directory has since been started again. A node that reaches any peer would learn that from the
     /// peer, so it skips the handshake and does not trust the unknown caller.
     pub async fn handshake_with(&self, caller: StoreId, address: &str) {
-        let Some(me) = self.me().filter(|_| self.reachable().is_empty()) else { return };
-        let frame = wire::HeartbeatFrame { handshake: Some(me.handshake(caller)), ..wire::HeartbeatFrame::default() };
+        let Some(local_node) = self.local_node().filter(|_| self.reachable().is_empty()) else { return };
+        let frame =
+            wire::HeartbeatFrame { handshake: Some(local_node.handshake(caller)), ..wire::HeartbeatFrame::default() };
         let handshake = async {
             let mut client = wire::peer_client::PeerClient::new(connect(address).await?);
             client.heartbeats(stream::iter([frame])).await
@@ -236,8 +238,8 @@ impl Peers {
         self.clock.max_offset()
     }
 
-    fn me(&self) -> Option<&LocalNode> {
-        self.me.get()
+    fn local_node(&self) -> Option<&LocalNode> {
+        self.local_node.get()
     }
 
     fn store(&self) -> Option<StoreHandle> {
@@ -271,7 +273,7 @@ impl Peers {
         );
     }
 
-    /// Returns the timestamp for a response, or `None` while the store is unready.
+    /// Returns the timestamp for a response, or `None` while the clock cannot issue one.
     fn now(&self) -> Option<v1::Timestamp> {
         self.clock.now().ok().map(Into::into)
     }
@@ -315,7 +317,7 @@ impl Peers {
     }
 
     fn link_to(self: &Arc<Self>, peer: StoreId) {
-        if self.me().is_none_or(|me| me.identity.store == peer) || self.links.contains_key(&peer) {
+        if self.local_node().is_none_or(|local| local.identity.store == peer) || self.links.contains_key(&peer) {
             return;
         }
         let link = Arc::new(Link::new(peer));
@@ -363,6 +365,8 @@ impl Peers {
         self.directory.root()
     }
 
+    /// Returns the meta1 descriptor, and first asks the other members if none is known or the known one is no newer
+    /// than generation `stale`. The result may still be stale.
     async fn find_root(self: Arc<Self>, stale: Option<Generation>) -> Result<RangeDescriptor, String> {
         let newer = |root: &RangeDescriptor| stale.is_none_or(|stale| root.generation > stale);
         if let Some(root) = self.local_root().await.filter(newer) {
@@ -393,15 +397,15 @@ impl Peers {
         let peers = Arc::clone(&self);
         self.spawn(async move {
             let peers = &peers;
-            let me = peers.me().map(|me| me.identity.store);
+            let local_store = peers.local_node().map(|local| local.identity.store);
             let others = peers.directory.members().into_iter().map(|member| member.store);
-            let rpcs = others.filter(|store| Some(*store) != me).map(|peer| async move {
+            let rpcs = others.filter(|store| Some(*store) != local_store).map(|peer| async move {
                 let rpc = |mut client: wire::peer_client::PeerClient<_>| async move {
                     client.root(wire::RootRequest {}).await
                 };
                 let response = peers.call(peer, RPC_TIMEOUT, rpc).await.ok()?.into_inner();
                 // A node of another cluster may have taken over a member's address.
-                peers.cluster().filter(|mine| response.cluster_id == mine.0[..])?;
+                peers.cluster().filter(|cluster| response.cluster_id == cluster.0[..])?;
                 peers.directory.learn_root(RangeDescriptor::try_from(response.descriptor?).ok()?);
                 Some(())
             });
@@ -504,11 +508,11 @@ impl flotilla_kv::Transport for PeerNetwork {
     }
 
     fn distance(&self, to: StoreId) -> usize {
-        let Some(me) = self.0.me() else { return usize::MAX };
-        if me.identity.store == to {
+        let Some(local_node) = self.0.local_node() else { return usize::MAX };
+        if local_node.identity.store == to {
             return 0;
         }
-        self.0.directory.diversity(to, &me.contact.locality).map_or(usize::MAX, |diversity| 1 + diversity)
+        self.0.directory.diversity(to, &local_node.contact.locality).map_or(usize::MAX, |diversity| 1 + diversity)
     }
 
     fn root(&self, stale: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {

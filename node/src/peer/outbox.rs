@@ -28,10 +28,13 @@ pub(super) struct Outbox<T> {
 struct State<T> {
     /// Items with their sizes, which are cached because computing one may traverse the whole item.
     items: VecDeque<(usize, T)>,
+    /// Total size of `items`.
     bytes: usize,
+    /// Whether the queue accepts items.
     open: bool,
     /// Number of times that the queue has been opened.
     incarnation: u64,
+    /// Whether the queue is shut permanently, so that it cannot be reopened.
     closed: bool,
 }
 
@@ -127,16 +130,16 @@ impl<T: ByteSize> Outbox<T> {
 
 impl<T: ByteSize> State<T> {
     fn take(&mut self, bytes_max: usize) -> Vec<T> {
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(&(byte_size, _)) = self.items.front() {
-            if !taken.is_empty() && bytes + byte_size > bytes_max {
+            if !batch.is_empty() && bytes + byte_size > bytes_max {
                 break;
             }
             bytes += byte_size;
-            taken.extend(self.items.pop_front().map(|(_, item)| item));
+            batch.extend(self.items.pop_front().map(|(_, item)| item));
         }
         self.bytes -= bytes;
-        taken
+        batch
     }
 }
 

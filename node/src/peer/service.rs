@@ -42,7 +42,7 @@ impl PeerService {
 }
 
 /// Waits for the first message of a stream, which carries the handshake.
-async fn first<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
+async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     let first = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.message()).await;
     let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the caller's handshake"))??;
     first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))
@@ -58,7 +58,7 @@ impl Peer for PeerService {
         request: Request<Streaming<wire::HeartbeatFrame>>,
     ) -> Result<Response<Self::HeartbeatsStream>, Status> {
         let mut frames = request.into_inner();
-        let opening = first(&mut frames).await?;
+        let opening = first_message(&mut frames).await?;
         let caller = self.peers.admit(opening.handshake)?;
         let store = self.peers.serving_store()?;
         let peers = Arc::clone(&self.peers);
@@ -82,14 +82,14 @@ impl Peer for PeerService {
                 if let Err(fenced) = peers.check_not_superseded(caller) {
                     return Some((Err(fenced), (peers, store, frames)));
                 }
-                // An unready store cannot support its peers, so it must not appear to be up.
+                // A store whose clock issues no timestamps cannot support its peers, so it must not appear up.
                 if peers.now().is_none() {
                     return Some((Err(stalled()), (peers, store, frames)));
                 }
                 peers.metrics(caller.store).class(ConnectionClass::Heartbeats).received.increment(1);
                 if !peers.forward_clock(caller.store, frame.now) {
-                    // This node's clock may be the wrong one, and the replies' clock measurements are its only way to
-                    // find out.
+                    // This node's clock may be the wrong one, and the clock measurements in heartbeat responses are its
+                    // only way to find out.
                     let replies = frame
                         .replies
                         .into_iter()
@@ -112,7 +112,7 @@ impl Peer for PeerService {
         request: Request<Streaming<wire::SnapshotPart>>,
     ) -> Result<Response<wire::SnapshotResponse>, Status> {
         let mut parts = request.into_inner();
-        let Some(Part::Header(header)) = first(&mut parts).await?.part else {
+        let Some(Part::Header(header)) = first_message(&mut parts).await?.part else {
             return Err(Status::invalid_argument("a snapshot stream must begin with a header"));
         };
         let caller = self.peers.admit(header.handshake.clone())?;
@@ -142,8 +142,8 @@ impl Peer for PeerService {
     }
 
     async fn root(&self, _: Request<wire::RootRequest>) -> Result<Response<wire::RootResponse>, Status> {
-        let me = self.peers.me().map(|me| me.identity);
-        let presented = self.peers.directory.verified().into_iter().chain(me.map(|me| me.store));
+        let identity = self.peers.local_node().map(|local| local.identity);
+        let presented = self.peers.directory.verified().into_iter().chain(identity.map(|identity| identity.store));
         Ok(Response::new(wire::RootResponse {
             cluster_id: self.peers.cluster().map(|cluster| cluster.0.to_vec().into()).unwrap_or_default(),
             descriptor: self.peers.local_root().await.as_ref().map(Into::into),
@@ -259,14 +259,15 @@ fn deliver_heartbeats(store: &StoreHandle, caller: Caller, frame: wire::Heartbea
 impl Peers {
     /// Validates a caller's handshake. Success cuts this node's reconnect backoff to the caller short.
     pub(super) fn admit(&self, handshake: Option<wire::Handshake>) -> Result<Caller, Status> {
-        let me = self.me().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; retry later"))?;
+        let local_node =
+            self.local_node().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; retry later"))?;
         let from = StoreId(handshake.as_ref().map_or(0, |handshake| handshake.store_id));
         let contact = handshake.as_ref().and_then(|handshake| handshake.contact.clone()).unwrap_or_default();
-        let caller = me.admit(handshake, &self.directory);
+        let caller = local_node.admit(handshake, &self.directory);
         match &caller {
             Ok(caller) => {
                 if let Some(link) = self.link(caller.store) {
-                    link.called.send_replace(());
+                    link.peer_connected.send_replace(());
                 }
             }
             Err(status) => {
@@ -287,7 +288,8 @@ impl Peers {
         self.store().ok_or_else(|| Status::unavailable("this node is not serving yet; retry later"))
     }
 
-    /// Fences `caller` if a process with a higher boot count for the same store has connected since its handshake.
+    /// Fails if a process with a higher boot count for the same store has connected since the handshake of `caller`.
+    /// The error fences the caller, which must then exit.
     pub(super) fn check_not_superseded(&self, caller: Caller) -> Result<(), Status> {
         let known = self.directory.boot(caller.store);
         if caller.boot >= known {
@@ -316,7 +318,7 @@ mod tests {
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![LocalNode::local(2, 2).member()]);
         let peers = Peers::new(Arc::clone(&directory), Arc::new(NodeClock::new(Duration::ZERO)), 0, |_| {});
-        assert!(peers.me.set(LocalNode::local(1, 1)).is_ok());
+        assert!(peers.local_node.set(LocalNode::local(1, 1)).is_ok());
         let unknown = peers.unknown_callers();
         let moved = LocalNode::local(2, 20);
         peers.admit(Some(moved.handshake(StoreId(3)))).unwrap_err();

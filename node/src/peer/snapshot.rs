@@ -17,7 +17,7 @@ use super::{Peers, connection, convert};
 use crate::ports::{SnapshotSink, TransferError};
 
 /// Number of frames buffered between the reading thread and the socket, so that reading overlaps with sending.
-const FRAMES: usize = 2;
+const BUFFERED_FRAMES: usize = 2;
 /// Timeout for sending one frame of about 1 MiB. Any usable network is much faster.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the response after the last frame. The receiver must first finish its last SST, which may be large.
@@ -33,7 +33,7 @@ pub(super) struct SnapshotSender {
 
 impl SnapshotSender {
     pub(super) fn open(peers: &Arc<Peers>, to: StoreId, header: SnapshotHeader) -> Self {
-        let (frames, parts) = mpsc::channel(FRAMES);
+        let (frames, parts) = mpsc::channel(BUFFERED_FRAMES);
         let (done, result) = oneshot::channel();
         let (peers, runtime, metrics) = (Arc::clone(peers), peers.runtime.clone(), peers.metrics(to));
         peers.tasks.clone().spawn_on(
@@ -57,11 +57,11 @@ async fn send(
     header: SnapshotHeader,
     parts: mpsc::Receiver<wire::SnapshotPart>,
 ) -> Result<(), Status> {
-    let me = peers.me().ok_or_else(|| Status::unavailable("this node is not a member yet"))?;
+    let local_node = peers.local_node().ok_or_else(|| Status::unavailable("this node is not a member yet"))?;
     let now = peers.clock.now().map_err(|error| Status::unavailable(error.to_string()))?;
     let first = wire::SnapshotPart {
         part: Some(Part::Header(wire::SnapshotHeader {
-            handshake: Some(me.handshake(to)),
+            handshake: Some(local_node.handshake(to)),
             now: Some(now.into()),
             number: header.id.number,
             descriptor: Some((&header.descriptor).into()),

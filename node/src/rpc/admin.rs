@@ -256,8 +256,8 @@ async fn leaders(
     for (node, replicas) in futures::future::join_all(fetches).await {
         for replica in replicas.into_iter().filter(|replica| replica.leads) {
             // If two replicas claim leadership, the one with the higher term wins.
-            let known = leaders.get(&replica.range).is_some_and(|(_, known)| known.term > replica.term);
-            if !known {
+            let superseded = leaders.get(&replica.range).is_some_and(|(_, known)| known.term > replica.term);
+            if !superseded {
                 leaders.insert(replica.range, (node, replica));
             }
         }

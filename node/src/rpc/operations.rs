@@ -123,11 +123,11 @@ pub(super) async fn transact(
     let done = admitted.router.transact(id, &txn, admitted.deadline).await.map_err(|error| kv_status(&error))?;
     let mut results: Vec<_> =
         done.rows.into_iter().map(|row| v1::TransactResult { value: row.map(|row| row.value) }).collect();
-    let read: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
+    let read_bytes: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
     let max = admission.config.limits.request_bytes;
-    if read > max {
+    if read_bytes > max {
         if !txn.branch(done.succeeded).iter().any(ConditionalOp::writes) {
-            let text = format!("response is too large: {read} bytes, the limit is {max}; read fewer keys");
+            let text = format!("response is too large: {read_bytes} bytes, the limit is {max}; read fewer keys");
             return Err(error_status(Reason::TooLarge, &text));
         }
         // The writes have committed, so an error would mislead the client, and a retry would fail the same way. Report

@@ -51,7 +51,7 @@ const HINT_SAMPLES: usize = 4;
 struct AdmittedOp {
     operation_id: u64,
     method: Method,
-    since: Instant,
+    received_at: Instant,
     admitted: Admitted,
     operation: Operation,
 }
@@ -60,13 +60,14 @@ struct AdmittedOp {
 struct Queued {
     operations: std::vec::IntoIter<StreamOperation>,
     router: Router,
-    since: Instant,
+    received_at: Instant,
     /// Arrival time on the router's monotonic clock, from which deadlines are computed.
     arrived: Duration,
 }
 
 /// The limit on one stream's operations in flight. Starts at `IN_FLIGHT_BASE` and grows while operations are stalled.
 struct InFlightLimit {
+    /// The current limit.
     count: usize,
     /// Number of operations started so far.
     started: u64,
@@ -112,9 +113,9 @@ impl InFlightLimit {
         while stall_timer.as_mut().poll(context).is_ready() {
             let progressing = self.finished >= self.count / 8;
             (self.started_at_arm, self.finished) = (self.started, 0);
-            let more = if progressing { 0 } else { slots.spare().min(IN_FLIGHT_BASE) };
-            if more > 0 {
-                self.count += more;
+            let increase = if progressing { 0 } else { slots.spare().min(IN_FLIGHT_BASE) };
+            if increase > 0 {
+                self.count += increase;
                 self.stall_timer = None;
                 return true;
             }
@@ -162,24 +163,24 @@ pub(super) fn serve(
             for op in inbound.admit(limit.count - running.len(), &mut response) {
                 let (admission, seq) = (Arc::clone(&inbound.admission), limit.on_start());
                 running.push(async move {
-                    let AdmittedOp { operation_id, method, since, admitted, operation } = op;
+                    let AdmittedOp { operation_id, method, received_at, admitted, operation } = op;
                     let reply = match operation {
                         Operation::Batch(_) | Operation::Transact(_) => {
                             execute_in_task(admission, admitted, operation).await
                         }
                         operation => execute(&admission, &admitted, operation).await,
                     };
-                    (seq, operation_id, method, since, reply)
+                    (seq, operation_id, method, received_at, reply)
                 });
             }
         }
         let (mut finished, mut size, now) = (0, 0, Instant::now());
         while size < RESPONSE_TARGET_BYTES
-            && let Poll::Ready(Some((seq, operation_id, method, since, reply))) = running.poll_next_unpin(context)
+            && let Poll::Ready(Some((seq, operation_id, method, received_at, reply))) = running.poll_next_unpin(context)
         {
             let reply = reply.and_then(|reply| inbound.add_size(reply, &mut size));
             response.results.push(stream_result(operation_id, reply));
-            inbound.admission.record_latency(method, now.saturating_duration_since(since));
+            inbound.admission.record_latency(method, now.saturating_duration_since(received_at));
             limit.on_finish(seq);
             finished += 1;
         }
@@ -227,7 +228,7 @@ impl Inbound {
                 self.collect_hints(&router, &message.operations);
                 let arrived = router.clock().mono();
                 let operations = message.operations.into_iter();
-                self.queued = Some(Queued { operations, router, since: Instant::now(), arrived });
+                self.queued = Some(Queued { operations, router, received_at: Instant::now(), arrived });
             }
             Err(status) => response.results.extend(reject_all(message.operations.into_iter(), &status)),
         }
@@ -250,7 +251,13 @@ impl Inbound {
             let timeout =
                 self.admission.effective_timeout(Some(timeout_ms).filter(|ms| *ms > 0).map(Duration::from_millis));
             let admitted = Admitted::for_stream(queued.router.clone(), queued.arrived + timeout);
-            ops.push(AdmittedOp { operation_id, method: method(&operation), since: queued.since, admitted, operation });
+            ops.push(AdmittedOp {
+                operation_id,
+                method: method(&operation),
+                received_at: queued.received_at,
+                admitted,
+                operation,
+            });
         }
         if slots < wanted {
             response.results.extend(reject_all(queued.operations.by_ref().take(wanted - slots), &too_many_requests()));

@@ -69,6 +69,7 @@ struct Session {
     admitted: Admitted,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
+    /// Whether a response has carried the handle for `Kv.Outcome`.
     handle_sent: bool,
     /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
     /// partial transaction by accident.
@@ -78,15 +79,17 @@ struct Session {
 /// The client's request stream. Pipelined steps are buffered here rather than in h2, which closes a connection that has
 /// too many small unread frames.
 struct Steps {
-    from: Streaming<v1::TxnRequest>,
+    stream: Streaming<v1::TxnRequest>,
+    /// Results read ahead from `stream`, each with the size that it counts towards `bytes`.
     buffered: VecDeque<(usize, Result<Option<v1::TxnRequest>, Status>)>,
+    /// Total size of `buffered`, limited by `BUFFER_BYTES_MAX`.
     bytes: usize,
 }
 
 impl Steps {
     /// Returns the next step, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<v1::TxnRequest>, Status> {
-        let Some((bytes, next)) = self.buffered.pop_front() else { return self.from.message().await };
+        let Some((bytes, next)) = self.buffered.pop_front() else { return self.stream.message().await };
         self.bytes -= bytes;
         next
     }
@@ -94,7 +97,7 @@ impl Steps {
     /// Reads ahead until the buffer is full. Never completes, so it can run in a `select!` beside any other future.
     async fn read_ahead<T>(&mut self) -> T {
         while self.bytes < BUFFER_BYTES_MAX {
-            let next = self.from.message().await;
+            let next = self.stream.message().await;
             // The end of the stream, or an error, counts as a full buffer so that nothing is read after it.
             let bytes =
                 if let Ok(Some(step)) = &next { step.encoded_len().max(STEP_BYTES_MIN) } else { BUFFER_BYTES_MAX };
@@ -114,7 +117,7 @@ pub(super) async fn serve(
     sender: mpsc::Sender<Result<v1::TxnResponse, Status>>,
 ) {
     let stop = admission.stop.clone();
-    let mut steps = Steps { from: steps, buffered: VecDeque::new(), bytes: 0 };
+    let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0 };
     let mut session =
         Session { admission, admitted, txn: None, savepoints: Vec::new(), handle_sent: false, failures: 0 };
     let ended = loop {
@@ -130,12 +133,12 @@ pub(super) async fn serve(
             Ok(None) => return,
             Err(status) => break decode_error(&status),
         };
-        let commits = matches!(request.step, Some(Step::Commit(_)));
+        let is_commit = matches!(request.step, Some(Step::Commit(_)));
         let reply = tokio::select! {
             reply = session.step(request) => reply,
             reply = steps.read_ahead() => reply,
             () = sender.closed() => return,
-            () = stop.cancelled(), if !commits => break not_serving("node is shutting down"),
+            () = stop.cancelled(), if !is_commit => break not_serving("node is shutting down"),
         };
         let reply = reply.unwrap_or_else(|StepError(failure)| {
             session.failures += 1;
@@ -224,7 +227,7 @@ impl Session {
 
     async fn execute(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Reply, StepError> {
         let admission = &self.admission;
-        let time = deadline.saturating_sub(self.admitted.router.clock().mono());
+        let remaining = deadline.saturating_sub(self.admitted.router.clock().mono());
         Ok(match step {
             Step::Get(get) => {
                 let key = admission.user_key(&get.key)?;
@@ -239,7 +242,7 @@ impl Session {
             Step::Put(put) => {
                 let key = admission.user_key(&put.key)?;
                 admission.check_value(&put.value)?;
-                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), time).await?;
+                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), remaining).await?;
                 txn.write(key, Some(put.value), wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
@@ -263,7 +266,7 @@ impl Session {
                 let key = admission.user_key(&body)?;
                 expected.iter().chain(&new).try_for_each(|value| admission.check_value(value))?;
                 let values: usize = expected.iter().chain(&new).map(Bytes::len).sum();
-                let _memory = admission.reserve_txn_memory(body.len() + values, time).await?;
+                let _memory = admission.reserve_txn_memory(body.len() + values, remaining).await?;
                 let (swapped, actual) = txn.compare_and_set(key, expected, new, wait, deadline).await?;
                 Reply::Compared(v1::TxnCompared { swapped, actual })
             }

@@ -21,7 +21,7 @@ use crate::store::{Identity, StoreHandle};
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_INITIALIZED: &str = "node is not initialized";
 
-/// The state of the node that is shared with its services. `parts` is empty until the store is open.
+/// The state of the node that is shared with its services. `components` is empty until the store is open.
 pub(super) struct NodeState {
     clock: Arc<NodeClock>,
     init_handler: Arc<InitHandler>,

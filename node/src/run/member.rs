@@ -54,9 +54,12 @@ pub(super) struct Member {
     pub(super) store: StoreHandle,
     pub(super) router: Router,
     pub(super) cluster: Arc<Cluster>,
+    /// Owns the store's threads. `store` is only a handle to it.
     owner: Store,
+    /// The cluster's background tasks.
     tasks: JoinSet<()>,
     background: Arc<BackgroundTasks>,
+    /// The thread that saves the peer directory.
     saver: JoinHandle<()>,
     stop_saver: CancellationToken,
 }

@@ -107,6 +107,7 @@ pub enum Progress {
 
 /// A running node. Call [`Node::stop`] to shut it down; dropping it does not transfer leaderships.
 pub struct Node {
+    /// The bound client address and peer address, in that order.
     addresses: [SocketAddr; 2],
     http: Option<SocketAddr>,
     context: Arc<NodeState>,

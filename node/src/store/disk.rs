@@ -83,8 +83,11 @@ pub(crate) struct DiskMonitor {
 /// The result of a disk space check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DiskState {
+    /// Free space is above the watermark.
     Healthy,
+    /// Free space is below the watermark, so user writes are rejected.
     Low,
+    /// Almost no space is free and the reserve is already released, so the process must exit.
     Full,
 }
 
@@ -101,7 +104,8 @@ impl DiskMonitor {
         Ok(if free < self.reserve_bytes / 4 { DiskState::Full } else { DiskState::Low })
     }
 
-    /// Checks the disk, and returns its state and the time until the next check. `low_space` is the previous result.
+    /// Checks the disk, and returns its state and the time until the next check. `low_space` is whether the previous
+    /// check returned `Low`.
     pub(crate) fn poll(&self, low_space: bool) -> io::Result<(DiskState, Duration)> {
         let space = self.probe.space(&self.dir)?;
         let spare = space.free.saturating_sub(watermark(space.total, self.reserve_bytes));
@@ -121,8 +125,8 @@ impl DiskMonitor {
             return Ok(DiskState::Low);
         }
         // Hysteresis: without it, every file that is created or deleted near the watermark would flip the state.
-        let enough = if low_space { threshold + threshold / 8 } else { threshold };
-        if space.free < enough {
+        let required_free = if low_space { threshold + threshold / 8 } else { threshold };
+        if space.free < required_free {
             return Ok(DiskState::Low);
         }
         if let Err(error) = self.reserve.hold() {
@@ -131,8 +135,14 @@ impl DiskMonitor {
         Ok(DiskState::Healthy)
     }
 
-    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `published`.
-    pub(crate) fn run(self, stop: &Receiver<()>, mailbox: &Mailbox, published: &AtomicBool, on_failure: &OnFailure) {
+    /// Polls the disk until `stop` disconnects, and publishes changes to `mailbox` and `low_space_flag`.
+    pub(crate) fn run(
+        self,
+        stop: &Receiver<()>,
+        mailbox: &Mailbox,
+        low_space_flag: &AtomicBool,
+        on_failure: &OnFailure,
+    ) {
         let mut low_space = false;
         loop {
             let mut pause = POLL_INTERVAL_MIN;
@@ -150,7 +160,7 @@ impl DiskMonitor {
                         } else {
                             tracing::info!("free disk space is above the watermark again");
                         }
-                        published.store(low_space, Ordering::Relaxed);
+                        low_space_flag.store(low_space, Ordering::Relaxed);
                         mailbox.disk_full(low_space);
                     }
                 }

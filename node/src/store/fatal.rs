@@ -13,7 +13,7 @@ use flotilla_storage::log::LogFatal;
 use thiserror::Error;
 
 /// Time allowed for logging the failure before the process exits regardless.
-const MESSAGE_TIME: Duration = Duration::from_secs(1);
+const LOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A failure after which the process must exit.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -92,7 +92,7 @@ impl Default for OnFailure {
             let code = failure.exit_code();
             // The watchdog ends the process even if logging blocks, for example on a full pipe.
             let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
-                std::thread::sleep(MESSAGE_TIME);
+                std::thread::sleep(LOG_TIMEOUT);
                 exit::immediately(code)
             });
             if watchdog.is_err() {

@@ -42,8 +42,9 @@ pub(crate) struct Shared {
     pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) hashes: Arc<HashResults>,
-    /// Cleared when the store closes, so that a handle does not keep the engine open.
+    /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
     pub(crate) incoming: arc_swap::ArcSwapOption<ReceiveManager>,
+    /// Number of peers' messages dropped because the raftstore's mailbox was full.
     pub(crate) dropped: Counter,
     pub(crate) dropped_liveness: Counter,
 }
@@ -120,14 +121,15 @@ impl StoreHandle {
     /// Executes a request on this store's replica of a range.
     ///
     /// # Errors
-    /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store is
-    /// unready or stopped, and `Ambiguous` if the store stopped while a request other than a read was in flight.
+    /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store has
+    /// stopped or its clock issues no timestamps, and `Ambiguous` if the store stopped while a request other than a
+    /// read was in flight.
     pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
-        let reads = matches!(request.command, Command::Read { .. });
+        let is_read = matches!(request.command, Command::Read { .. });
         let (sender, outcome) = oneshot::channel();
-        self.shared.mailbox.request(QueuedRequest { request, sender, since: Instant::now() })?;
+        self.shared.mailbox.request(QueuedRequest { request, sender, queued_at: Instant::now() })?;
         outcome.await.unwrap_or_else(|_| {
-            if reads {
+            if is_read {
                 return Err(self.shared.mailbox.stopped());
             }
             Err(RangeError::Ambiguous { reason: "the store stopped while the request was in flight".to_owned() })
@@ -149,7 +151,7 @@ impl StoreHandle {
         self.shared.mailbox.descriptor_found(range, current);
     }
 
-    /// Reports the result of `RangeTasks::push`. `None` means that no response arrived in time.
+    /// Reports the result of `RangeTasks::push`. `number` identifies the push, and `None` means that it failed.
     pub fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
         self.shared.mailbox.pushed(range, number, result);
     }
@@ -205,8 +207,8 @@ impl StoreHandle {
     /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by
     /// `deadline`, which is a monotonic time.
     pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<ChunkedHash>> {
-        let left = deadline.saturating_sub(self.shared.clock.mono());
-        tokio::time::timeout(left, self.shared.hashes.get(range, check)).await.ok()?.ok()
+        let remaining = deadline.saturating_sub(self.shared.clock.mono());
+        tokio::time::timeout(remaining, self.shared.hashes.get(range, check)).await.ok()?.ok()
     }
 
     /// Quarantines a replica that a consistency check found to be inconsistent. The replica then waits to be replaced.
@@ -225,8 +227,8 @@ impl StoreHandle {
     pub async fn drain(&self, deadline: Duration) -> bool {
         let (sender, drained) = oneshot::channel();
         self.shared.mailbox.query(Query::Drain(sender));
-        let left = deadline.saturating_sub(self.shared.clock.mono());
-        tokio::time::timeout(left, drained).await.is_ok_and(|drained| drained.is_ok())
+        let remaining = deadline.saturating_sub(self.shared.clock.mono());
+        tokio::time::timeout(remaining, drained).await.is_ok_and(|drained| drained.is_ok())
     }
 
     /// Returns whether free disk space is below the watermark, in which case the store rejects snapshots.

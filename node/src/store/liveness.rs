@@ -52,8 +52,11 @@ struct State {
 
 #[derive(Default)]
 struct Batch {
+    /// The latest liveness record that the log writer has synced.
     durable: Option<LogWriteSeq>,
+    /// The new set of stores with which this store shares a range, if it changed.
     peers: Option<BTreeSet<StoreId>>,
+    /// Each message with its sender and the timestamp of the frame that carried it.
     messages: Vec<(StoreId, Timestamp, LivenessMessage)>,
     /// Replies from peers whose HLC is too far ahead. Only their clock measurements are used.
     ahead: BTreeMap<StoreId, HeartbeatResponse>,
@@ -224,8 +227,9 @@ impl LivenessLoop {
     /// wall clock.
     fn note_rejections(&mut self, by: &BTreeSet<StoreId>) {
         let Readings { wall, mono } = self.clock.readings();
-        let follows = self.clock.peek().since(Timestamp::from_wall(nanoseconds(wall))) <= self.clock.max_offset() / 10;
-        by.iter().filter(|_| follows).for_each(|peer| self.watch.on_rejection(*peer, mono));
+        let hlc_tracks_wall =
+            self.clock.peek().since(Timestamp::from_wall(nanoseconds(wall))) <= self.clock.max_offset() / 10;
+        by.iter().filter(|_| hlc_tracks_wall).for_each(|peer| self.watch.on_rejection(*peer, mono));
     }
 
     /// Checks the wall clock against the monotonic clock and the peers' clocks, and suspends or resumes the store.
@@ -257,7 +261,7 @@ impl LivenessLoop {
         match verdict {
             ClockVerdict::Trusted if self.suspended => {
                 tracing::warn!("the clock is trusted again; store resumed");
-                self.suspend(false);
+                self.set_suspended(false);
             }
             ClockVerdict::Suspended(reason) if !self.suspended => {
                 let reason = describe(reason);
@@ -265,7 +269,7 @@ impl LivenessLoop {
                     reason,
                     "the clock is not trusted; store suspended until it agrees with a majority of peers"
                 );
-                self.suspend(true);
+                self.set_suspended(true);
             }
             ClockVerdict::Fatal(reason) => {
                 self.on_failure.report(Failure::Clock(describe(reason)));
@@ -276,9 +280,9 @@ impl LivenessLoop {
         Ok(())
     }
 
-    fn suspend(&mut self, suspended: bool) {
+    fn set_suspended(&mut self, suspended: bool) {
         self.suspended = suspended;
-        self.clock.distrust(suspended);
+        self.clock.set_distrusted(suspended);
         metrics::gauge!("flotilla_store_suspended").set(f64::from(u8::from(suspended)));
         self.raftstore.suspended(suspended);
     }
@@ -314,13 +318,13 @@ impl LivenessLoop {
     }
 
     fn execute(&mut self, effects: Vec<LivenessEffect>) {
-        let (mut sends, mut withdrawn, mut changed, mut raised) = (Vec::new(), Vec::new(), false, false);
+        let (mut sends, mut withdrawn, mut changed, mut bound_raised) = (Vec::new(), Vec::new(), false, false);
         for effect in effects {
             match effect {
                 LivenessEffect::WriteLog(seq, ops) => self.write(seq, ops),
                 LivenessEffect::RaiseBound(bound) => {
                     self.clock.raise_bound(bound);
-                    raised = true;
+                    bound_raised = true;
                 }
                 LivenessEffect::Send(to, message) => sends.push((to, message)),
                 LivenessEffect::SupportWithdrawn(peer, epoch) => withdrawn.push((peer, epoch)),
@@ -337,11 +341,11 @@ impl LivenessLoop {
         withdrawn.iter().for_each(|(peer, _)| self.network.support_withdrawn(*peer));
         if view_differs || !withdrawn.is_empty() {
             self.raftstore.support(withdrawn, view_differs);
-        } else if raised {
-            // The raftstore may be unready and waiting for the bound to rise.
+        } else if bound_raised {
+            // The raftstore may be unable to get a timestamp until the bound rises.
             self.raftstore.notify();
         }
-        if raised && self.liveness.is_alone() {
+        if bound_raised && self.liveness.is_alone() {
             sends.extend(self.clock_probes());
         }
         for (to, mut message) in sends {

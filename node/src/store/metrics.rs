@@ -8,6 +8,7 @@ use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 /// Metrics of the raftstore thread.
 pub(crate) struct RaftStoreMetrics {
     pub(crate) iteration: Histogram,
+    /// Number of events per iteration.
     pub(crate) events: Histogram,
     /// Time from entering the mailbox to the start of the iteration that proposes the write.
     pub(crate) queue: Histogram,
@@ -22,22 +23,25 @@ pub(crate) struct RaftStoreMetrics {
     /// Total time from entering the mailbox to the response.
     pub(crate) write: Histogram,
     pub(crate) applied_bytes: Counter,
+    /// Number of iterations skipped because the store was unready: its clock could not issue a timestamp.
     pub(crate) unready_iterations: Counter,
+    /// Number of peers' messages dropped in such iterations.
     pub(crate) unready_dropped: Counter,
     pub(crate) replicas: Gauge,
     pub(crate) leaders: Gauge,
     pub(crate) asleep: Gauge,
     /// Number of remote voters that lag far behind in ranges led by this store.
-    pub(crate) behind: Gauge,
+    pub(crate) lagging_voters: Gauge,
     /// How close the engine is to a write stall, in percent.
     pub(crate) backlog: Gauge,
     /// Number of MVCC versions that compactions have garbage-collected.
-    pub(crate) collected: Counter,
-    pub(crate) collected_bytes: Counter,
+    pub(crate) gc_versions: Counter,
+    pub(crate) gc_bytes: Counter,
     /// Age of the oldest published GC threshold.
     pub(crate) gc_age: Gauge,
     /// Number of locks in ranges led by this store.
     pub(crate) locks: Gauge,
+    /// Age of the oldest lock in ranges led by this store.
     pub(crate) lock_age: Gauge,
     /// Age of the oldest closed timestamp among the awake ranges led by this store.
     pub(crate) closed_age: Gauge,
@@ -61,10 +65,10 @@ impl RaftStoreMetrics {
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
             asleep: gauge!("flotilla_replicas_asleep"),
-            behind: gauge!("flotilla_replicas_behind"),
+            lagging_voters: gauge!("flotilla_replicas_behind"),
             backlog: gauge!("flotilla_engine_backlog_percent"),
-            collected: counter!("flotilla_gc_versions_collected_total"),
-            collected_bytes: counter!("flotilla_gc_bytes_collected_total"),
+            gc_versions: counter!("flotilla_gc_versions_collected_total"),
+            gc_bytes: counter!("flotilla_gc_bytes_collected_total"),
             gc_age: gauge!("flotilla_gc_threshold_age_seconds"),
             locks: gauge!("flotilla_locks"),
             lock_age: gauge!("flotilla_lock_age_seconds"),
@@ -76,6 +80,7 @@ impl RaftStoreMetrics {
 /// Metrics of the log writer.
 pub(crate) struct LogMetrics {
     pub(crate) sync: Histogram,
+    /// Number of submissions that one sync covers.
     pub(crate) submissions: Histogram,
     pub(crate) syncs: Counter,
 }

@@ -83,7 +83,7 @@ impl Store {
     pub fn start(dir: StoreDir, config: StoreConfig, ports: Ports) -> Result<(Self, StoreHandle), StartError> {
         let booted = boot::open(&dir, &config)?;
         let (wiring, liveness) = Wiring::new(dir.identity(), &booted, config, ports)?;
-        let (raftstore, first) = wiring.raftstore()?;
+        let (raftstore, recovery_effects) = wiring.raftstore()?;
         let (config, on_failure) = (&wiring.config, wiring.config.on_failure.clone());
 
         let observer = log::Observer {
@@ -141,11 +141,11 @@ impl Store {
             on_failure: on_failure.clone(),
         };
         let raftstore = wiring.raftstore_loop(raftstore, booted.point_reader, Arc::clone(&writer), background, flush);
-        store.raftstore = Some(threads::spawn("raftstore", &on_failure, move || raftstore.run(first))?);
+        store.raftstore = Some(threads::spawn("raftstore", &on_failure, move || raftstore.run(recovery_effects))?);
         let liveness = wiring.liveness_loop(liveness, writer);
         store.liveness = Some(threads::spawn("liveness", &on_failure, move || liveness.run())?);
-        let Identity { store: number, uuid, cluster } = wiring.identity;
-        tracing::info!(store = %number, %uuid, %cluster, boot = wiring.boot, "store started");
+        let Identity { store: store_id, uuid, cluster } = wiring.identity;
+        tracing::info!(store = %store_id, %uuid, %cluster, boot = wiring.boot, "store started");
         Ok((store, StoreHandle { shared }))
     }
 

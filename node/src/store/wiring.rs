@@ -99,8 +99,8 @@ impl Wiring {
             ..self.config.group.clone()
         });
         let config = RaftStoreConfig { store: self.identity.store, boot: self.boot, group, gc: self.config.gc };
-        let reads = Arc::new(LogReader(Arc::clone(&self.log)));
-        Ok(RaftStore::boot(config, self.engine.as_ref(), reads, &self.log.heads(), self.ports.clock.mono())?)
+        let log_reader = Arc::new(LogReader(Arc::clone(&self.log)));
+        Ok(RaftStore::boot(config, self.engine.as_ref(), log_reader, &self.log.heads(), self.ports.clock.mono())?)
     }
 
     pub(crate) fn handle(&self, io: IoQueue) -> Arc<Shared> {
@@ -110,7 +110,7 @@ impl Wiring {
             mailbox: Arc::clone(&self.mailbox),
             io,
             limiter: RateLimiter::new(self.config.snapshot_bytes_per_second),
-            open: AtomicUsize::new(0),
+            in_flight: AtomicUsize::new(0),
             low_space: Arc::clone(&self.low_space),
         });
         Arc::new(Shared {

@@ -46,15 +46,16 @@ async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
 
 async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -> Status {
     let failed = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
-    let Some(me) = peers.me() else { return Status::unavailable("this node is not a member yet") };
+    let Some(local_node) = peers.local_node() else { return Status::unavailable("this node is not a member yet") };
     let mut frames = FramedWrite::new(to, ProtoCodec::new(usize::MAX));
     frames.write_buffer_mut().extend_from_slice(PREFACE);
     // The handshake is sent immediately in a frame of its own. The peer's response confirms that the connection works.
-    let mut frame = wire::RaftFrame { handshake: Some(me.handshake(link.peer)), ..wire::RaftFrame::default() };
+    let mut frame = wire::RaftFrame { handshake: Some(local_node.handshake(link.peer)), ..wire::RaftFrame::default() };
     loop {
         // Read the clock last, so that the timestamp is above everything in the frame (docs/design/leases.md, 1.2).
-        // While the store is unready, wait for a timestamp: closing the connection would fail all requests in flight.
-        frame.now = Some(peers.clock.reading().await.into());
+        // If the clock cannot issue a timestamp, wait for one: closing the connection would fail all requests in
+        // flight.
+        frame.now = Some(peers.clock.wait_for_now().await.into());
         if frame.number > 0 {
             link.sent(incarnation, frame.number, peers.clock.mono());
         }

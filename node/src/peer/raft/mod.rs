@@ -68,10 +68,10 @@ impl<M: Message + Default> Decoder for ProtoCodec<M> {
     }
 }
 
-/// Returns whether `reply` is the result of a request that had no side effects, and so can be discarded and retried.
+/// Returns whether `response` is the result of a request that had no side effects, and so can be discarded and retried.
 fn is_read_only(response: &RangeReply) -> bool {
     use TxnOpResult::{Deleted, Row, Rows};
-    // A range deletion that took no lock found nothing to delete.
+    // A DeleteRange that took no lock found nothing to delete.
     matches!(
         &response.reply,
         Reply::Get(_) | Reply::Scan(_) | Reply::Txn { result: Row(_) | Rows(_) | Deleted { .. }, locked: None }
@@ -130,11 +130,11 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there] =
-            [(&dirs[0], LocalNode::local(1, 1)), (&dirs[1], LocalNode::local(2, port))].map(|(dir, me)| {
+            [(&dirs[0], LocalNode::local(1, 1)), (&dirs[1], LocalNode::local(2, port))].map(|(dir, local_node)| {
                 let clock = Arc::new(NodeClock::new(Duration::ZERO));
                 clock.raise_bound(Timestamp::MAX);
                 let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {});
-                assert!(peers.me.set(me).is_ok());
+                assert!(peers.local_node.set(local_node).is_ok());
                 peers
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);

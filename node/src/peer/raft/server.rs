@@ -92,8 +92,8 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader<'_>) -> Result<Conn
         }
         frames.next().await.transpose().map_err(Status::from)
     };
-    let late = |_| Status::deadline_exceeded("timed out waiting for the caller's handshake");
-    let first = timeout(HANDSHAKE_TIMEOUT, first).await.map_err(late)??;
+    let timed_out = |_| Status::deadline_exceeded("timed out waiting for the caller's handshake");
+    let first = timeout(HANDSHAKE_TIMEOUT, first).await.map_err(timed_out)??;
     let caller = peers.admit(first.and_then(|frame| frame.handshake))?;
     let store = peers.serving_store()?;
     let responses = Outbox::new(RESPONSES_MAX, usize::MAX);
@@ -105,7 +105,10 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader<'_>) -> Result<Conn
 
 /// An item queued for sending to the caller.
 enum Outgoing {
-    Acknowledged { clock_ahead: bool },
+    /// An acknowledgement. `clock_ahead` reports that a frame was dropped because of its timestamp.
+    Acknowledged {
+        clock_ahead: bool,
+    },
     Reply(Box<wire::ForwardedReply>),
 }
 

@@ -63,7 +63,7 @@ impl ConcurrencyLimiter {
         self.acquire_below(self.max + ADMIN_SLOTS, 1) == 1
     }
 
-    /// Returns the number of free slots within three quarters of the current limit.
+    /// Returns the number of slots that can be taken before three quarters of the current limit are in use.
     pub(super) fn spare(&self) -> usize {
         (self.limit_for(Priority::Normal) / 4 * 3).saturating_sub(self.in_flight.load(Ordering::Relaxed))
     }

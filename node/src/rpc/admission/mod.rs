@@ -196,7 +196,8 @@ impl Admission {
         permit.map_err(|_| overloaded("write memory is exhausted (--request-memory)", RETRY_AFTER))
     }
 
-    /// Reserves memory for a write of an interactive transaction, waiting up to `time` or `MEMORY_WAIT_MAX`.
+    /// Reserves memory for a write of an interactive transaction, waiting up to the shorter of `wait_max` and
+    /// `MEMORY_WAIT_MAX`.
     ///
     /// Other requests may be waiting for the transaction's locks, so the write is not rejected. After the wait it
     /// proceeds without a reservation (`None`), because the requests that hold the memory may be the ones waiting for
@@ -204,7 +205,7 @@ impl Admission {
     pub(crate) async fn reserve_txn_memory(
         &self,
         bytes: usize,
-        time: Duration,
+        wait_max: Duration,
     ) -> Result<Option<OwnedSemaphorePermit>, Status> {
         let units = self.units(bytes)?;
         let try_reserve = || Arc::clone(&self.memory).try_acquire_many_owned(units).ok();
@@ -223,7 +224,7 @@ impl Admission {
                 tokio::time::sleep(MEMORY_POLL_INTERVAL).await;
             }
         };
-        Ok(timeout(time.min(MEMORY_WAIT_MAX), wait).await.ok())
+        Ok(timeout(wait_max.min(MEMORY_WAIT_MAX), wait).await.ok())
     }
 
     /// Checks the total size of a request and converts it to memory permits.
@@ -274,6 +275,7 @@ impl Admission {
 /// The slots held by the operations of one `Kv.Stream`. Dropping it releases them all.
 pub(crate) struct StreamSlots {
     admission: Admission,
+    /// Number of slots currently held.
     held: usize,
 }
 

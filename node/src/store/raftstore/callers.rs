@@ -32,9 +32,9 @@ pub(crate) struct WriteSample {
     pub(crate) caller: CallerId,
     pub(crate) range: RangeId,
     /// When the request entered the mailbox.
-    pub(crate) since: Instant,
+    pub(crate) queued_at: Instant,
     /// Start of the iteration that proposed the write, or of the latest iteration while it has not been proposed.
-    pub(crate) begun: Instant,
+    pub(crate) iteration_start: Instant,
     /// When the range's next entry was submitted to the log writer. This is the write's own entry unless the write is
     /// waiting for a latch.
     pub(crate) submitted: Option<Instant>,

@@ -43,15 +43,15 @@ use crate::store::workers::background::Background;
 use crate::store::workers::flush_marks::FlushMarks;
 use crate::store::workers::flusher::FlushRequests;
 
-/// Longest time between two iterations. Liveness stops requesting support for a raftstore that does not iterate. It
-/// also wakes the loop each time it raises the HLC upper bound.
+/// Longest time between two iterations. The liveness thread stops requesting support if the raftstore does not
+/// iterate. That thread also wakes the loop each time it raises the HLC upper bound.
 const ITERATION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of appends in flight. An iteration submits one, so the limit is reached only if the disk stalls. The
 /// log writer's queue is larger than this.
 const APPENDS_MAX: u64 = 512;
 /// Interval between updates of the replica, GC and lock gauges.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between reads of the engine's backlog. It is too short for several memtables to fill up unnoticed.
+/// Interval between reads of the engine's backlog. It is short enough that several memtables cannot fill up unnoticed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
 const BUSY_THRESHOLD: Duration = Duration::from_micros(500);
@@ -86,21 +86,28 @@ struct LoopState {
     /// Whether the last iteration could not get a timestamp. No timer can fire until the HLC upper bound rises, which
     /// wakes the loop.
     unready: bool,
+    /// The write that is currently being timed for the metrics.
     sample: Option<WriteSample>,
+    /// The latest append submitted to the log writer.
     submitted: AppendSeq,
+    /// The latest append known to be durable.
     persisted: AppendSeq,
     /// `sends` and `replies` collect the output of one iteration, and are empty between iterations.
     sends: Vec<(StoreId, PeerMessage)>,
     replies: Vec<(CallerId, RangeResult)>,
     /// Cached handles for `Effect::Count`, which is emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
+    /// Callers that wait until all leaderships have been transferred.
     draining: Vec<oneshot::Sender<()>>,
+    /// When the gauges were last updated.
     gauges_at: Instant,
+    /// When the engine's backlog was last read.
     backlog_at: Instant,
     drain_polled_at: Instant,
     /// Number of requests since the last backlog check. `waited` is their total time in the mailbox.
     requests: u32,
     waited: Duration,
+    /// Whether the store counts as CPU-bound (see `BUSY_THRESHOLD`).
     busy: bool,
 }
 
@@ -119,8 +126,8 @@ impl LoopState {
 }
 
 impl RaftStoreLoop {
-    /// Runs until the mailbox is closed or a fatal failure occurs. `first` holds the effects of recovery.
-    pub(crate) fn run(mut self, first: Vec<Effect>) {
+    /// Runs until the mailbox is closed or a fatal failure occurs.
+    pub(crate) fn run(mut self, recovery_effects: Vec<Effect>) {
         let now = Instant::now();
         let mut state = LoopState {
             callers: Callers::default(),
@@ -140,7 +147,7 @@ impl RaftStoreLoop {
             busy: false,
         };
         let (mut batch, mut events) = (Batch::default(), Vec::new());
-        let mut outcome = self.execute(first, &mut state);
+        let mut outcome = self.execute(recovery_effects, &mut state);
         while outcome.is_ok() {
             let until = self.wake_at(&state);
             let awaits_log = self.raftstore.awaits_log();
@@ -165,8 +172,8 @@ impl RaftStoreLoop {
         if self.raftstore.has_work() {
             return now;
         }
-        let soonest = now + if state.draining.is_empty() { ITERATION_INTERVAL_MAX } else { DRAIN_POLL_INTERVAL };
-        self.raftstore.next_wake().map_or(soonest, |mono| soonest.min(self.clock.instant_of(mono)))
+        let latest = now + if state.draining.is_empty() { ITERATION_INTERVAL_MAX } else { DRAIN_POLL_INTERVAL };
+        self.raftstore.next_wake().map_or(latest, |mono| latest.min(self.clock.instant_of(mono)))
     }
 
     /// Runs one iteration: steps the raftstore with all queued input, and executes the resulting effects.
@@ -206,7 +213,7 @@ impl RaftStoreLoop {
         let view = self.view.load_full();
         let effects = self.raftstore.step(std::mem::take(events), now, &self.point_reader, view.as_ref());
         if let Some(sample) = state.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
-            sample.begun = started;
+            sample.iteration_start = started;
         }
         self.execute(effects, state)?;
         self.run_periodic(state);
@@ -227,7 +234,7 @@ impl RaftStoreLoop {
     }
 
     /// Rejects the batch's requests and drops its messages, because a store may not act above its HLC upper bound
-    /// (docs/design/leases.md, 1.3). Internal events stay queued for a later iteration.
+    /// (docs/design/leases.md, 1.3). The caller keeps the internal events for a later iteration.
     fn reject_unready(&self, batch: &mut Batch) {
         self.metrics.unready_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
@@ -242,21 +249,27 @@ impl RaftStoreLoop {
     }
 
     fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Event {
-        let QueuedRequest { mut request, sender, since } = queued;
-        let waited = now.saturating_duration_since(since);
+        let QueuedRequest { mut request, sender, queued_at } = queued;
+        let waited = now.saturating_duration_since(queued_at);
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
-        let writes = matches!(request.command, Command::Write { .. });
+        let is_write = matches!(request.command, Command::Write { .. });
         let caller = state.callers.insert(sender);
-        if writes && state.sample.is_none() {
+        if is_write && state.sample.is_none() {
             let range = request.range;
-            state.sample =
-                Some(WriteSample { caller, range, since, begun: now, submitted: None, durable: Arc::default() });
+            state.sample = Some(WriteSample {
+                caller,
+                range,
+                queued_at,
+                iteration_start: now,
+                submitted: None,
+                durable: Arc::default(),
+            });
         }
         Event::Request { caller, request }
     }
 
-    /// Responds to a read-only query. For a drain, returns the response channel to the caller instead.
+    /// Responds to a read-only query. For a drain, returns its response channel instead.
     fn handle_query(&self, query: Query) -> Option<oneshot::Sender<()>> {
         match query {
             Query::All(sender) => drop(sender.send(self.raftstore.status())),
@@ -369,11 +382,11 @@ impl RaftStoreLoop {
                 && let Some(submitted) = sample.submitted
                 && let Some(durable) = sample.durable.get()
             {
-                self.metrics.queue.record(sample.begun.saturating_duration_since(sample.since));
-                self.metrics.evaluate.record(submitted.saturating_duration_since(sample.begun));
+                self.metrics.queue.record(sample.iteration_start.saturating_duration_since(sample.queued_at));
+                self.metrics.evaluate.record(submitted.saturating_duration_since(sample.iteration_start));
                 self.metrics.log_sync.record(durable.saturating_duration_since(submitted));
                 self.metrics.quorum.record(durable.elapsed());
-                self.metrics.write.record(sample.since.elapsed());
+                self.metrics.write.record(sample.queued_at.elapsed());
             }
             responses.extend(state.callers.remove(caller).map(|sender| (sender, result)));
         }
@@ -388,10 +401,10 @@ impl RaftStoreLoop {
             self.metrics.replicas.set(self.raftstore.replica_count() as f64);
             self.metrics.leaders.set(self.raftstore.leader_count() as f64);
             self.metrics.asleep.set(self.raftstore.asleep_count() as f64);
-            self.metrics.behind.set(self.raftstore.lagging_voters() as f64);
+            self.metrics.lagging_voters.set(self.raftstore.lagging_voters() as f64);
             let (versions, bytes) = self.engine.gc().collected();
-            self.metrics.collected.absolute(versions);
-            self.metrics.collected_bytes.absolute(bytes);
+            self.metrics.gc_versions.absolute(versions);
+            self.metrics.gc_bytes.absolute(bytes);
             let age = self.engine.gc().oldest().map_or(Duration::ZERO, |oldest| self.clock.peek().since(oldest));
             self.metrics.gc_age.set(age.as_secs_f64());
             let locks = self.raftstore.lock_stats();

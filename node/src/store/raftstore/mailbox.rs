@@ -41,7 +41,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
     pub(crate) sender: oneshot::Sender<Result<RangeReply, RangeError>>,
-    pub(crate) since: Instant,
+    pub(crate) queued_at: Instant,
 }
 
 /// A status query or control request for the raftstore as a whole.
@@ -50,7 +50,7 @@ pub(crate) enum Query {
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
     /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
-    /// Returns the replicas that need replacement, and the number of range changes.
+    /// Returns the replicas that need replacement, and the number of descriptor changes.
     UnhealthyReplicas(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
@@ -61,6 +61,7 @@ pub(crate) enum Query {
 pub(crate) struct Batch {
     pub(crate) persisted: Option<AppendSeq>,
     pub(crate) flushed: Option<FlushMark>,
+    /// The peers from which this store withdrew its support, each with the epoch that ended.
     pub(crate) support_withdrawn: Vec<(StoreId, u64)>,
     pub(crate) support_changed: bool,
     pub(crate) suspended: Option<bool>,
@@ -69,7 +70,7 @@ pub(crate) struct Batch {
     pub(crate) descriptor_found: BTreeMap<RangeId, RangeDescriptor>,
     pub(crate) protections: Option<Protections>,
     /// Internal events that do not coalesce. Their number is bounded by the background work in flight.
-    pub(crate) push_event: Vec<Event>,
+    pub(crate) events: Vec<Event>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
     pub(crate) requests: Vec<QueuedRequest>,
     pub(crate) queries: Vec<Query>,
@@ -101,7 +102,7 @@ impl Batch {
             || !self.unreachable.is_empty()
             || !self.descriptor_found.is_empty()
             || self.protections.is_some()
-            || !self.push_event.is_empty()
+            || !self.events.is_empty()
     }
 
     /// Resets the wake-up flag and the byte counts, so that the batch can be swapped back in once it is drained.
@@ -125,7 +126,7 @@ impl Batch {
         let descriptor_found = std::mem::take(&mut self.descriptor_found).into_iter();
         events.extend(descriptor_found.map(|(range, current)| Event::DescriptorFound { range, current }));
         events.extend(self.protections.take().map(Event::Protections));
-        events.append(&mut self.push_event);
+        events.append(&mut self.events);
     }
 }
 
@@ -209,7 +210,7 @@ impl Mailbox {
 
     /// Queues an internal event that does not coalesce, such as the result of background work or a received snapshot.
     pub(crate) fn push_event(&self, event: Event) {
-        self.put(|batch| batch.push_event.push(event));
+        self.put(|batch| batch.events.push(event));
     }
 
     /// Reports the result of `Effect::LookupDescriptor`. Only the latest result for each range is kept.
@@ -226,7 +227,7 @@ impl Mailbox {
 
     /// Reports the result of a push. The range worker's concurrency limit bounds the number of these events.
     pub(crate) fn pushed(&self, range: RangeId, number: u64, result: Option<PushResult>) {
-        self.put(|batch| batch.push_event.push(Event::Pushed { range, number, result }));
+        self.put(|batch| batch.events.push(Event::Pushed { range, number, result }));
     }
 
     /// Wakes the raftstore without queuing an event.
@@ -299,8 +300,8 @@ impl Mailbox {
     /// The mailbox is closed and empty.
     pub(crate) fn take(&self, until: Instant, awaits_log: bool, batch: &mut Batch) -> Result<(), Closed> {
         assert!(batch.is_empty(), "the previous batch was not drained: its input would be queued again");
-        self.wait_for(until, awaits_log, |waiting, last| {
-            if waiting.is_empty() || !(last || waiting.needs_wakeup(awaits_log)) {
+        self.wait_for(until, awaits_log, |waiting, last_attempt| {
+            if waiting.is_empty() || !(last_attempt || waiting.needs_wakeup(awaits_log)) {
                 return false;
             }
             std::mem::swap(waiting, batch);
@@ -334,8 +335,8 @@ impl Mailbox {
         state.awaits_log = awaits_log;
         loop {
             let remaining = until.saturating_duration_since(Instant::now());
-            let last = state.closed || remaining.is_zero();
-            if take(&mut state.batch, last) {
+            let last_attempt = state.closed || remaining.is_zero();
+            if take(&mut state.batch, last_attempt) {
                 return Ok(());
             }
             if state.closed {
@@ -378,19 +379,19 @@ fn request_size(request: &RangeRequest) -> usize {
 }
 
 fn write_size(write: &Write) -> usize {
-    let of_op = |op: &BatchOp| match op {
+    let batch_op_size = |op: &BatchOp| match op {
         BatchOp::Put { value, .. } => 64 + value.len(),
         BatchOp::Delete { .. } => 64,
     };
-    let of_step =
+    let conditional_op_size =
         |step: &ConditionalOp| if let ConditionalOp::Write(_, value) = step { 64 + length(value) } else { 64 };
     match write {
         Write::Put { value, .. } => value.len(),
         Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
-        Write::Batch { ops } => ops.iter().map(of_op).sum(),
+        Write::Batch { ops } => ops.iter().map(batch_op_size).sum(),
         Write::ConditionalTxn(txn) => {
             let compares = txn.compares.iter().map(|compare| 64 + length(&compare.expected));
-            compares.chain(txn.success.iter().chain(&txn.failure).map(of_step)).sum()
+            compares.chain(txn.success.iter().chain(&txn.failure).map(conditional_op_size)).sum()
         }
         _ => 0,
     }

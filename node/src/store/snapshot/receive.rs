@@ -49,7 +49,8 @@ pub(crate) struct ReceiveManager {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) io: IoQueue,
     pub(crate) limiter: RateLimiter,
-    pub(crate) open: AtomicUsize,
+    /// Number of incoming transfers in flight.
+    pub(crate) in_flight: AtomicUsize,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<AtomicBool>,
 }
@@ -66,7 +67,7 @@ impl ReceiveManager {
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
         }
         let admitted =
-            self.open.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < INCOMING_MAX).then_some(n + 1));
+            self.in_flight.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < INCOMING_MAX).then_some(n + 1));
         if admitted.is_err() {
             return Err(RangeError::Overloaded {
                 queue: "the incoming snapshot queue".into(),
@@ -103,12 +104,15 @@ pub struct IncomingSnapshot {
     header: SnapshotHeader,
     /// `None` while an I/O thread is writing a frame.
     staging: Option<Box<Staging>>,
+    /// Whether the complete snapshot was handed to the raftstore.
     handed_over: bool,
 }
 
+/// The SSTs of a snapshot that is being received.
 struct Staging {
     /// `None` once the files have been handed to the raftstore.
     receiver: Option<SnapshotReceiver>,
+    /// Common prefix of the SSTs' file names.
     prefix: String,
     engine: Arc<dyn Engine>,
 }
@@ -159,7 +163,7 @@ impl IncomingSnapshot {
 
 impl Drop for IncomingSnapshot {
     fn drop(&mut self) {
-        self.incoming.open.fetch_sub(1, Ordering::AcqRel);
+        self.incoming.in_flight.fetch_sub(1, Ordering::AcqRel);
         metrics::snapshots("in", if self.handed_over { "delivered" } else { "failed" }).increment(1);
         // Deleting files blocks on the disk, and this may be a tokio thread.
         if let Some(staging) = self.staging.take() {

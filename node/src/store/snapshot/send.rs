@@ -130,11 +130,11 @@ impl SendManager {
         let until = Instant::now() + time;
         let mut state = self.state();
         loop {
-            let left = until.saturating_duration_since(Instant::now());
-            if self.stopping.load(Ordering::Relaxed) || left.is_zero() {
+            let remaining = until.saturating_duration_since(Instant::now());
+            if self.stopping.load(Ordering::Relaxed) || remaining.is_zero() {
                 return !self.stopping.load(Ordering::Relaxed);
             }
-            state = self.stopped.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.stopped.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 

@@ -27,7 +27,7 @@ use super::fresh::FreshDir;
 use super::identity::Identity;
 
 pub(crate) const FORMAT: &str = "flotilla store, format 2\n";
-/// The previous format, which is still readable. It stored each log's head among its entries.
+/// The previous format, which is still readable. It stored the metadata of each range's Raft log among its entries.
 const PREVIOUS_FORMAT: &str = "flotilla store, format 1\n";
 /// Name of the store-local key that holds the engine's copy of the identity.
 pub(crate) const IDENT_COPY: &str = "ident";

@@ -41,8 +41,8 @@ pub(crate) fn lock(dir: &Path) -> Result<File, DirError> {
 pub(crate) fn reject_network_fs(dir: &Path) -> Result<(), DirError> {
     let found = statfs(dir).map_err(|error| failed("query the file system of", dir)(error.into()))?;
     // The magic number has 32 bits, but the field's width and signedness depend on the platform.
-    let number = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
-    match NETWORK_FILE_SYSTEMS.iter().find(|(known, _)| *known == number) {
+    let magic = u64::from_ne_bytes((found.f_type as i64).to_ne_bytes()) & 0xffff_ffff;
+    match NETWORK_FILE_SYSTEMS.iter().find(|(known, _)| *known == magic) {
         Some((_, kind)) => Err(DirError::Network { dir: dir.to_owned(), kind }),
         None => Ok(()),
     }

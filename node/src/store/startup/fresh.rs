@@ -17,7 +17,7 @@ use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
 /// Minimal RocksDB settings, sufficient for writing the five empty initial ranges.
-const SMALL: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+const BOOTSTRAP_OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
 
 /// A locked directory that holds no store yet. Its UUID survives restarts, which makes joining a cluster idempotent.
 #[derive(Debug)]
@@ -55,14 +55,14 @@ impl FreshDir {
         self.uuid
     }
 
-    /// Creates store `here` as one of the initial `stores` of a new cluster, with a replica of every initial range. All
+    /// Creates `store` as one of the initial `stores` of a new cluster, with a replica of every initial range. All
     /// initial stores must be created with the same list.
     ///
     /// # Errors
     /// A disk operation failed. The directory can be reopened to try again.
-    pub fn begin_cluster(self, cluster: ClusterId, stores: &[StoreId], here: StoreId) -> Result<StoreDir, DirError> {
-        let (batch, ops) = bootstrap(stores, here);
-        let identity = Identity { cluster, uuid: self.uuid, store: here };
+    pub fn begin_cluster(self, cluster: ClusterId, stores: &[StoreId], store: StoreId) -> Result<StoreDir, DirError> {
+        let (batch, ops) = bootstrap(stores, store);
+        let identity = Identity { cluster, uuid: self.uuid, store };
         self.create(identity, batch, ops)
     }
 
@@ -85,7 +85,7 @@ impl FreshDir {
             fs::create_dir(part).map_err(failed("create the directory", part))?;
         }
         batch.put(keys::store_local(IDENT_COPY), identity.encode());
-        let engine = RocksEngine::open(&kv, SMALL)?;
+        let engine = RocksEngine::open(&kv, BOOTSTRAP_OPTIONS)?;
         engine.write(&batch)?;
         engine.flush()?;
         drop(engine);

@@ -39,7 +39,8 @@ impl Background {
     }
 
     /// Flushes the engine and then ingests a snapshot's SSTs. The ingest is durable at once, so without the flush a
-    /// crash could keep it and lose earlier writes (docs/design/durability.md, "Snapshots").
+    /// crash could keep it and lose earlier writes (docs/design/durability.md, "Snapshots"). `mark` is the result of
+    /// [`FlushMarks::ingest_begins`].
     pub(crate) fn ingest(&self, id: SnapshotId, files: Vec<String>, cleared: Vec<SstFile>, mark: u64) {
         let (engine, mailbox, marks) = (Arc::clone(&self.engine), Arc::clone(&self.mailbox), Arc::clone(&self.marks));
         let on_failure = self.on_failure.clone();
@@ -84,6 +85,6 @@ impl Background {
             tracing::info!(range = %descriptor.range, "skipped a consistency check: the engine is backlogged");
             return;
         }
-        self.hashes.add(HashJob { descriptor, replica, check, applied, snapshot, since: Instant::now() });
+        self.hashes.add(HashJob { descriptor, replica, check, applied, snapshot, snapshot_at: Instant::now() });
     }
 }

@@ -15,7 +15,9 @@ pub(crate) struct FlushMarks(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
+    /// Number of changes started so far, which is also the number of the latest one.
     started: u64,
+    /// The numbers of the ingests that have not finished.
     running: BTreeSet<u64>,
     /// Total size of all writes.
     bytes: u64,

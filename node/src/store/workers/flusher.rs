@@ -3,10 +3,10 @@
 //! compactions.
 //!
 //! The engine has no write-ahead log, so a change is durable only after a memtable flush. While there are unflushed
-//! changes, the flusher writes a mark into the engine at least once a second. When a mark appears in the SSTs, RocksDB
-//! has flushed on its own. The flusher forces a flush when the raftstore requests one, when the log has grown too much,
-//! when changes have been unflushed for too long, and when writes stop. A restart then has little to replay, and idle
-//! ranges keep no log entries.
+//! changes, the flusher writes a flush mark (the number of completed changes) into the engine about once a second. When
+//! a mark appears in the SSTs, RocksDB has flushed on its own. The flusher forces a flush when the raftstore requests
+//! one, when the log has grown too much, when changes have been unflushed for too long, and when writes stop. A restart
+//! then has little to replay, and idle ranges keep no log entries.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -152,8 +152,8 @@ impl Progress {
         // happened just before the process stalled.
         let stalled = delays.wake >= POLL_INTERVAL || (delays.log >= BUSY_POLL_INTERVAL && !high);
         // A permanently slow disk must not defer compactions forever.
-        let expected = self.high_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
-        if stalled && expected && self.busy_until.is_some() {
+        let recently_high = self.high_at.is_some_and(|at| since.saturating_duration_since(at) < STALL_MAX);
+        if stalled && recently_high && self.busy_until.is_some() {
             self.busy_until = Some(now + STALL_RECOVERY);
         }
         if high {
@@ -192,7 +192,7 @@ impl Flusher {
         }
     }
 
-    fn poll(&self, progress: &mut Progress, requested: bool, late: Duration) -> Result<(), Failure> {
+    fn poll(&self, progress: &mut Progress, requested: bool, wake_delay: Duration) -> Result<(), Failure> {
         let done = self.marks.done();
         if done != progress.newest.0 {
             progress.newest = (done, Instant::now());
@@ -216,7 +216,7 @@ impl Flusher {
         }
         let busy = progress.is_busy(
             self.marks.bytes(),
-            Delays { log: self.write_timer.elapsed(), wake: late },
+            Delays { log: self.write_timer.elapsed(), wake: wake_delay },
             Instant::now(),
         );
         if let Err(error) = self.engine.set_low_write_load(!busy) {

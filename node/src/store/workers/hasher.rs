@@ -29,7 +29,7 @@ pub(crate) struct HashJob {
     pub(crate) applied: LogIndex,
     pub(crate) snapshot: Box<dyn Reader + Send>,
     /// When the engine snapshot was taken.
-    pub(crate) since: Instant,
+    pub(crate) snapshot_at: Instant,
 }
 
 /// Submits jobs to the hasher thread. The thread exits when this value is dropped.
@@ -73,14 +73,14 @@ impl Hasher {
 
     fn hash(&self, job: &HashJob) {
         let (range, check) = (job.descriptor.range, job.check);
-        let mut awaited = job.since;
+        let mut last_awaited = job.snapshot_at;
         let mut should_continue = |bytes| {
             let now = Instant::now();
             if self.hashes.is_awaited(range, check) {
-                awaited = now;
+                last_awaited = now;
             }
             // The rate-limit sleep also aborts the job if the store is stopping.
-            now.duration_since(awaited) < UNAWAITED_MAX
+            now.duration_since(last_awaited) < UNAWAITED_MAX
                 && self.stop.recv_timeout(self.limiter.reserve(bytes, now)) == Err(RecvTimeoutError::Timeout)
         };
         // The job may have expired in the queue.
@@ -121,7 +121,7 @@ mod tests {
                 check: CheckId(check),
                 applied: LogIndex(9),
                 snapshot: MemoryEngine::new().snapshot(),
-                since: Instant::now().checked_sub(UNAWAITED_MAX).unwrap(),
+                snapshot_at: Instant::now().checked_sub(UNAWAITED_MAX).unwrap(),
             });
         }
         drop(queue);

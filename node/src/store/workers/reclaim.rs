@@ -1,7 +1,7 @@
 //! Reclaims the disk space of destroyed replicas and MVCC garbage with manual compactions. Only one compaction runs at
 //! a time, because it occupies an I/O thread for long and the other must stay available for snapshots.
 //!
-//! An SST holds many small ranges, and rewriting it for one range collects the garbage of all of them. Adjacent ranges
+//! An SST holds many small ranges, and rewriting it for one range removes the garbage of all of them. Adjacent ranges
 //! are therefore compacted together. After each garbage compaction the worker pauses for nine times its duration, which
 //! limits it to a tenth of the time.
 
@@ -42,6 +42,7 @@ pub(crate) struct Reclaim(Mutex<State>);
 struct State {
     destroyed: VecDeque<KeySpan>,
     garbage: GarbageSpans,
+    /// Whether a job is queued or running on an I/O thread.
     running: bool,
     /// Set when the store stops. Pending spans are then left to automatic compactions.
     stopped: bool,
@@ -164,7 +165,7 @@ impl Reclaim {
                 state.running = next.is_some();
                 next
             };
-            let began = Instant::now();
+            let started_at = Instant::now();
             match next {
                 Some(Job::Destroyed(span)) => {
                     let span = keys::version_span(&span);
@@ -183,7 +184,7 @@ impl Reclaim {
                     let pause = if let Some((span, _)) = best_run(candidates) {
                         self.state().garbage.remove(&span);
                         engine.collect(&keys::version_span(&span));
-                        began.elapsed() * PAUSE_FACTOR
+                        started_at.elapsed() * PAUSE_FACTOR
                     } else {
                         RECHECK_INTERVAL
                     };
