@@ -77,8 +77,9 @@ impl RangeCache {
         let from = (Bound::Excluded(&descriptor.span.start), Bound::Unbounded);
         let overlapping = ranges.by_end.range(from).take_while(|(_, other)| other.span.start < descriptor.span.end);
         let overlapping: Vec<_> = overlapping.map(|(end, other)| (end.clone(), other.generation)).collect();
-        let elsewhere = ranges.by_id.get(&descriptor.range);
-        let known = overlapping.iter().map(|(_, generation)| *generation).chain(elsewhere.map(|own| own.generation));
+        let same_id = ranges.by_id.get(&descriptor.range);
+        let known =
+            overlapping.iter().map(|(_, generation)| *generation).chain(same_id.map(|cached| cached.generation));
         if known.max().is_some_and(|known| known > descriptor.generation) {
             return descriptor;
         }

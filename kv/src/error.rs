@@ -151,7 +151,7 @@ pub enum KvError {
     /// Another transaction holds a conflicting lock, and the wait policy or the deadline ended the wait.
     #[error("{} is locked by transaction {}", .0.key, .0.holder)]
     Locked(LockedBy),
-    /// Another transaction has already committed the same logical request.
+    /// An earlier attempt with the same request id has already committed, under another transaction id.
     #[error("an earlier attempt of this request committed at {at}")]
     AlreadyCommitted {
         /// The commit timestamp.

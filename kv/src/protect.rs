@@ -63,14 +63,14 @@ impl Router {
     pub async fn protect(&self, request: ProtectRequest, deadline: Duration) -> Result<Protection, KvError> {
         check(&request)?;
         let now = self.shared.clock.now()?;
-        let present = now.plus(self.shared.clock.max_offset());
+        let max_cluster_time = now.plus(self.shared.clock.max_offset());
         let timestamp = match request.timestamp {
-            Some(timestamp) if timestamp > present => return Err(KvError::FutureTimestamp { timestamp }),
+            Some(timestamp) if timestamp > max_cluster_time => return Err(KvError::FutureTimestamp { timestamp }),
             Some(timestamp) => timestamp,
             None => {
-                // Every write acknowledged so far is at or below `present`. Wait until that is in the past.
-                self.wait_for(present, deadline).await?;
-                present
+                // Every write acknowledged so far is at or below `max_cluster_time`. Wait until that is in the past.
+                self.wait_for(max_cluster_time, deadline).await?;
+                max_cluster_time
             }
         };
         let expires = now.plus(request.lifetime);

@@ -51,13 +51,13 @@ pub struct ScanRequest {
 
 impl ScanRequest {
     /// Returns whether `chunk` has reached the row limit.
-    const fn has_all(&self, chunk: &ScanChunk) -> bool {
+    const fn reached_row_limit(&self, chunk: &ScanChunk) -> bool {
         self.rows_max > 0 && chunk.rows.len() as u64 >= self.rows_max
     }
 
     /// Returns whether `chunk` is the scan's last chunk.
     pub(crate) const fn ends_with(&self, chunk: &ScanChunk) -> bool {
-        chunk.resume.is_none() || self.has_all(chunk)
+        chunk.resume.is_none() || self.reached_row_limit(chunk)
     }
 }
 
@@ -250,7 +250,9 @@ pub(crate) struct ChunkBuilder<'a> {
     /// The span that remains to be read.
     pub(crate) rest: KeySpan,
     chunk: ScanChunk,
+    /// The total size of the keys and values in `chunk`.
     bytes: u64,
+    /// The number of range responses that ended with a resume key.
     partial_responses: usize,
 }
 
@@ -276,7 +278,7 @@ impl<'a> ChunkBuilder<'a> {
         self.chunk.resume = result.resume.or_else(|| resume_after(requested, &self.rest, request.reverse));
         let Some(next) = self.chunk.resume.clone() else { return true };
         if self.bytes >= request.bytes_max
-            || request.has_all(&self.chunk)
+            || request.reached_row_limit(&self.chunk)
             || self.partial_responses >= PARTIAL_RESPONSES_MAX
         {
             return true;

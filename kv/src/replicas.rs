@@ -60,10 +60,10 @@ impl Replicas {
         let voters = descriptor.replicas.iter().filter(|replica| replica.kind.votes_incoming());
         let others = descriptor.replicas.iter().filter(|replica| !replica.kind.votes_incoming());
         let candidates = leader.into_iter().chain(voters.chain(others).map(|replica| replica.store));
-        let fresh = candidates.filter(|store| !tried.contains(store));
+        let untried = candidates.filter(|store| !tried.contains(store));
         let breaker_allows = |store: &StoreId| self.breaker_allows(descriptor.range, *store, mono);
-        let responsive = fresh.clone().filter(|store| !self.is_unresponsive(*store)).find(breaker_allows);
-        responsive.or_else(|| fresh.clone().find(|store| self.claim_probe(*store, mono)))
+        let responsive = untried.clone().filter(|store| !self.is_unresponsive(*store)).find(breaker_allows);
+        responsive.or_else(|| untried.clone().find(|store| self.claim_probe(*store, mono)))
     }
 
     /// Returns the cached leader of `range`.
@@ -136,7 +136,7 @@ impl Replicas {
     /// Opens the replica's breaker, or lengthens its pause, after a failure to respond.
     pub(crate) fn open_breaker(&self, range: RangeId, store: StoreId, mono: Duration) {
         let first = Breaker { probe_at: mono + PROBE_MIN, pause: PROBE_MIN * 2 };
-        let again = |breaker: &mut Breaker| {
+        let lengthen = |breaker: &mut Breaker| {
             breaker.probe_at = mono + breaker.pause;
             breaker.pause = (breaker.pause * 2).min(PROBE_MAX);
         };
@@ -144,7 +144,7 @@ impl Replicas {
         if self.breakers.len() >= HINTS_MAX {
             self.breakers.clear();
         }
-        self.breakers.entry((range, store)).and_modify(again).or_insert(first);
+        self.breakers.entry((range, store)).and_modify(lengthen).or_insert(first);
     }
 
     /// Records that `store` served a request that only the leader can serve.

@@ -49,7 +49,7 @@ pub(crate) enum Target {
     Before(Key),
 }
 
-/// The error of [`Router::send`]. It keeps apart the failures that the calling layer may be able to handle.
+/// The error of [`Router::send`]. Failures that the calling layer may be able to handle have their own variants.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failed {
     /// An error to return to the caller as it is.
@@ -121,9 +121,13 @@ pub(crate) enum Action {
 
 /// The retry loop's next step after a failed attempt.
 enum Next {
+    /// Try another replica of the range.
     Replica,
+    /// Route the request again and start a new round, in which all replicas may be tried.
     Route,
+    /// Wait at least this long, then try the same replica.
     Pause(Duration),
+    /// Return this error.
     Fail(Failed),
 }
 
@@ -131,8 +135,8 @@ enum Next {
 struct Attempts {
     /// The stores tried in the current round.
     tried: SmallVec<[StoreId; 4]>,
-    /// The tried stores that hold a replica and did not name a leader outside the descriptor. If they form a quorum,
-    /// the range is merely electing a leader and its descriptor need not be looked up again.
+    /// The tried stores that responded `NotLeaseholder` without naming a leader outside the descriptor. If they form a
+    /// quorum, the range is merely electing a leader and its descriptor need not be looked up again.
     electing: SmallVec<[StoreId; 4]>,
     backoff: Backoff,
     /// Set, with the reason, if an earlier attempt may have been applied.
@@ -141,7 +145,9 @@ struct Attempts {
     last: Option<KvError>,
     /// The start of the current run of `RangeUnavailable` responses.
     unavailable_since: Option<Duration>,
+    /// The number of attempts that got no response.
     unanswered: u32,
+    /// The number of `Overloaded` responses.
     overloads: u32,
     /// How long the last attempt was allowed to wait, if the caller's deadline shortened its timeout.
     shortened_wait: Option<Duration>,
@@ -180,7 +186,7 @@ impl Attempts {
     /// Handles the rejection of a transactional operation after a possibly applied attempt.
     ///
     /// For a single key, the rejection is definite: had the earlier attempt been applied, this one would have found the
-    /// transaction's own lock first. A range deletion stays ambiguous, because other transactions can insert keys
+    /// transaction's own lock first. A `DeleteRange` stays ambiguous, because other transactions can insert keys
     /// between the keys that it locked.
     fn reject_txn_op(&self, command: &Command, rejection: Failed) -> Next {
         match (&self.maybe_applied, command) {
@@ -213,7 +219,7 @@ impl Attempts {
 /// Returns whether `reply` could be contradicted by another copy of the same request.
 ///
 /// A conditional write that wrote nothing leaves no record for deduplication, so a delayed copy may still succeed. The
-/// retry of a transactional range deletion may cover only part of the span after a split, so the keys that an earlier
+/// retry of a transactional `DeleteRange` may cover only part of the span after a split, so the keys that an earlier
 /// attempt deleted in the other part would go unreported.
 fn duplicate_may_contradict(command: &Command, reply: &Reply) -> bool {
     match (command, reply) {
@@ -346,16 +352,17 @@ impl Router {
         attempts: &mut Attempts,
     ) -> Result<RangeReply, SendError> {
         let shared = &self.shared;
-        let longest = match command {
+        let timeout_max = match command {
             Command::Admin(_) => shared.config.admin_timeout,
             _ => shared.config.attempt_timeout * (1 << attempts.unanswered.min(2)).min(TIMEOUT_FACTOR_MAX),
         };
-        let longest = if shared.replicas.is_unresponsive(store) { longest.min(UNRESPONSIVE_TIMEOUT) } else { longest };
+        let timeout_max =
+            if shared.replicas.is_unresponsive(store) { timeout_max.min(UNRESPONSIVE_TIMEOUT) } else { timeout_max };
         let left = deadline.saturating_sub(shared.clock.mono());
         // Reserve some of the remaining time for the response, which tells the caller whether anything was applied.
-        let (last, wait) = (left - (left / 8).min(RESPONSE_SLACK), left.min(longest + RESPONSE_SLACK));
-        let timeout = longest.min(last);
-        attempts.shortened_wait = (last < longest).then_some(wait);
+        let (available, wait) = (left - (left / 8).min(RESPONSE_SLACK), left.min(timeout_max + RESPONSE_SLACK));
+        let timeout = timeout_max.min(available);
+        attempts.shortened_wait = (available < timeout_max).then_some(wait);
         let request = RangeRequest { range: descriptor.range, timeout, command };
         let sent = shared.transport.send(store, request);
         let timer = shared.clock.sleep(wait);
@@ -475,13 +482,13 @@ impl Router {
         }
     }
 
-    /// Waits, not beyond the deadline.
+    /// Sleeps for `time`, or until `deadline` if that comes first.
     pub(crate) async fn pause(&self, time: Duration, deadline: Duration) {
         let left = deadline.saturating_sub(self.shared.clock.mono());
         self.shared.clock.sleep(time.min(left)).await;
     }
 
-    /// The pauses of one request.
+    /// Returns a new backoff with the configured minimum and maximum delay.
     pub(crate) fn backoff(&self) -> Backoff {
         Backoff::new(self.shared.config.backoff_min, self.shared.config.backoff_max)
     }
@@ -500,7 +507,7 @@ mod tests {
         let meta = TxnMeta {
             id: TxnId::from(id),
             anchor: Key::MIN,
-            anchored: at,
+            anchored_at: at,
             min_ts: at,
             isolation: Isolation::Serializable,
             priority: Priority::Normal,

@@ -1,5 +1,5 @@
 //! Non-transactional writes. A write within one range is a single request, a batch across ranges becomes a one-shot
-//! transaction, and a range deletion is split into independent pieces.
+//! transaction, and a `DeleteRange` is split into independent pieces.
 
 use std::time::Duration;
 
@@ -9,14 +9,14 @@ use crate::error::not_empty;
 use crate::send::{Action, Failed, Target};
 use crate::{KvError, Router};
 
-/// Maximum number of keys that one piece of a range deletion removes. This bounds the size of the Raft entry.
+/// Maximum number of keys that one piece of a `DeleteRange` removes. This bounds the size of the Raft entry.
 const PIECE_KEYS: u64 = 1000;
 
 /// How long one `delete_range` call keeps starting new pieces. The pieces inherit the issue time of the request id, and
 /// a range with many dedup records keeps them for only five seconds.
 const PIECES_DURATION_MAX: Duration = Duration::from_secs(3);
 
-/// The result of a range deletion.
+/// The result of a `DeleteRange`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeleteResult {
     /// The number of keys deleted, or `None` if an earlier attempt with the same id committed and the count is unknown.
@@ -84,13 +84,13 @@ impl Router {
     ) -> Result<DeleteResult, KvError> {
         not_empty(&span)?;
         let began = self.shared.clock.mono();
-        let half = began + (deadline.saturating_sub(began) / 2).min(PIECES_DURATION_MAX);
+        let cutoff = began + (deadline.saturating_sub(began) / 2).min(PIECES_DURATION_MAX);
         let mut removed = 0;
         let mut result = DeleteResult { keys: None, resume: Some(span.start.clone()), timestamp: Timestamp::ZERO };
         while let Some(start) = result.resume.take() {
             let left = if keys_max == 0 { u64::MAX } else { keys_max - removed };
-            let late = result.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= half;
-            if left == 0 || late {
+            let out_of_time = result.timestamp > Timestamp::ZERO && self.shared.clock.mono() >= cutoff;
+            if left == 0 || out_of_time {
                 result.resume = Some(start);
                 break;
             }
@@ -151,7 +151,7 @@ fn unexpected_reply() -> KvError {
     KvError::Ambiguous { message: "unexpected reply type for a write".to_owned() }
 }
 
-/// Derives the id of the range deletion piece that starts at `start`. It consists of the issue time of `parent` and the
+/// Derives the id of the `DeleteRange` piece that starts at `start`. It consists of the issue time of `parent` and the
 /// low 80 bits of a 128-bit FNV-1a hash over the rest of `parent` and the key.
 ///
 /// This function must never change, because a retry may go through a node that runs another version.

@@ -142,7 +142,9 @@ pub fn check(view: &ClusterView, config: &CheckerConfig) -> Vec<Operator> {
 /// Tracks each store's replica count and incoming replicas while operators are being planned.
 struct StoreCapacity<'a> {
     stores: BTreeMap<StoreId, &'a StoreView>,
+    /// The number of replicas per store, including planned ones.
     replicas: BTreeMap<StoreId, usize>,
+    /// The number of replicas that are being added to each store.
     incoming: BTreeMap<StoreId, usize>,
     config: &'a CheckerConfig,
     empty_locality: Locality,
@@ -166,8 +168,8 @@ impl<'a> StoreCapacity<'a> {
                 let learners = range.descriptor.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Learner);
                 learners.for_each(|learner| *capacity.incoming.entry(learner.store).or_default() += 1);
             }
-            let coming = range.pending.iter().flat_map(|target| &target.voters).filter(|store| !held.contains(store));
-            coming.for_each(|store| capacity.reserve(*store));
+            let added = range.pending.iter().flat_map(|target| &target.voters).filter(|store| !held.contains(store));
+            added.for_each(|store| capacity.reserve(*store));
         }
         capacity
     }
@@ -193,25 +195,25 @@ impl<'a> StoreCapacity<'a> {
 
     /// Returns the sum of the locality diversity between `store` and each of `others`.
     fn diversity(&self, store: StoreId, others: &[StoreId]) -> usize {
-        let here = self.locality(store);
-        others.iter().filter(|other| **other != store).map(|other| here.diversity(self.locality(*other))).sum()
+        let locality = self.locality(store);
+        others.iter().filter(|other| **other != store).map(|other| locality.diversity(self.locality(*other))).sum()
     }
 
     /// Returns whether moving one voter to another store would increase diversity. Returns false if any voter is
     /// suspect or dead.
     fn can_diversify(&self, voters: &BTreeSet<StoreId>) -> bool {
-        let free =
+        let candidates =
             || self.stores.values().filter(|store| store.state == StoreState::Up && !voters.contains(&store.store));
         voters.iter().all(|store| matches!(self.state(*store), StoreState::Up | StoreState::Full))
             && voters.iter().any(|leaving| {
                 let others: Vec<_> = voters.iter().copied().filter(|store| store != leaving).collect();
-                free().any(|store| self.gain(&others, *leaving, store.store).is_some())
+                candidates().any(|store| self.gain(&others, *leaving, store.store).is_some())
             })
     }
 
-    /// Returns the diversity gained by replacing `leaving` with `coming`, or `None` if there is no gain.
-    fn gain(&self, others: &[StoreId], leaving: StoreId, coming: StoreId) -> Option<usize> {
-        let gain = self.diversity(coming, others).checked_sub(self.diversity(leaving, others));
+    /// Returns the diversity gained by replacing `leaving` with `joining`, or `None` if there is no gain.
+    fn gain(&self, others: &[StoreId], leaving: StoreId, joining: StoreId) -> Option<usize> {
+        let gain = self.diversity(joining, others).checked_sub(self.diversity(leaving, others));
         gain.filter(|gain| *gain > 0)
     }
 
@@ -227,10 +229,10 @@ impl<'a> StoreCapacity<'a> {
         holders: &BTreeSet<StoreId>,
         wait_for_best: bool,
     ) -> Option<StoreId> {
-        let fresh = |store: StoreId| !holders.contains(&store) && !peers.contains(&store);
-        let up = || self.stores.values().filter(|store| store.state == StoreState::Up && fresh(store.store));
+        let has_no_replica = |store: StoreId| !holders.contains(&store) && !peers.contains(&store);
+        let up = || self.stores.values().filter(|store| store.state == StoreState::Up && has_no_replica(store.store));
         let best = up().map(|store| self.diversity(store.store, peers)).max()?;
-        let free = up().filter(|store| {
+        let eligible = up().filter(|store| {
             let below_limit =
                 self.incoming.get(&store.store).is_none_or(|incoming| *incoming < self.config.incoming_max);
             below_limit && (!wait_for_best || self.diversity(store.store, peers) == best)
@@ -240,7 +242,7 @@ impl<'a> StoreCapacity<'a> {
             let held = self.replicas.get(&store).copied().unwrap_or(0);
             (Reverse(self.diversity(store, peers)), held, self.tiebreak(range, store), store)
         };
-        free.min_by_key(rank).map(|store| store.store)
+        eligible.min_by_key(rank).map(|store| store.store)
     }
 
     fn tiebreak(&self, range: RangeId, store: StoreId) -> u64 {
@@ -263,8 +265,8 @@ fn find_problem(descriptor: &RangeDescriptor, capacity: &StoreCapacity<'_>) -> O
     let voters: Vec<_> = descriptor.voters_incoming().collect();
     let dead = voters.iter().filter(|replica| !capacity.is_live(replica.store)).count();
     if dead > 0 {
-        let survives = (voters.len() - dead - 1) * 2 > voters.len();
-        return Some(if survives { Urgency::Replace } else { Urgency::QuorumAtRisk });
+        let survives_another_failure = (voters.len() - dead - 1) * 2 > voters.len();
+        return Some(if survives_another_failure { Urgency::Replace } else { Urgency::QuorumAtRisk });
     }
     if voters.len() == 2 && capacity.config.voters > 2 {
         return Some(Urgency::QuorumAtRisk);
@@ -353,13 +355,14 @@ fn diversify(descriptor: &RangeDescriptor, voters: &[StoreId], capacity: &StoreC
     // Prefer an existing learner. Otherwise a slow move would restart on another store in every run.
     let learners =
         || holders.iter().filter(|store| !voters.contains(store) && capacity.state(**store) == StoreState::Up);
-    let exchange = |by_learner: bool| {
+    let exchange = |use_learner: bool| {
         let exchanged = voters.iter().filter_map(|leaving| {
             let mut target: Vec<_> = voters.iter().copied().filter(|store| store != leaving).collect();
             let gain = |store: StoreId| Some((capacity.gain(&target, *leaving, store)?, store));
-            let (gain, store) = if by_learner {
+            let (gain, store) = if use_learner {
                 learners().filter_map(|store| gain(*store)).max()?
             } else {
+                // Diversification is not urgent, so wait for the best store (`true`).
                 gain(capacity.candidate(descriptor.range, &target, &holders, true)?)?
             };
             target.push(store);
@@ -370,6 +373,7 @@ fn diversify(descriptor: &RangeDescriptor, voters: &[StoreId], capacity: &StoreC
     exchange(true).or_else(|| exchange(false))
 }
 
+/// Returns `voters` minus the one that adds the least diversity. A voter on a store that is not `Up` is removed first.
 fn without_least_diverse(voters: &[StoreId], capacity: &StoreCapacity<'_>) -> Vec<StoreId> {
     let score = |store: &StoreId| {
         (capacity.state(*store) == StoreState::Up, capacity.diversity(*store, voters), Reverse(*store))

@@ -213,7 +213,7 @@ impl Host {
             one_phase: env.random.random_bool(0.7),
             parallel_commit: env.random.random_bool(0.7),
             pipelining: env.random.random_bool(0.7),
-            local: env.random.random_bool(0.7),
+            local_commit: env.random.random_bool(0.7),
             ..TxnConfig::default()
         };
         let txn = self.txn.unwrap_or(drawn);

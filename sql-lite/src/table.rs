@@ -89,15 +89,15 @@ pub fn row_key(
 pub fn decode_row_key(key: &Key, directions: &[Direction]) -> Result<RowKey, KeyError> {
     let body = key.as_bytes().strip_prefix(keys::SQL.as_bytes());
     let mut decoder = Decoder::new(body.ok_or(KeyError::Malformed("not in the SQL keyspace"))?);
-    let table = TableId(number(&mut decoder)?);
-    let index = IndexId(number(&mut decoder)?);
+    let table = TableId(decode_id(&mut decoder)?);
+    let index = IndexId(decode_id(&mut decoder)?);
     let columns = directions.iter().map(|direction| decoder.value(*direction)).collect::<Result<_, _>>()?;
-    let family = FamilyId(number(&mut decoder)?);
+    let family = FamilyId(decode_id(&mut decoder)?);
     decoder.finish()?;
     Ok(RowKey { table, index, columns, family })
 }
 
-fn number(decoder: &mut Decoder<'_>) -> Result<u32, KeyError> {
+fn decode_id(decoder: &mut Decoder<'_>) -> Result<u32, KeyError> {
     u32::try_from(decoder.int()?).map_err(|_| KeyError::Malformed("id out of range"))
 }
 

@@ -434,7 +434,7 @@ fn lock_on(key: &Key, strength: Strength, n: u8) -> LockRecord {
     let (id, at) = (TxnId([n; 16]), Timestamp::from_wall(7));
     let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
     let commit_id = RequestId([n; 16]);
-    let txn = TxnMeta { id, anchor: key.clone(), anchored: at, min_ts: at, isolation, priority, commit_id };
+    let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
     let value = (strength == Strength::Intent).then(|| Bytes::from_static(b"v"));
     LockRecord { txn, ts: at, acquired_at: at, seq: Seq(1), strength, value, history: Vec::new() }
 }

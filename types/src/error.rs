@@ -89,11 +89,11 @@ pub enum RangeError {
         timestamp: Timestamp,
     },
     /// The requested timestamp is too old: versions visible at it may have been garbage-collected.
-    #[error("versions at {timestamp} have been garbage-collected; the oldest readable timestamp is {threshold}")]
+    #[error("cannot read at {timestamp}: the timestamp must be above the GC threshold {threshold}")]
     BelowGcThreshold {
         /// The requested timestamp.
         timestamp: Timestamp,
-        /// The range's GC threshold.
+        /// The range's GC threshold. Only timestamps above it can be read.
         threshold: Timestamp,
     },
     /// An admin command carries a stale generation: the range has changed, possibly through an earlier attempt of the

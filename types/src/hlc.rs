@@ -125,7 +125,9 @@ pub enum ClockError {
 /// - [`Self::now`] never returns a reading above the durable upper bound.
 #[derive(Debug, Clone)]
 pub struct Hlc {
+    /// The highest reading taken or received so far.
     last: Timestamp,
+    /// The durable upper bound.
     bound: Timestamp,
     max_offset: Duration,
 }

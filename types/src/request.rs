@@ -286,12 +286,12 @@ pub enum WriteResult {
         /// One result per operation of the branch. `None` if an earlier attempt of the same request committed.
         rows: Option<Vec<Option<Row>>>,
     },
-    /// The result of one batch of a range deletion.
+    /// The result of `Write::DeleteRange`.
     Deleted {
         /// The number of keys deleted.
         keys: u64,
-        /// The key at which to continue, or `None` at the end of the span. Set if the batch reached its limit, or if
-        /// this is a retry of a batch that covered less of the span.
+        /// The key at which to continue, or `None` at the end of the span. Set if `keys_max` was reached, or if this is
+        /// a retry of a request that covered less of the span.
         resume: Option<Key>,
     },
 }

@@ -1,7 +1,8 @@
 //! Background cleanup of ended transactions, and queries for a transaction's outcome.
 //!
-//! Cleanup finalises the record, resolves the locks and then collects the record. It is best effort: if the gateway
-//! crashes or gives up, the requests that run into the remaining locks, or the range's leader, finish the work.
+//! Cleanup commits or aborts the record, resolves the locks, and then replaces the record with a smaller dedup record,
+//! which keeps the outcome for retries. It is best effort: if the gateway crashes or gives up, the requests that run
+//! into the remaining locks, or the range's leader, finish the work.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 const KEYS_MAX: usize = 256;
 
 impl Router {
-    /// Resolves the locks of a committed transaction and collects its record, in the background.
+    /// Resolves the locks of a committed transaction and replaces its record with a dedup record, in the background.
     pub(crate) fn clean_up(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, locks: Vec<Key>) {
         let router = self.clone();
         self.spawn_cleanup(async move {
@@ -82,7 +83,8 @@ impl Router {
             match ended {
                 Some(outcome @ Outcome::Committed { .. }) => router.clean_up(meta, outcome, ignored, locks),
                 Some(Outcome::Aborted) => {
-                    // Other requests resolve any leftovers. Only rate-limited large transactions get the full time.
+                    // A small transaction gets one attempt, because other requests resolve any leftover locks. A large
+                    // one gets the full time, because its lock resolution is rate-limited.
                     let until =
                         if locks.len() > KEYS_MAX { until } else { router.shared.clock.mono() + ATTEMPT_TIMEOUT };
                     drop(router.resolve_keys(&meta, Outcome::Aborted, &ignored, &locks, until).await);
@@ -188,14 +190,14 @@ impl Router {
         while let Some(first) = rest.first() {
             let mut done = 1;
             let build = |owner: &RangeDescriptor| {
-                let here: Vec<Key> = rest
+                let in_range: Vec<Key> = rest
                     .iter()
                     .take(KEYS_MAX)
                     .take_while(|key| owner.span.contains(key))
                     .map(|key| (*key).clone())
                     .collect();
-                done = here.len().max(1);
-                Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(here)))
+                done = in_range.len().max(1);
+                Action::Send(resolve(meta, outcome, ignored, ResolveTarget::Keys(in_range)))
             };
             let (reply, _) = self.send(&Target::Key((*first).clone()), deadline, build).await?;
             if let Reply::Resolved { resume: Some(next) } = reply.reply {
@@ -246,8 +248,8 @@ fn meta_from_handle(handle: &TxnHandle) -> TxnMeta {
     TxnMeta {
         id: handle.id,
         anchor: handle.anchor.clone(),
-        anchored: handle.anchored,
-        min_ts: handle.anchored,
+        anchored_at: handle.anchored_at,
+        min_ts: handle.anchored_at,
         isolation: Isolation::default(),
         priority: Priority::default(),
         commit_id: handle.commit_id,

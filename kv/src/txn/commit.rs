@@ -131,7 +131,7 @@ impl Txn {
             if self.is_serializable() {
                 self.refresh_to(at, deadline).await?;
             }
-            if !self.in_flight.is_empty() && !self.is_in_one_range(deadline).await? {
+            if !self.in_flight.is_empty() && !self.can_commit_locally(deadline).await? {
                 let committed = self.commit_in_parallel(meta, at, deadline).await?;
                 if let Some(at) = committed {
                     self.finish_parallel_commit(at);
@@ -167,17 +167,17 @@ impl Txn {
         Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None })
     }
 
-    /// Commits or aborts the record. A commit resolves the locks in the same request if it is local, and in the
-    /// background otherwise.
+    /// Commits or aborts the record. A local commit also resolves the locks. After any other commit, they are resolved
+    /// in the background.
     pub(super) async fn end(&mut self, meta: &TxnMeta, kind: EndKind, deadline: Duration) -> Result<Outcome, Failed> {
         let locks: Vec<_> = self.heartbeat.locks().iter().cloned().collect();
         let lock_spans = spans(&self.heartbeat.locks());
-        let all = locks.first().zip(locks.last());
-        let all = all.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
-        let (few, mut local) = (self.may_be_local(), false);
+        let covering = locks.first().zip(locks.last());
+        let covering = covering.map(|(first, last)| KeySpan { start: first.clone(), end: last.next() });
+        let (may_be_local, mut local) = (self.may_be_local(), false);
         let unverified = if matches!(kind, EndKind::Commit(_)) { self.in_flight_writes() } else { Vec::new() };
         let build = |owner: &RangeDescriptor| {
-            local = few && all.as_ref().is_some_and(|all| owner.span.covers(all));
+            local = may_be_local && covering.as_ref().is_some_and(|span| owner.span.covers(span));
             if !local && !unverified.is_empty() {
                 return Action::Reject(KvError::CrossesRanges { boundary: owner.span.end.clone() });
             }
@@ -203,20 +203,20 @@ impl Txn {
 
     /// Returns whether local commits are enabled and the transaction is small enough for one.
     pub(super) fn may_be_local(&self) -> bool {
-        let few = self.heartbeat.locks().len() <= LOCAL_MAX && self.bytes <= REQUEST_BYTES_MAX;
-        few && self.router.shared.config.txn.local
+        let is_small = self.heartbeat.locks().len() <= LOCAL_MAX && self.bytes <= REQUEST_BYTES_MAX;
+        is_small && self.router.shared.config.txn.local_commit
     }
 
     /// Returns whether a local commit is possible, which also verifies the in-flight writes in the same request.
-    async fn is_in_one_range(&self, deadline: Duration) -> Result<bool, KvError> {
-        let few = self.may_be_local();
-        let hull = {
+    async fn can_commit_locally(&self, deadline: Duration) -> Result<bool, KvError> {
+        let may_be_local = self.may_be_local();
+        let covering = {
             let locks = self.heartbeat.locks();
             let (Some(first), Some(last)) = (locks.first(), locks.last()) else { return Ok(true) };
-            few.then(|| KeySpan { start: first.clone(), end: last.next() })
+            may_be_local.then(|| KeySpan { start: first.clone(), end: last.next() })
         };
-        match hull {
-            Some(hull) => self.router.is_one_range(&hull, deadline).await,
+        match covering {
+            Some(covering) => self.router.is_one_range(&covering, deadline).await,
             None => Ok(false),
         }
     }
@@ -249,13 +249,13 @@ impl Txn {
         let deadline = self.router.shared.clock.mono() + EXPLAIN_TIMEOUT;
         match self.router.peek_outcome(&TxnHandle::from(meta), deadline).await {
             Ok(Some(TxnState::Ended { aborted_by: Some(by), .. })) => {
-                let aborter = by.other.map(|other| format!(" (aborted by {other})")).unwrap_or_default();
+                let aborter = by.pusher.map(|pusher| format!(" (aborted by {pusher})")).unwrap_or_default();
                 let message = match by.cause {
                     AbortCause::HeartbeatExpired => format!("its heartbeats expired{aborter}"),
                     AbortCause::Deadlock => format!("it was chosen as a deadlock victim{aborter}"),
                     AbortCause::Priority => format!("a higher-priority request needed its locks{aborter}"),
                 };
-                KvError::TxnAborted { message, other: by.other }
+                KvError::TxnAborted { message, other: by.pusher }
             }
             _ => error,
         }
@@ -269,6 +269,7 @@ impl Txn {
         self.abandon();
     }
 
+    /// Stops the heartbeats and aborts the record in the background. Does nothing if they were already stopped.
     fn abandon(&self) {
         if self.heartbeat.stop() {
             return;

@@ -20,6 +20,7 @@ const VISITED_MAX: usize = 256;
 
 /// One breadth-first search of the wait-for graph.
 struct Search {
+    /// The waiter at which the search started. An edge back to it closes a cycle.
     from: TxnId,
     /// For each transaction reached, the waiter and the edge that led to it.
     reached: BTreeMap<TxnId, (TxnId, WaitsFor)>,
@@ -33,8 +34,8 @@ impl Search {
     }
 
     /// Adds the outgoing edges of `waiter`. If one closes a cycle, returns the cycle's edge that points to the victim.
-    fn waits(&mut self, waiter: TxnId, on: Vec<WaitsFor>) -> Option<WaitsFor> {
-        for wait in on {
+    fn add_edges(&mut self, waiter: TxnId, edges: Vec<WaitsFor>) -> Option<WaitsFor> {
+        for wait in edges {
             let next = wait.holder.id;
             if next == self.from {
                 return Some(self.victim(waiter, wait));
@@ -50,14 +51,14 @@ impl Search {
     /// Chooses the cycle's victim: the lowest priority, then the youngest, then the largest id.
     fn victim(&self, mut waiter: TxnId, last: WaitsFor) -> WaitsFor {
         let rank = |wait: &WaitsFor| (Reverse(wait.holder.priority), wait.holder.min_ts, wait.holder.id);
-        let mut weakest = last;
+        let mut victim = last;
         while let Some((before, wait)) = self.reached.get(&waiter) {
-            if rank(wait) > rank(&weakest) {
-                weakest = wait.clone();
+            if rank(wait) > rank(&victim) {
+                victim = wait.clone();
             }
             waiter = *before;
         }
-        weakest
+        victim
     }
 }
 
@@ -74,30 +75,31 @@ impl Router {
         status.is_some_and(|status| status.has_ended())
     }
 
-    /// Searches for a cycle through `waiter`, given its edge `wait` and the holder's outgoing edges `on`. Returns the
+    /// Searches for a cycle through `waiter`, given its edge `wait` and the holder's outgoing `edges`. Returns the
     /// edge that points to the victim.
     pub(super) async fn find_victim(
         &self,
         waiter: &TxnMeta,
         wait: WaitsFor,
-        on: Vec<WaitsFor>,
+        edges: Vec<WaitsFor>,
         deadline: Duration,
     ) -> Option<WaitsFor> {
         let (mut search, holder) = (Search::new(waiter.id), wait.holder.id);
-        search.waits(waiter.id, vec![wait]);
+        search.add_edges(waiter.id, vec![wait]);
         // The push has already queried the holder's record.
         search.queue.clear();
-        let mut found = search.waits(holder, on);
+        let mut found = search.add_edges(holder, edges);
         while found.is_none()
             && let Some(next) = search.queue.pop_front()
         {
             let id = next.id;
             let query = QueryTxn { meta: next, abort_if_open: false, waits_for: None };
-            let Ok(Reply::Queried { waits_for: on, .. }) = self.send_to_record(RecordOp::Query(query), deadline).await
+            let Ok(Reply::Queried { waits_for: edges, .. }) =
+                self.send_to_record(RecordOp::Query(query), deadline).await
             else {
                 continue;
             };
-            found = search.waits(id, on);
+            found = search.add_edges(id, edges);
         }
         found
     }
@@ -112,27 +114,29 @@ mod tests {
     fn wait(holder: u8, started: u64) -> WaitsFor {
         let id = TxnId([holder; 16]);
         let (key, priority) = (keys::user(&[holder]), if holder == 9 { Priority::High } else { Priority::Normal });
-        let (anchored, min_ts) = (Timestamp::from_wall(started), Timestamp::from_wall(started));
+        let (anchored_at, min_ts) = (Timestamp::from_wall(started), Timestamp::from_wall(started));
         let isolation = Isolation::default();
-        let holder = TxnMeta { id, anchor: key.clone(), anchored, min_ts, isolation, priority, commit_id: id.into() };
+        let holder =
+            TxnMeta { id, anchor: key.clone(), anchored_at, min_ts, isolation, priority, commit_id: id.into() };
         assert_eq!(RequestId::from(id), holder.commit_id);
         WaitsFor { holder, key, kind: PushKind::End }
     }
 
     /// Searches from transaction `from`. Each edge is given as the holder's id and start time.
     fn search(from: u8, waits: &[(u8, &[(u8, u64)])]) -> Option<u8> {
-        let on = |waiter: TxnId| {
-            let mine = waits.iter().find(|(id, _)| TxnId([*id; 16]) == waiter);
-            mine.map_or(&[][..], |(_, on)| on)
+        let edges = |waiter: TxnId| {
+            let entry = waits.iter().find(|(id, _)| TxnId([*id; 16]) == waiter);
+            entry
+                .map_or(&[][..], |(_, edges)| edges)
                 .iter()
                 .map(|(holder, started)| wait(*holder, *started))
                 .collect::<Vec<_>>()
         };
         let from = TxnId([from; 16]);
         let mut search = Search::new(from);
-        let mut found = search.waits(from, on(from));
+        let mut found = search.add_edges(from, edges(from));
         while let (None, Some(next)) = (&found, search.queue.pop_front()) {
-            found = search.waits(next.id, on(next.id));
+            found = search.add_edges(next.id, edges(next.id));
         }
         found.map(|victim| victim.holder.id.0[0])
     }

@@ -35,8 +35,9 @@ pub(super) struct Heartbeat {
     aborted: AtomicBool,
     /// Wakes the running operation when `aborted` is set.
     abort_waker: AtomicWaker,
+    /// The keys that the transaction has, or may have, locked.
     locks: Mutex<BTreeSet<Key>>,
-    /// The key of the transaction record, once it is fixed.
+    /// The key of the transaction record. Set when the heartbeats start.
     anchor: OnceLock<Key>,
 }
 
@@ -78,7 +79,7 @@ impl Heartbeat {
         self.locks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the key of the transaction record, once it is fixed.
+    /// Returns the key of the transaction record, or `None` before the heartbeats have started.
     pub(super) fn anchor(&self) -> Option<Key> {
         self.anchor.get().cloned()
     }

@@ -7,7 +7,7 @@
 //! | `pipeline` | tracks pipelined writes and verifies them later |
 //! | `heartbeat` | heartbeats the transaction record from the first lock on |
 //! | `commit` | commits or rolls back |
-//! | `cleanup`, `limiter` | resolve locks and collect the record in the background |
+//! | `cleanup`, `limiter` | resolve locks and replace the record with a dedup record, in the background |
 //! | `one_shot`, `parallel` | run and retry transactions that are submitted as a whole |
 //! | `push`, `deadlock` | push lock holders for waiting requests, recover staged transactions, break deadlocks |
 //! | `registry`, `metrics` | expose open transactions, lock waits and counters |
@@ -93,8 +93,9 @@ pub struct TxnConfig {
     pub parallel_commit: bool,
     /// Whether blind writes are acknowledged before they are applied and verified later (write pipelining).
     pub pipelining: bool,
-    /// Whether locks that all lie in the record's range are resolved by the commit request itself (local commit).
-    pub local: bool,
+    /// Whether the commit request itself resolves the locks if they all lie in the range of the transaction record
+    /// (local commit).
+    pub local_commit: bool,
 }
 
 impl Default for TxnConfig {
@@ -108,7 +109,7 @@ impl Default for TxnConfig {
             one_phase: true,
             parallel_commit: true,
             pipelining: true,
-            local: true,
+            local_commit: true,
         }
     }
 }
@@ -123,15 +124,15 @@ pub struct TxnHandle {
     pub id: TxnId,
     /// The key at which the transaction record is stored.
     pub anchor: Key,
-    /// The time at which the anchor was chosen.
-    pub anchored: Timestamp,
-    /// The id of the logical request that the transaction executes.
+    /// The coordinator's clock reading when it chose the anchor key. See [`TxnMeta::anchored_at`].
+    pub anchored_at: Timestamp,
+    /// The deduplication id: at most one transaction commits per id. See [`TxnMeta::commit_id`].
     pub commit_id: RequestId,
 }
 
 impl From<&TxnMeta> for TxnHandle {
     fn from(meta: &TxnMeta) -> Self {
-        Self { id: meta.id, anchor: meta.anchor.clone(), anchored: meta.anchored, commit_id: meta.commit_id }
+        Self { id: meta.id, anchor: meta.anchor.clone(), anchored_at: meta.anchored_at, commit_id: meta.commit_id }
     }
 }
 
@@ -158,6 +159,7 @@ pub struct Txn {
     router: Router,
     options: TxnOptions,
     id: TxnId,
+    /// The deduplication id; see [`TxnMeta::commit_id`].
     commit_id: RequestId,
     phase: Phase,
     /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
@@ -166,29 +168,36 @@ pub struct Txn {
     timestamps: Option<Timestamps>,
     /// Set when the first lock is acquired.
     meta: Option<TxnMeta>,
+    /// The sequence number of the last operation.
     seq: Seq,
+    /// The sequence number at each open savepoint, oldest first.
     savepoints: Vec<Seq>,
+    /// The sequence numbers of writes that were rolled back.
     ignored: Vec<SeqRange>,
     reads: Reads,
     /// The resume key of the last scan, if that scan is incomplete.
     scan_resume: Option<Key>,
+    /// The total size of the locked keys and written values, which `TxnConfig::bytes_max` limits.
     bytes: usize,
-    /// The anchor key, if it was chosen before `meta` was set. The first request that may lock fixes it at the latest.
+    /// The key of the transaction record, if it was chosen before `meta` was set. Unless it is set earlier, the first
+    /// locking request sets it, even if that request fails.
     anchor: Option<Key>,
     heartbeat: Arc<Heartbeat>,
     /// Pipelined writes that have not been verified yet.
     in_flight: BTreeMap<Key, Seq>,
     /// The metadata and first key of the locking request in flight, whose lock a rollback must also release.
     sending: Option<(TxnMeta, Key)>,
-    /// Whether the transaction record may be staged.
-    staged: bool,
+    /// Whether a request to stage the record (parallel commit) was sent. If so, the transaction may be implicitly
+    /// committed, whatever the response was.
+    staging_sent: bool,
     /// Whether a commit request was sent. A duplicate of it can succeed even after a rejection, so from then on only
     /// the record knows the outcome.
     commit_sent: bool,
-    /// Whether the response to a write was lost. If the key was written before, its lock may now have a higher
-    /// timestamp than the coordinator knows.
-    lost_write_response: bool,
-    /// For a conditional transaction, whether its comparisons succeeded.
+    /// Whether a write or a locking read ended with an unknown outcome. If its key was already locked, the lock may now
+    /// have a higher timestamp than the coordinator knows.
+    has_ambiguous_op: bool,
+    /// For a conditional transaction, whether all its comparisons were true, and hence which branch it runs. `None` if
+    /// there are no comparisons. This is unrelated to whether the transaction commits.
     succeeded: Option<bool>,
 }
 
@@ -209,13 +218,16 @@ struct Timestamps {
 #[derive(Debug, Default)]
 struct Reads {
     spans: Vec<KeySpan>,
+    /// The total size of the start and end keys of `spans`.
     bytes: usize,
 }
 
 /// Size of the read spans, in bytes, above which they are condensed.
 const READS_BYTES: usize = 256 << 10;
 
-/// Number of most recent read spans that a write checks for its key. A read-modify-write usually read it recently.
+/// Number of most recent read spans that a write searches for its key, to recognise a read-modify-write. Such a write
+/// is not pipelined, and the range rejects it at once if the key has changed since the read. Missing an older read is
+/// safe: it only delays the detection of the conflict.
 const RECENT_READS: usize = 64;
 
 impl Reads {
@@ -265,18 +277,18 @@ impl Router {
     /// Fails if the clock is unavailable, or if the causality token or the historical timestamp is further ahead than
     /// the maximum clock offset.
     pub fn begin(&self, options: TxnOptions) -> Result<Txn, KvError> {
-        let (id, latest) = (self.request_id()?, self.latest()?);
+        let (id, upper_bound) = (self.request_id()?, self.max_cluster_time()?);
         if let Some(AsOf::At(timestamp)) = options.as_of
-            && timestamp > latest
+            && timestamp > upper_bound
         {
             return Err(KvError::FutureTimestamp { timestamp });
         }
-        options.causality_token.map_or(Ok(()), |token| check_token(token, latest))?;
+        options.causality_token.map_or(Ok(()), |token| check_token(token, upper_bound))?;
         Ok(self.begin_as(id, options, id.into()))
     }
 
-    /// Returns the highest timestamp that any node's clock can have reached by now.
-    fn latest(&self) -> Result<Timestamp, KvError> {
+    /// Returns the current time plus the maximum clock offset. No node's clock can be ahead of that.
+    fn max_cluster_time(&self) -> Result<Timestamp, KvError> {
         let clock = &self.shared.clock;
         Ok(clock.now()?.plus(clock.max_offset()))
     }
@@ -287,11 +299,12 @@ impl Router {
     /// # Errors
     /// Fails if the token is too far ahead to come from this cluster, the clock is unavailable, or the deadline passes.
     pub async fn wait_for_token(&self, token: Timestamp, deadline: Duration) -> Result<(), KvError> {
-        check_token(token, self.latest()?)?;
+        check_token(token, self.max_cluster_time()?)?;
         self.wait_for(token, deadline).await
     }
 
-    /// Begins transaction `id` as an attempt to execute the logical request `commit_id`.
+    /// Begins transaction `id` with the deduplication id `commit_id`. All attempts of a one-shot transaction share that
+    /// id, so that at most one of them commits.
     fn begin_as(&self, commit_id: RequestId, options: TxnOptions, id: TxnId) -> Txn {
         Txn {
             router: self.clone(),
@@ -312,9 +325,9 @@ impl Router {
             heartbeat: Arc::default(),
             in_flight: BTreeMap::new(),
             sending: None,
-            staged: false,
+            staging_sent: false,
             commit_sent: false,
-            lost_write_response: false,
+            has_ambiguous_op: false,
             succeeded: None,
         }
     }
@@ -350,7 +363,7 @@ impl Txn {
         Ok(Savepoint { seq: self.seq, depth: self.savepoints.len() - 1 })
     }
 
-    fn has(&self, savepoint: Savepoint) -> bool {
+    fn has_savepoint(&self, savepoint: Savepoint) -> bool {
         self.savepoints.get(savepoint.depth) == Some(&savepoint.seq)
     }
 
@@ -361,15 +374,16 @@ impl Txn {
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
     /// Returns `RetryTxn` if the response to a write was lost, and `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
-        if !self.has(savepoint) || self.phase == Phase::Ended {
+        if !self.has_savepoint(savepoint) || self.phase == Phase::Ended {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
         }
         if self.heartbeat.is_aborted() {
             return Err(self.aborted());
         }
-        if self.lost_write_response {
-            // The lost write may have moved its lock up. A commit below that lock would discard it as a stray
-            // duplicate, together with the earlier write to the key.
+        if self.has_ambiguous_op {
+            // The ambiguous operation may have raised the timestamp of an existing lock above the commit timestamp.
+            // Lock resolution assumes that such a lock was left by a delayed duplicate request and discards it, which
+            // would also lose the earlier write to that key.
             let message = "the response to one of its writes was lost".to_owned();
             return Err(KvError::RetryTxn { reason: RetryReason::ResponseLost, message, key: None, other: None });
         }
@@ -384,17 +398,17 @@ impl Txn {
     }
 
     /// Marks a range of sequence numbers as rolled back, merging it with the ranges that it covers or touches.
-    fn ignore(&mut self, taken: SeqRange) {
-        self.ignored.retain(|range| range.from < taken.from);
+    fn ignore(&mut self, rolled_back: SeqRange) {
+        self.ignored.retain(|range| range.from < rolled_back.from);
         match self.ignored.last_mut() {
-            Some(last) if last.to.next() >= taken.from => last.to = last.to.max(taken.to),
-            _ => self.ignored.push(taken),
+            Some(last) if last.to.next() >= rolled_back.from => last.to = last.to.max(rolled_back.to),
+            _ => self.ignored.push(rolled_back),
         }
     }
 
     /// Releases `savepoint` and all later savepoints. The writes made since are kept.
     pub fn release(&mut self, savepoint: Savepoint) {
-        if self.has(savepoint) {
+        if self.has_savepoint(savepoint) {
             self.savepoints.truncate(savepoint.depth);
         }
     }
@@ -404,7 +418,7 @@ impl Txn {
         if let Some(timestamps) = self.timestamps {
             return Ok(timestamps);
         }
-        let (now, limit) = (self.router.shared.clock.now()?, self.router.latest()?);
+        let (now, limit) = (self.router.shared.clock.now()?, self.router.max_cluster_time()?);
         let floor = self.options.causality_token.map_or(now, |token| now.max(token.next()));
         // A historical read has no uncertainty interval.
         let as_of = |at| Timestamps { started: at, read: at, write: at, limit: at };
@@ -436,7 +450,7 @@ impl Txn {
         self.check_age(Timestamp::ZERO).err().unwrap_or(KvError::TxnAborted { message, other: None })
     }
 
-    /// Fixes the key of the transaction record, regardless of which key is locked first.
+    /// Sets the key of the transaction record, which otherwise defaults to the first key locked.
     fn anchor_at(&mut self, key: Key) {
         self.anchor = Some(key);
     }
@@ -447,8 +461,8 @@ impl Txn {
 }
 
 /// Rejects a causality token that is too far in the future to have come from this cluster.
-fn check_token(token: Timestamp, latest: Timestamp) -> Result<(), KvError> {
-    if token <= latest {
+fn check_token(token: Timestamp, upper_bound: Timestamp) -> Result<(), KvError> {
+    if token <= upper_bound {
         return Ok(());
     }
     let message = format!("the causality token {token} is too far in the future to come from this cluster");
@@ -463,14 +477,16 @@ struct Call {
     deadline: Duration,
     /// Whether the operation may acquire locks.
     locks: bool,
-    /// Whether the operation is part of a larger statement, so that READ COMMITTED keeps its snapshot.
-    is_piece: bool,
+    /// Whether READ COMMITTED keeps its current snapshot instead of taking a new one. Set for the per-range requests of
+    /// a scan, which together form one statement.
+    keeps_snapshot: bool,
+    /// Whether the range may acknowledge the write before it is replicated.
     pipelined: bool,
 }
 
 impl Call {
     const fn new(wait: Wait, deadline: Duration) -> Self {
-        Self { wait, deadline, locks: false, is_piece: false, pipelined: false }
+        Self { wait, deadline, locks: false, keeps_snapshot: false, pipelined: false }
     }
 }
 

@@ -1,5 +1,6 @@
 //! One-shot transactions, which are submitted as a whole: conditional transactions, atomic batches across ranges and
-//! atomic range deletions. The caller sees no intermediate results, so the gateway retries them until the deadline.
+//! atomic `DeleteRange` requests. The caller sees no intermediate results, so the gateway retries them until the
+//! deadline.
 //!
 //! Within one range, a one-shot is a single request that is evaluated without locks. Across ranges, it performs all
 //! reads concurrently, then all writes concurrently with staging the record (parallel commit), in one round of
@@ -25,7 +26,8 @@ use crate::error::not_empty;
 use crate::send::{Action, Target};
 use crate::{DeleteResult, KvError, Router};
 
-/// Number of attempts that write concurrently. Under contention, taking the locks one by one works better.
+/// Number of attempts that send their writes concurrently. Later attempts take the locks one by one, which works better
+/// under contention.
 const PARALLEL_ATTEMPTS: u32 = 2;
 
 /// The result of a conditional transaction.
@@ -144,8 +146,8 @@ impl Router {
         };
         let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(100));
         for attempt in 1.. {
-            let own = self.request_id()?;
-            let mut txn = self.begin_as(id, TxnOptions::default(), own.into());
+            let attempt_id = self.request_id()?;
+            let mut txn = self.begin_as(id, TxnOptions::default(), attempt_id.into());
             txn.anchor_at(anchor.clone());
             let done = txn.run_conditional(conditional, attempt <= PARALLEL_ATTEMPTS, deadline).await;
             if let Err(error) = &done {
@@ -257,8 +259,8 @@ impl Router {
         })
     }
 
-    /// Checks, without side effects, whether the logical request `id` has committed. Returns the commit timestamp and,
-    /// if recorded, whether the comparisons succeeded.
+    /// Checks, without side effects, whether any attempt of request `id` has committed. Returns the commit timestamp
+    /// and, if recorded, whether the comparisons were true.
     async fn peek(
         &self,
         id: RequestId,
@@ -266,7 +268,7 @@ impl Router {
         deadline: Duration,
     ) -> Result<Option<(Timestamp, Option<bool>)>, KvError> {
         let issued = Timestamp::from_wall(id.issued_ms().saturating_mul(1_000_000));
-        let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored: issued, commit_id: id };
+        let handle = TxnHandle { id: id.into(), anchor: anchor.clone(), anchored_at: issued, commit_id: id };
         Ok(match self.peek_outcome(&handle, deadline).await? {
             Some(TxnState::Ended { outcome: Outcome::Committed { at }, succeeded, .. }) => Some((at, succeeded)),
             // The request may have committed so long ago that its record was removed.

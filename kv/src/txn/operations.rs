@@ -70,12 +70,13 @@ impl Txn {
         deadline: Duration,
     ) -> Result<(), KvError> {
         // No other transaction can have written a key that this one has locked.
-        let is_own = self.heartbeat.locks().contains(&key);
-        let was_read = self.reads.recently_read(&key) && !is_own;
+        let already_locked = self.heartbeat.locks().contains(&key);
+        let was_read = self.reads.recently_read(&key) && !already_locked;
         // Do not pipeline an overwrite while there is a savepoint. A rollback would drop the unverified write, and a
         // delayed copy of it could then replace the earlier value.
-        let is_plain = !is_own || self.savepoints.is_empty();
-        let pipelined = !was_read && is_plain && self.may_pipeline();
+        let is_rollback_safe = !already_locked || self.savepoints.is_empty();
+        // Do not pipeline a read-modify-write either: the range must check the key for newer versions.
+        let pipelined = !was_read && is_rollback_safe && self.may_pipeline();
         let call = Call { pipelined, ..Call::new(wait, deadline) };
         let TxnOpResult::Written = self.point(TxnOp::Write { key: key.clone(), value, was_read }, call).await? else {
             return Err(self.unexpected_reply());
@@ -170,21 +171,21 @@ impl Txn {
     async fn try_scan(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         self.timestamps()?;
         self.verify_writes_in(&request.span, deadline).await?;
-        let by_statement = self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none();
+        let snapshot_per_statement = self.options.isolation == Isolation::ReadCommitted && self.options.as_of.is_none();
         let start = if request.reverse { &request.span.end } else { &request.span.start };
         let continues = self.scan_resume.as_ref() == Some(start);
         // Under READ COMMITTED, a continued scan keeps its snapshot unless another statement ran in between.
-        if by_statement && !(continues && self.is_certain()) {
+        if snapshot_per_statement && !(continues && self.is_certain()) {
             self.new_statement()?;
         }
         loop {
             // If nothing has been read yet, the scan is free to switch to a later snapshot.
-            let fresh = self.reads.spans.is_empty();
+            let no_earlier_reads = self.reads.spans.is_empty();
             match self.scan_once(request, wait, deadline).await {
-                Err(KvError::RetryTxn { .. }) if fresh && self.router.shared.clock.mono() < deadline => {}
+                Err(KvError::RetryTxn { .. }) if no_earlier_reads && self.router.shared.clock.mono() < deadline => {}
                 // More chunks will follow. With concurrent writers, an uncertain version in a later chunk could force a
                 // refresh of this one, which would fail. So wait out the uncertainty interval once and start over.
-                Ok(chunk) if fresh && !self.is_certain() && !request.ends_with(&chunk) => {
+                Ok(chunk) if no_earlier_reads && !self.is_certain() && !request.ends_with(&chunk) => {
                     let limit = self.timestamps()?.limit;
                     self.router.wait_for(limit, deadline).await?;
                 }
@@ -194,7 +195,7 @@ impl Txn {
                 }
                 failed => return failed,
             }
-            self.read_later()?;
+            self.restart_reads()?;
         }
     }
 
@@ -205,7 +206,7 @@ impl Txn {
 
     /// Discards the reads so far and moves the read timestamp to the present. The uncertainty limit is not extended, so
     /// uncertainty ends once the read timestamp reaches it.
-    fn read_later(&mut self) -> Result<(), KvError> {
+    fn restart_reads(&mut self) -> Result<(), KvError> {
         let now = self.router.shared.clock.now()?;
         (self.phase, self.cause) = (Phase::Active, None);
         self.reads = super::Reads::default();
@@ -219,7 +220,7 @@ impl Txn {
 
     async fn scan_once(&mut self, request: &ScanRequest, wait: Wait, deadline: Duration) -> Result<ScanChunk, KvError> {
         let mut builder = ChunkBuilder::new(request);
-        let call = Call { is_piece: true, ..Call::new(wait, deadline) };
+        let call = Call { keeps_snapshot: true, ..Call::new(wait, deadline) };
         let cutoff = self.router.halfway_to(deadline);
         loop {
             let (rest, (rows_max, bytes_max)) = (&builder.rest, builder.bounds());
@@ -297,6 +298,7 @@ impl Txn {
         Err(error)
     }
 
+    /// Calls `step_at` for the range that contains the key `first`.
     async fn step(
         &mut self,
         first: &Key,
@@ -363,9 +365,9 @@ impl Txn {
             let message = "a historical transaction cannot lock or write keys".to_owned();
             return Err(KvError::Invalid { message });
         }
-        let by_statement =
-            self.options.isolation == Isolation::ReadCommitted && !call.is_piece && self.options.as_of.is_none();
-        if by_statement {
+        let snapshot_per_statement =
+            self.options.isolation == Isolation::ReadCommitted && !call.keeps_snapshot && self.options.as_of.is_none();
+        if snapshot_per_statement {
             self.new_statement()?;
         }
         self.seq = self.seq.next();
@@ -378,7 +380,7 @@ impl Txn {
             let mut header = self.header(first, statement, call.wait)?;
             header.pipelined = call.pipelined;
             if call.locks {
-                // Fix the anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
+                // Keep this anchor even if the request is rejected: a delayed copy may still acquire a lock, which must
                 // point to the same record as later locks.
                 self.anchor_at(header.meta.anchor.clone());
             }
@@ -432,7 +434,7 @@ impl Txn {
                     return Err(failed.into());
                 }
             };
-            if by_statement {
+            if snapshot_per_statement {
                 self.new_statement()?;
                 continue;
             }
@@ -457,6 +459,7 @@ impl Txn {
         Ok(())
     }
 
+    /// Builds the header of an operation. Its first key, `first`, becomes the anchor if none has been chosen yet.
     pub(super) fn header(&mut self, first: &Key, seq: Seq, wait: Wait) -> Result<TxnHeader, KvError> {
         let Timestamps { started, read, write, limit } = self.timestamps()?;
         let meta = match &self.meta {
@@ -464,7 +467,7 @@ impl Txn {
             None => TxnMeta {
                 id: self.id,
                 anchor: self.anchor.clone().unwrap_or_else(|| first.clone()),
-                anchored: self.router.shared.clock.now()?,
+                anchored_at: self.router.shared.clock.now()?,
                 min_ts: started,
                 isolation: self.options.isolation,
                 priority: self.options.priority,
@@ -489,6 +492,7 @@ impl Txn {
         })
     }
 
+    /// Forwards the transaction's timestamps to the reply's. Returns the result and the timestamp of any new lock.
     pub(super) fn handle_reply(&mut self, reply: RangeReply) -> Result<(TxnOpResult, Option<Timestamp>), KvError> {
         let Reply::Txn { result, locked } = reply.reply else { return Err(self.unexpected_reply()) };
         if let Some(timestamps) = &mut self.timestamps {
@@ -507,12 +511,13 @@ impl Txn {
 
     /// Records that a request with an unknown outcome may have locked `key`.
     fn track_ambiguous_lock(&mut self, meta: &TxnMeta, key: &Key) {
-        self.lost_write_response = true;
+        self.has_ambiguous_op = true;
         self.start_heartbeat(meta.clone());
         self.heartbeat.locks().insert(key.clone());
     }
 
-    /// Fixes the transaction's metadata and starts heartbeating, unless that has already happened.
+    /// Sets the transaction's metadata, which never changes afterwards, and starts heartbeating. Does nothing if the
+    /// metadata is already set.
     pub(super) fn start_heartbeat(&mut self, meta: TxnMeta) {
         if self.meta.is_some() {
             return;

@@ -33,6 +33,7 @@ const GROUP_MAX: usize = 1024;
 /// A set of writes to distinct keys.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
+    /// Unconditional writes. `None` deletes the key.
     pub(super) blind: Vec<(Key, Option<Bytes>)>,
     pub(super) increments: Vec<Increment>,
 }
@@ -146,8 +147,8 @@ impl Txn {
             let lock_spans = spans(&self.heartbeat.locks());
             self::stage(&router, &header.meta, at, in_flight, Vec::new(), lock_spans, deadline)
         });
-        assert!(!self.staged, "transaction {} must not stage its record twice", self.id);
-        self.staged = stage;
+        assert!(!self.staging_sent, "transaction {} must not stage its record twice", self.id);
+        self.staging_sent = stage;
         let intents = write_intents(&router, &header, writes.blind, deadline);
         let adds = writes
             .increments
@@ -162,7 +163,7 @@ impl Txn {
         let (mut outcome, mut retries, mut newer) = (WriteOutcome::default(), Vec::new(), Timestamp::ZERO);
         for (increment, result) in writes.increments.into_iter().zip(added) {
             match result {
-                Ok(reply) => self.added(increment.key, reply, &mut outcome)?,
+                Ok(reply) => self.record_increment(increment.key, reply, &mut outcome)?,
                 Err(failed) => {
                     newer = newer.max(failed.newer()?);
                     retries.push(increment);
@@ -198,7 +199,7 @@ impl Txn {
         }
     }
 
-    fn added(&mut self, key: Key, reply: RangeReply, outcome: &mut WriteOutcome) -> Result<(), KvError> {
+    fn record_increment(&mut self, key: Key, reply: RangeReply, outcome: &mut WriteOutcome) -> Result<(), KvError> {
         let (TxnOpResult::Number(value), locked) = self.handle_reply(reply)? else {
             return Err(self.unexpected_reply());
         };
@@ -222,7 +223,7 @@ impl Txn {
             let header = self.header(&increment.key, seq, Wait::Block)?;
             let op = TxnOp::Increment(increment.clone());
             match send_op(&self.router, &header, &increment.key, op, deadline).await {
-                Ok(reply) => return self.added(increment.key, reply, outcome),
+                Ok(reply) => return self.record_increment(increment.key, reply, outcome),
                 Err(failed) => {
                     let now = self.router.shared.clock.now()?;
                     self.refresh_to(failed.newer()?.max(now), deadline).await?;
@@ -242,14 +243,14 @@ impl Txn {
         }
     }
 
-    /// Handles a commit failure. If the record may be staged or committed, tries to abort it and returns its verdict:
-    /// `error` if it is aborted, or the commit timestamp if the transaction committed after all.
+    /// Handles a commit failure. If the record may be staged or committed, first tries to abort it. Returns `error` if
+    /// the transaction is aborted, or the commit timestamp if it committed after all.
     pub(super) async fn abort_or_confirm_commit(
         &mut self,
         error: KvError,
         deadline: Duration,
     ) -> Result<Timestamp, KvError> {
-        let Some(meta) = self.meta.clone().filter(|_| self.staged || self.commit_sent) else { return Err(error) };
+        let Some(meta) = self.meta.clone().filter(|_| self.staging_sent || self.commit_sent) else { return Err(error) };
         // The failure may have been the deadline itself, so allow some extra time.
         let until = deadline.max(self.router.shared.clock.mono() + GRACE);
         let ended = self.end(&meta, EndKind::Abort, until).await;
@@ -315,12 +316,12 @@ async fn write_intents(
 ) -> Result<Timestamp, Failed> {
     writes.sort_by(|a, b| a.0.cmp(&b.0));
     // Each lock stores a copy of the anchor key, so a long anchor requires smaller batches.
-    let most = (REQUEST_BYTES_MAX / header.meta.anchor.as_bytes().len().max(1)).min(GROUP_MAX);
+    let group_max = (REQUEST_BYTES_MAX / header.meta.anchor.as_bytes().len().max(1)).min(GROUP_MAX);
     let mut groups: Vec<Vec<(Key, Option<Bytes>)>> = Vec::new();
     let mut owner: Option<std::sync::Arc<RangeDescriptor>> = None;
     for write in writes {
         match (&owner, groups.last_mut()) {
-            (Some(owner), Some(group)) if group.len() < most && owner.span.contains(&write.0) => group.push(write),
+            (Some(owner), Some(group)) if group.len() < group_max && owner.span.contains(&write.0) => group.push(write),
             _ => {
                 owner = Some(router.find(&Target::Key(write.0.clone()), deadline).await?);
                 groups.push(vec![write]);

@@ -83,7 +83,7 @@ impl Txn {
         let at = self.timestamps()?.write;
         let header = self.query_header(&first.key, at)?;
         let verified = match self.router.query_intents(&header, writes, deadline).await {
-            Ok(Some(key)) => Err(lost(key)),
+            Ok(Some(key)) => Err(write_lost_error(key)),
             verified => verified.map(drop),
         };
         // Fail even if the query only timed out: the dependent operation did not run, so a commit must not succeed.
@@ -112,27 +112,28 @@ impl Txn {
     ) -> Result<Option<Timestamp>, KvError> {
         let writes = self.in_flight_writes();
         let bytes: usize = writes.iter().map(|write| write.key.as_bytes().len()).sum();
-        let many = writes.len() > IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES;
+        let too_large = writes.len() > IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES;
         // A conditional transaction is never staged: only a committed record tells a retry which branch was taken.
-        if many || self.staged || self.succeeded.is_some() || !self.router.shared.config.txn.parallel_commit {
+        if too_large || self.staging_sent || self.succeeded.is_some() || !self.router.shared.config.txn.parallel_commit
+        {
             return self.verify_writes(&writes, deadline).await.map(|()| None);
         }
         let header = self.query_header(&meta.anchor, at)?;
-        self.staged = true;
+        self.staging_sent = true;
         let router = self.router.clone();
         let (ignored, lock_spans) = (self.ignored.clone(), super::heartbeat::spans(&self.heartbeat.locks()));
         let record = stage(&router, meta, at, writes.clone(), ignored, lock_spans, deadline);
         let (record, missing) = join(record, router.query_intents(&header, &writes, deadline)).await;
         let staged = self.check_staged(Some(record))?;
         if let Some(key) = missing? {
-            return Err(lost(key));
+            return Err(write_lost_error(key));
         }
         self.in_flight.clear();
         Ok(staged.then_some(at))
     }
 }
 
-fn lost(key: Key) -> KvError {
+fn write_lost_error(key: Key) -> KvError {
     let message = format!("its pipelined write of {key} was lost");
     KvError::RetryTxn { reason: RetryReason::WriteLost, message, key: Some(key), other: None }
 }

@@ -55,8 +55,8 @@ impl Router {
                 return Ok(PushResult::PusherAborted);
             }
             result = self.push_record(push.clone(), deadline).await?;
-            if let PushResult::Waiting { waits_for: on } = &mut result
-                && let Some(victim) = self.find_victim(&pusher, wait, std::mem::take(on), deadline).await
+            if let PushResult::Waiting { waits_for: edges } = &mut result
+                && let Some(victim) = self.find_victim(&pusher, wait, std::mem::take(edges), deadline).await
             {
                 if victim.holder.id != pushee.id {
                     return self.break_deadlock(push, victim, deadline).await;
@@ -67,7 +67,7 @@ impl Router {
         if let PushResult::Final { outcome, ignored, lock_spans } = &result {
             self.resolve_keys(&pushee, *outcome, ignored, &keys, deadline).await?;
             let spans = self.remaining_lock_spans(lock_spans, &keys, deadline).await?;
-            self.clear_spans(pushee, *outcome, ignored.clone(), spans);
+            self.spawn_span_cleanup(pushee, *outcome, ignored.clone(), spans);
         }
         Ok(result)
     }
@@ -130,8 +130,9 @@ impl Router {
         }
     }
 
-    /// Resolves an ended transaction's locks in `spans` in the background, then collects its record if it committed.
-    fn clear_spans(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, spans: Vec<KeySpan>) {
+    /// Resolves an ended transaction's locks in `spans` in the background. If the transaction committed, then replaces
+    /// its record with a dedup record.
+    fn spawn_span_cleanup(&self, meta: TxnMeta, outcome: Outcome, ignored: Vec<SeqRange>, spans: Vec<KeySpan>) {
         if spans.is_empty() {
             return;
         }
@@ -163,10 +164,10 @@ impl Router {
     ) -> Result<Option<Outcome>, KvError> {
         let header = TxnHeader { wait: Wait::Error, ..TxnHeader::new(meta.clone(), staged.at, Seq::default()) };
         let verified = self.query_intents(&header, &staged.in_flight, deadline).await?.is_none();
-        let verdict = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: verified };
+        let recover = RecordOp::Recover { meta: meta.clone(), at: staged.at, all_intents_found: verified };
         let result = if verified { "committed" } else { "aborted" };
         metrics::counter!("flotilla_txn_recoveries_total", "result" => result).increment(1);
-        match self.send_to_record(verdict, deadline).await? {
+        match self.send_to_record(recover, deadline).await? {
             Reply::Ended(outcome) => Ok(Some(outcome)),
             _ => Ok(None),
         }

@@ -1,4 +1,5 @@
-//! Introspection for `flotilla txn ls`: the transactions open at this gateway, and the lock waits in ranges led here.
+//! Introspection for `flotilla txn ls`: the transactions open at this gateway, and the lock waits in the ranges that
+//! this node leads.
 //!
 //! A transaction is listed from its first operation until its `Txn` is dropped. That includes one-shots across ranges,
 //! which can wait for locks as long as any other transaction. One-shots within one range have no coordinator and are
@@ -209,7 +210,7 @@ mod tests {
         TxnMeta {
             id: TxnId([n; 16]),
             anchor: keys::user(&[n]),
-            anchored: Timestamp::from_wall(1),
+            anchored_at: Timestamp::from_wall(1),
             min_ts: Timestamp::from_wall(1),
             isolation: Isolation::default(),
             priority: Priority::default(),

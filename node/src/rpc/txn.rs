@@ -342,7 +342,7 @@ fn parse_enum<E: TryFrom<i32>>(value: i32, name: &str) -> Result<E, Status> {
 /// the client would wrongly learn that its transaction did not commit.
 fn encode_handle(handle: &TxnHandle) -> Bytes {
     let record = RecordWriter::new(HANDLE_VERSION).bytes(&handle.id.0).bytes(handle.anchor.as_bytes());
-    let mut bytes = record.timestamp(handle.anchored).bytes(&handle.commit_id.0).finish();
+    let mut bytes = record.timestamp(handle.anchored_at).bytes(&handle.commit_id.0).finish();
     let checksum = crc32c::crc32c(&bytes);
     bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes.into()
@@ -357,10 +357,10 @@ fn decode_handle(bytes: &[u8]) -> Result<TxnHandle, Status> {
         let mut record = RecordReader::new("handle", HANDLE_VERSION, bytes).ok()?;
         let id = TxnId(record.bytes().ok()?.try_into().ok()?);
         let anchor = Key::new(record.bytes().ok()?.to_vec());
-        let anchored = record.timestamp().ok()?;
+        let anchored_at = record.timestamp().ok()?;
         let commit_id = RequestId(record.bytes().ok()?.try_into().ok()?);
         record.end().ok()?;
-        keys::user_body(&anchor).map(|_| TxnHandle { id, anchor, anchored, commit_id })
+        keys::user_body(&anchor).map(|_| TxnHandle { id, anchor, anchored_at, commit_id })
     };
     read()
         .ok_or_else(|| error_status(Reason::Invalid, "invalid transaction handle: pass the bytes exactly as received"))

@@ -93,7 +93,7 @@ impl From<&TxnMeta> for wire::TxnMeta {
         Self {
             id: id_out(meta.id),
             anchor: key_out(&meta.anchor),
-            anchored: Some(meta.anchored.into()),
+            anchored: Some(meta.anchored_at.into()),
             min_ts: Some(meta.min_ts.into()),
             isolation: v1::Isolation::from(meta.isolation).into(),
             priority: v1::Priority::from(meta.priority).into(),
@@ -111,7 +111,7 @@ impl TryFrom<wire::TxnMeta> for TxnMeta {
         Ok(Self {
             id: id_in(&meta.id)?,
             anchor: key_in(meta.anchor)?,
-            anchored: timestamp_in(meta.anchored, "a transaction's anchor timestamp")?,
+            anchored_at: timestamp_in(meta.anchored, "a transaction's anchor timestamp")?,
             min_ts: timestamp_in(meta.min_ts, "a transaction's start timestamp")?,
             isolation,
             priority,
@@ -483,7 +483,7 @@ pub(super) fn aborted_by_out(by: AbortedBy) -> wire::AbortedBy {
         AbortCause::Deadlock => wire::aborted_by::Cause::Deadlock,
         AbortCause::Priority => wire::aborted_by::Cause::Priority,
     };
-    wire::AbortedBy { cause: cause.into(), other_txn_id: by.other.map(id_out).unwrap_or_default() }
+    wire::AbortedBy { cause: cause.into(), other_txn_id: by.pusher.map(id_out).unwrap_or_default() }
 }
 
 /// Returns `None` for an unknown cause instead of failing, because the cause is only diagnostic.
@@ -494,8 +494,8 @@ pub(super) fn aborted_by_in(by: &wire::AbortedBy) -> Result<Option<AbortedBy>, W
         wire::aborted_by::Cause::Deadlock => AbortCause::Deadlock,
         wire::aborted_by::Cause::Priority => AbortCause::Priority,
     };
-    let other = if by.other_txn_id.is_empty() { None } else { Some(id_in(&by.other_txn_id)?) };
-    Ok(Some(AbortedBy { cause, other }))
+    let pusher = if by.other_txn_id.is_empty() { None } else { Some(id_in(&by.other_txn_id)?) };
+    Ok(Some(AbortedBy { cause, pusher }))
 }
 
 pub(super) fn outcome_out(outcome: Outcome) -> wire::TxnOutcome {

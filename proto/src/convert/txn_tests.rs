@@ -22,7 +22,7 @@ fn span() -> KeySpan {
 
 fn meta(isolation: Isolation, priority: Priority) -> TxnMeta {
     let (id, commit_id) = (TxnId([3; 16]), RequestId([4; 16]));
-    TxnMeta { id, anchor: key(1), anchored: at(2), min_ts: at(1), isolation, priority, commit_id }
+    TxnMeta { id, anchor: key(1), anchored_at: at(2), min_ts: at(1), isolation, priority, commit_id }
 }
 
 fn header(wait: Wait) -> TxnHeader {
@@ -163,9 +163,9 @@ pub(super) fn replies() -> Vec<Reply> {
         queried(Some(TxnState::Open { recorded: false })),
         queried(Some(TxnState::Open { recorded: true })),
         aborted(None),
-        aborted(Some(AbortedBy { cause: AbortCause::HeartbeatExpired, other: None })),
-        aborted(Some(AbortedBy { cause: AbortCause::Deadlock, other: Some(TxnId([6; 16])) })),
-        aborted(Some(AbortedBy { cause: AbortCause::Priority, other: Some(TxnId([6; 16])) })),
+        aborted(Some(AbortedBy { cause: AbortCause::HeartbeatExpired, pusher: None })),
+        aborted(Some(AbortedBy { cause: AbortCause::Deadlock, pusher: Some(TxnId([6; 16])) })),
+        aborted(Some(AbortedBy { cause: AbortCause::Priority, pusher: Some(TxnId([6; 16])) })),
         queried(Some(TxnState::Ended {
             outcome: Outcome::Committed { at: at(3) },
             succeeded: Some(false),

@@ -183,7 +183,7 @@ fn delete_range(
     keys_max: u64,
 ) -> Result<Evaluated, EvalError> {
     if let Some(result) = reader.get(&physical::dedup_record(&span.start, id))? {
-        if TxnDedupRecord::has_version_tag(&result) {
+        if TxnDedupRecord::is_txn_dedup_record(&result) {
             return Err(request_id_reused(id));
         }
         return Ok(Evaluated::Respond(decode_dedup_record(&result, &span.end)?));

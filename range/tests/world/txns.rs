@@ -24,7 +24,7 @@ pub fn meta(world: &World, n: u32, anchor: &str) -> TxnMeta {
     TxnMeta {
         id,
         anchor: user(anchor),
-        anchored: now(world),
+        anchored_at: now(world),
         min_ts: now(world),
         isolation: Isolation::Serializable,
         priority: Priority::Normal,
@@ -70,7 +70,7 @@ pub fn recover(meta: &TxnMeta, at: Timestamp, proven: bool) -> Command {
 }
 
 pub fn push(pushee: &TxnMeta, kind: PushKind) -> Command {
-    let seen = pushee.anchored;
+    let seen = pushee.anchored_at;
     let (pushee, priority) = (pushee.clone(), Priority::Normal);
     record(RecordOp::Push(PushTxn { pushee, kind, pusher: None, priority, lock_acquired_at: seen, victim: false }))
 }

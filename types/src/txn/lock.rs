@@ -1,4 +1,4 @@
-//! Lock records, which are stored in the lock table (region `04` of the engine's keyspace).
+//! Lock records, which are stored in the lock table (the engine keys with the prefix `04`).
 //!
 //! A lock that carries a provisional value is an intent. The value is stored in the lock and becomes an MVCC version
 //! only when the transaction commits, so the versions never contain uncommitted data.

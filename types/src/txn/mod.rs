@@ -90,22 +90,23 @@ pub struct TxnMeta {
     /// The key at which the transaction record is stored: the first key locked, or the lowest key of a one-shot
     /// transaction.
     pub anchor: Key,
-    /// The coordinator's clock when it chose the anchor. No request to the record is older than this.
-    pub anchored: Timestamp,
+    /// The coordinator's clock reading when it chose the anchor key. A range refuses to create the record once this is
+    /// older than the dedup records that it retains, so a delayed request cannot revive a finished transaction.
+    pub anchored_at: Timestamp,
     /// The timestamp at which the transaction began.
     pub min_ts: Timestamp,
     /// The isolation level.
     pub isolation: Isolation,
     /// The priority in conflicts.
     pub priority: Priority,
-    /// Identifies the logical request, which commits at most once. This is the client's request id for a one-shot
-    /// transaction, and equal to `id` otherwise.
+    /// The deduplication id: at most one transaction commits per id. For a one-shot transaction, which the gateway
+    /// retries under new transaction ids, this is the client's request id. Otherwise it equals `id`.
     pub commit_id: RequestId,
 }
 
 impl TxnMeta {
-    /// Returns whether this is a one-shot transaction, whose logical request may be retried under another transaction
-    /// id.
+    /// Returns whether this is a one-shot transaction: one that the client submitted as a single request, and that may
+    /// be retried under another transaction id.
     #[must_use]
     pub fn is_one_shot(&self) -> bool {
         RequestId::from(self.id) != self.commit_id
@@ -123,14 +124,14 @@ impl TxnMeta {
             Priority::High => 3,
         };
         let record = record.bytes(&self.id.0).bytes(self.anchor.as_bytes());
-        let record = record.timestamp(self.anchored).timestamp(self.min_ts);
+        let record = record.timestamp(self.anchored_at).timestamp(self.min_ts);
         record.u8(isolation).u8(priority).bytes(&self.commit_id.0)
     }
 
     pub(crate) fn read(record: &mut RecordReader<'_>) -> Result<Self, RecordError> {
         let id = read_id(record)?;
         let anchor = Key::new(record.bytes()?.to_vec());
-        let (anchored, min_ts) = (record.timestamp()?, record.timestamp()?);
+        let (anchored_at, min_ts) = (record.timestamp()?, record.timestamp()?);
         let isolation = match record.u8()? {
             1 => Isolation::ReadCommitted,
             2 => Isolation::Snapshot,
@@ -144,7 +145,7 @@ impl TxnMeta {
             _ => return record.reject("unknown priority"),
         };
         let commit_id = RequestId(read_id(record)?.0);
-        Ok(Self { id, anchor, anchored, min_ts, isolation, priority, commit_id })
+        Ok(Self { id, anchor, anchored_at, min_ts, isolation, priority, commit_id })
     }
 }
 

@@ -3,6 +3,9 @@
 //! A [`TxnRecord`] exists while the transaction is in progress or has committed locks left to resolve. A smaller
 //! [`TxnDedupRecord`] then replaces it, so that retries still find the outcome (docs/design/transactions.md, "The
 //! record").
+//!
+//! There is a second type of dedup record, defined in the `range` crate, which stores the result of a non-transactional
+//! `DeleteRange` request. Both types use the same engine keys, and their first byte distinguishes them.
 
 use bytes::Bytes;
 
@@ -10,7 +13,7 @@ use super::{Outcome, Seq, SeqRange, TxnMeta, read_id, read_ignored, write_ignore
 use crate::{Key, KeySpan, RecordError, RecordReader, RecordWriter, Timestamp, TxnId};
 
 const RECORD_VERSION: u8 = 1;
-/// Differs from the version byte of a range deletion's dedup record, which is stored under the same kind of key.
+/// The first byte of a [`TxnDedupRecord`]. Must differ from that of a `DeleteRange` dedup record.
 const DEDUP_VERSION: u8 = 2;
 
 /// A write that has been sent, but is not yet known to be replicated.
@@ -37,14 +40,16 @@ pub struct Staged {
 pub enum TxnStatus {
     /// The transaction is in progress.
     Pending,
-    /// The coordinator has sent all writes and started a parallel commit. The outcome is settled when the coordinator
-    /// has acknowledged the commit to its client, or when recovery has checked the writes and updated the record.
+    /// The coordinator has sent all writes and started a parallel commit. The transaction is implicitly committed if
+    /// the [`Staged`] condition holds, so a pusher must run recovery instead of aborting it. The coordinator itself may
+    /// still abort the record, as long as it has not acknowledged the commit to its client.
     Staging(Staged),
     /// The transaction committed at this timestamp. Some of its locks may be unresolved.
     Committed(Timestamp),
 }
 
-/// The record of a transaction that is in progress or has locks left to resolve. Stored in region `03`, kind `t`.
+/// The record of a transaction that is in progress or has locks left to resolve. Its engine key has the prefix `03` and
+/// the type byte `t` (storage/src/keys.rs).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnRecord {
     /// The transaction's status.
@@ -129,18 +134,18 @@ pub struct AbortedBy {
     /// The reason for the abort.
     pub cause: AbortCause,
     /// The pushing transaction. `None` if the pusher was non-transactional or did not wait for locks.
-    pub other: Option<TxnId>,
+    pub pusher: Option<TxnId>,
 }
 
 impl AbortedBy {
     fn write(aborted: Option<&Self>, record: RecordWriter) -> RecordWriter {
-        let Some(Self { cause, other }) = aborted else { return record.u8(0) };
+        let Some(Self { cause, pusher }) = aborted else { return record.u8(0) };
         let cause = match cause {
             AbortCause::HeartbeatExpired => 1,
             AbortCause::Deadlock => 2,
             AbortCause::Priority => 3,
         };
-        record.u8(cause).bytes(other.as_ref().map_or(&[], |other| &other.0))
+        record.u8(cause).bytes(pusher.as_ref().map_or(&[], |pusher| &pusher.0))
     }
 
     fn read(record: &mut RecordReader<'_>) -> Result<Option<Self>, RecordError> {
@@ -151,19 +156,21 @@ impl AbortedBy {
             3 => AbortCause::Priority,
             _ => return record.reject("unknown abort cause"),
         };
-        let other = match record.bytes()? {
+        let pusher = match record.bytes()? {
             [] => None,
             id => match id.try_into() {
                 Ok(id) => Some(TxnId(id)),
                 Err(_) => return record.reject("an id is not 16 bytes long"),
             },
         };
-        Ok(Some(Self { cause, other }))
+        Ok(Some(Self { cause, pusher }))
     }
 }
 
-/// The dedup record of a finished transaction, kept so that retries find the outcome. Stored in region `03`, kind `f`,
-/// under the transaction id or under the request id of a one-shot transaction.
+/// The dedup record of a finished transaction, kept so that retries find the outcome.
+///
+/// Its engine key has the prefix `03` and the type byte `f` (storage/src/keys.rs), and ends with the transaction id or,
+/// for a committed one-shot transaction, with the client's request id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnDedupRecord {
     /// The transaction's outcome.
@@ -182,9 +189,9 @@ pub struct TxnDedupRecord {
 }
 
 impl TxnDedupRecord {
-    /// Returns whether an encoded dedup record belongs to a transaction, as opposed to a range deletion.
+    /// Returns whether an encoded dedup record is a `TxnDedupRecord`, as opposed to the record of a `DeleteRange`.
     #[must_use]
-    pub fn has_version_tag(bytes: &[u8]) -> bool {
+    pub fn is_txn_dedup_record(bytes: &[u8]) -> bool {
         bytes.first() == Some(&DEDUP_VERSION)
     }
 
@@ -221,7 +228,7 @@ impl TxnDedupRecord {
             0 => Some(false),
             1 => Some(true),
             2 => None,
-            _ => return record.reject("unknown branch tag"),
+            _ => return record.reject("invalid comparison result"),
         };
         let aborted_by = if kind == 3 { AbortedBy::read(&mut record)? } else { None };
         record.end()?;
@@ -240,7 +247,7 @@ mod tests {
         TxnMeta {
             id: TxnId([7; 16]),
             anchor: keys::user(b"a"),
-            anchored: Timestamp::from_wall(4),
+            anchored_at: Timestamp::from_wall(4),
             min_ts: Timestamp::from_wall(3),
             isolation: Isolation::Snapshot,
             priority: Priority::Normal,
@@ -260,7 +267,7 @@ mod tests {
             assert_eq!(TxnRecord::decode(&bytes), Ok(record));
             assert!((0..bytes.len()).all(|cut| TxnRecord::decode(&bytes[..cut]).is_err()));
         }
-        let by = |cause, other| Some(AbortedBy { cause, other });
+        let by = |cause, pusher| Some(AbortedBy { cause, pusher });
         for (outcome, succeeded, aborted_by) in [
             (Outcome::Committed { at: ts }, Some(true), None),
             (Outcome::Aborted, None, None),
@@ -271,7 +278,7 @@ mod tests {
             let (txn, ignored) = (TxnId([7; 16]), ignored.clone());
             let record = TxnDedupRecord { outcome, txn, end: ts, ignored, succeeded, aborted_by };
             let bytes = record.encode();
-            assert!(TxnDedupRecord::has_version_tag(&bytes));
+            assert!(TxnDedupRecord::is_txn_dedup_record(&bytes));
             assert_eq!(TxnDedupRecord::decode(&bytes), Ok(record));
             assert!((0..bytes.len()).all(|cut| TxnDedupRecord::decode(&bytes[..cut]).is_err()));
         }

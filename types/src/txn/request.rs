@@ -234,8 +234,8 @@ impl EndTxn {
 /// The way in which an [`EndTxn`] ends the transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EndKind {
-    /// Commits at this timestamp. Below SERIALIZABLE, the commit moves to a higher timestamp if readers have pushed the
-    /// transaction's `MinCommitTs`.
+    /// Commits at this timestamp. If readers have pushed the transaction's minimum commit timestamp beyond it, a
+    /// SERIALIZABLE commit is rejected with `Pushed`, and a commit at a weaker level moves to a higher timestamp.
     Commit(Timestamp),
     /// Starts a parallel commit: the transaction is committed if all its in-flight writes succeed.
     Stage(Staged),
@@ -277,7 +277,7 @@ pub struct PushTxn {
     pub priority: Priority,
     /// When the blocking lock was acquired. Counts as a heartbeat of the pushee.
     pub lock_acquired_at: Timestamp,
-    /// Whether the pushee was chosen as a deadlock victim and must be aborted.
+    /// Whether the pushee was chosen as a deadlock victim, so that it loses the conflict regardless of its priority.
     pub victim: bool,
 }
 
@@ -322,7 +322,7 @@ pub enum PushResult {
 /// A request for the state of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueryTxn {
-    /// The transaction to query. Only `id`, `anchor`, `anchored` and `commit_id` are used.
+    /// The transaction to query. Only `id`, `anchor`, `anchored_at` and `commit_id` are used.
     pub meta: TxnMeta,
     /// Whether to abort the transaction if it is still in progress, so that the result is final.
     pub abort_if_open: bool,
@@ -411,7 +411,8 @@ pub enum TxnRejection {
         /// The key of the stale write.
         key: Key,
     },
-    /// Another transaction has already committed the same logical request.
+    /// Another transaction with the same `commit_id`, that is, another attempt of the same request, has already
+    /// committed.
     #[error("the request was already committed at {at}")]
     AlreadyCommitted {
         /// The commit timestamp of that transaction.
@@ -534,7 +535,7 @@ impl RecordOp {
         let anchor = &self.meta().anchor;
         let (local, unverified_writes) =
             if let Self::End(end) = self { (&end.local[..], &end.unverified_writes[..]) } else { (&[][..], &[][..]) };
-        let keys = || local.iter().chain(unverified_writes.iter().map(|claim| &claim.key)).chain([anchor]);
+        let keys = || local.iter().chain(unverified_writes.iter().map(|write| &write.key)).chain([anchor]);
         let (first, last) = (keys().min().unwrap_or(anchor), keys().max().unwrap_or(anchor));
         KeySpan { start: first.clone(), end: last.next() }
     }

@@ -155,7 +155,7 @@ fn earlier_result(
     }
     let Some(anchor) = anchor(conditional) else { return Ok(None) };
     let Some(record) = reader.get(&keys::dedup_record(anchor, id))? else { return Ok(None) };
-    if !TxnDedupRecord::has_version_tag(&record) {
+    if !TxnDedupRecord::is_txn_dedup_record(&record) {
         return Err(request_id_reused(id));
     }
     let TxnDedupRecord { outcome, succeeded, .. } = TxnDedupRecord::decode(&record)?;

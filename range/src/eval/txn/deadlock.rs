@@ -62,7 +62,7 @@ mod tests {
         let holder = TxnMeta {
             id: TxnId([holder; 16]),
             anchor: keys::user(&[holder]),
-            anchored: Timestamp::from_wall(1),
+            anchored_at: Timestamp::from_wall(1),
             min_ts: Timestamp::from_wall(1),
             isolation: Isolation::default(),
             priority: Priority::default(),

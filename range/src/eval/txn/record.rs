@@ -76,7 +76,7 @@ impl RecordContext {
         let finished = |id: RequestId| -> Result<Option<TxnDedupRecord>, EvalError> {
             let bytes = reader.get(&keys::dedup_record(&meta.anchor, id))?;
             Ok(bytes
-                .filter(|bytes| TxnDedupRecord::has_version_tag(bytes))
+                .filter(|bytes| TxnDedupRecord::is_txn_dedup_record(bytes))
                 .map(|bytes| TxnDedupRecord::decode(&bytes))
                 .transpose()?)
         };
@@ -88,7 +88,7 @@ impl RecordContext {
     /// Returns whether the record may be created, which requires that no earlier record of the transaction can have
     /// been garbage-collected.
     fn creatable(&self, meta: &TxnMeta) -> bool {
-        meta.anchored > self.floor()
+        meta.anchored_at > self.floor()
     }
 
     fn reply(&self, reply: Reply) -> RangeReply {
@@ -298,7 +298,7 @@ impl RecordContext {
         }
         let staged = records.open.as_ref().and_then(staged);
         let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
-        let last_active = last_active.max(pushee.anchored).max(push.lock_acquired_at);
+        let last_active = last_active.max(pushee.anchored_at).max(push.lock_acquired_at);
         let wins = push.priority > pushee.priority || push.victim;
         let yields = pushee.isolation != Isolation::Serializable || wins;
         let expired = self.now.since(last_active) > EXPIRY;
@@ -330,7 +330,7 @@ impl RecordContext {
     }
 
     fn abort_for(&self, push: &PushTxn, cause: AbortCause, records: Records) -> Result<Decision, EvalError> {
-        let by = AbortedBy { cause, other: push.pusher.as_ref().map(|pusher| pusher.id) };
+        let by = AbortedBy { cause, pusher: push.pusher.as_ref().map(|pusher| pusher.id) };
         let edits = self.abort(&push.pushee, &records, Some(by));
         let lock_spans = records.open.map(|record| record.lock_spans).unwrap_or_default();
         let result = PushResult::Final { outcome: Outcome::Aborted, ignored: Vec::new(), lock_spans };

@@ -116,7 +116,7 @@ mod tests {
         id[..8].copy_from_slice(&n.to_be_bytes());
         let (isolation, priority) = (Isolation::Serializable, Priority::Normal);
         let (id, commit_id) = (TxnId(id), RequestId(id));
-        let txn = TxnMeta { id, anchor: key.clone(), anchored: at, min_ts: at, isolation, priority, commit_id };
+        let txn = TxnMeta { id, anchor: key.clone(), anchored_at: at, min_ts: at, isolation, priority, commit_id };
         LockRecord {
             txn,
             ts: at,

@@ -217,7 +217,7 @@ impl DedupGc {
 /// Returns whether the record belongs to a single write, which ends when it is issued, or to a transaction that ended
 /// before `floor_ms`.
 fn ended_before(record: &[u8], floor_ms: u64) -> bool {
-    !TxnDedupRecord::has_version_tag(record)
+    !TxnDedupRecord::is_txn_dedup_record(record)
         || TxnDedupRecord::decode(record).is_ok_and(|txn| txn.end.wall / 1_000_000 < floor_ms)
 }
 
