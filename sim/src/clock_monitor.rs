@@ -14,10 +14,13 @@ use crate::runtime::time::MAX_OFFSET;
 /// Compares one store's wall clock with its monotonic clock and with its peers' clocks.
 #[derive(Debug)]
 pub(crate) struct ClockMonitor {
+    /// Wall clock reading at the previous check.
     wall: Duration,
+    /// Monotonic clock reading at the previous check.
     mono: Duration,
     suspended: bool,
-    /// Each peer's latest clock offset in milliseconds. Cleared when the local clock jumps.
+    /// Each peer's clock minus this store's clock, in milliseconds, as last measured. Cleared when this store's clock
+    /// jumps.
     offsets: BTreeMap<StoreId, i64>,
     /// Number of peer stores, excluding this store.
     pub(crate) peers: usize,
@@ -28,7 +31,7 @@ impl ClockMonitor {
         Self { wall, mono, suspended: false, offsets: BTreeMap::new(), peers: 0 }
     }
 
-    /// Records the measured offset of a peer's clock.
+    /// Records the measured offset of a peer's clock, which is positive if the peer is ahead.
     pub(crate) fn record_offset(&mut self, peer: StoreId, offset_ms: i64) {
         self.offsets.insert(peer, offset_ms);
     }

@@ -268,7 +268,7 @@ impl Cluster {
 
     /// Sets whether a store's disk usage is above the watermark.
     pub fn fill_disk(&mut self, store: u64, is_full: bool) {
-        self.world.fill(StoreId(store), is_full);
+        self.world.set_disk_full(StoreId(store), is_full);
     }
 
     /// Saves an image of a store's Raft log for [`Cluster::lose_log_tail`].

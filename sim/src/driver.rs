@@ -19,17 +19,18 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 /// Time after which a down store counts as dead: longer than most faults, but short enough for its replicas to be
 /// replaced during a run.
 const DEAD_AFTER: Duration = Duration::from_secs(10);
-const OPERATOR_TIME: Duration = Duration::from_secs(30);
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Quarantined replicas, shared with the world.
 type Quarantined = Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>;
+/// The target configuration of each range that has an operator (a membership change) in flight.
 type Pending = Arc<Mutex<BTreeMap<RangeId, ConfTarget>>>;
 
 /// The state of the placement driver between passes.
 #[derive(Default)]
 pub(crate) struct Driver {
     /// The store and boot count of the node that runs the driver, and that node's in-flight operators.
-    runs: Option<(StoreId, u32, Pending)>,
+    owner: Option<(StoreId, u32, Pending)>,
     /// Fenced stores that have already been replaced.
     replaced: BTreeSet<StoreId>,
 }
@@ -43,21 +44,22 @@ impl Driver {
                 node.raftstore.status().iter().any(|status| status.descriptor.range == RangeId::SYSTEM && status.leads)
             })
         };
-        let Some(here) = world.up().into_iter().find(leads) else { return };
-        let boot = world.hosts.get(&here).map_or(0, |host| host.disk.boot);
-        if self.runs.as_ref().is_none_or(|(store, of, _)| (*store, *of) != (here, boot)) {
-            self.runs = Some((here, boot, Pending::default()));
+        let Some(leader) = world.up().into_iter().find(leads) else { return };
+        let boot = world.hosts.get(&leader).map_or(0, |host| host.disk.boot);
+        if self.owner.as_ref().is_none_or(|(store, known_boot, _)| (*store, *known_boot) != (leader, boot)) {
+            self.owner = Some((leader, boot, Pending::default()));
         }
-        let Some((_, _, pending)) = &self.runs else { return };
-        let Some(node) = world.node(here) else { return };
+        let Some((_, _, pending)) = &self.owner else { return };
+        let Some(node) = world.node(leader) else { return };
         let (router, stores, quarantined) = (node.router.clone(), states(world), Arc::clone(&world.quarantined));
         world.executor.spawn(
-            here,
+            leader,
             operate(router, stores, quarantined, Arc::clone(pending), Arc::clone(&world.changes), world.seed),
         );
     }
 
-    /// Adds an empty store for each fenced store. A store that has lost synced data must not rejoin under its old id.
+    /// Adds an empty store for each fenced store. A store is fenced when it has lost synced data, and must not rejoin
+    /// under its old id.
     fn replace_machines(&mut self, world: &mut World) {
         let fenced: Vec<_> = world.hosts.values().filter(|host| host.fenced.is_some()).map(|host| host.store).collect();
         for store in fenced {
@@ -117,12 +119,12 @@ async fn operate(
         quarantined.retain(|entry| !gone(entry));
         // Remove quarantined replicas first. The checker then sees an under-replicated range and adds a replacement.
         for range in ranges.iter().filter(|range| pending(range).is_none()) {
-            let good = |votes: bool| {
-                let some = range.replicas.iter().filter(move |replica| replica.kind.votes_incoming() == votes);
-                let stores = some.map(|replica| replica.store);
+            let healthy_stores = |votes: bool| {
+                let replicas = range.replicas.iter().filter(move |replica| replica.kind.votes_incoming() == votes);
+                let stores = replicas.map(|replica| replica.store);
                 stores.filter(|store| !quarantined.contains(&(*store, range.range))).collect::<Vec<_>>()
             };
-            let (voters, learners) = (good(true), good(false));
+            let (voters, learners) = (healthy_stores(true), healthy_stores(false));
             if voters.len() + learners.len() < range.replicas.len() && voters.len() >= 2 {
                 let target =
                     ConfTarget { voters: voters.into_iter().collect(), learners: learners.into_iter().collect() };
@@ -138,7 +140,7 @@ async fn operate(
     }
     for (range, target) in wanted {
         lock(&pending).insert(range.range, target.clone());
-        let deadline = router.clock().mono() + OPERATOR_TIME;
+        let deadline = router.clock().mono() + OPERATOR_TIMEOUT;
         // A failed operator is not retried here. The next pass plans the range again.
         let description = format!("{} to {:?}", range.range, target.voters);
         let done = router.change_replicas(&range.span.start, target, deadline).await;

@@ -53,8 +53,11 @@ pub(crate) struct CrashTrigger {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
+    /// A transactional write succeeded.
     Written,
+    /// The transaction record was staged for a parallel commit.
     Staged,
+    /// The transaction record was committed or aborted.
     Ended,
 }
 
@@ -79,14 +82,14 @@ pub(crate) struct Profile {
     /// Base probability that a transactional request is duplicated or delayed.
     pub(crate) duplicate_rate: f64,
     /// Typical interval between the starts of two faults.
-    pub(crate) every: Duration,
+    pub(crate) interval: Duration,
 }
 
 impl Profile {
     pub(crate) fn draw(random: &mut ChaCha8Rng) -> Self {
-        let every = Duration::from_millis(random.random_range(700..5000));
+        let interval = Duration::from_millis(random.random_range(700..5000));
         let duplicate_rate = [0.0, 0.02, 0.1, 0.3][random.random_range(0..4)];
-        Self { excessive_skew: random.random_bool(0.25), damage: random.random_bool(0.3), duplicate_rate, every }
+        Self { excessive_skew: random.random_bool(0.25), damage: random.random_bool(0.3), duplicate_rate, interval }
     }
 }
 
@@ -96,10 +99,10 @@ fn random_store(random: &mut ChaCha8Rng, stores: &[StoreId]) -> StoreId {
 
 /// Chooses a random fault and its duration.
 pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]) -> (Fault, Duration) {
-    let lasts = Duration::from_millis(random.random_range(100..7000));
-    let one = random_store(random, stores);
+    let duration = Duration::from_millis(random.random_range(100..7000));
+    let target = random_store(random, stores);
     let fault = match random.random_range(0..100) {
-        0..10 => Fault::Crash(vec![one]),
+        0..10 => Fault::Crash(vec![target]),
         10..22 => {
             let step = [Step::Written, Step::Staged, Step::Ended][random.random_range(0..3)];
             Fault::CrashTrigger(CrashTrigger { step, kills_gateway: random.random_bool(0.5) })
@@ -113,48 +116,48 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
             }
             Fault::Partition(left)
         }
-        40..55 => Fault::OneWay(one, random_store(random, stores)),
-        55..62 => Fault::Pause(one),
-        62..70 => Fault::Stall(one),
-        70..76 => Fault::SlowDisk(one),
-        76..79 => Fault::FullDisk(one),
+        40..55 => Fault::OneWay(target, random_store(random, stores)),
+        55..62 => Fault::Pause(target),
+        62..70 => Fault::Stall(target),
+        70..76 => Fault::SlowDisk(target),
+        76..79 => Fault::FullDisk(target),
         79..85 => {
-            let most = if profile.excessive_skew { 3000 } else { 100 };
-            Fault::Step(one, random.random_range(-most..most))
+            let max_step_ms = if profile.excessive_skew { 3000 } else { 100 };
+            Fault::Step(target, random.random_range(-max_step_ms..max_step_ms))
         }
         85..91 => {
             // A drift of 1 % for the maximum of 7 s accumulates 70 ms, which is within the maximum offset.
             let rate =
                 if profile.excessive_skew { random.random_range(0.0..2.0) } else { random.random_range(0.99..1.01) };
-            Fault::Drift(one, if profile.excessive_skew && random.random_bool(0.3) { 0.0 } else { rate })
+            Fault::Drift(target, if profile.excessive_skew && random.random_bool(0.3) { 0.0 } else { rate })
         }
-        91..94 => Fault::PinnedLog(one),
+        91..94 => Fault::PinnedLog(target),
         _ => Fault::BadNetwork,
     };
-    (fault, lasts)
+    (fault, duration)
 }
 
 /// Chooses a fault that destroys synced data, and its duration. A run injects at most one, because two damaged stores
 /// could hold the only copies of a committed entry.
 pub(crate) fn draw_damage(random: &mut ChaCha8Rng, stores: &[StoreId]) -> (Fault, Duration) {
-    let one = random_store(random, stores);
-    let fault = if random.random_bool(0.5) { Fault::LostTail(one) } else { Fault::DamagedEntry(one) };
+    let target = random_store(random, stores);
+    let fault = if random.random_bool(0.5) { Fault::LostTail(target) } else { Fault::DamagedEntry(target) };
     (fault, Duration::from_millis(random.random_range(500..4000)))
 }
 
 impl World {
-    /// Starts a fault that will last for `lasts`.
-    pub(crate) fn inject(&mut self, fault: &Fault, lasts: Duration) {
+    /// Starts a fault that will last for `duration`.
+    pub(crate) fn inject(&mut self, fault: &Fault, duration: Duration) {
         let now = self.now();
-        self.note(&format!("{fault:?} for {:.3} s", lasts.as_secs_f64()));
+        self.note(&format!("{fault:?} for {:.3} s", duration.as_secs_f64()));
         let all: Vec<_> = self.hosts.keys().copied().collect();
         match fault {
             Fault::Crash(stores) => {
-                let all = stores.len() > 1;
-                self.trace.count(if all { "crashes of all stores" } else { "crashes" });
+                let crashes_all = stores.len() > 1;
+                self.trace.count(if crashes_all { "crashes of all stores" } else { "crashes" });
                 for store in stores {
                     self.crash(*store);
-                    self.restart(*store, lasts);
+                    self.restart(*store, duration);
                 }
             }
             Fault::Partition(left) => {
@@ -172,33 +175,33 @@ impl World {
             Fault::OneWay(..) => {}
             Fault::Pause(store) => {
                 self.trace.count("pauses");
-                self.on(*store, |host| host.paused_until = now + lasts);
+                self.update_host(*store, |host| host.paused_until = now + duration);
             }
             Fault::Stall(store) => {
                 self.trace.count("stalled disks");
-                self.on(*store, |host| host.disk.stalled_until = now + lasts);
+                self.update_host(*store, |host| host.disk.stalled_until = now + duration);
             }
             Fault::SlowDisk(store) => {
                 self.trace.count("slow disks");
-                self.on(*store, |host| host.disk.set_slow(true));
+                self.update_host(*store, |host| host.disk.set_slow(true));
             }
             Fault::Step(store, by_ms) => {
                 self.trace.count(if by_ms.abs() > 125 { "clock steps over 125 ms" } else { "clock steps" });
-                self.on(*store, |host| lock(&host.wall).step(now, *by_ms));
+                self.update_host(*store, |host| lock(&host.wall).step(now, *by_ms));
             }
             Fault::Drift(store, rate) => {
                 self.trace.count(if *rate == 0.0 { "frozen clocks" } else { "drifting clocks" });
-                self.on(*store, |host| lock(&host.wall).run(now, *rate));
+                self.update_host(*store, |host| lock(&host.wall).set_rate(now, *rate));
             }
             Fault::FullDisk(store) => {
                 self.trace.count("full disks");
-                self.fill(*store, true);
+                self.set_disk_full(*store, true);
             }
             Fault::PinnedLog(store) => {
                 self.trace.count("pinned logs");
-                self.on(*store, |host| host.is_pinned = true);
+                self.update_host(*store, |host| host.is_pinned = true);
             }
-            Fault::LostTail(store) => self.on(*store, |host| host.disk.save()),
+            Fault::LostTail(store) => self.update_host(*store, |host| host.disk.save()),
             Fault::CrashTrigger(crash_trigger) => self.crash_trigger = Some(*crash_trigger),
             Fault::DamagedEntry(store) => {
                 self.crash(*store);
@@ -208,7 +211,7 @@ impl World {
                     self.note(&format!("corrupted a log entry of {range} on {store}"));
                     self.damaged.insert(*store);
                 }
-                self.restart(*store, lasts);
+                self.restart(*store, duration);
             }
             Fault::BadNetwork => {
                 self.trace.count("unreliable networks");
@@ -220,19 +223,22 @@ impl World {
         }
     }
 
-    /// Ends a fault. Crashes, pauses and stalls need no action because `inject` scheduled their end.
+    /// Ends a fault. Crashes, pauses and stalls need no action because `inject` scheduled their end. Ending one network
+    /// fault also ends any other network fault that overlaps with it.
     pub(crate) fn revert(&mut self, fault: &Fault) {
         let now = self.now();
         match fault {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::BadNetwork => self.network.heal(),
-            Fault::SlowDisk(store) => self.on(*store, |host| host.disk.set_slow(false)),
-            Fault::Step(store, _) | Fault::Drift(store, _) => self.on(*store, |host| lock(&host.wall).reset(now)),
-            Fault::FullDisk(store) => self.fill(*store, false),
-            Fault::PinnedLog(store) => self.on(*store, |host| host.is_pinned = false),
+            Fault::SlowDisk(store) => self.update_host(*store, |host| host.disk.set_slow(false)),
+            Fault::Step(store, _) | Fault::Drift(store, _) => {
+                self.update_host(*store, |host| lock(&host.wall).reset(now))
+            }
+            Fault::FullDisk(store) => self.set_disk_full(*store, false),
+            Fault::PinnedLog(store) => self.update_host(*store, |host| host.is_pinned = false),
             Fault::LostTail(store) => {
                 self.trace.count("lost log tails");
                 self.crash(*store);
-                self.on(*store, |host| host.disk.lose_tail());
+                self.update_host(*store, |host| host.disk.lose_tail());
                 self.restart(*store, Duration::from_millis(500));
             }
             Fault::CrashTrigger(_) => self.crash_trigger = None,
@@ -241,12 +247,12 @@ impl World {
     }
 
     /// Sets whether a store's disk usage is above the watermark.
-    pub(crate) fn fill(&mut self, store: StoreId, is_full: bool) {
-        self.on(store, |host| host.is_full = is_full);
+    pub(crate) fn set_disk_full(&mut self, store: StoreId, is_full: bool) {
+        self.update_host(store, |host| host.is_full = is_full);
         self.send_event(store, Event::DiskFull(is_full));
     }
 
-    fn on(&mut self, store: StoreId, change: impl FnOnce(&mut crate::node::Host)) {
+    fn update_host(&mut self, store: StoreId, change: impl FnOnce(&mut crate::node::Host)) {
         if let Some(host) = self.hosts.get_mut(&store) {
             change(host);
         }
@@ -266,7 +272,7 @@ impl World {
             lock(&host.wall).reset(now);
         }
         for store in self.hosts.keys().copied().collect::<Vec<_>>() {
-            self.fill(store, false);
+            self.set_disk_full(store, false);
             self.end_sync(store);
         }
         let down: Vec<_> = self.hosts.iter().filter(|(_, host)| host.node.is_none()).map(|(store, _)| *store).collect();

@@ -49,29 +49,55 @@ const STEPS_MAX: usize = 10_000;
 /// An action that a host needs the world to perform.
 #[derive(Debug)]
 pub(crate) enum HostOutput {
-    Send { to: StoreId, sent: Timestamp, packet: Packet },
-    Reply { caller: CallerId, sent: Timestamp, result: Result<RangeReply, RangeError> },
+    /// Sends a packet. `sent` is this store's HLC reading.
+    Send {
+        to: StoreId,
+        sent: Timestamp,
+        packet: Packet,
+    },
+    /// Responds to a request. `sent` is this store's HLC reading.
+    Reply {
+        caller: CallerId,
+        sent: Timestamp,
+        result: Result<RangeReply, RangeError>,
+    },
+    /// Writes the descriptor to the range's meta record.
     PublishDescriptor(RangeDescriptor),
+    /// Looks up the current descriptor for the key, on behalf of this store's replica of the range.
     LookupDescriptor(RangeId, Key),
-    Push { range: RangeId, number: u64, keys: Vec<Key>, push: Box<PushTxn> },
-    Quarantined { range: RangeId, reason: String },
+    /// Pushes a transaction. The raftstore matches the result to the push by `push_id`.
+    Push {
+        range: RangeId,
+        push_id: u64,
+        keys: Vec<Key>,
+        push: Box<PushTxn>,
+    },
+    Quarantined {
+        range: RangeId,
+        reason: String,
+    },
+    /// Adds to the named counter.
     Count(&'static str, u64),
-    Later(Duration, Work),
+    /// Schedules work at an absolute virtual time.
+    ScheduleAt(Duration, Work),
 }
 
 /// Work that a host schedules for itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Work {
+    /// Runs the raftstore's event loop once.
     Iteration,
+    /// Ticks store liveness.
     Liveness,
+    /// Completes the Raft log's current fsync.
     Synced,
     Flush,
     Compact,
     Ingest(SnapshotId),
 }
 
-/// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that
-/// versions are collected during the run, often while clients still try to read them.
+/// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that old
+/// versions are removed during the run, often while clients still try to read them.
 const fn gc_config(seed: u64) -> GcConfig {
     // The number of stores is `3 + seed % 3`. Dividing first makes the TTL independent of it.
     let ttl = match seed / 3 % 3 {
@@ -98,16 +124,19 @@ pub(crate) struct Node {
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
+    /// Events queued for the raftstore's next step.
     pub(crate) events: Vec<Event>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
     /// The newest descriptor of each range whose meta record this node still has to write.
     pub(crate) unpublished: Arc<Mutex<BTreeMap<RangeId, RangeDescriptor>>>,
     pub(crate) clock_monitor: ClockMonitor,
+    /// The latest store liveness state, from which the raftstore derives its leases.
     view: Arc<SupportView>,
     /// Number of engine changes (writes and ingestions) that the raftstore has issued since this boot.
     written: u64,
     /// Unfinished snapshot ingestions, as (engine change number, files to ingest, files that clear old data).
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
+    /// Time of the next scheduled raftstore iteration. `liveness_at` and `flush_at` are the same for their work.
     iteration_at: Option<Duration>,
     /// The raftstore is blocked on slow engine reads until this time.
     reads_until: Duration,
@@ -125,7 +154,7 @@ pub(crate) struct Host {
     pub(crate) paused_until: Duration,
     /// Whether disk usage is above the watermark.
     pub(crate) is_full: bool,
-    /// Whether the log reports all ranges as pinning old files, which forces log truncation.
+    /// Whether the log reports that every range keeps old log files from being deleted, which forces log truncation.
     pub(crate) is_pinned: bool,
     /// Time of the most recent crash.
     pub(crate) down_since: Duration,
@@ -143,8 +172,8 @@ pub(crate) struct Env<'a> {
 }
 
 impl Env<'_> {
-    fn later(&mut self, at: Duration, work: Work) {
-        self.outputs.push(HostOutput::Later(at, work));
+    fn schedule_at(&mut self, at: Duration, work: Work) {
+        self.outputs.push(HostOutput::ScheduleAt(at, work));
     }
 }
 
@@ -169,9 +198,9 @@ impl Host {
         host.store
     }
 
-    /// Reads the durable HLC upper bound. The wall clock must reach it before the store starts (docs/design/leases.md,
-    /// 2.7).
-    pub(crate) fn bound(&self) -> Result<Timestamp, String> {
+    /// Reads the HLC upper bound that the store has persisted. The wall clock must reach it before the store starts
+    /// (docs/design/leases.md, 2.7).
+    pub(crate) fn hlc_upper_bound(&self) -> Result<Timestamp, String> {
         let now = LivenessNow { hlc: Timestamp::ZERO, mono: Duration::ZERO };
         let restored = Liveness::restore(LIVENESS, 0, Duration::ZERO, &self.disk.log.metas(), now);
         restored.map(|liveness| liveness.bound()).map_err(|error| error.to_string())
@@ -263,7 +292,7 @@ impl Host {
         let at = node.reads_until.max(env.time + after);
         if node.iteration_at.is_none_or(|planned| at < planned) {
             node.iteration_at = Some(at);
-            env.later(at, Work::Iteration);
+            env.schedule_at(at, Work::Iteration);
         }
     }
 
@@ -340,7 +369,8 @@ impl Host {
         Ok(())
     }
 
-    /// Executes the raftstore's effects in order. Returns the new set of peer stores for store liveness, if it changed.
+    /// Executes the raftstore's effects in order. Outgoing messages carry the HLC reading `sent`. Returns the new set
+    /// of peer stores for store liveness, if it changed.
     fn execute_effects(
         &mut self,
         env: &mut Env<'_>,
@@ -365,8 +395,8 @@ impl Host {
                     env.outputs.push(HostOutput::PublishDescriptor(*descriptor))
                 }
                 Effect::LookupDescriptor { range, key } => env.outputs.push(HostOutput::LookupDescriptor(range, key)),
-                Effect::Push { range, number, keys, push } => {
-                    env.outputs.push(HostOutput::Push { range, number, keys, push });
+                Effect::Push { range, number: push_id, keys, push } => {
+                    env.outputs.push(HostOutput::Push { range, push_id, keys, push });
                 }
                 Effect::Quarantined { range, reason } => env.outputs.push(HostOutput::Quarantined { range, reason }),
                 Effect::Count(name, by) => env.outputs.push(HostOutput::Count(name, by)),
@@ -405,13 +435,13 @@ impl Host {
                 node.written += 1;
                 node.ingesting.insert(id, (node.written, files, cleared));
                 let at = env.time + Duration::from_millis(env.random.random_range(1..60));
-                env.later(at, Work::Ingest(id));
+                env.schedule_at(at, Work::Ingest(id));
             }
             Effect::PublishGc { span, threshold, .. } => {
                 engine.gc().publish(&span, threshold);
                 env.outputs.push(HostOutput::Count("GC thresholds published", 1));
                 let at = env.time + Duration::from_millis(env.random.random_range(0..3000));
-                env.later(at, Work::Compact);
+                env.schedule_at(at, Work::Compact);
             }
             Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
             Effect::Discard { files } => {
@@ -443,7 +473,7 @@ impl Host {
         let at = env.time + after;
         if node.flush_at.is_none_or(|planned| at < planned) {
             node.flush_at = Some(at);
-            env.later(at, Work::Flush);
+            env.schedule_at(at, Work::Flush);
         }
     }
 
@@ -451,16 +481,17 @@ impl Host {
         self.disk.engine.flush().map_err(|error| error.to_string())?;
         self.compact(env);
         let Some(node) = &self.node else { return Ok(()) };
-        // The raftstore has already numbered any unfinished ingestion, so the flush mark must stay below the first one.
-        let first_open = node.ingesting.values().map(|(number, _, _)| number - 1).min();
-        let mark = FlushMark(first_open.unwrap_or(node.written));
+        // The flush mark tells the raftstore that all engine changes up to that number are durable. An unfinished
+        // ingestion already has a number but is not durable, so the mark must stay below the first one.
+        let before_first_ingestion = node.ingesting.values().map(|(number, _, _)| number - 1).min();
+        let mark = FlushMark(before_first_ingestion.unwrap_or(node.written));
         self.send_event(env, Event::Flushed(mark));
         self.report_pinned_ranges(env);
         Ok(())
     }
 
-    /// Tells the raftstore which ranges pin old log files, if that fault is active. As in the node, this is not ordered
-    /// with the work of the I/O threads.
+    /// Reports to the raftstore that every range keeps old log files from being deleted, if that fault is active. As in
+    /// the node, the report can arrive at any time relative to flushes and ingestions.
     fn report_pinned_ranges(&mut self, env: &mut Env<'_>) {
         if self.is_pinned {
             let ranges = self.disk.log.heads().into_iter().map(|(range, _)| range).collect();
@@ -483,13 +514,13 @@ impl Host {
         }
         match engine.gc().collected().0 - before {
             0 => {}
-            gone => env.outputs.push(HostOutput::Count("versions garbage-collected", gone)),
+            removed => env.outputs.push(HostOutput::Count("versions garbage-collected", removed)),
         }
     }
 
     fn submit(&mut self, env: &mut Env<'_>, ops: Vec<LogOp>, submitter: Submitter) {
         if let Some(at) = self.disk.submit(ops, submitter, env.time, env.random) {
-            env.later(at, Work::Synced);
+            env.schedule_at(at, Work::Synced);
         }
     }
 
@@ -497,12 +528,12 @@ impl Host {
     fn synced(&mut self, env: &mut Env<'_>) -> Result<(), String> {
         if env.time < self.disk.stalled_until {
             let until = self.disk.stalled_until;
-            env.later(until, Work::Synced);
+            env.schedule_at(until, Work::Synced);
             return Ok(());
         }
         let (submitters, next) = self.disk.synced(env.time, env.random).map_err(|error| error.to_string())?;
         if let Some(at) = next {
-            env.later(at, Work::Synced);
+            env.schedule_at(at, Work::Synced);
         }
         for submitter in submitters {
             match submitter {
@@ -566,7 +597,7 @@ impl Host {
         let at = node.liveness.next_wake(now).max(env.time + Duration::from_millis(1));
         if node.liveness_at.is_none_or(|planned| at < planned || planned <= env.time) {
             node.liveness_at = Some(at);
-            env.later(at, Work::Liveness);
+            env.schedule_at(at, Work::Liveness);
         }
     }
 
@@ -581,8 +612,8 @@ impl Host {
     /// and valid.
     pub(crate) fn receive_snapshot(&mut self, env: &mut Env<'_>, header: SnapshotHeader, frames: &[Bytes]) -> bool {
         let mut receiver = SnapshotReceiver::new(&header);
-        let taken = frames.iter().all(|frame| receiver.accept(&self.disk.engine, frame).is_ok());
-        match receiver.finish().filter(|_| taken) {
+        let accepted = frames.iter().all(|frame| receiver.accept(&self.disk.engine, frame).is_ok());
+        match receiver.finish().filter(|_| accepted) {
             Some(files) => {
                 self.send_event(env, Event::SnapshotReceived { header, files });
                 true

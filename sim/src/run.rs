@@ -70,22 +70,27 @@ pub struct Report {
 /// An action that the run schedules for a later time.
 #[derive(Debug, Clone, PartialEq)]
 enum Plan {
+    /// Starts this client's next key-value operation.
     Client(usize),
     /// Starts this client's next transaction.
     Transact(usize),
     /// Resolves transactions whose outcome is unknown.
     Resolve,
+    /// Injects a random fault.
     Fault,
+    /// Injects a fault that destroys synced data.
     Damage,
     /// Runs one pass of the placement driver.
     Placement,
     EndFault(Fault),
+    /// Starts a random split, leadership transfer or membership change.
     Change,
 }
 
 /// A key-value operation in flight.
 struct OpenOp {
     gateway: StoreId,
+    /// The gateway's boot count when the operation began. A different count means that the gateway has crashed since.
     boot: u32,
     began: Duration,
     op: Op,
@@ -109,14 +114,18 @@ pub(crate) struct Run {
     /// Results of earlier scans, which clients repeat as historical reads.
     past_scans: PastScans,
     history: History,
+    /// Number of key-value operations in the history whose outcome is known.
     operations: u64,
-    ops_made: u64,
+    /// Number of key-value operations started. It makes the written values unique.
+    ops_started: u64,
+    /// Planned duration of the workload.
     seconds: u64,
     driver: Driver,
+    /// Range id of the right-hand side of the most recent split.
     next_range: u64,
     /// Once set, no new faults are injected.
     faults_stopped: bool,
-    /// Start and end of a period in which the key-value clients are idle, so that ranges fall asleep.
+    /// Start and end of a period in which the key-value clients are idle, so that ranges fall asleep (quiesce).
     idle_period: (Duration, Duration),
     /// Once set, no new faults, operations or range changes start.
     ending: bool,
@@ -150,8 +159,8 @@ impl Run {
         let profile = Profile::draw(&mut world.random);
         world.duplicate_rate = profile.duplicate_rate;
         let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
-        let lasts = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
-        let idle_period = (idle_begins, idle_begins + Duration::from_millis(lasts));
+        let idle_ms = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
+        let idle_period = (idle_begins, idle_begins + Duration::from_millis(idle_ms));
         let mut run = Self {
             world,
             profile,
@@ -165,7 +174,7 @@ impl Run {
             past_scans: Arc::default(),
             history: History::default(),
             operations: 0,
-            ops_made: 0,
+            ops_started: 0,
             seconds: options.seconds,
             driver: Driver::default(),
             next_range: 100,
@@ -201,7 +210,7 @@ impl Run {
     fn plan(&mut self, after: Duration, plan: Plan) {
         self.next_plan += 1;
         self.plans.insert(self.next_plan, plan);
-        self.world.call_back(after, self.next_plan);
+        self.world.schedule_callback(after, self.next_plan);
     }
 
     pub(crate) fn run_until(&mut self, limit: Duration) {
@@ -209,8 +218,8 @@ impl Run {
             && let Some(due) = self.world.step(limit)
         {
             self.collect_completions();
-            for number in due {
-                let Some(plan) = self.plans.remove(&number) else { continue };
+            for id in due {
+                let Some(plan) = self.plans.remove(&id) else { continue };
                 self.execute(plan);
             }
         }
@@ -235,24 +244,24 @@ impl Run {
             Plan::Fault if self.faults_stopped => {}
             Plan::Fault => {
                 let stores: Vec<_> = self.world.hosts.keys().copied().collect();
-                let (fault, lasts) = faults::draw(&mut self.world.random, self.profile, &stores);
-                self.world.inject(&fault, lasts);
-                self.plan(lasts, Plan::EndFault(fault));
-                let pause = self.profile.every.mul_f64(self.world.random.random_range(0.2..2.0));
+                let (fault, duration) = faults::draw(&mut self.world.random, self.profile, &stores);
+                self.world.inject(&fault, duration);
+                self.plan(duration, Plan::EndFault(fault));
+                let pause = self.profile.interval.mul_f64(self.world.random.random_range(0.2..2.0));
                 self.plan(pause, Plan::Fault);
             }
             Plan::Damage => {
                 let stores: Vec<_> = self.world.hosts.keys().copied().collect();
-                let (fault, lasts) = faults::draw_damage(&mut self.world.random, &stores);
-                self.world.inject(&fault, lasts);
-                self.plan(lasts, Plan::EndFault(fault));
+                let (fault, duration) = faults::draw_damage(&mut self.world.random, &stores);
+                self.world.inject(&fault, duration);
+                self.plan(duration, Plan::EndFault(fault));
             }
             Plan::Change => {
                 self.change_range();
                 // Perform the initial splits in quick succession, so that transactions span several ranges from the
                 // start.
-                let most = if self.split_keys.is_empty() { 4000 } else { 501 };
-                let pause = Duration::from_millis(self.world.random.random_range(500..most));
+                let max_pause_ms = if self.split_keys.is_empty() { 4000 } else { 501 };
+                let pause = Duration::from_millis(self.world.random.random_range(500..max_pause_ms));
                 self.plan(pause, Plan::Change);
             }
         }
@@ -265,7 +274,7 @@ impl Run {
             return self.plan(Duration::from_millis(200), Plan::Client(client));
         }
         let gateway = up[self.world.random.random_range(0..up.len())];
-        self.ops_made += 1;
+        self.ops_started += 1;
         let op = self.draw();
         let began = self.world.now();
         let Some(node) = self.world.node(gateway) else { return };
@@ -301,7 +310,7 @@ impl Run {
     }
 
     /// Schedules the next transaction for each client whose transaction has finished or whose gateway has crashed.
-    fn take_transactions(&mut self) {
+    fn reap_transactions(&mut self) {
         for client in 0..TXN_CLIENTS {
             let Some((gateway, boot, index)) = self.transacting[client] else { continue };
             let open = lock(&self.txns)[index].status == TxnStatus::Open;
@@ -314,7 +323,7 @@ impl Run {
                 let mut log = lock(&self.txns);
                 (log[index].status, log[index].ended_at) = (TxnStatus::Unknown, self.world.now());
             } else {
-                self.world.trace.mix(self.world.time.now(), &[client as u64, index as u64]);
+                self.world.trace.hash_event(self.world.time.now(), &[client as u64, index as u64]);
                 let (committed, lasted) = {
                     let record = &lock(&self.txns)[index];
                     (matches!(record.status, TxnStatus::Committed(_)), record.ended_at.saturating_sub(record.began))
@@ -336,8 +345,8 @@ impl Run {
         }
     }
 
-    /// Returns whether all transactions in this run are strict, so that the checker also verifies real-time order. That
-    /// order is not guaranteed if clock skew exceeds the maximum offset.
+    /// Returns whether all transactions in this run are strictly serializable, so that the checker also verifies
+    /// real-time order. That order is not guaranteed if clock skew exceeds the maximum offset.
     fn all_strict(&self) -> bool {
         self.world.seed % 4 == 1 && !self.profile.excessive_skew
     }
@@ -376,11 +385,11 @@ impl Run {
                 _ => Op::RepeatScan(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
             };
         }
-        draw(&mut self.world.random, self.ops_made)
+        draw(&mut self.world.random, self.ops_started)
     }
 
     fn collect_completions(&mut self) {
-        self.take_transactions();
+        self.reap_transactions();
         self.fail_orphaned_operations();
         self.world.count_changes();
         let ended: Vec<Completion> = std::mem::take(&mut *lock(&self.completions));
@@ -404,7 +413,7 @@ impl Run {
                 let line = format!("c{} {:?} via {} ({took:.3} s): {ended:?}", ended.client, open.op, open.gateway);
                 self.world.note(&line);
             } else {
-                self.world.trace.mix(ended.at, &[ended.client as u64, u64::from(ended.known)]);
+                self.world.trace.hash_event(ended.at, &[ended.client as u64, u64::from(ended.known)]);
             }
             self.world.trace.count(match (&ended.observation, ended.known) {
                 (Observation::Nothing, _) => "operations left out of the history",
@@ -458,13 +467,13 @@ impl Run {
         let up = self.world.up();
         let Some(gateway) = (!up.is_empty()).then(|| up[self.world.random.random_range(0..up.len())]) else { return };
         let drawn = key(self.world.random.random_range(0..KEYS));
-        let of_txns = self.world.random.random_bool(0.5);
+        let use_txn_key = self.world.random.random_bool(0.5);
         let split_keys = transactions::split_keys();
         let first = self.split_keys.pop();
         let kind = if first.is_some() { 0 } else { self.world.random.random_range(0..3) };
         let at = if let Some(split_key) = first {
             split_key
-        } else if of_txns {
+        } else if use_txn_key {
             split_keys[self.world.random.random_range(0..split_keys.len())].clone()
         } else {
             drawn
@@ -539,7 +548,7 @@ impl Run {
         let (violations, committed) = transactions::check(&log, self.all_strict(), self.profile.excessive_skew);
         let ended = log.iter().filter(|record| record.status != TxnStatus::Open).count() as u64;
         violations.into_iter().for_each(|violation| self.world.fail(violation));
-        let (asleep, awake) = self.world.invariants.slept;
+        let (asleep, awake) = self.world.invariants.sleep_transitions;
         self.world.trace.add("replicas fell asleep", asleep);
         self.world.trace.add("replicas woke", awake);
         Report {

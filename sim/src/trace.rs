@@ -21,7 +21,7 @@ pub(crate) struct Trace {
 
 impl Trace {
     /// Adds an event to the hash without logging a line. Used for frequent events such as message deliveries.
-    pub(crate) fn mix(&mut self, time: Duration, numbers: &[u64]) {
+    pub(crate) fn hash_event(&mut self, time: Duration, numbers: &[u64]) {
         let time = nanoseconds(time);
         for number in std::iter::once(&time).chain(numbers) {
             // FNV-1a over 64-bit words. The hash only has to reveal diverging runs, so a weak one is enough.
@@ -34,7 +34,7 @@ impl Trace {
         let bytes = line.as_bytes().chunks(8);
         let words: Vec<u64> =
             bytes.map(|chunk| chunk.iter().fold(0, |word, byte| word << 8 | u64::from(*byte))).collect();
-        self.mix(time, &words);
+        self.hash_event(time, &words);
         let line = format!("{:>12.6} {line}", time.as_secs_f64());
         if self.verbose {
             eprintln!("{line}");

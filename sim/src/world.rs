@@ -37,33 +37,42 @@ use crate::runtime::time::{Time, lock};
 use crate::runtime::transport::{Outbox, TaskOutput};
 use crate::trace::Trace;
 
-/// A message whose timestamp exceeds the receiver's durable HLC upper bound is redelivered after this delay, at most
-/// `REDELIVERIES_MAX` times.
+/// A store persists an upper bound on its HLC and cannot accept a timestamp above it until it has raised the bound. A
+/// message with such a timestamp is redelivered after this delay, at most `REDELIVERIES_MAX` times.
 const REDELIVERY_DELAY: Duration = Duration::from_millis(50);
 const REDELIVERIES_MAX: u32 = 20;
 
 /// An entry in the event queue.
 #[derive(Debug)]
 enum SimEvent {
+    /// Work that a host scheduled for itself, as (store, boot count, work). The boot count is the number of times that
+    /// the store had started; the work is dropped if the store has crashed since.
     Work(StoreId, u32, Work),
+    /// A packet reaches its destination.
     Arrival {
         from: StoreId,
         to: StoreId,
+        /// The sender's HLC reading when it sent the packet.
         sent: Timestamp,
+        /// Time since the packet was sent. The receiver adds it to `sent` to estimate the sender's clock.
         delay: Duration,
         redeliveries: u32,
         packet: Packet,
     },
     Start(StoreId),
+    /// The first store learns that the second is unreachable.
     Unreachable(StoreId, StoreId),
+    /// The sender of a snapshot learns whether it was delivered.
     SnapshotSent(SnapshotId, bool),
     CallCompleted(CallId, Result<RangeReply, SendError>),
-    Root(oneshot::Sender<Result<RangeDescriptor, String>>, Result<RangeDescriptor, String>),
-    /// A callback that `Run` scheduled with `call_back`.
+    /// Completes a router's lookup of the first range's descriptor.
+    FirstRange(oneshot::Sender<Result<RangeDescriptor, String>>, Result<RangeDescriptor, String>),
+    /// A callback with this id is due (see `schedule_callback`).
     Callback(u64),
 }
 
-/// Finished splits, transfers and membership changes, as (kind, description, result).
+/// Finished range changes, as (kind, description, result). The kind is "splits", "transfers", "membership changes"
+/// (requested by the workload) or "operators" (membership changes requested by the placement driver).
 pub(crate) type Changes = Arc<Mutex<Vec<(&'static str, String, Result<(), KvError>)>>>;
 
 /// All state of a simulated cluster.
@@ -92,8 +101,10 @@ pub(crate) struct World {
     pub(crate) failures: Vec<String>,
     outbox: Outbox,
     queue: BTreeMap<(Duration, u64), SimEvent>,
+    /// Counter for caller ids and for ordering events that have the same time.
     next_seq: u64,
-    /// Requests that await a store's response, as (gateway, serving store, RPC id).
+    /// Requests that await a store's response, as (gateway, serving store, RPC id). The gateway is the node whose
+    /// router sent the request.
     in_flight: BTreeMap<CallerId, (StoreId, StoreId, CallId)>,
     /// Ids of the callbacks that are due in the current step.
     due: Vec<u64>,
@@ -127,25 +138,25 @@ impl World {
             due: Vec::new(),
             arrived: 0,
         };
-        let first: Vec<_> = (1..=replicas).map(StoreId).collect();
+        let bootstrap_stores: Vec<_> = (1..=replicas).map(StoreId).collect();
         for store in (1..=stores).map(StoreId) {
-            world.add_store(store, &first);
+            world.add_store(store, &bootstrap_stores);
         }
         world
     }
 
-    /// Adds a machine and schedules its start. Its disk is empty unless `first`, the set of bootstrap stores, contains
-    /// it.
-    pub(crate) fn add_store(&mut self, store: StoreId, first: &[StoreId]) {
+    /// Adds a machine and schedules its start. If the store is one of `bootstrap_stores`, it gets a replica of each
+    /// initial range. Otherwise its disk is empty.
+    pub(crate) fn add_store(&mut self, store: StoreId, bootstrap_stores: &[StoreId]) {
         let mut host = Host::new(store);
-        if first.contains(&store) {
-            let (batch, ops) = bootstrap(first, store);
+        if bootstrap_stores.contains(&store) {
+            let (batch, ops) = bootstrap(bootstrap_stores, store);
             let written = host.disk.engine.write(&batch).and_then(|()| host.disk.engine.flush());
             let logged = host.disk.log.write(&LogBatch { ops });
             if written.is_err() || logged.is_err() {
                 self.fail(format!("failed to bootstrap {store}"));
             }
-            host.disk.mark = host.disk.log.seq();
+            host.disk.last_synced = host.disk.log.seq();
         }
         self.hosts.insert(store, host);
         self.schedule(Duration::from_millis(store.0), SimEvent::Start(store));
@@ -177,9 +188,9 @@ impl World {
         self.queue.insert((at.max(self.now()), self.next_seq), event);
     }
 
-    /// Schedules a callback: after the delay, `step` returns `number`.
-    pub(crate) fn call_back(&mut self, after: Duration, number: u64) {
-        self.schedule(after, SimEvent::Callback(number));
+    /// Schedules a callback. After the delay, `id` appears in the list that `step` returns.
+    pub(crate) fn schedule_callback(&mut self, after: Duration, id: u64) {
+        self.schedule(after, SimEvent::Callback(id));
     }
 
     /// Advances to the next event or timer, processes it, and returns the ids of the callbacks that became due.
@@ -214,11 +225,11 @@ impl World {
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
             SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
             SimEvent::CallCompleted(call, result) => self.outbox.complete(call, result),
-            SimEvent::Root(sender, found) => {
+            SimEvent::FirstRange(sender, found) => {
                 // The send fails if the router has stopped waiting.
                 let _ = sender.send(found);
             }
-            SimEvent::Callback(number) => self.due.push(number),
+            SimEvent::Callback(id) => self.due.push(id),
         }
     }
 
@@ -266,14 +277,14 @@ impl World {
 
     fn handle_host_output(&mut self, store: StoreId, boot: u32, output: HostOutput) {
         match output {
-            HostOutput::Later(at, work) => self.schedule_at(at, SimEvent::Work(store, boot, work)),
+            HostOutput::ScheduleAt(at, work) => self.schedule_at(at, SimEvent::Work(store, boot, work)),
             HostOutput::Send { to, sent, packet } => self.send(store, to, sent, packet),
             HostOutput::Reply { caller, sent, result } => {
-                let Some((gateway, by, call)) = self.in_flight.remove(&caller) else {
+                let Some((gateway, server, call)) = self.in_flight.remove(&caller) else {
                     return self.fail(format!("{store} sent a duplicate or unsolicited response to {caller:?}"));
                 };
-                if by != store {
-                    return self.fail(format!("{store} responded to {caller:?}, whose request was sent to {by}"));
+                if server != store {
+                    return self.fail(format!("{store} responded to {caller:?}, whose request was sent to {server}"));
                 }
                 if let Err(RangeError::Ambiguous { .. }) = &result {
                     self.trace.count("ambiguous responses");
@@ -281,7 +292,7 @@ impl World {
                 self.send(store, gateway, sent, Packet::Reply(call, result));
             }
             HostOutput::LookupDescriptor(range, key) => self.lookup_descriptor(store, range, key),
-            HostOutput::Push { range, number, keys, push } => self.push(store, range, number, keys, *push),
+            HostOutput::Push { range, push_id, keys, push } => self.push(store, range, push_id, keys, *push),
             HostOutput::PublishDescriptor(descriptor) => self.publish_descriptor(store, descriptor),
             HostOutput::Quarantined { range, reason } => self.replica_quarantined(store, range, &reason),
             HostOutput::Count(name, by) => {
@@ -295,11 +306,11 @@ impl World {
 
     fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, packet: Packet) {
         match self.network.delivery(from, to, &packet, &mut self.random) {
-            Delivery::Arrives(delay, again) => {
-                if let Some(later) = again {
+            Delivery::Arrives(delay, duplicate) => {
+                if let Some(delay) = duplicate {
                     self.trace.count("messages duplicated");
                     let packet = packet.clone();
-                    self.schedule(later, SimEvent::Arrival { from, to, sent, delay: later, redeliveries: 0, packet });
+                    self.schedule(delay, SimEvent::Arrival { from, to, sent, delay, redeliveries: 0, packet });
                 }
                 self.schedule(delay, SimEvent::Arrival { from, to, sent, delay, redeliveries: 0, packet });
             }
@@ -313,19 +324,19 @@ impl World {
     /// Reports an undelivered message to its sender, if a real sender would notice. `refused` means that the connection
     /// was refused, so the sender knows that the message was not received.
     fn not_delivered(&mut self, from: StoreId, to: StoreId, packet: Packet, refused: bool) {
-        let soon = Duration::from_millis(self.random.random_range(1..40));
+        let detection_delay = Duration::from_millis(self.random.random_range(1..40));
         match packet {
             Packet::Snapshot(header, _) => {
                 self.note(&format!("snapshot of {} from {from} to {to} failed", header.descriptor.range));
-                self.schedule(soon * 10, SimEvent::SnapshotSent(header.id, false));
+                self.schedule(detection_delay * 10, SimEvent::SnapshotSent(header.id, false));
             }
             // Only a refused connection is reported. For any other lost request, the router times out.
             Packet::Request(call, _) if refused => {
                 let result = Err(SendError::NotSent(format!("connection refused by {to}")));
-                self.schedule(soon, SimEvent::CallCompleted(call, result));
+                self.schedule(detection_delay, SimEvent::CallCompleted(call, result));
             }
             Packet::Range(_) if refused || self.random.random_bool(0.2) => {
-                self.schedule(soon, SimEvent::Unreachable(from, to));
+                self.schedule(detection_delay, SimEvent::Unreachable(from, to));
             }
             Packet::Request(..) | Packet::Reply(..) | Packet::Range(_) | Packet::Liveness(_) => {}
         }
@@ -351,10 +362,10 @@ impl World {
             return self.not_delivered(from, to, packet, refused);
         };
         if from != to {
-            let there = Duration::from_nanos(sent.wall) + delay;
-            let here = node.clock.physical();
-            let apart = i64::try_from(there.abs_diff(here).as_millis()).unwrap_or(i64::MAX);
-            node.clock_monitor.record_offset(from, if there < here { -apart } else { apart });
+            let remote_clock = Duration::from_nanos(sent.wall) + delay;
+            let local_clock = node.clock.physical();
+            let offset_ms = i64::try_from(remote_clock.abs_diff(local_clock).as_millis()).unwrap_or(i64::MAX);
+            node.clock_monitor.record_offset(from, if remote_clock < local_clock { -offset_ms } else { offset_ms });
             match node.clock.forward(sent) {
                 Ok(()) => {}
                 Err(flotilla_types::ClockError::Ahead { .. }) => {
@@ -371,7 +382,7 @@ impl World {
                 }
             }
         }
-        self.trace.mix(now, &[from.0, to.0, sent.wall, u64::from(sent.logical)]);
+        self.trace.hash_event(now, &[from.0, to.0, sent.wall, u64::from(sent.logical)]);
         self.arrived += u64::from(!matches!(packet, Packet::Liveness(_)));
         match packet {
             Packet::Range(message) => self.send_event(to, Event::Message { from, message }),
@@ -442,12 +453,17 @@ impl World {
             return self.send(from, to, sent, Packet::Request(call, request));
         }
         // The delay is log-uniform: every order of magnitude is equally likely.
-        let mut delay = |most: f64| Duration::from_micros(300).mul_f64(10f64.powf(self.random.random_range(0.0..most)));
-        let (again, extra_delay) = (delay(4.5), delay(3.0));
+        let mut delay = |max_exponent: f64| {
+            Duration::from_micros(300).mul_f64(10f64.powf(self.random.random_range(0.0..max_exponent)))
+        };
+        let (duplicate_delay, extra_delay) = (delay(4.5), delay(3.0));
         if self.random.random_bool(rate) {
             self.trace.count("requests duplicated");
             let packet = Packet::Request(CallId::DISCARDED, request.clone());
-            self.schedule(again, SimEvent::Arrival { from, to, sent, delay: again, redeliveries: 0, packet });
+            self.schedule(
+                duplicate_delay,
+                SimEvent::Arrival { from, to, sent, delay: duplicate_delay, redeliveries: 0, packet },
+            );
         }
         let packet = Packet::Request(call, request);
         if self.random.random_bool(rate / 2.0) {
@@ -468,7 +484,7 @@ impl World {
                     match clock {
                         Some(Ok(sent)) => self.send_request(gateway, to, sent, call, *request),
                         _ => {
-                            let message = "the gateway's clock exceeds its HLC upper bound".to_owned();
+                            let message = "the gateway is down or its clock exceeds its HLC upper bound".to_owned();
                             self.schedule(
                                 REDELIVERY_DELAY,
                                 SimEvent::CallCompleted(call, Err(SendError::NotSent(message))),
@@ -480,9 +496,9 @@ impl World {
                     self.trace.count("descriptor lookups completed");
                     self.send_event(gateway, Event::DescriptorFound { range, current: *current });
                 }
-                TaskOutput::Pushed { gateway, range, number, result } => {
+                TaskOutput::Pushed { gateway, range, push_id, result } => {
                     self.trace.count("pushes completed");
-                    self.send_event(gateway, Event::Pushed { range, number, result });
+                    self.send_event(gateway, Event::Pushed { range, number: push_id, result });
                 }
                 TaskOutput::Protections { gateway, protections } => {
                     self.send_event(gateway, Event::Protections(protections));
@@ -490,22 +506,23 @@ impl World {
                 // Tasks spawned during a crash, for example by destructors, do not run.
                 TaskOutput::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
                 TaskOutput::Spawn { gateway, task } => self.executor.spawn(gateway, task),
-                TaskOutput::Root { gateway, result } => {
-                    let found =
-                        self.find_root(gateway).ok_or_else(|| "no reachable store has the first range".to_owned());
-                    self.schedule(Duration::from_millis(2), SimEvent::Root(result, found));
+                TaskOutput::FirstRange { gateway, result } => {
+                    let found = self
+                        .find_first_range(gateway)
+                        .ok_or_else(|| "no reachable store has the first range".to_owned());
+                    self.schedule(Duration::from_millis(2), SimEvent::FirstRange(result, found));
                 }
             }
         }
     }
 
-    /// Returns the newest descriptor of the first range on any store that the gateway can reach.
-    fn find_root(&self, gateway: StoreId) -> Option<RangeDescriptor> {
-        let reached = |store: &StoreId| {
+    /// Returns the newest descriptor of the first range, which holds meta1, on any store that the gateway can reach.
+    fn find_first_range(&self, gateway: StoreId) -> Option<RangeDescriptor> {
+        let reachable = |store: &StoreId| {
             *store == gateway
                 || !(self.network.cut.contains(&(gateway, *store)) || self.network.cut.contains(&(*store, gateway)))
         };
-        let nodes = self.hosts.iter().filter(|(store, _)| reached(store)).filter_map(|(_, host)| host.node.as_ref());
+        let nodes = self.hosts.iter().filter(|(store, _)| reachable(store)).filter_map(|(_, host)| host.node.as_ref());
         let known = nodes.flat_map(|node| node.raftstore.status()).map(|status| status.descriptor);
         known.filter(|range| range.span.start == KeySpan::ALL.start).max_by_key(|range| range.generation)
     }
@@ -575,7 +592,7 @@ impl World {
         // The store's connections break, so its in-flight requests are ambiguous. About half of the callers notice
         // immediately; the others time out.
         let callers: Vec<_> =
-            self.in_flight.iter().filter(|(_, (_, by, _))| *by == store).map(|(caller, _)| *caller).collect();
+            self.in_flight.iter().filter(|(_, (_, server, _))| *server == store).map(|(caller, _)| *caller).collect();
         for caller in callers {
             let Some((_, _, call)) = self.in_flight.remove(&caller) else { continue };
             if self.random.random_bool(0.5) {
@@ -593,19 +610,19 @@ impl World {
         self.schedule(after, SimEvent::Start(store));
     }
 
-    /// Starts a store. If its wall clock is still below its durable HLC upper bound, tries again later
-    /// (docs/design/leases.md, 2.7).
+    /// Starts a store. If its wall clock is still below the HLC upper bound that it persisted before the crash, tries
+    /// again later, so that its HLC never goes backwards (docs/design/leases.md, 2.7).
     fn start(&mut self, store: StoreId) {
         let (now, time, outbox, seed) = (self.now(), Arc::clone(&self.time), self.outbox.clone(), self.seed);
         let Some(host) = self.hosts.get_mut(&store) else { return };
         if host.node.is_some() || host.fenced.is_some() {
             return;
         }
-        // A log that ends before the sync mark has lost acknowledged writes, so the store must never start again
-        // (docs/design/durability.md, "Log").
-        if host.disk.log.seq() < host.disk.mark {
+        // The disk records the last synced sequence number separately from the log. A log that ends before it has lost
+        // acknowledged writes, so the store is fenced: it must never start again (docs/design/durability.md, "Log").
+        if host.disk.log.seq() < host.disk.last_synced {
             let message =
-                format!("the log ends at {:?} but was synced up to {:?}", host.disk.log.seq(), host.disk.mark);
+                format!("the log ends at {:?} but was synced up to {:?}", host.disk.log.seq(), host.disk.last_synced);
             self.trace.count("stores fenced");
             self.note(&format!("{store} is fenced: {message}"));
             if let Some(host) = self.hosts.get_mut(&store) {
@@ -613,9 +630,9 @@ impl World {
             }
             return;
         }
-        match host.bound() {
+        match host.hlc_upper_bound() {
             Ok(bound) if Timestamp::from_wall(nanoseconds(host.wall().read(now))) < bound => {
-                self.trace.count("boot waits");
+                self.trace.count("starts delayed by the HLC upper bound");
                 return self.schedule(Duration::from_millis(100), SimEvent::Start(store));
             }
             Ok(_) => {}
@@ -626,12 +643,12 @@ impl World {
         if let Some(Err(message)) = self.with(store, |host, env| host.start(env, &time, &outbox, seed)) {
             self.fail(format!("{store} cannot start: {message}"));
         }
-        self.follow_protections(store);
+        self.poll_protected_timestamps(store);
     }
 
     /// Spawns the task that periodically reads the protected timestamps and passes them to the raftstore.
-    fn follow_protections(&mut self, store: StoreId) {
-        let every = Duration::from_millis(self.random.random_range(200..4000));
+    fn poll_protected_timestamps(&mut self, store: StoreId) {
+        let interval = Duration::from_millis(self.random.random_range(200..4000));
         let Some(node) = self.node(store) else { return };
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
         self.executor.spawn(store, async move {
@@ -639,7 +656,7 @@ impl World {
                 if let Ok(protections) = router.protections(router.clock().mono() + Duration::from_secs(5)).await {
                     outbox.push(TaskOutput::Protections { gateway: store, protections });
                 }
-                router.clock().sleep(every).await;
+                router.clock().sleep(interval).await;
             }
         });
     }
@@ -687,13 +704,13 @@ impl World {
         });
     }
 
-    /// Pushes a transaction whose lock blocks a request, and reports the result to the raftstore.
-    fn push(&mut self, store: StoreId, range: RangeId, number: u64, keys: Vec<Key>, push: PushTxn) {
+    /// Pushes a transaction whose lock blocks a request, and reports the result to the raftstore under `push_id`.
+    fn push(&mut self, store: StoreId, range: RangeId, push_id: u64, keys: Vec<Key>, push: PushTxn) {
         let Some(node) = self.node(store) else { return };
         let (router, outbox) = (node.router.clone(), self.outbox.clone());
         self.executor.spawn(store, async move {
             let result = router.push(push, keys).await.ok();
-            outbox.push(TaskOutput::Pushed { gateway: store, range, number, result });
+            outbox.push(TaskOutput::Pushed { gateway: store, range, push_id, result });
         });
     }
 

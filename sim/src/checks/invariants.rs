@@ -18,11 +18,11 @@ pub(crate) struct Invariants {
     /// The first checksum that any replica reported, by range and applied index.
     checksums: BTreeMap<RangeId, BTreeMap<LogIndex, u64>>,
     /// Each replica's applied index at its previous check.
-    seen: BTreeMap<(StoreId, RangeId), LogIndex>,
-    /// Replicas that were asleep at their previous check.
+    last_applied: BTreeMap<(StoreId, RangeId), LogIndex>,
+    /// Replicas that were asleep (quiesced) at their previous check.
     asleep: BTreeSet<(StoreId, RangeId)>,
     /// Number of observed transitions, as (fell asleep, woke up).
-    pub(crate) slept: (u64, u64),
+    pub(crate) sleep_transitions: (u64, u64),
     calls: u64,
 }
 
@@ -39,15 +39,15 @@ impl Invariants {
             match (range.asleep, self.asleep.contains(&(store, id))) {
                 (true, false) => {
                     self.asleep.insert((store, id));
-                    self.slept.0 += 1;
+                    self.sleep_transitions.0 += 1;
                 }
                 (false, true) => {
                     self.asleep.remove(&(store, id));
-                    self.slept.1 += 1;
+                    self.sleep_transitions.1 += 1;
                 }
                 _ => {}
             }
-            if self.seen.insert((store, id), range.applied) == Some(range.applied) {
+            if self.last_applied.insert((store, id), range.applied) == Some(range.applied) {
                 continue;
             }
             let checksums = self.checksums.entry(id).or_default();

@@ -77,7 +77,7 @@ pub(crate) fn leaders_elected(run: &mut Run) {
 
 /// Returns the applied index and content hash of each replica of a range, or `None` for a replica that is unavailable.
 fn hashes(world: &World, range: &RangeDescriptor) -> BTreeMap<StoreId, Option<(LogIndex, u64)>> {
-    let of = |replica: &ReplicaDescriptor| {
+    let hash_of = |replica: &ReplicaDescriptor| {
         let host = world.hosts.get(&replica.store)?;
         let status = host.node.as_ref()?.raftstore.status();
         let status = status.into_iter().find(|status| status.descriptor.range == range.range)?;
@@ -85,7 +85,7 @@ fn hashes(world: &World, range: &RangeDescriptor) -> BTreeMap<StoreId, Option<(L
         let hash = hash(snapshot.as_ref(), &status.descriptor, replica.replica, status.applied).ok()?;
         Some((status.applied, hash.hash))
     };
-    range.replicas.iter().map(|replica| (replica.store, of(replica))).collect()
+    range.replicas.iter().map(|replica| (replica.store, hash_of(replica))).collect()
 }
 
 /// Checks that all replicas of each range reach the same applied index and content hash.

@@ -45,7 +45,7 @@ pub(crate) struct Disk {
     pub(crate) sync_max: Duration,
     /// Sequence number of the last synced batch. Models the `log.mark` file, which detects a lost log tail
     /// (docs/design/durability.md, "Log").
-    pub(crate) mark: LogSeq,
+    pub(crate) last_synced: LogSeq,
     /// Earlier image of the log, which `lose_tail` restores.
     saved: Option<MemoryLog>,
     /// Number of times the store has started.
@@ -66,7 +66,7 @@ impl Disk {
             writing: None,
             stalled_until: Duration::ZERO,
             sync_max: Self::SYNC_MAX,
-            mark: LogSeq(0),
+            last_synced: LogSeq(0),
             saved: None,
             boot: 0,
         }
@@ -110,7 +110,7 @@ impl Disk {
         random: &mut ChaCha8Rng,
     ) -> Result<(Vec<Submitter>, Option<Duration>), LogFatal> {
         let Some(batch) = self.writing.take() else { return Ok((Vec::new(), None)) };
-        self.mark = self.log.write(&LogBatch { ops: batch.ops })?;
+        self.last_synced = self.log.write(&LogBatch { ops: batch.ops })?;
         Ok((batch.submitters, self.begin(time, random)))
     }
 
@@ -129,8 +129,8 @@ impl Disk {
     /// Corrupts the last log entry of one range and returns that range, or `None` if no range has an entry.
     pub(crate) fn corrupt_entry(&self) -> Option<RangeId> {
         let heads = self.log.heads();
-        let unapplied = heads.iter().rev().find(|(range, head)| self.log.damage(*range, head.last.index));
-        unapplied.map(|(range, _)| *range)
+        let corrupted = heads.iter().rev().find(|(range, head)| self.log.damage(*range, head.last.index));
+        corrupted.map(|(range, _)| *range)
     }
 
     /// Simulates a power loss. The batch being synced survives entirely or not at all, queued writes are lost, and the
@@ -145,7 +145,7 @@ impl Disk {
         }
         // The batch reached the disk before the crash, but its submitters were not notified.
         if let Ok(seq) = self.log.write(&LogBatch { ops: batch.ops }) {
-            self.mark = seq;
+            self.last_synced = seq;
         }
         lost
     }

@@ -32,6 +32,7 @@ type Timers = BTreeMap<(Duration, u64), oneshot::Sender<()>>;
 #[derive(Debug, Default)]
 pub(crate) struct Time {
     nanoseconds: AtomicU64,
+    /// The last timer's sequence number, and the timers by (deadline, sequence number).
     timers: Mutex<(u64, Timers)>,
 }
 
@@ -69,8 +70,8 @@ impl Time {
         let (sleeper, woken) = oneshot::channel();
         let mut timers = lock(&self.timers);
         timers.0 += 1;
-        let number = timers.0;
-        timers.1.insert((self.now() + time, number), sleeper);
+        let seq = timers.0;
+        timers.1.insert((self.now() + time, seq), sleeper);
         woken.map(drop).boxed()
     }
 }
@@ -97,7 +98,7 @@ impl WallClock {
     }
 
     /// Changes the rate from true time `time` on, without a jump in the reading.
-    pub(crate) fn run(&mut self, time: Duration, rate: f64) {
+    pub(crate) fn set_rate(&mut self, time: Duration, rate: f64) {
         *self = Self { reading: self.read(time), set_at: time, rate };
     }
 
@@ -135,10 +136,12 @@ impl NodeClock {
         lock(&self.wall).read(self.time.now())
     }
 
+    /// Returns an HLC reading that may be sent to other nodes. Fails if it exceeds the durable upper bound.
     pub(crate) fn reading(&self) -> Result<Timestamp, ClockError> {
         lock(&self.hlc).now(self.physical())
     }
 
+    /// Returns an HLC reading without checking the upper bound. It must not leave the store.
     pub(crate) fn peek(&self) -> Timestamp {
         lock(&self.hlc).peek(self.physical())
     }

@@ -38,7 +38,7 @@ pub(crate) enum TaskOutput {
     Pushed {
         gateway: StoreId,
         range: RangeId,
-        number: u64,
+        push_id: u64,
         result: Option<PushResult>,
     },
     /// Delivers the current protected timestamps to the gateway's raftstore.
@@ -50,7 +50,8 @@ pub(crate) enum TaskOutput {
         gateway: StoreId,
         task: BoxFuture<'static, ()>,
     },
-    Root {
+    /// Looks up the descriptor of the first range, which holds meta1.
+    FirstRange {
         gateway: StoreId,
         result: oneshot::Sender<Result<RangeDescriptor, String>>,
     },
@@ -98,7 +99,7 @@ impl Outbox {
 
     /// Drops the in-flight RPCs of a crashed gateway.
     pub(crate) fn forget(&self, gateway: StoreId) {
-        lock(&self.0).calls.retain(|_, (of, _)| *of != gateway);
+        lock(&self.0).calls.retain(|_, (owner, _)| *owner != gateway);
     }
 }
 
@@ -128,7 +129,7 @@ impl Transport for SimTransport {
 
     fn root(&self, _: Option<Generation>) -> BoxFuture<'static, Result<RangeDescriptor, String>> {
         let (result, receiver) = oneshot::channel();
-        lock(&self.outbox.0).outputs.push(TaskOutput::Root { gateway: self.gateway, result });
+        lock(&self.outbox.0).outputs.push(TaskOutput::FirstRange { gateway: self.gateway, result });
         receiver.map(|got| got.unwrap_or_else(|_| Err("the gateway has crashed".to_owned()))).boxed()
     }
 }

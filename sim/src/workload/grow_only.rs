@@ -28,7 +28,7 @@ const WRITERS: u64 = TXN_CLIENTS as u64;
 /// Number of key prefixes for the set's elements. A split divides them between two ranges.
 const SPREAD: u8 = 4;
 /// Time after which the clients move on to a new group.
-const GROUP_LASTS: Duration = Duration::from_secs(2);
+const GROUP_DURATION: Duration = Duration::from_secs(2);
 
 /// A transaction's total increment of one counter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Session {
     /// Either writes this client's key in the current group, or reads all keys of the group one by one, starting at a
     /// random key. No two readers may observe the writes in different orders.
     pub(crate) async fn fork(&mut self) -> Result<(), KvError> {
-        let group = self.record.began.as_secs() / GROUP_LASTS.as_secs();
+        let group = self.record.began.as_secs() / GROUP_DURATION.as_secs();
         let own = member(self.record.client, group);
         let wrote = |record: &Record| record.status != TxnStatus::Aborted && record.writes.contains_key(&own);
         let done = lock(&self.log).iter().any(wrote);
@@ -137,8 +137,8 @@ impl Session {
     }
 }
 
-/// Returns a transaction's real-time interval. If `skewed`, all intervals overlap, because real-time order is not
-/// guaranteed beyond the maximum clock offset.
+/// Returns a transaction's start time in nanoseconds and its end. `skewed` means that clock skew may have exceeded the
+/// maximum offset. Real-time order is then not guaranteed, so all transactions are made to overlap.
 fn times(record: &Record, skewed: bool) -> (u64, Outcome) {
     match record.status {
         _ if skewed => (0, Outcome::Completed(u64::MAX)),
@@ -147,7 +147,8 @@ fn times(record: &Record, skewed: bool) -> (u64, Outcome) {
     }
 }
 
-/// Checks the set, the groups and the counters. Returns at most five violations.
+/// Checks the set, the groups and the counters. Returns at most five violations. `skewed` disables the checks of
+/// real-time order.
 pub(crate) fn check(log: &[Record], skewed: bool) -> Vec<String> {
     let mut violations = Vec::new();
     let mut sets: BTreeMap<Option<u64>, (Vec<Addition>, Vec<Reading>)> = BTreeMap::new();

@@ -122,7 +122,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
     }
 }
 
-/// Returns the writes that an operation performs if it takes effect. Used for ambiguous operations and range deletes.
+/// Returns the writes that an operation performs if it takes effect. Used for ambiguous operations and `DeleteRange`.
 pub(crate) fn possible_writes(op: &Op) -> Observation {
     let wrote = |keys: Vec<(Key, Option<Bytes>)>| {
         Observation::Keys(keys.into_iter().map(|(key, value)| (key, Seen::Wrote(value))).collect())
@@ -173,6 +173,7 @@ pub(crate) async fn perform(router: Router, client: usize, op: Op, completions: 
     lock(&completions).push(Completion { client, observation, known, at, remark });
 }
 
+/// The `observation`, `known`, `at` and `remark` fields of a `Completion`.
 type Outcome = (Observation, bool, Duration, Option<String>);
 
 fn no_effect(router: &Router, error: &KvError) -> Outcome {

@@ -35,12 +35,13 @@ pub(crate) fn register(n: u8) -> Key {
 fn draw(random: &mut ChaCha8Rng, index: usize, seen: (Key, Option<Bytes>)) -> ConditionalTxn {
     let mut values = 0;
     let mut branch = |random: &mut ChaCha8Rng, steps: u8| -> Vec<ConditionalOp> {
-        // Adjacent keys usually share a range, and a branch with more than two steps then uses a key twice.
+        // The branch either alternates between two adjacent keys, which usually share a range, or spreads over the
+        // registers.
         let from = random.random_range(0..REGISTERS);
-        let close = random.random_bool(0.4);
+        let adjacent = random.random_bool(0.4);
         let step = |n| {
-            let far = if close { n % 2 } else { n * 3 };
-            let at = register((from + far) % REGISTERS);
+            let offset = if adjacent { n % 2 } else { n * 3 };
+            let at = register((from + offset) % REGISTERS);
             match random.random_range(0..12) {
                 0..3 => ConditionalOp::Get(at),
                 3..9 => {
@@ -84,9 +85,9 @@ pub(crate) async fn perform(router: Router, other: Router, client: u64, seed: u6
         let timeout = if short_timeout { Duration::from_millis(random.random_range(1..100)) } else { TIMEOUT };
         let deadline = router.clock().mono() + timeout;
         let done = if random.random_bool(0.25) {
-            let later = Duration::from_micros(random.random_range(0..10_000));
+            let delay = Duration::from_micros(random.random_range(0..10_000));
             let copy = async {
-                other.clock().sleep(later).await;
+                other.clock().sleep(delay).await;
                 other.transact(id, &one_shot, deadline).await
             };
             let (first, second) = join(router.transact(id, &one_shot, deadline), copy).await;

@@ -65,6 +65,7 @@ pub(crate) struct Record {
     pub(crate) began: Duration,
     pub(crate) ended_at: Duration,
     pub(crate) status: TxnStatus,
+    /// Identifies the transaction, so that its outcome can be queried after an ambiguous commit.
     pub(crate) handle: Option<TxnHandle>,
     pub(crate) isolation: Isolation,
     /// Point reads, excluding reads of the transaction's own writes.
@@ -75,7 +76,9 @@ pub(crate) struct Record {
     pub(crate) writes: BTreeMap<Key, Option<Bytes>>,
     /// The total increment of each counter.
     pub(crate) added: BTreeMap<Key, Added>,
+    /// List reads and appends, for the isolation checker.
     pub(crate) ops: Vec<TxnOp>,
+    /// An anomaly that the client noticed itself. It is reported only if the transaction commits.
     pub(crate) violation: Option<String>,
     /// For a one-shot transaction, its request id and contents.
     pub(crate) one_shot: Option<(RequestId, ConditionalTxn)>,
@@ -134,7 +137,7 @@ impl Session {
             Some(strength) => self.txn.get_and_lock(key.clone(), strength, wait, deadline).await?,
         };
         let value = row.map(|row| row.value);
-        // A skipped key is indistinguishable from an absent one, so it is not recorded as a read.
+        // `Wait::Skip` returns a locked key as absent, so an absent result is not recorded as a read.
         if wait != Wait::Skip || value.is_some() {
             self.record_read(key, value.as_ref());
         }
@@ -152,9 +155,9 @@ impl Session {
     pub(crate) async fn scan(&mut self, span: &KeySpan) -> Result<BTreeMap<Key, Bytes>, KvError> {
         let (deadline, reverse) = (self.deadline(), self.random.random_bool(0.3));
         let (mut rest, mut found) = (span.clone(), BTreeMap::new());
-        let most = self.random.random_range(0..40);
+        let rows_max = self.random.random_range(0..40);
         loop {
-            let request = ScanRequest { span: rest.clone(), reverse, rows_max: most, bytes_max: 1 << 16, at: None };
+            let request = ScanRequest { span: rest.clone(), reverse, rows_max, bytes_max: 1 << 16, at: None };
             let chunk = self.txn.scan(request, Wait::Block, deadline).await?;
             found.extend(chunk.rows.into_iter().map(|row| (row.key, row.value)));
             match chunk.resume {
@@ -363,8 +366,8 @@ pub(crate) async fn perform(
     let Ok(txn) = router.begin(options) else {
         return end(&log, index, &router, Record { status: TxnStatus::Aborted, ..record });
     };
-    let (element, all, historical) = ((index as u64 + 1) << 8, Arc::clone(&log), historical.is_some());
-    let mut session = Session { router: router.clone(), txn, record, random, log: all, element, historical };
+    let (element, shared_log, historical) = ((index as u64 + 1) << 8, Arc::clone(&log), historical.is_some());
+    let mut session = Session { router: router.clone(), txn, record, random, log: shared_log, element, historical };
     let done = session.steps().await;
     let gives_up = session.random.random_bool(0.05);
     let deadline = session.deadline();
@@ -381,7 +384,7 @@ pub(crate) async fn perform(
         Ok(committed) => {
             if oldest.is_some_and(|oldest| committed.at < oldest) {
                 record.violation =
-                    Some(format!("requested {historical:?} but read at the older timestamp {}", committed.at));
+                    Some(format!("read at {}, before the oldest allowed timestamp {oldest:?}", committed.at));
             }
             TxnStatus::Committed(committed.at)
         }
