@@ -259,7 +259,9 @@ pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
 }
 
 async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1::StatusResponse, Error> {
-    let attempt_timeout = options.attempt_timeout;
+    // Divide the time among the nodes, so that a hung one cannot use all of it.
+    let nodes = u32::try_from(pool.len()).unwrap_or(u32::MAX).max(1);
+    let attempt_timeout = options.attempt_timeout.min(timeout / nodes);
     let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
     let bytes_max = options.message_bytes_max;
     let attempt = |channel, request| async move { admin_client(channel, bytes_max).status(request).await };
