@@ -134,5 +134,8 @@ fn print_completion(shell: Shell) -> std::io::Result<()> {
     // Generate into a buffer, because `generate` panics on a write error such as a closed pipe.
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), env!("CARGO_BIN_NAME"), &mut script);
-    std::io::stdout().write_all(&script)
+    // For bash, clap_complete 4.6 escapes the hyphen in the program's name in two different ways, so that the script
+    // never finds the options of a subcommand.
+    let script = String::from_utf8_lossy(&script).replace("flotilla__subcmd__bench", "flotilla__bench");
+    std::io::stdout().write_all(script.as_bytes())
 }

@@ -72,6 +72,14 @@ fn completion_scripts_cover_subcommands_and_options() {
     }
 }
 
+#[test]
+fn bash_completes_the_options_of_a_subcommand() {
+    let script = r#"source <("$0" completion bash); COMP_WORDS=(flotilla-bench kv --read-sh); COMP_CWORD=2
+        _flotilla__bench flotilla-bench --read-sh kv; echo "${COMPREPLY[@]}""#;
+    let output = Command::new("bash").args(["-c", script, env!("CARGO_BIN_EXE_flotilla-bench")]).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), "--read-share", "{output:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_operations_are_counted_by_reason_and_fail_the_run() {
     let cluster = Cluster::start(1).await;

@@ -51,10 +51,10 @@ def new_request_id():
 
 def write(method, request):
     """Applies a Put, Delete, Batch or Increment at most once: all attempts carry the same request id."""
-    request.request_id = request.request_id or new_request_id()
     ambiguous = False
     for attempt in range(ATTEMPTS):
         try:
+            request.request_id = request.request_id or new_request_id()
             return method(request, timeout=TIMEOUT)
         except grpc.RpcError as error:
             reason, message = reason_of(error), error.details()

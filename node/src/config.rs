@@ -301,7 +301,7 @@ pub enum ConfigError {
         reason: &'static str,
     },
     /// An address is not of the form `host:port`.
-    #[error("--{option} '{given}' is not a valid address: expected host:port, such as 127.0.0.1:26257")]
+    #[error("--{option} '{given}' is not a valid address: expected host:port")]
     Address {
         /// Name of the option, without the leading dashes.
         option: &'static str,

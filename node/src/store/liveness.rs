@@ -191,6 +191,8 @@ pub(crate) struct LivenessLoop {
 impl LivenessLoop {
     /// Runs until the mailbox is closed.
     pub(crate) fn run(mut self) {
+        // Export the gauge from the start, so that an alert on it sees 0 instead of no data.
+        metrics::gauge!("flotilla_store_suspended").set(0.0);
         if !self.boot_wait() {
             return;
         }

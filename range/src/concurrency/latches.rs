@@ -37,7 +37,7 @@ struct Command {
 }
 
 /// The latches of one range.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Latches {
     /// The id of the next command.
     next: u64,
@@ -46,12 +46,6 @@ pub struct Latches {
     points: BTreeMap<(Key, LatchId), Access>,
     /// Latches on multi-key spans, held or requested.
     wide: Vec<(LatchId, KeySpan, Access)>,
-}
-
-impl Default for Latches {
-    fn default() -> Self {
-        Self { next: 0, commands: BTreeMap::new(), points: BTreeMap::new(), wide: Vec::new() }
-    }
 }
 
 impl Latches {
