@@ -111,7 +111,7 @@ impl From<Failed> for KvError {
     }
 }
 
-/// The caller's decision about the range that `send` has looked up.
+/// The result of the `build` callback of [`Router::send`], which is given the descriptor of the range to send to.
 pub(crate) enum Action {
     /// Send this command to the range.
     Send(Command),
@@ -123,7 +123,7 @@ pub(crate) enum Action {
 enum Next {
     /// Try another replica of the range.
     Replica,
-    /// Route the request again and start a new round, in which all replicas may be tried.
+    /// Look up the range again and start a new round, in which all replicas may be tried.
     Route,
     /// Wait at least this long, then try the same replica.
     Pause(Duration),

@@ -35,7 +35,7 @@ pub struct GcThresholds {
     state: Mutex<State>,
     /// The number of versions that finished compactions have dropped.
     versions: AtomicU64,
-    /// The total size of those versions.
+    /// The total size of the dropped versions, in bytes.
     bytes: AtomicU64,
 }
 
@@ -43,14 +43,15 @@ pub struct GcThresholds {
 struct State {
     /// The thresholds that new compaction filters use.
     active: Arc<Thresholds>,
-    /// Thresholds that become active when all snapshots from epochs below the given one are closed.
+    /// Thresholds that wait for older engine snapshots to close, with the value of `epoch` when they began to wait.
     sealed: Option<(u64, Thresholds)>,
     /// Thresholds published while `sealed` is occupied. Keeping them separate means that the sealed thresholds never
     /// wait for newer snapshots, and that two pending sets suffice.
     incoming: Thresholds,
     /// A counter that increases each time thresholds are sealed. It orders snapshots relative to sealed thresholds.
     epoch: u64,
-    /// The number of open engine snapshots, by the epoch in which they were taken.
+    /// The number of open engine snapshots, keyed by the value that `epoch` had when they were taken. Sealed thresholds
+    /// wait for the entries below their own epoch.
     snapshots: BTreeMap<u64, usize>,
 }
 
@@ -248,7 +249,7 @@ pub struct Collector {
     seen_newest: bool,
     /// The number of versions dropped so far.
     versions: u64,
-    /// The total size of those versions.
+    /// The total size of the dropped versions, in bytes.
     bytes: u64,
 }
 

@@ -164,9 +164,10 @@ pub struct Txn {
     phase: Phase,
     /// The error that prevents a commit, recorded in the abort metrics when the transaction ends.
     cause: Option<Cause>,
-    /// Set by the first operation, which also adds the transaction to the registry.
+    /// The read and commit timestamps. `None` until the first operation, which also adds the transaction to the
+    /// registry.
     timestamps: Option<Timestamps>,
-    /// Set when the first lock is acquired.
+    /// The metadata that is stored with every lock. `None` until the first lock is acquired.
     meta: Option<TxnMeta>,
     /// The sequence number of the last operation.
     seq: Seq,
@@ -372,7 +373,7 @@ impl Txn {
     ///
     /// # Errors
     /// Returns `Invalid` if the savepoint is unknown, was released, or was discarded by a rollback to an earlier one.
-    /// Returns `RetryTxn` if the response to a write was lost, and `TxnAborted` if the transaction was aborted.
+    /// Returns `RetryTxn` if a write had an unknown outcome, and `TxnAborted` if the transaction was aborted.
     pub fn rollback_to(&mut self, savepoint: Savepoint) -> Result<(), KvError> {
         if !self.has_savepoint(savepoint) || self.phase == Phase::Ended {
             return Err(KvError::Invalid { message: "the transaction has no such savepoint".to_owned() });
