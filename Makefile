@@ -56,8 +56,8 @@ dist: packages
 	CARGO_INCREMENTAL=0 cargo build --profile dist -p flotilla-node -p flotilla-bench
 	@$(call link,dist)
 
-sim: packages
-	cargo run --release -q -p flotilla-sim --bin flotilla-sim -- --seeds $(SEEDS)
+sim: build
+	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS)
 
 # The scenarios are described in docs/design/testing.md.
 e2e: build
