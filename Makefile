@@ -26,7 +26,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, test, sim, e2e and bench print a line `result key=value ...` and exit with a nonzero status on failure.
+demo, test, sim and e2e end with a line `result key=value ...` and exit with a nonzero status on failure.
 endef
 
 help:
