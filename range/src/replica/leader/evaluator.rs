@@ -450,7 +450,7 @@ impl Evaluator<'_> {
             return Ok(Evaluated::NeedsReadIndex(window));
         }
         Ok(match evaluated {
-            // A caller that is told that no intents remain lets the transaction record be deleted. Without a lease, a
+            // If the reply reports no intents, the caller lets the transaction record be deleted. Without a lease, a
             // newer leader could hold such intents, so an empty command has to prove leadership first.
             Evaluated::Respond(reply) if !self.core.can_serve_current_reads(self.ctx) => {
                 Evaluated::Propose(Command::Edit(Vec::new()), reply)
