@@ -12,23 +12,11 @@ use flotilla_types::{
     ConfTarget, Generation, Locality, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaKind, StoreId,
 };
 
+use crate::StoreState;
+
 /// Number of consecutive failed operators after which a learner is first replaced by one on another store. An operator
 /// times out after a minute, but the snapshot of a large range can take ten minutes or more.
 const LEARNER_ATTEMPTS: u32 = 10;
-
-/// The health of a store, which determines whether it keeps and receives replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StoreState {
-    /// The store is healthy and can receive replicas.
-    Up,
-    /// The store has been unreachable for a short time. It keeps its replicas but receives no new ones.
-    Suspect,
-    /// The store's disk is nearly full. It keeps its replicas but receives no new ones. It also rejects snapshots, so a
-    /// learner on it cannot catch up.
-    Full,
-    /// The store has been unreachable for so long that its replicas are replaced.
-    Dead,
-}
 
 /// The checker's input for one store.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -15,9 +15,20 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod checker;
+mod config;
+mod driver;
+mod policy;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod unhealthy;
 
-pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreState, StoreView, Urgency, check};
+pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreView, Urgency, check};
+pub use config::{Config, Member, Membership, Settings, StoreState};
+pub use driver::{
+    Action, Blocked, Command, CommandError, DatacenterStatus, Event, HotRange, Notice, NoticeKind, OperatorId,
+    OperatorStatus, RangeCounts, Reason, Status, StoreStatus, Totals, UnsatisfiablePolicy,
+};
+pub use policy::{FailureDomain, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy};
+pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 pub use unhealthy::without_unhealthy;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use smallvec::SmallVec;
 use thiserror::Error;
 
-use crate::{Generation, Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId, Term};
+use crate::{Generation, Key, KeySpan, LogIndex, RangeId, ReplicaId, StoreId, Term, stable_hash};
 
 /// The role of a replica in its Raft group.
 ///
@@ -151,6 +151,20 @@ impl RangeDescriptor {
             all == 0 || yes * 2 > all
         };
         majority(&mut self.voters_incoming()) && majority(&mut self.voters_outgoing())
+    }
+
+    /// Returns the stores of the voters in the order in which they campaign when the range loses its leader.
+    ///
+    /// The voters named in `successors` come first, in that order; other entries of the list are ignored. The remaining
+    /// voters follow in an order that differs from range to range, so that one store does not win all elections.
+    #[must_use]
+    pub fn election_order(&self, successors: &[StoreId]) -> SmallVec<[StoreId; 5]> {
+        let mut order: SmallVec<[StoreId; 5]> = self.voters_incoming().map(|voter| voter.store).collect();
+        order.sort_unstable_by_key(|store| {
+            let listed = successors.iter().position(|successor| successor == store);
+            (listed.unwrap_or(usize::MAX), stable_hash(self.range.0, store.0), *store)
+        });
+        order
     }
 
     /// Returns the left and right descriptors that result from a split at `key`. The left one keeps the range id, and

@@ -14,11 +14,25 @@
 use std::fmt;
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// A logical key: a keyspace byte followed by the key body. Keys are ordered bytewise, and cloning is cheap.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(from = "Vec<u8>", into = "Vec<u8>")]
 pub struct Key(Bytes);
+
+impl From<Vec<u8>> for Key {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self::new(bytes)
+    }
+}
+
+impl From<Key> for Vec<u8> {
+    fn from(key: Key) -> Self {
+        key.0.into()
+    }
+}
 
 impl Key {
     /// The empty key, which sorts before all others.
@@ -211,7 +225,7 @@ pub struct SpanError {
 }
 
 /// The half-open key interval `[start, end)`. [`KeySpan::new`] guarantees `start < end`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeySpan {
     /// The start key, inclusive.
     pub start: Key,

@@ -6,6 +6,7 @@
 //! - Ranges: [`RangeDescriptor`], and the protocol between a gateway and a range ([`RangeRequest`], [`RangeReply`] and
 //!   [`RangeError`]).
 //! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
+//! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
 //! # Invariants
@@ -23,6 +24,7 @@
 mod descriptor;
 mod descriptor_record;
 mod error;
+mod hash;
 mod hlc;
 mod id;
 mod key;
@@ -30,11 +32,13 @@ mod limits;
 mod locality;
 mod protection;
 mod record;
+mod report;
 mod request;
 mod txn;
 
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
+pub use hash::stable_hash;
 pub use hlc::{ClockError, Hlc, Timestamp, TimestampError, milliseconds, nanoseconds};
 pub use id::{
     ClusterId, Generation, IdError, LogIndex, NodeId, RangeId, ReplicaId, RequestId, StoreId, StoreUuid, Term, TxnId,
@@ -44,6 +48,9 @@ pub use limits::Limits;
 pub use locality::{Locality, LocalityError, Tier};
 pub use protection::{Protection, Protections};
 pub use record::{RecordError, RecordReader, RecordWriter};
+pub use report::{
+    PeerStatus, RangeChanges, RangeLoad, RangeReport, ReportCursor, SplitAdvice, StoreHealth, StoreReport,
+};
 pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
     ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,

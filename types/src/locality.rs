@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// One level of a locality.
@@ -14,8 +15,14 @@ pub struct Tier {
     pub value: String,
 }
 
+/// The tier names that denote a datacenter.
+const DATACENTER_TIERS: [&str; 4] = ["dc", "datacenter", "zone", "az"];
+
 /// A node's position in the hierarchy of failure domains. May be empty.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+///
+/// The same type serves as a selector of nodes, such as `dc=east`: see [`Self::matches`].
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
 pub struct Locality {
     /// The levels of the hierarchy, largest failure domain first.
     pub tiers: Vec<Tier>,
@@ -47,6 +54,20 @@ impl FromStr for Locality {
     }
 }
 
+impl TryFrom<String> for Locality {
+    type Error = LocalityError;
+
+    fn try_from(text: String) -> Result<Self, LocalityError> {
+        text.parse()
+    }
+}
+
+impl From<Locality> for String {
+    fn from(locality: Locality) -> Self {
+        locality.to_string()
+    }
+}
+
 impl fmt::Display for Locality {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, tier) in self.tiers.iter().enumerate() {
@@ -65,6 +86,36 @@ impl Locality {
         let depth = self.tiers.len().max(other.tiers.len());
         let shared = self.tiers.iter().zip(&other.tiers).take_while(|(a, b)| a == b).count();
         depth - shared
+    }
+
+    /// Returns whether this locality has every tier of `selector`. The empty selector matches all localities.
+    #[must_use]
+    pub fn matches(&self, selector: &Self) -> bool {
+        selector.tiers.iter().all(|tier| self.tiers.contains(tier))
+    }
+
+    /// Returns the tiers down to the datacenter, which is the tier named `dc`, `datacenter`, `zone` or `az`. Without
+    /// such a tier, the first tier counts as the datacenter.
+    #[must_use]
+    pub fn datacenter(&self) -> Self {
+        let position = self.tiers.iter().position(|tier| DATACENTER_TIERS.contains(&tier.name.as_str()));
+        self.through(position.unwrap_or(0))
+    }
+
+    /// Returns the tiers down to the one named `region`. Without such a tier, all nodes are in one unnamed region.
+    #[must_use]
+    pub fn region(&self) -> Self {
+        self.tiers.iter().position(|tier| tier.name == "region").map_or_else(Self::default, |at| self.through(at))
+    }
+
+    /// Returns the tiers down to the one named `rack`. Without such a tier, each datacenter counts as one rack.
+    #[must_use]
+    pub fn rack(&self) -> Self {
+        self.tiers.iter().position(|tier| tier.name == "rack").map_or_else(|| self.datacenter(), |at| self.through(at))
+    }
+
+    fn through(&self, last: usize) -> Self {
+        Self { tiers: self.tiers.iter().take(last + 1).cloned().collect() }
     }
 }
 

@@ -15,11 +15,12 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("range", &["storage", "types"]),
     ("placement", &["types"]),
     ("kv", &["types"]),
+    ("system", &["kv", "placement", "types"]),
     ("sql-lite", &["kv", "types"]),
     ("client", &["proto", "types"]),
-    ("node", &["client", "kv", "placement", "proto", "range", "sql-lite", "storage", "types"]),
+    ("node", &["client", "kv", "placement", "proto", "range", "sql-lite", "storage", "system", "types"]),
     ("check", &[]),
-    ("sim", &["sql-lite", "kv", "range", "placement", "storage", "check", "types"]),
+    ("sim", &["sql-lite", "kv", "range", "placement", "storage", "system", "check", "types"]),
     ("bench", &["client", "check", "types"]),
     ("xtask", &[]),
 ];
@@ -30,6 +31,7 @@ const BANNED: &[(&str, &[&str])] = &[
     ("range", &["tokio", "tonic", "rocksdb", "raft-engine"]),
     ("placement", &["tokio", "tonic", "rocksdb"]),
     ("kv", &["tokio", "tonic", "rocksdb"]),
+    ("system", &["tokio", "tonic", "rocksdb"]),
     ("check", &["tokio", "tonic", "rocksdb"]),
     ("storage", &["tokio", "tonic"]),
 ];

@@ -1,0 +1,130 @@
+//! What administrators decide: the members of the cluster, the policies and the settings.
+
+use std::fmt;
+use std::time::Duration;
+
+use flotilla_types::{Locality, StoreId};
+use serde::{Deserialize, Serialize};
+
+use crate::PolicySet;
+
+/// The driver's configuration. It is stored in the cluster, and the driver receives it again whenever it changes.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct Config {
+    /// All stores that have joined the cluster, including dead and removed ones.
+    pub members: Vec<Member>,
+    /// Where the replicas and leaders of each key span belong.
+    pub policies: PolicySet,
+    /// Limits and switches.
+    pub settings: Settings,
+}
+
+/// A store that has joined the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The store's id.
+    pub store: StoreId,
+    /// The locality of the store's node.
+    pub locality: Locality,
+    /// The stage of the node's lifecycle.
+    pub membership: Membership,
+}
+
+/// The stage of a node's lifecycle, as set by an administrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Membership {
+    /// The node takes its share of replicas and leaders.
+    #[default]
+    Active,
+    /// The node gives up its leaders. It keeps its replicas, but receives no new ones.
+    Draining,
+    /// The node gives up its leaders and its replicas.
+    Decommissioning {
+        /// Whether a replica may be removed without a replacement, or replaced in a way that lowers fault tolerance.
+        forced: bool,
+    },
+    /// The node has left the cluster for good.
+    Removed,
+}
+
+/// The cluster settings that concern the driver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Settings {
+    /// How long a store may be unreachable before its replicas are replaced.
+    pub dead_after: Duration,
+    /// Whether replicas are moved to even out the stores. Repairs and policies do not depend on it.
+    pub balance_replicas: bool,
+    /// Whether leaders are moved, and successors assigned, to even out the stores. Leaders still leave slow, draining
+    /// and disallowed stores.
+    pub balance_leaders: bool,
+    /// The maximum number of snapshots that one store sends at a time.
+    pub snapshots_sent_max: u32,
+    /// The maximum number of snapshots that one store receives at a time.
+    pub snapshots_received_max: u32,
+    /// The maximum number of snapshots in flight from one datacenter to another.
+    pub snapshots_per_link_max: u32,
+    /// The maximum number of operators started per second.
+    pub operators_per_second: u32,
+    /// How long a range whose replica was moved for balance is exempt from further such moves.
+    pub move_cooldown: Duration,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            dead_after: Duration::from_secs(300),
+            balance_replicas: true,
+            balance_leaders: true,
+            snapshots_sent_max: 4,
+            snapshots_received_max: 2,
+            snapshots_per_link_max: 16,
+            operators_per_second: 100,
+            move_cooldown: Duration::from_secs(600),
+        }
+    }
+}
+
+/// The state of a store, which the driver derives from its membership and its reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StoreState {
+    /// The store is healthy, and can receive replicas and leaders.
+    Up,
+    /// The store's disk is nearly full. It receives no new replicas.
+    Full,
+    /// The store syncs its log much more slowly than the others. It gives up its leaders and receives no replicas.
+    Slow,
+    /// The store gives up its leaders and receives no replicas, on request or because it is shutting down.
+    Draining,
+    /// The store gives up its leaders and its replicas.
+    Decommissioning,
+    /// The store is unreachable, but not for long enough to replace its replicas.
+    Suspect,
+    /// The store has been unreachable for so long that its replicas are replaced.
+    Dead,
+    /// The store has left the cluster for good.
+    Removed,
+}
+
+impl StoreState {
+    /// Returns whether the store responds, so that its replicas count towards a quorum.
+    #[must_use]
+    pub const fn is_live(self) -> bool {
+        !matches!(self, Self::Suspect | Self::Dead | Self::Removed)
+    }
+}
+
+impl fmt::Display for StoreState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Up => "up",
+            Self::Full => "full",
+            Self::Slow => "slow",
+            Self::Draining => "draining",
+            Self::Decommissioning => "decommissioning",
+            Self::Suspect => "suspect",
+            Self::Dead => "dead",
+            Self::Removed => "removed",
+        })
+    }
+}

@@ -1,0 +1,121 @@
+//! What a store reports when the placement driver polls it.
+//!
+//! A report describes the store itself and the ranges that it leads. Only ranges that changed since the previous poll
+//! are included, so the cost of a poll does not depend on the number of idle ranges, and no range is woken for it.
+//! Stores only measure. All decisions are made by the driver.
+
+use std::time::Duration;
+
+use crate::{Key, RangeDescriptor, RangeId, ReplicaId, StoreId, Term};
+
+/// A store's response to a poll.
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoreReport {
+    /// The reporting store.
+    pub store: StoreId,
+    /// The store's capacity and condition.
+    pub health: StoreHealth,
+    /// The store's connections to the other members of the cluster.
+    pub peers: Vec<PeerStatus>,
+    /// The ranges that changed since the poll's cursor.
+    pub changes: RangeChanges,
+}
+
+/// The capacity and condition of a store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StoreHealth {
+    /// The number of CPU cores available to the node. Leaders are distributed in proportion to it.
+    pub cpus: u32,
+    /// The size of the store's file system, in bytes. Replicas are distributed in proportion to it.
+    pub capacity_bytes: u64,
+    /// The free space of the store's file system, in bytes.
+    pub available_bytes: u64,
+    /// Whether free space is below the watermark, so that the store rejects snapshots.
+    pub disk_full: bool,
+    /// The mean duration of recent syncs of the Raft log. Zero if there were none.
+    pub log_sync: Duration,
+    /// Whether the store gives up its leaderships by itself, because it is shutting down or distrusts its clock.
+    pub declines_leadership: bool,
+}
+
+/// A store's connection to one other store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PeerStatus {
+    /// The other store.
+    pub store: StoreId,
+    /// For how long the other store has been unreachable, or `None` if it is reachable.
+    pub unreachable_for: Option<Duration>,
+    /// The smoothed round-trip time, if it has been measured.
+    pub round_trip: Option<Duration>,
+}
+
+/// A position in a store's sequence of range changes. The driver passes back the cursor of the previous report.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ReportCursor {
+    /// Identifies one run of the store. A cursor from another run, or the default cursor, requests all ranges.
+    pub run: u64,
+    /// The number of the last change that was reported.
+    pub sequence: u64,
+}
+
+/// The changes to the ranges that a store leads.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub struct RangeChanges {
+    /// The cursor for the next poll.
+    pub cursor: ReportCursor,
+    /// Whether further changes did not fit in this report.
+    pub more: bool,
+    /// The current state of each changed range that the store leads.
+    pub ranges: Vec<RangeReport>,
+    /// All replicas, on this store or another, that this store knows to be quarantined or diverged. The list is
+    /// complete in every report.
+    pub unhealthy: Vec<(RangeId, ReplicaId)>,
+}
+
+/// The state of a range, as its leader sees it.
+#[derive(Debug, Clone, PartialEq)]
+pub struct RangeReport {
+    /// The applied descriptor.
+    pub descriptor: RangeDescriptor,
+    /// The leader's term. Of two reports of one range, the one with the higher term names the current leader.
+    pub term: Term,
+    /// The estimated size of the range's data, including old MVCC versions, in bytes. `None` until it is known.
+    pub size_bytes: Option<u64>,
+    /// The recent load. `None` until this leader has measured it for long enough; the previous figure then still holds.
+    pub load: Option<RangeLoad>,
+    /// The requests per second of `load`, by the store of the gateway that sent them. May omit minor gateways.
+    pub gateways: Vec<(StoreId, f32)>,
+    /// The range's successor list: see [`RangeDescriptor::election_order`].
+    pub successors: Vec<StoreId>,
+    /// The stores whose replicas are too far behind to become the leader, including those that need a snapshot.
+    pub lagging: Vec<StoreId>,
+    /// Set if the range exceeds the size limit or the load threshold.
+    pub split: Option<SplitAdvice>,
+}
+
+/// The load of a range, averaged over the last several seconds.
+#[derive(Debug, Clone, Copy, PartialEq, Default)]
+pub struct RangeLoad {
+    /// Reads and writes per second that the leader served.
+    pub requests: f32,
+    /// Bytes per second that the leader appended to the log. It sends this much to each other replica.
+    pub written_bytes: f32,
+}
+
+/// Where a large or busy range can be split, or why it cannot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SplitAdvice {
+    /// The range exceeds the size limit. These keys, in ascending order, divide it into parts of about equal size.
+    Size(Vec<Key>),
+    /// The range exceeds the load threshold, and this key divides its requests about evenly.
+    Load(Key),
+    /// The range exceeds the size limit, but the versions of this one key make up nearly all of it.
+    LargeKey(Key),
+    /// The range exceeds the load threshold, but most requests are for this one key.
+    HotKey(Key),
+    /// The range exceeds the load threshold, but it is accessed in key order, so a split would only move the load to
+    /// the new range. The key is a recent position.
+    Sequential(Key),
+    /// The range exceeds the load threshold, but too many requests span every candidate key.
+    WideRequests,
+}
