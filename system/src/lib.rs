@@ -2,3 +2,5 @@
 //! transactions.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod nodes;
