@@ -1,14 +1,15 @@
-//! Admin commands: splits, leadership transfers, replica changes and consistency checks.
+//! Admin commands: splits, leadership transfers, replica changes, successor lists and consistency checks.
 //!
 //! Splits and replica changes name the descriptor generation that they are based on, and the range rejects them if it
 //! has changed. They are therefore safe to retry: after an ambiguous result, the current descriptor shows what
 //! happened.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, RangeReply, Reply, StoreId};
+use flotilla_types::{Admin, CheckId, Command, ConfTarget, Key, RangeDescriptor, RangeId, Reply, StoreId};
 
-use crate::send::{Action, Target};
+use crate::send::{Action, OVERLOAD_RETRIES, Target};
 use crate::{KvError, Router};
 
 /// The two ranges on either side of a split key.
@@ -21,6 +22,65 @@ pub struct Halves {
 }
 
 impl Router {
+    /// Sends one admin command to the leader of `range`, whose first key is `start`. Returns the descriptors in the
+    /// response: both halves after a split, and otherwise the range's own.
+    ///
+    /// Only the search for the leader is retried. A `ChangeReplicas` therefore performs a single step, and the caller
+    /// decides when to send the next one.
+    ///
+    /// # Errors
+    /// - `GenerationMismatch`, with the current descriptor, if the command names another generation.
+    /// - `Overloaded`, without a retry, if the range cannot run the command yet, for example because a new replica is
+    ///   still catching up.
+    /// - `Unavailable` if the addressing records assign `start` to another range, as they briefly do after a split.
+    ///
+    /// See [`KvError`] for the rest.
+    pub async fn send_admin(
+        &self,
+        range: RangeId,
+        start: &Key,
+        admin: Admin,
+        deadline: Duration,
+    ) -> Result<Vec<RangeDescriptor>, KvError> {
+        let build = |owner: &RangeDescriptor| {
+            if owner.range == range {
+                return Ok(admin.clone());
+            }
+            let message = format!("the addressing records assign key {start} to {} and not to {range}", owner.range);
+            Err(KvError::Unavailable { range: Some(range), message })
+        };
+        let overload_retries = 0;
+        Ok(self.run_admin(start, deadline, overload_retries, build).await?.0)
+    }
+
+    /// Sends the command that `build` creates for the range that contains `key`, and updates the caches with its
+    /// outcome. Returns the descriptors in the response, and the descriptor that the command was built for.
+    async fn run_admin(
+        &self,
+        key: &Key,
+        deadline: Duration,
+        overload_retries: u32,
+        mut build: impl FnMut(&RangeDescriptor) -> Result<Admin, KvError>,
+    ) -> Result<(Vec<RangeDescriptor>, Arc<RangeDescriptor>), KvError> {
+        let mut transferee = None;
+        let action = |owner: &RangeDescriptor| match build(owner) {
+            Ok(admin) => {
+                if let Admin::TransferLeader { to } = admin {
+                    transferee = Some(to);
+                }
+                Action::Send(Command::Admin(admin))
+            }
+            Err(error) => Action::Reject(error),
+        };
+        let (reply, used) = self.send_with(&Target::Key(key.clone()), deadline, overload_retries, action).await?;
+        if let Some(to) = transferee {
+            self.shared.replicas.record_leader(used.range, to);
+        }
+        let Reply::Admin(descriptors) = reply.reply else { return Ok((Vec::new(), used)) };
+        descriptors.iter().for_each(|descriptor| drop(self.shared.cache.insert(descriptor.clone())));
+        Ok((descriptors, used))
+    }
+
     /// Splits the range that contains `key` at that key. The right half gets the id `right`, which must be unused.
     ///
     /// If a range already starts at `key`, returns that range and its left neighbour, and `right` stays unused.
@@ -34,15 +94,14 @@ impl Router {
             let build = |owner: &RangeDescriptor| {
                 boundary = owner.span.start == *key;
                 let split = Admin::Split { generation: owner.generation, key: key.clone(), right };
-                if boundary { Action::Reject(is_boundary(key)) } else { Action::Send(Command::Admin(split)) }
+                if boundary { Err(is_boundary(key)) } else { Ok(split) }
             };
-            let result = self.send(&Target::Key(key.clone()), deadline, build).await.map_err(KvError::from);
+            let result = self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await;
             if boundary {
                 return self.halves(key, deadline).await;
             }
             match result {
-                Ok((reply, _)) => {
-                    let halves = self.cache_descriptors(&reply);
+                Ok((halves, _)) => {
                     let mut halves = halves.into_iter();
                     return match (halves.next(), halves.next()) {
                         (Some(left), Some(right)) => Ok(Halves { left, right }),
@@ -74,22 +133,13 @@ impl Router {
     /// # Errors
     /// Returns `Invalid` if the range has no replica on that store. See [`KvError`] for the rest.
     pub async fn transfer(&self, key: &Key, to: StoreId, deadline: Duration) -> Result<(), KvError> {
-        let mut range = None;
-        let build = |owner: &RangeDescriptor| {
-            range = Some(owner.range);
-            match owner.on_store(to) {
-                Some(_) => Action::Send(Command::Admin(Admin::TransferLeader { to })),
-                None => Action::Reject(KvError::Invalid {
-                    message: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
-                }),
-            }
+        let build = |owner: &RangeDescriptor| match owner.on_store(to) {
+            Some(_) => Ok(Admin::TransferLeader { to }),
+            None => Err(KvError::Invalid {
+                message: format!("{} has no replica on {to}: transfer to a store that holds one", owner.range),
+            }),
         };
-        let (reply, _) = self.send(&Target::Key(key.clone()), deadline, build).await?;
-        self.cache_descriptors(&reply);
-        if let Some(range) = range {
-            self.shared.replicas.record_leader(range, to);
-        }
-        Ok(())
+        self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await.map(drop)
     }
 
     /// Changes the replicas of the range that contains `key`, one step at a time, until they match `target`. Returns
@@ -126,14 +176,10 @@ impl Router {
                 return Err(last.unwrap_or(KvError::DeadlineExceeded { message }));
             }
             let build = |owner: &RangeDescriptor| {
-                Action::Send(Command::Admin(Admin::ChangeReplicas {
-                    generation: owner.generation,
-                    target: target.clone(),
-                }))
+                Ok(Admin::ChangeReplicas { generation: owner.generation, target: target.clone() })
             };
-            match self.send(&Target::Key(key.clone()), deadline, build).await.map_err(KvError::from) {
-                Ok((reply, used)) => {
-                    let learned = self.cache_descriptors(&reply);
+            match self.run_admin(key, deadline, OVERLOAD_RETRIES, build).await {
+                Ok((learned, used)) => {
                     confirmed = learned.iter().map(|now| now.generation).max().or(confirmed);
                     let moved = learned.iter().any(|now| now.generation > used.generation);
                     if moved {
@@ -167,16 +213,8 @@ impl Router {
     /// # Errors
     /// See [`KvError`].
     pub async fn check(&self, key: &Key, check: CheckId, deadline: Duration) -> Result<RangeDescriptor, KvError> {
-        let build = |_: &RangeDescriptor| Action::Send(Command::Admin(Admin::Check { check }));
-        let (reply, used) = self.send(&Target::Key(key.clone()), deadline, build).await?;
-        Ok(self.cache_descriptors(&reply).into_iter().next().unwrap_or_else(|| (*used).clone()))
-    }
-
-    /// Caches the descriptors in an admin reply and returns them.
-    fn cache_descriptors(&self, reply: &RangeReply) -> Vec<RangeDescriptor> {
-        let Reply::Admin(descriptors) = &reply.reply else { return Vec::new() };
-        descriptors.iter().for_each(|descriptor| drop(self.shared.cache.insert(descriptor.clone())));
-        descriptors.clone()
+        let (current, used) = self.run_admin(key, deadline, OVERLOAD_RETRIES, |_| Ok(Admin::Check { check })).await?;
+        Ok(current.into_iter().next().unwrap_or_else(|| (*used).clone()))
     }
 }
 

@@ -37,8 +37,8 @@ const RESPONSE_SLACK: Duration = Duration::from_millis(250);
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Upper limit on the factor by which unanswered attempts lengthen the attempt timeout.
 const TIMEOUT_FACTOR_MAX: u32 = 4;
-/// Number of `Overloaded` responses after which the error is returned to the caller.
-const OVERLOADED_MAX: u32 = 5;
+/// Number of `Overloaded` responses that are retried before the error is returned to the caller.
+pub(crate) const OVERLOAD_RETRIES: u32 = 4;
 
 /// Identifies the range that a request is routed to.
 #[derive(Debug, Clone)]
@@ -147,14 +147,14 @@ struct Attempts {
     unavailable_since: Option<Duration>,
     /// The number of attempts that got no response.
     unanswered: u32,
-    /// The number of `Overloaded` responses.
-    overloads: u32,
+    /// The number of further `Overloaded` responses that are retried.
+    overload_retries: u32,
     /// How long the last attempt was allowed to wait, if the caller's deadline shortened its timeout.
     shortened_wait: Option<Duration>,
 }
 
 impl Attempts {
-    fn new(backoff: Backoff) -> Self {
+    fn new(backoff: Backoff, overload_retries: u32) -> Self {
         Self {
             tried: SmallVec::new(),
             electing: SmallVec::new(),
@@ -163,7 +163,7 @@ impl Attempts {
             last: None,
             unavailable_since: None,
             unanswered: 0,
-            overloads: 0,
+            overload_retries,
             shortened_wait: None,
         }
     }
@@ -252,10 +252,21 @@ impl Router {
         &self,
         target: &Target,
         deadline: Duration,
+        build: impl FnMut(&RangeDescriptor) -> Action,
+    ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
+        self.send_with(target, deadline, OVERLOAD_RETRIES, build).await
+    }
+
+    /// Sends a command like [`Self::send`], but retries only `overload_retries` responses that say `Overloaded`.
+    pub(crate) async fn send_with(
+        &self,
+        target: &Target,
+        deadline: Duration,
+        overload_retries: u32,
         mut build: impl FnMut(&RangeDescriptor) -> Action,
     ) -> Result<(RangeReply, Arc<RangeDescriptor>), Failed> {
         let shared = &self.shared;
-        let mut attempts = Attempts::new(self.backoff());
+        let mut attempts = Attempts::new(self.backoff(), overload_retries);
         let mut looked_up_again = false;
         // A descriptor that may be stale and must be looked up again.
         let mut suspect: Option<Arc<RangeDescriptor>> = None;
@@ -443,11 +454,9 @@ impl Router {
                 if learned { Next::Route } else { Next::Replica }
             }
             RangeError::Overloaded { queue, retry_after } => {
-                attempts.overloads += 1;
                 let overloaded = KvError::Overloaded { queue, retry_after };
-                if attempts.overloads >= OVERLOADED_MAX {
-                    return attempts.reject(overloaded);
-                }
+                let Some(left) = attempts.overload_retries.checked_sub(1) else { return attempts.reject(overloaded) };
+                attempts.overload_retries = left;
                 attempts.last = Some(overloaded);
                 Next::Pause(retry_after)
             }
@@ -523,7 +532,7 @@ mod tests {
         let reject = || Failed::Rejected(TxnRejection::LockHeld(by.clone()));
         let of_span = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let of_key = step(TxnOp::Get { key: Key::MIN, lock: Some(Strength::Exclusive) });
-        let mut attempts = Attempts::new(Backoff::new(Duration::ZERO, Duration::ZERO));
+        let mut attempts = Attempts::new(Backoff::new(Duration::ZERO, Duration::ZERO), OVERLOAD_RETRIES);
         let is_definite = |next: Next| matches!(next, Next::Fail(Failed::Rejected(_)));
         assert!(is_definite(attempts.reject_txn_op(&of_span, reject())));
         attempts.maybe_applied = Some("no response".to_owned());

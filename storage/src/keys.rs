@@ -4,7 +4,8 @@
 //!
 //! ```text
 //! 00 name                                  store-local         flush mark, copy of the store's identity
-//! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds
+//! 01 range id (be64), kind                 range-id-local      A applied state, D descriptor, L lease, G thresholds,
+//!                                                              S successors
 //! 01 range id (be64), z, kind              replica-local       zi replica id; never leaves the store
 //! 02 range id (be64)                       replica tombstone   lower replica ids are permanently destroyed
 //! 03 enc(anchor), kind, id (16)            key-local           t transaction record, f dedup record
@@ -66,12 +67,15 @@ pub enum RangeRecord {
     Lease,
     /// The GC and dedup thresholds, [`crate::state::Thresholds`].
     Thresholds,
+    /// The successor list; see [`crate::state::encode_successors`]. A range without this record has an empty list.
+    Successors,
     /// The id of this store's replica of the range. This record is not replicated.
     ReplicaId,
 }
 
 impl RangeRecord {
-    const ALL: [Self; 5] = [Self::Applied, Self::Descriptor, Self::Thresholds, Self::Lease, Self::ReplicaId];
+    const ALL: [Self; 6] =
+        [Self::Applied, Self::Descriptor, Self::Thresholds, Self::Lease, Self::Successors, Self::ReplicaId];
 
     const fn suffix(self) -> &'static [u8] {
         match self {
@@ -79,6 +83,7 @@ impl RangeRecord {
             Self::Descriptor => b"D",
             Self::Lease => b"L",
             Self::Thresholds => b"G",
+            Self::Successors => b"S",
             Self::ReplicaId => b"zi",
         }
     }

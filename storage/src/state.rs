@@ -121,6 +121,24 @@ impl Thresholds {
     }
 }
 
+/// Encodes a range's successor list: the stores that campaign first when it loses its leader, in order.
+#[must_use]
+pub fn encode_successors(stores: &[StoreId]) -> Bytes {
+    let record = RecordWriter::new(VERSION).u32(stores.len() as u32);
+    stores.iter().fold(record, |record, store| record.u64(store.0)).finish().into()
+}
+
+/// Decodes a record written by [`encode_successors`].
+///
+/// # Errors
+/// Fails if the record is malformed or has an unknown version.
+pub fn decode_successors(bytes: &[u8]) -> Result<Box<[StoreId]>, RecordError> {
+    let mut record = RecordReader::new("successor list", VERSION, bytes)?;
+    let stores = (0..record.u32()?).map(|_| record.u64().map(StoreId)).collect::<Result<_, _>>()?;
+    record.end()?;
+    Ok(stores)
+}
+
 /// Encodes a replica id as a record. This is the format of both the replica id record and the replica tombstone, where
 /// it means that all lower ids are destroyed.
 #[must_use]
@@ -168,6 +186,8 @@ mod tests {
             prop_assert_eq!(LeaseState::decode(&lease.encode()), Ok(lease));
             let thresholds = Thresholds { gc: t, dedup_floor_ms: n[3] };
             prop_assert_eq!(Thresholds::decode(&thresholds.encode()), Ok(thresholds));
+            let successors: Box<[StoreId]> = n.iter().copied().map(StoreId).collect();
+            prop_assert_eq!(decode_successors(&encode_successors(&successors)), Ok(successors));
         }
 
         #[test]

@@ -90,6 +90,8 @@ impl RangeDescriptor {
     pub const INITIAL_INDEX: LogIndex = LogIndex(10);
     /// The Raft term at which every range starts.
     pub const INITIAL_TERM: Term = Term(5);
+    /// The maximum length of a successor list.
+    pub const SUCCESSORS_MAX: usize = 16;
 
     /// Checks the invariants. Call this on every descriptor decoded from the disk or the network.
     ///

@@ -235,6 +235,13 @@ pub enum Admin {
         /// The id under which the caller collects the hashes.
         check: CheckId,
     },
+    /// Replaces the range's successor list, which decides the order in which its voters campaign (see
+    /// [`RangeDescriptor::election_order`]). The descriptor and its generation do not change, and setting the current
+    /// list again has no effect.
+    SetSuccessors {
+        /// At most [`RangeDescriptor::SUCCESSORS_MAX`] distinct stores, most preferred first. They need not be voters.
+        stores: Vec<StoreId>,
+    },
 }
 
 /// A key and its value.

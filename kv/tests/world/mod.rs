@@ -533,7 +533,7 @@ impl State {
                 self.record(&next);
                 result(vec![next])
             }
-            Admin::Check { .. } => result(vec![now.clone()]),
+            Admin::Check { .. } | Admin::SetSuccessors { .. } => result(vec![now.clone()]),
         }
     }
 }

@@ -91,6 +91,9 @@ fn admin_out(admin: &Admin) -> range_request::Command {
             learners: target.learners.iter().map(|store| store.0).collect(),
         }),
         Admin::Check { check } => range_request::Command::Check(wire::Check { check_id: check.0 }),
+        Admin::SetSuccessors { stores } => range_request::Command::SetSuccessors(wire::SetSuccessors {
+            store_ids: stores.iter().map(|store| store.0).collect(),
+        }),
     }
 }
 
@@ -135,6 +138,9 @@ impl TryFrom<wire::RangeRequest> for RangeRequest {
                 },
             }),
             C::Check(check) => Command::Admin(Admin::Check { check: CheckId(check.check_id) }),
+            C::SetSuccessors(set) => {
+                Command::Admin(Admin::SetSuccessors { stores: set.store_ids.into_iter().map(StoreId).collect() })
+            }
         };
         Ok(Self { range: RangeId(request.range_id), timeout: Duration::from_nanos(request.timeout_ns), command })
     }

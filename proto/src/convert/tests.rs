@@ -72,6 +72,7 @@ fn commands() -> Vec<Command> {
             },
         }),
         Command::Admin(Admin::Check { check: CheckId(77) }),
+        Command::Admin(Admin::SetSuccessors { stores: vec![StoreId(3), StoreId(1)] }),
     ]
 }
 

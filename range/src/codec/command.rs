@@ -4,6 +4,7 @@
 //! bounds, so every replica makes the same change. The encoding is stored in the Raft log and must stay readable.
 
 use bytes::Bytes;
+use flotilla_storage::state::{decode_successors, encode_successors};
 use flotilla_types::{
     CheckId, Key, RangeDescriptor, RecordError, RecordReader, RecordWriter, ReplicaId, RequestId, StoreId, Timestamp,
 };
@@ -22,6 +23,7 @@ const DEDUP_GC: u8 = 7;
 const EDIT: u8 = 8;
 const GC: u8 = 9;
 const CLOSE: u8 = 10;
+const SET_SUCCESSORS: u8 = 11;
 /// Encoded size of a `Write` without its changes, in bytes.
 const WRITE_HEADER_BYTES: usize = 18;
 /// Encoded size of a `Close`, in bytes. Many entries carry one, so its buffer is sized exactly.
@@ -95,6 +97,11 @@ pub enum Command {
         /// Whether enough keys were deleted for each replica to run tombstone GC.
         tombstone_gc: bool,
     },
+    /// Replaces the successor list (docs/design/leases.md, section 8).
+    SetSuccessors {
+        /// The stores that campaign first, in order.
+        stores: Box<[StoreId]>,
+    },
 }
 
 /// MVCC versions that one request writes atomically.
@@ -163,6 +170,9 @@ impl Command {
             }
             Self::Close { at } => record.u8(CLOSE).timestamp(*at).finish().into(),
             Self::EndLease { floor } => record.u8(END_LEASE).timestamp(*floor).finish().into(),
+            Self::SetSuccessors { stores } => {
+                record.u8(SET_SUCCESSORS).bytes(&encode_successors(stores)).finish().into()
+            }
         }
     }
 
@@ -194,6 +204,7 @@ impl Command {
             GC => Self::Gc { threshold: record.timestamp()?, garbage: record.u64()?, tombstone_gc: record.flag()? },
             CLOSE => Self::Close { at: record.timestamp()? },
             END_LEASE => Self::EndLease { floor: record.timestamp()? },
+            SET_SUCCESSORS => Self::SetSuccessors { stores: decode_successors(record.bytes()?)? },
             _ => return record.reject("unknown command type"),
         };
         record.end()?;
@@ -274,6 +285,7 @@ mod tests {
             Command::EndLease { floor: timestamp },
             Command::DedupGc { floor_ms: 7, records: vec![(keys::user(b"a"), RequestId([7; 16]))] },
             Command::Gc { threshold: timestamp, garbage: 7, tombstone_gc: true },
+            Command::SetSuccessors { stores: [StoreId(3), StoreId(1)].into() },
         ] {
             let bytes = command.encode();
             assert_eq!(Command::decode(&bytes), Ok(command));

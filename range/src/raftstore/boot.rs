@@ -10,7 +10,9 @@ use flotilla_storage::engine::{EngineError, Reader, WriteBatch};
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{HardState, LogHead, LogOp, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{Applied, LeaseState, Thresholds, decode_replica_id, encode_replica_id};
+use flotilla_storage::state::{
+    Applied, LeaseState, Thresholds, decode_replica_id, decode_successors, encode_replica_id,
+};
 use flotilla_types::{
     Generation, Key, KeySpan, RangeDescriptor, RangeId, RecordError, ReplicaDescriptor, ReplicaId, ReplicaKind,
     StoreId, Timestamp, keys as logical,
@@ -211,7 +213,10 @@ pub(crate) fn load_state(engine: &dyn Reader, range: RangeId) -> Result<RangeSta
     let lease = LeaseState::decode(&record(engine, range, RangeRecord::Lease)?).map_err(failed)?;
     let thresholds = engine.get(&keys::range_record(range, RangeRecord::Thresholds))?;
     let thresholds = thresholds.map(|bytes| Thresholds::decode(&bytes)).transpose().map_err(failed)?;
-    Ok(RangeState { descriptor, applied, lease, thresholds: thresholds.unwrap_or_default() })
+    let successors = engine.get(&keys::range_record(range, RangeRecord::Successors))?;
+    let successors = successors.map(|bytes| decode_successors(&bytes)).transpose().map_err(failed)?;
+    let (thresholds, successors) = (thresholds.unwrap_or_default(), successors.unwrap_or_default());
+    Ok(RangeState { descriptor, applied, lease, thresholds, successors })
 }
 
 fn record(engine: &dyn Reader, range: RangeId, record: RangeRecord) -> Result<Bytes, BootError> {

@@ -34,6 +34,8 @@ pub struct RangeStatus {
     pub asleep: bool,
     /// Reads at or below this timestamp are rejected. Zero if the threshold has never been raised.
     pub gc_threshold: Timestamp,
+    /// The applied successor list. See [`RangeDescriptor::election_order`].
+    pub successors: Vec<StoreId>,
 }
 
 impl RangeStatus {
@@ -52,6 +54,7 @@ impl RangeStatus {
             is_quarantined: replica.group().quarantine_reason().is_some(),
             asleep: replica.is_asleep(),
             gc_threshold: replica.state().thresholds.gc,
+            successors: replica.successors().to_vec(),
         }
     }
 }

@@ -9,9 +9,9 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::keys::{self, RangeRecord};
 use flotilla_storage::log::{LogEntry, LogPos};
 use flotilla_storage::mvcc;
-use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id};
+use flotilla_storage::state::{Applied, LeaseState, Thresholds, encode_replica_id, encode_successors};
 use flotilla_types::{
-    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, Term, Timestamp, TxnId,
+    CheckId, Key, LogIndex, RangeDescriptor, RangeError, ReplicaId, RequestId, StoreId, Term, Timestamp, TxnId,
 };
 use protobuf::Message as _;
 use raft::eraftpb::ConfChangeV2;
@@ -32,6 +32,8 @@ pub(crate) struct RangeState {
     pub(crate) applied: Applied,
     pub(crate) lease: LeaseState,
     pub(crate) thresholds: Thresholds,
+    /// The stores that campaign first when the range loses its leader, in order.
+    pub(crate) successors: Box<[StoreId]>,
 }
 
 /// The right-hand side of a split that was just applied.
@@ -49,6 +51,7 @@ pub(crate) struct AppliedEntry {
     pub(crate) accepted: bool,
     pub(crate) lease_changed: bool,
     pub(crate) closed_advanced: bool,
+    pub(crate) successors_changed: bool,
     /// The membership change to apply to the Raft group.
     pub(crate) conf_change: Option<ConfChangeV2>,
     pub(crate) split: Option<Box<SplitChild>>,
@@ -123,6 +126,9 @@ impl RangeState {
         batch.put(record(RangeRecord::ReplicaId), encode_replica_id(me));
         if self.thresholds != Thresholds::default() {
             batch.put(record(RangeRecord::Thresholds), self.thresholds.encode());
+        }
+        if !self.successors.is_empty() {
+            batch.put(record(RangeRecord::Successors), encode_successors(&self.successors));
         }
     }
 
@@ -204,7 +210,11 @@ impl RangeState {
             // This command takes no latches, so a split may have been applied since it was proposed. It would then
             // delete records of the right-hand side but raise the dedup floor only on the left.
             Command::DedupGc { records, .. } => records.iter().all(|(anchor, _)| span.contains(anchor)),
-            Command::Check { .. } | Command::EndLease { .. } | Command::Gc { .. } | Command::Close { .. } => true,
+            Command::Check { .. }
+            | Command::EndLease { .. }
+            | Command::Gc { .. }
+            | Command::Close { .. }
+            | Command::SetSuccessors { .. } => true,
             // A new descriptor is valid only inside a membership change entry.
             Command::ChangeReplicas { .. } => false,
         };
@@ -248,7 +258,13 @@ impl RangeState {
                 let applied = Applied { pos: INITIAL, closed: self.applied.closed, ..Applied::default() };
                 let lease = LeaseState { read_floor: floor, ..LeaseState::default() };
                 // Versions and dedup records are stored by key, so the right-hand side inherits both thresholds.
-                let state = Self { descriptor: right, applied, lease, thresholds: self.thresholds };
+                let state = Self {
+                    descriptor: right,
+                    applied,
+                    lease,
+                    thresholds: self.thresholds,
+                    successors: self.successors.clone(),
+                };
                 outcome.split = Some(Box::new(SplitChild { at: pos.index, state }));
             }
             Command::Check { check } => outcome.check = Some(check),
@@ -270,6 +286,14 @@ impl RangeState {
                 let record = keys::range_record(self.descriptor.range, RangeRecord::Thresholds);
                 batch.put(record, self.thresholds.encode());
                 outcome.gc = Some(RaisedThreshold { threshold, garbage, tombstone_gc });
+            }
+            Command::SetSuccessors { stores } => {
+                batch.put(
+                    keys::range_record(self.descriptor.range, RangeRecord::Successors),
+                    encode_successors(&stores),
+                );
+                self.successors = stores;
+                outcome.successors_changed = true;
             }
             Command::Gc { .. } | Command::ChangeReplicas { .. } => {}
         }
@@ -302,8 +326,13 @@ mod tests {
             next_replica: ReplicaId(2),
         };
         let (applied, thresholds) = (Applied::default(), Thresholds::default());
-        let mut state =
-            RangeState { descriptor, applied, lease: LeaseState { term, ..LeaseState::default() }, thresholds };
+        let mut state = RangeState {
+            descriptor,
+            applied,
+            lease: LeaseState { term, ..LeaseState::default() },
+            thresholds,
+            successors: Box::default(),
+        };
         let mut expires = |anchor: &[u8]| {
             let finished = vec![(user(anchor), RequestId::new(1, 1, 1))];
             let body = Command::DedupGc { floor_ms: 9, records: finished }.encode();

@@ -110,6 +110,11 @@ impl Replica {
         &self.core.state.descriptor
     }
 
+    /// Returns the applied successor list. See [`RangeDescriptor::election_order`].
+    pub(crate) fn successors(&self) -> &[StoreId] {
+        &self.core.state.successors
+    }
+
     pub(crate) const fn retention(&self) -> &LogRetention {
         &self.core.retention
     }

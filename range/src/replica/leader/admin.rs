@@ -1,4 +1,5 @@
-//! Admin commands that take no latches: membership changes, leadership transfers and consistency checks.
+//! Admin commands that take no latches: membership changes, leadership transfers, successor lists and consistency
+//! checks.
 //!
 //! A transfer ends the lease early by proposing `EndLease` (docs/design/leases.md, 5.3 and 5.4). From that moment the
 //! leader serves no requests in this term. The command carries the highest timestamp that was served, so the next
@@ -107,6 +108,7 @@ impl RangeAdmin {
                 self.change_replicas(core, sequencer, ctx, *generation, target)?
             }
             Admin::Check { check } => Some(propose(core, ctx, &Command::Check { check: *check })?),
+            Admin::SetSuccessors { stores } => self.set_successors(core, ctx, stores)?,
         };
         let Some(pos) = proposed else { return Ok(Some(descriptor_reply(core, ctx))) };
         self.proposed.insert(pos.index, (pos.term, caller));
@@ -130,6 +132,29 @@ impl RangeAdmin {
             Err(self.not_leaseholder(core))
         };
         replies.push(Effect::Reply { caller, result });
+    }
+
+    /// Proposes a new successor list. Returns `None` if the range already has that list.
+    fn set_successors(
+        &self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        stores: &[StoreId],
+    ) -> Result<Option<LogPos>, RangeError> {
+        let max = RangeDescriptor::SUCCESSORS_MAX;
+        if stores.len() > max {
+            let message =
+                format!("a successor list may name at most {max} stores, but this one names {}", stores.len());
+            return Err(RangeError::Invalid { message });
+        }
+        if let Some((_, twice)) = stores.iter().enumerate().find(|(at, store)| stores[..*at].contains(store)) {
+            return Err(RangeError::Invalid { message: format!("the successor list names {twice} twice") });
+        }
+        // A command that is still in flight may be about to replace the applied list.
+        if self.proposed.is_empty() && *core.state.successors == *stores {
+            return Ok(None);
+        }
+        propose(core, ctx, &Command::SetSuccessors { stores: stores.into() }).map(Some)
     }
 
     /// Proposes the next step towards `target`. Returns `None` if the range already has those replicas.
