@@ -2,12 +2,11 @@
 //! Raft connection is in `raft`.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_range::liveness::LivenessMessage;
-use flotilla_types::StoreId;
+use flotilla_types::{StoreId, nanoseconds};
 use futures::stream;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -23,6 +22,7 @@ use tower::ServiceExt as _;
 use super::link::{HeartbeatItem, Link};
 use super::metrics::ConnectionClass;
 use super::{Peers, convert, handshake};
+use crate::lock::lock;
 
 /// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
 /// connection keeps a buffer as large as its largest frame.
@@ -37,6 +37,8 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(3);
 /// kernel cannot see. Failed peers are detected sooner, by store liveness.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between measurements of the round-trip time. They use frames that are sent anyway, if there are any.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// HTTP/2 flow-control window of a stream, in bytes.
 pub(super) const STREAM_WINDOW: u32 = 8 << 20;
@@ -150,7 +152,7 @@ async fn back_off(pause: Duration, peer_connected: &mut watch::Receiver<()>) {
 /// Connects to the peer and runs the heartbeat connection until it fails. Returns the cause.
 pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
     let cause = heartbeats_until_failure(&peers, &link).await;
-    link.up.store(false, Ordering::Release);
+    lock(&link.reachability).disconnected();
     link.heartbeats.shut();
     link.liveness.shut();
     cause
@@ -162,7 +164,13 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
         Err(status) => return status,
     };
     let incarnations = (link.liveness.open(), link.heartbeats.open());
-    let sender = HeartbeatSender { peers: Arc::clone(peers), link: Arc::clone(link), incarnations, first: true };
+    let sender = HeartbeatSender {
+        peers: Arc::clone(peers),
+        link: Arc::clone(link),
+        incarnations,
+        first: true,
+        ping_at: Duration::ZERO,
+    };
     let frames = stream::unfold(sender, HeartbeatSender::next);
     let call = tokio::select! {
         call = client.heartbeats(frames) => call,
@@ -179,7 +187,13 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
         };
         match response {
             Ok(Some(response)) => {
-                link.up.store(true, Ordering::Release);
+                let mono = peers.clock.mono();
+                let sent_at = (response.ping_sent_ns != 0).then(|| Duration::from_nanos(response.ping_sent_ns));
+                let round_trip = sent_at.and_then(|sent_at| mono.checked_sub(sent_at));
+                lock(&link.reachability).responded(mono, round_trip);
+                if let Some(round_trip) = round_trip {
+                    peers.metrics(link.peer).locality.round_trip.record(round_trip);
+                }
                 peers.forward_clock(link.peer, response.now);
                 if response.clock_ahead {
                     peers.metrics(link.peer).clock_ahead.increment(1);
@@ -200,6 +214,8 @@ struct HeartbeatSender {
     incarnations: (u64, u64),
     /// Whether the next frame is the first, which carries only the handshake.
     first: bool,
+    /// The monotonic time from which the next frame measures the round-trip time.
+    ping_at: Duration,
 }
 
 impl HeartbeatSender {
@@ -212,14 +228,20 @@ impl HeartbeatSender {
                 biased;
                 items = self.link.liveness.take(self.incarnations.0, FRAME_BYTES) => items,
                 items = self.link.heartbeats.take(self.incarnations.1, FRAME_BYTES) => items,
+                () = tokio::time::sleep(ROUND_TRIP_INTERVAL) => Some(Vec::new()),
             };
             for item in items? {
                 put_heartbeat(&mut frame, item);
             }
+            let mono = self.peers.clock.mono();
+            if mono >= self.ping_at {
+                frame.ping_sent_ns = nanoseconds(mono);
+                self.ping_at = mono + ROUND_TRIP_INTERVAL;
+            }
         }
         frame.synced = self.peers.store().map_or(0, |store| store.synced().0);
         frame.now = Some(self.peers.clock.now().ok()?.into());
-        self.peers.metrics(self.link.peer).class(ConnectionClass::Heartbeats).sent(&frame);
+        self.peers.metrics(self.link.peer).heartbeat_frame_sent(&frame);
         Some((frame, self))
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::SendError;
@@ -15,6 +15,7 @@ use prost::Message;
 use tokio::sync::{oneshot, watch};
 
 use super::outbox::{ByteSize, Outbox};
+use super::reachability::Reachability;
 use crate::lock::lock;
 
 /// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
@@ -109,8 +110,7 @@ pub(super) struct Link {
     pub(super) heartbeats: Outbox<HeartbeatItem>,
     /// Store liveness messages, which are sent ahead of Raft heartbeats.
     pub(super) liveness: Outbox<HeartbeatItem>,
-    /// Whether the heartbeat connection is open and the peer has responded on it.
-    pub(super) up: AtomicBool,
+    pub(super) reachability: Mutex<Reachability>,
     /// Notified when the peer connects to this node, which cuts the reconnect backoff short.
     pub(super) peer_connected: watch::Sender<()>,
     next_request: AtomicU64,
@@ -122,13 +122,14 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(peer: StoreId) -> Self {
+    /// Creates the link to a peer that became known at the monotonic time `mono`.
+    pub(super) fn new(peer: StoreId, mono: Duration) -> Self {
         Self {
             peer,
             raft: Outbox::new(RAFT_ITEMS_MAX, RAFT_BYTES_MAX),
             heartbeats: Outbox::new(HEARTBEAT_ITEMS_MAX, HEARTBEAT_BYTES_MAX),
             liveness: Outbox::new(64, HEARTBEAT_BYTES_MAX),
-            up: AtomicBool::new(false),
+            reachability: Mutex::new(Reachability::new(mono)),
             peer_connected: watch::Sender::default(),
             next_request: AtomicU64::new(1),
             waiting: Mutex::default(),
@@ -139,7 +140,7 @@ impl Link {
 
     /// Returns whether the heartbeat connection is established.
     pub(super) fn is_up(&self) -> bool {
-        self.up.load(Ordering::Acquire)
+        lock(&self.reachability).is_up()
     }
 
     /// Returns whether the peer should be reported as unreachable now, and if so records the report.
@@ -280,7 +281,7 @@ mod tests {
 
     #[tokio::test]
     async fn unsent_and_ambiguous_requests_fail_differently() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         let (_pending, outcome) = link.forward(request());
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
         let incarnation = link.open_raft();
@@ -295,7 +296,7 @@ mod tests {
 
     #[tokio::test]
     async fn response_completes_its_request_and_late_response_is_ignored() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         link.open_raft();
         let (pending, outcome) = link.forward(request());
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
@@ -310,7 +311,7 @@ mod tests {
 
     #[tokio::test]
     async fn failing_pending_requests_keeps_the_connection_open() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         link.open_raft();
         let (_first, outcome) = link.forward(request());
         link.fail_pending("silent");
@@ -322,7 +323,7 @@ mod tests {
 
     #[test]
     fn wait_is_measured_from_the_oldest_unacknowledged_frame() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         let at = Duration::from_millis;
         let incarnation = link.open_raft();
         (1..=3).for_each(|n| link.sent(incarnation, n, at(n * 10)));
@@ -334,7 +335,7 @@ mod tests {
 
     #[test]
     fn wait_carries_over_connections_that_get_stuck() {
-        let (link, at) = (Link::new(StoreId(2)), Duration::from_secs);
+        let (link, at) = (Link::new(StoreId(2), Duration::ZERO), Duration::from_secs);
         let send_at = |seconds| {
             let incarnation = link.open_raft();
             link.acknowledged(0);
@@ -363,7 +364,7 @@ mod tests {
 
     #[test]
     fn frames_of_an_earlier_connection_are_ignored() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         let previous = link.open_raft();
         link.on_raft_failure("reset");
         link.sent(previous, 5_000_000, Duration::ZERO);
@@ -377,7 +378,7 @@ mod tests {
 
     #[tokio::test]
     async fn frame_takes_requests_up_to_its_size_limit() {
-        let link = Link::new(StoreId(2));
+        let link = Link::new(StoreId(2), Duration::ZERO);
         let incarnation = link.open_raft();
         let put = |value: usize| {
             let write = Write::Put { key: Key::new(&b"\x10k"[..]), value: vec![0; value].into() };

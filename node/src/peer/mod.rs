@@ -26,6 +26,7 @@ pub mod member;
 mod metrics;
 mod outbox;
 mod raft;
+mod reachability;
 mod service;
 mod snapshot;
 
@@ -41,7 +42,8 @@ use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_types::{
-    ClusterId, Generation, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, StoreId, Timestamp,
+    ClusterId, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
+    StoreId, Timestamp,
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::stream;
@@ -56,7 +58,7 @@ use self::handshake::{LocalNode, RejectionLog};
 use self::link::{HeartbeatItem, Link, RaftItem};
 pub use self::listener::serve;
 use self::member::Contact;
-use self::metrics::{ConnectionClass, PeerMetrics};
+use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
 use crate::clock::NodeClock;
 use crate::lock::lock;
 use crate::ports::{Network, SnapshotSink};
@@ -187,6 +189,17 @@ impl Peers {
         self.links.iter().filter(|link| link.is_up()).map(|link| link.peer).collect()
     }
 
+    /// Returns the state of the connection to every other member, ordered by store id.
+    ///
+    /// A peer without a heartbeat connection counts as unreachable since its last response, or since this process
+    /// learned of it if it has never responded. The round-trip time is known about two seconds after connecting.
+    #[must_use]
+    pub fn statuses(&self) -> Vec<PeerStatus> {
+        let mono = self.clock.mono();
+        let links = self.directory.members().into_iter().filter_map(|member| self.link(member.store));
+        links.map(|link| lock(&link.reachability).status(link.peer, mono)).collect()
+    }
+
     /// Subscribes to the store ids and addresses of callers that are not in the directory.
     #[must_use]
     pub fn unknown_callers(&self) -> watch::Receiver<(StoreId, String)> {
@@ -308,6 +321,9 @@ impl Peers {
         loop {
             changed.mark_unchanged();
             for member in self.directory.members() {
+                // A node may restart with another locality. Its metrics are then registered again with new labels.
+                let datacenter = member.contact.locality.datacenter();
+                self.metrics.remove_if(&member.store, |_, metrics| metrics.locality.to != datacenter);
                 self.link_to(member.store);
             }
             if changed.changed().await.is_err() {
@@ -320,7 +336,7 @@ impl Peers {
         if self.local_node().is_none_or(|local| local.identity.store == peer) || self.links.contains_key(&peer) {
             return;
         }
-        let link = Arc::new(Link::new(peer));
+        let link = Arc::new(Link::new(peer, self.clock.mono()));
         self.links.insert(peer, Arc::clone(&link));
         self.spawn(connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run));
         self.spawn(connection::maintain(Arc::clone(self), link, ConnectionClass::Heartbeats, connection::heartbeats));
@@ -330,7 +346,13 @@ impl Peers {
         if let Some(known) = self.metrics.get(&peer) {
             return Arc::clone(&known);
         }
-        Arc::clone(&self.metrics.entry(peer).or_insert_with(|| Arc::new(PeerMetrics::new(peer))))
+        let (Some(local), Some(contact)) = (self.local_node(), self.directory.contact(peer)) else {
+            // Not cached, because the labels will differ once both localities are known.
+            let unknown = Locality::default();
+            return Arc::new(PeerMetrics::new(peer, LocalityMetrics::new(&unknown, &unknown)));
+        };
+        let locality = LocalityMetrics::new(&local.contact.locality, &contact.locality);
+        Arc::clone(&self.metrics.entry(peer).or_insert_with(|| Arc::new(PeerMetrics::new(peer, locality))))
     }
 
     fn link(&self, peer: StoreId) -> Option<Arc<Link>> {

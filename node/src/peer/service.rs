@@ -64,8 +64,8 @@ impl Peer for PeerService {
         let peers = Arc::clone(&self.peers);
         let stalled = || Status::unavailable("this node is starting, or its log disk is stalled");
         peers.now().ok_or_else(stalled)?;
-        // Respond once immediately to confirm the stream, and afterwards only when a frame is dropped.
-        let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false })]);
+        // Respond once immediately to confirm the stream, and afterwards only to a ping or when a frame is dropped.
+        let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), ..Default::default() })]);
         let rest = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
             loop {
                 // End the stream when the node stops. If the process lives on, as in tests, the stream would otherwise
@@ -87,6 +87,7 @@ impl Peer for PeerService {
                     return Some((Err(stalled()), (peers, store, frames)));
                 }
                 peers.metrics(caller.store).class(ConnectionClass::Heartbeats).received.increment(1);
+                let ping_sent_ns = frame.ping_sent_ns;
                 if !peers.forward_clock(caller.store, frame.now) {
                     // This node's clock may be the wrong one, and the clock measurements in heartbeat responses are its
                     // only way to find out.
@@ -97,11 +98,15 @@ impl Peer for PeerService {
                         .filter(HeartbeatResponse::has_clock_sample);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
                     let clock_ahead = frame.now.is_some_and(|now| peers.is_ahead(now.into()));
-                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead };
+                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead, ping_sent_ns };
                     return Some((Ok(response), (peers, store, frames)));
                 }
                 peers.directory.record_synced(caller.store, caller.boot, LogSeq(frame.synced));
                 deliver_heartbeats(&store, caller, frame);
+                if ping_sent_ns != 0 {
+                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false, ping_sent_ns };
+                    return Some((Ok(response), (peers, store, frames)));
+                }
             }
         });
         Ok(Response::new(Box::pin(begin.chain(rest))))

@@ -75,7 +75,7 @@ async fn send(
 
 impl SnapshotSink for SnapshotSender {
     fn frame(&mut self, frame: Bytes) -> Result<(), TransferError> {
-        self.metrics.snapshot_bytes.increment(frame.len() as u64);
+        self.metrics.snapshot_frame_sent(frame.len());
         let part = wire::SnapshotPart { part: Some(Part::Frame(frame)) };
         let sent = self.runtime.block_on(async { tokio::time::timeout(FRAME_TIMEOUT, self.frames.send(part)).await });
         match sent {

@@ -15,7 +15,6 @@ use tonic::Status;
 use super::{PREFACE, ProtoCodec, is_read_only};
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
 use crate::peer::link::{Link, RaftItem};
-use crate::peer::metrics::ConnectionClass;
 use crate::peer::{Peers, clock_offset_error, convert, handshake};
 
 /// Connects to the peer and runs the connection until it fails. Then fails all pending requests, and returns the cause.
@@ -59,7 +58,7 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -
         if frame.number > 0 {
             link.sent(incarnation, frame.number, peers.clock.mono());
         }
-        peers.metrics(link.peer).class(ConnectionClass::Raft).sent(&frame);
+        peers.metrics(link.peer).raft_frame_sent(&frame);
         if let Err(error) = frames.send(&frame).await {
             return failed(error);
         }

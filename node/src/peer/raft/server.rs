@@ -188,6 +188,7 @@ impl Connection {
                     Outgoing::Reply(reply) => response.replies.push(*reply),
                 }
             }
+            self.peers.metrics(self.caller.store).raft_response_sent(&response);
             if to.send(&response).await.is_err() {
                 return;
             }
