@@ -18,7 +18,7 @@ use flotilla_storage::engine::{Engine as _, Reader as _, WriteBatch};
 use flotilla_storage::keys;
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::rocks::RocksEngine;
-use flotilla_types::{ClusterId, KeySpan, Protections, RangeError, RangeId, ReplicaId, StoreId};
+use flotilla_types::{ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, StoreId};
 
 use crate::world::{self, Cluster, config, put, start, store_dir};
 
@@ -56,6 +56,7 @@ async fn expired_versions_are_unreadable_and_garbage_collected() {
     drop(store_dir(dir.path(), CLUSTER, &[1], 1));
     let config = || StoreConfig { gc, ..config() };
     let (store, handle) = world::start_with(dir.path(), config()).await;
+    handle.apply_settings(RangeSettings { gc_ttl: gc.ttl, ..RangeSettings::DEFAULT });
     world::write(&handle, put("k", "old")).await;
     let handles = std::slice::from_ref(&handle);
     let at = world::request_until_ok(handles, world::get_request("k")).await.timestamp;

@@ -15,7 +15,7 @@ use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{
     CheckId, Key, KeySpan, Protections, PushResult, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, ReplicaId, StoreId, Timestamp,
+    RangeRequest, RangeSettings, ReplicaId, StoreId, Timestamp,
 };
 
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
@@ -57,6 +57,8 @@ pub enum Event {
     Request {
         /// The id that the [`Effect::Reply`] will carry.
         caller: CallerId,
+        /// The store of the node whose router sent the request.
+        gateway: StoreId,
         /// The request.
         request: RangeRequest,
     },
@@ -140,6 +142,9 @@ pub enum Event {
     },
     /// The cluster's protected timestamps were read. A store raises no GC threshold before the first such event.
     Protections(Protections),
+    /// The cluster settings were read. Before the first such event a store raises no GC threshold and advises no split,
+    /// because the cluster's limits may be higher than the defaults.
+    Settings(RangeSettings),
     /// Free disk space fell below the watermark (`true`) or rose above it again (`false`).
     DiskFull(bool),
     /// The engine's flush and compaction backlog, in percent of the level at which it stalls writes (see

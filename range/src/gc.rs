@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_types::{Timestamp, nanoseconds};
+use flotilla_types::{RangeSettings, Timestamp, nanoseconds};
 
 /// The number of buckets per TTL in a [`GarbageByAge`], and the maximum number of buckets that it keeps.
 const BUCKETS_PER_TTL: u64 = 32;
@@ -16,7 +16,8 @@ const MAX_BUCKETS: usize = 128;
 /// Settings for MVCC garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcConfig {
-    /// How long a version stays readable after it was overwritten or deleted.
+    /// How long a version stays readable after it was overwritten or deleted. `Event::Settings` replaces it with the
+    /// cluster's TTL, and no threshold is raised before that.
     ///
     /// The TTL must exceed the maximum clock offset. It must also be at least four times the client retry window,
     /// because a retry is deduplicated by finding the version that the first attempt wrote.
@@ -31,7 +32,7 @@ pub struct GcConfig {
 
 impl GcConfig {
     /// The default TTL.
-    pub const TTL: Duration = Duration::from_secs(4 * 3600);
+    pub const TTL: Duration = RangeSettings::DEFAULT.gc_ttl;
 }
 
 impl Default for GcConfig {

@@ -27,7 +27,8 @@ use flotilla_storage::keys;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
-    CheckId, Key, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, ReplicaHash, StoreId, Timestamp,
+    CheckId, Key, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings, ReplicaHash,
+    StoreId, Timestamp,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -255,7 +256,7 @@ impl Host {
             liveness,
             clock,
             router,
-            events: Vec::new(),
+            events: vec![Event::Settings(RangeSettings { gc_ttl: gc_config(seed).ttl, ..RangeSettings::DEFAULT })],
             hashes: BTreeMap::new(),
             unpublished: Arc::default(),
             clock_monitor,

@@ -400,7 +400,7 @@ impl World {
                 self.next_seq += 1;
                 let caller = CallerId(self.next_seq);
                 self.in_flight.insert(caller, (from, to, call));
-                self.send_event(to, Event::Request { caller, request });
+                self.send_event(to, Event::Request { caller, gateway: from, request });
             }
             Packet::Reply(call, result) => {
                 let hit = |trigger: &CrashTrigger| result.as_ref().is_ok_and(|reply| trigger.matches(&reply.reply));
@@ -552,7 +552,8 @@ impl World {
         self.next_seq += 1;
         let caller = CallerId(self.next_seq);
         self.in_flight.insert(caller, (store, store, call));
-        self.send_event(store, Event::Request { caller, request: RangeRequest { range, timeout, command } });
+        let request = RangeRequest { range, timeout, command };
+        self.send_event(store, Event::Request { caller, gateway: store, request });
         let slot = Arc::new(Mutex::new(None));
         let task_slot = Arc::clone(&slot);
         self.executor.spawn(store, async move {

@@ -7,6 +7,7 @@
 //!   [`RangeError`]).
 //! - Transactions: [`TxnMeta`], [`TxnOp`] and [`RecordOp`], and the stored [`LockRecord`] and [`TxnRecord`].
 //! - What stores report to the placement driver: [`StoreReport`] and [`RangeReport`].
+//! - The cluster settings that stores act on: [`RangeSettings`].
 //! - The binary encoding of stored records: [`RecordWriter`] and [`RecordReader`].
 //!
 //! # Invariants
@@ -34,6 +35,7 @@ mod protection;
 mod record;
 mod report;
 mod request;
+mod settings;
 mod txn;
 
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
@@ -55,6 +57,7 @@ pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
     ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,
 };
+pub use settings::RangeSettings;
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,
     Increment, Isolation, LockRecord, LockedBy, Outcome, OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn,

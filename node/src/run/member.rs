@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_kv::{Clock, Router, RouterConfig, Tasks, Transport, TxnConfig};
 use flotilla_placement::CheckerConfig;
 use flotilla_storage::rocks::RocksOptions;
-use flotilla_types::StoreId;
+use flotilla_types::{RangeSettings, StoreId};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -83,6 +83,7 @@ impl Member {
         };
         let store_config = store_config(config);
         let (owner, store) = run_blocking("start-store", move || Store::start(dir, store_config, ports)).await??;
+        store.apply_settings(RangeSettings { gc_ttl: config.gc.ttl, ..RangeSettings::DEFAULT });
         peers.attach(store.clone(), contact.clone());
         // Cap transactions at half the GC TTL, so that their locks never hold back the GC threshold for longer than the
         // TTL.

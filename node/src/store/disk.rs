@@ -9,8 +9,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crossbeam::channel::{Receiver, RecvTimeoutError};
@@ -20,6 +20,7 @@ use rustix::fs::statvfs;
 
 use super::fatal::{Failure, OnFailure};
 use super::raftstore::mailbox::Mailbox;
+use crate::lock::lock;
 
 const GIB: u64 = 1 << 30;
 /// Shortest polling interval, used near the watermark so that a fast disk cannot fill up between two checks.
@@ -30,7 +31,7 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 const WRITE_RATE_MAX: u64 = 16 * GIB;
 
 /// The free space and capacity of a file system.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Space {
     /// Bytes available for writing.
     pub free: u64,
@@ -78,6 +79,8 @@ pub(crate) struct DiskMonitor {
     pub(crate) reserve: Reserve,
     pub(crate) reserve_bytes: u64,
     pub(crate) probe: Arc<dyn SpaceProbe>,
+    /// The result of the latest check, for the store's health report.
+    pub(crate) latest: Arc<Mutex<Space>>,
 }
 
 /// The result of a disk space check.
@@ -95,22 +98,28 @@ impl DiskMonitor {
     /// Checks the disk before the engines are opened. Releases the reserve if very little space is free, because the
     /// log cannot be opened on a full disk.
     pub(crate) fn before_boot(&self) -> io::Result<DiskState> {
-        let space = self.probe.space(&self.dir)?;
+        let space = self.read_space()?;
         if space.free >= self.reserve_bytes / 2 {
             return Ok(DiskState::Healthy);
         }
         self.reserve.release()?;
-        let free = self.probe.space(&self.dir)?.free;
+        let free = self.read_space()?.free;
         Ok(if free < self.reserve_bytes / 4 { DiskState::Full } else { DiskState::Low })
     }
 
     /// Checks the disk, and returns its state and the time until the next check. `low_space` is whether the previous
     /// check returned `Low`.
     pub(crate) fn poll(&self, low_space: bool) -> io::Result<(DiskState, Duration)> {
-        let space = self.probe.space(&self.dir)?;
+        let space = self.read_space()?;
         let spare = space.free.saturating_sub(watermark(space.total, self.reserve_bytes));
         let pause = Duration::from_secs(spare / WRITE_RATE_MAX).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
         Ok((self.classify(space, low_space)?, pause))
+    }
+
+    fn read_space(&self) -> io::Result<Space> {
+        let space = self.probe.space(&self.dir)?;
+        *lock(&self.latest) = space;
+        Ok(space)
     }
 
     fn classify(&self, space: Space, low_space: bool) -> io::Result<DiskState> {
@@ -195,7 +204,8 @@ mod tests {
         let disk = Arc::new(FakeDisk(AtomicU64::new(50 * GIB)));
         let reserve_bytes = MIB;
         let reserve = Reserve::new(dir.path().join("reserve"), reserve_bytes);
-        let monitor = DiskMonitor { dir: dir.path().to_owned(), reserve, reserve_bytes, probe: Arc::clone(&disk) as _ };
+        let (probe, latest) = (Arc::clone(&disk) as _, Arc::default());
+        let monitor = DiskMonitor { dir: dir.path().to_owned(), reserve, reserve_bytes, probe, latest };
         let poll = |free: u64, low_space: bool| {
             disk.0.store(free, Ordering::Relaxed);
             let (state, pause) = monitor.poll(low_space).unwrap();

@@ -1,7 +1,7 @@
 //! The interface through which the rest of the node uses its store.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -12,18 +12,21 @@ use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{
-    CheckId, Command, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    ReplicaId, StoreId, Timestamp,
+    CheckId, Command, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply,
+    RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreHealth, StoreId, Timestamp,
 };
 use metrics::Counter;
 use tokio::sync::oneshot;
 
+use super::disk::Space;
 use super::liveness::LivenessMailbox;
+use super::log::WriteTimer;
 use super::raftstore::mailbox::{Mailbox, Query, QueuedRequest};
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
 use super::workers::hash_results::HashResults;
 use crate::clock::NodeClock;
+use crate::lock::lock;
 
 /// A cheaply cloneable handle to a store. Its methods never block on disk I/O. A handle may outlive the store, in which
 /// case requests fail with `StoreNotServing`.
@@ -42,6 +45,15 @@ pub(crate) struct Shared {
     pub(crate) liveness: Arc<LivenessMailbox>,
     pub(crate) view: Arc<ArcSwap<SupportView>>,
     pub(crate) hashes: Arc<HashResults>,
+    /// The number of CPU cores available to the process.
+    pub(crate) cpus: u32,
+    /// The disk space at the latest check.
+    pub(crate) space: Arc<Mutex<Space>>,
+    pub(crate) write_timer: Arc<WriteTimer>,
+    /// Whether the store is suspended because its clock is not trusted.
+    pub(crate) suspended: Arc<AtomicBool>,
+    /// Whether [`StoreHandle::drain`] has been called.
+    pub(crate) draining: AtomicBool,
     /// Admits incoming snapshots. Cleared when the store closes, so that a handle does not keep the engine open.
     pub(crate) incoming: arc_swap::ArcSwapOption<ReceiveManager>,
     /// Number of peers' messages dropped because the raftstore's mailbox was full.
@@ -118,16 +130,24 @@ impl StoreHandle {
         self.shared.mailbox.unreachable(peer);
     }
 
-    /// Executes a request on this store's replica of a range.
+    /// Executes a request from this node's router.
+    ///
+    /// # Errors
+    /// See [`request_from`](Self::request_from).
+    pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
+        self.request_from(self.store(), request).await
+    }
+
+    /// Executes a request on this store's replica of a range. `gateway` is the store of the node that sent it.
     ///
     /// # Errors
     /// Besides the range's own errors, returns `Overloaded` if the mailbox is full, `StoreNotServing` if the store has
     /// stopped or its clock issues no timestamps, and `Ambiguous` if the store stopped while a request other than a
     /// read was in flight.
-    pub async fn request(&self, request: RangeRequest) -> Result<RangeReply, RangeError> {
+    pub async fn request_from(&self, gateway: StoreId, request: RangeRequest) -> Result<RangeReply, RangeError> {
         let is_read = matches!(request.command, Command::Read { .. });
         let (sender, outcome) = oneshot::channel();
-        self.shared.mailbox.request(QueuedRequest { request, sender, queued_at: Instant::now() })?;
+        self.shared.mailbox.request(QueuedRequest { request, gateway, sender, queued_at: Instant::now() })?;
         outcome.await.unwrap_or_else(|_| {
             if is_read {
                 return Err(self.shared.mailbox.stopped());
@@ -159,6 +179,35 @@ impl StoreHandle {
     /// Reports the latest read of the cluster's protected timestamps.
     pub fn protections(&self, protections: Protections) {
         self.shared.mailbox.protections(protections);
+    }
+
+    /// Reports the latest read of the cluster settings. The store raises no GC threshold and advises no split before
+    /// the first call.
+    pub fn apply_settings(&self, settings: RangeSettings) {
+        self.shared.mailbox.settings(settings);
+    }
+
+    /// Returns the ranges that this store leads and that changed after `cursor`, or `None` if the store has stopped or
+    /// too many queries are queued.
+    pub async fn range_changes(&self, cursor: ReportCursor) -> Option<RangeChanges> {
+        let (sender, changes) = oneshot::channel();
+        self.shared.mailbox.query(Query::RangeChanges(cursor, sender));
+        changes.await.ok()
+    }
+
+    /// Returns the store's capacity and condition. The disk space may be a few seconds old.
+    #[must_use]
+    pub fn health(&self) -> StoreHealth {
+        let shared = &self.shared;
+        let space = *lock(&shared.space);
+        StoreHealth {
+            cpus: shared.cpus,
+            capacity_bytes: space.total,
+            available_bytes: space.free,
+            disk_full: self.is_disk_full(),
+            log_sync: shared.write_timer.recent_mean(Instant::now()),
+            declines_leadership: shared.draining.load(Ordering::Relaxed) || shared.suspended.load(Ordering::Relaxed),
+        }
     }
 
     /// Returns the status of every range on the store. The result is empty if the store has stopped or too many queries
@@ -225,6 +274,7 @@ impl StoreHandle {
     /// Transfers all leaderships to other stores. Returns true when no transferable leadership is left, or false if
     /// `deadline`, a monotonic time, passes first.
     pub async fn drain(&self, deadline: Duration) -> bool {
+        self.shared.draining.store(true, Ordering::Relaxed);
         let (sender, drained) = oneshot::channel();
         self.shared.mailbox.query(Query::Drain(sender));
         let remaining = deadline.saturating_sub(self.shared.clock.mono());

@@ -184,7 +184,7 @@ pub(crate) struct LivenessLoop {
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<AtomicBool>,
     pub(crate) watch: ClockWatch,
-    pub(crate) suspended: bool,
+    pub(crate) suspended: Arc<AtomicBool>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -261,11 +261,11 @@ impl LivenessLoop {
             }
         }
         match verdict {
-            ClockVerdict::Trusted if self.suspended => {
+            ClockVerdict::Trusted if self.suspended.load(Ordering::Relaxed) => {
                 tracing::warn!("the clock is trusted again; store resumed");
                 self.set_suspended(false);
             }
-            ClockVerdict::Suspended(reason) if !self.suspended => {
+            ClockVerdict::Suspended(reason) if !self.suspended.load(Ordering::Relaxed) => {
                 let reason = describe(reason);
                 tracing::error!(
                     reason,
@@ -283,7 +283,7 @@ impl LivenessLoop {
     }
 
     fn set_suspended(&mut self, suspended: bool) {
-        self.suspended = suspended;
+        self.suspended.store(suspended, Ordering::Relaxed);
         self.clock.set_distrusted(suspended);
         metrics::gauge!("flotilla_store_suspended").set(f64::from(u8::from(suspended)));
         self.raftstore.suspended(suspended);

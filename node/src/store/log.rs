@@ -14,14 +14,51 @@ use super::fatal::OnFailure;
 use super::metrics::LogMetrics;
 use crate::lock::lock;
 
-/// Start time of the log write in progress, if any.
+/// The time constant of the moving average of log write durations.
+const MEAN_TIME_CONSTANT: Duration = Duration::from_secs(5);
+
+/// Times the writes of the Raft log, each of which includes a sync.
 #[derive(Debug, Default)]
-pub(crate) struct WriteTimer(Mutex<Option<Instant>>);
+pub(crate) struct WriteTimer(Mutex<WriteTimes>);
+
+#[derive(Debug, Default)]
+struct WriteTimes {
+    /// The start of the write in progress, if any.
+    started: Option<Instant>,
+    /// When the last write finished, and the moving average at that time.
+    finished: Option<(Instant, Duration)>,
+}
+
+impl WriteTimes {
+    /// Returns the moving average as if the write in progress finished at `now`. A write is weighted by the time since
+    /// the previous one, so that one long stall is not hidden by the thousands of fast writes before it.
+    fn mean(&self, now: Instant) -> Duration {
+        let pending = self.started.map_or(Duration::ZERO, |started| now.saturating_duration_since(started));
+        let Some((finished, mean)) = self.finished else { return pending };
+        let interval = now.saturating_duration_since(finished);
+        let weight = interval.div_duration_f64(interval + MEAN_TIME_CONSTANT);
+        mean.mul_f64(1.0 - weight) + pending.mul_f64(weight)
+    }
+}
 
 impl WriteTimer {
+    fn start(&self, now: Instant) {
+        lock(&self.0).started = Some(now);
+    }
+
+    fn finish(&self, now: Instant) {
+        let mut times = lock(&self.0);
+        *times = WriteTimes { started: None, finished: Some((now, times.mean(now))) };
+    }
+
     /// Returns how long the current write has taken so far, or zero if the writer is idle.
     pub(crate) fn elapsed(&self) -> Duration {
-        lock(&self.0).map_or(Duration::ZERO, |since| since.elapsed())
+        lock(&self.0).started.map_or(Duration::ZERO, |since| since.elapsed())
+    }
+
+    /// Returns the mean duration of recent writes, including the one in progress. It decays while there are none.
+    pub(crate) fn recent_mean(&self, now: Instant) -> Duration {
+        lock(&self.0).mean(now)
     }
 }
 
@@ -37,11 +74,11 @@ pub(crate) struct Observer {
 
 impl LogObserver for Observer {
     fn write_started(&mut self, started: Instant) {
-        *lock(&self.write_timer.0) = Some(started);
+        self.write_timer.start(started);
     }
 
     fn synced(&mut self, submissions: usize, started: Instant) {
-        *lock(&self.write_timer.0) = None;
+        self.write_timer.finish(Instant::now());
         self.synced.store(self.log.seq().0, Ordering::Release);
         self.metrics.syncs.increment(1);
         self.metrics.sync.record(started.elapsed());
@@ -104,6 +141,22 @@ mod tests {
         fn used_bytes(&self) -> u64 {
             0
         }
+    }
+
+    #[test]
+    fn mean_write_time_includes_a_stall_and_decays_afterwards() {
+        let (timer, start) = (WriteTimer::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        for write in 0..5000 {
+            timer.start(at(write * 2));
+            timer.finish(at(write * 2 + 2));
+        }
+        assert!((1900..2100).contains(&timer.recent_mean(at(10_000)).as_micros()));
+        timer.start(at(10_000));
+        assert!(timer.recent_mean(at(12_000)) > Duration::from_millis(500), "the pending write counts");
+        timer.finish(at(12_000));
+        assert!(timer.recent_mean(at(12_000)) > Duration::from_millis(500));
+        assert!(timer.recent_mean(at(72_000)) < Duration::from_millis(50));
     }
 
     #[test]

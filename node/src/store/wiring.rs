@@ -1,7 +1,7 @@
 //! Creates the state that a store's threads share, and assembles each thread's dependencies from it.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use crossbeam::channel::Receiver;
@@ -14,6 +14,7 @@ use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::LogWriter;
 
 use super::config::StoreConfig;
+use super::disk::Space;
 use super::handle::Shared;
 use super::liveness::{LivenessLoop, LivenessMailbox};
 use super::log::{LogReader, WriteTimer};
@@ -53,6 +54,10 @@ pub(crate) struct Wiring {
     pub(crate) iterations: Arc<AtomicU64>,
     /// Whether free disk space is below the watermark.
     pub(crate) low_space: Arc<AtomicBool>,
+    /// The disk space at the latest check.
+    space: Arc<Mutex<Space>>,
+    /// Whether the store is suspended because its clock is not trusted.
+    suspended: Arc<AtomicBool>,
 }
 
 impl Wiring {
@@ -85,6 +90,8 @@ impl Wiring {
             marks: Arc::default(),
             iterations: Arc::default(),
             low_space: Arc::default(),
+            space: Arc::clone(&booted.disk.latest),
+            suspended: Arc::default(),
         };
         Ok((wiring, liveness))
     }
@@ -123,6 +130,11 @@ impl Wiring {
             liveness: Arc::clone(&self.liveness),
             view: Arc::clone(&self.view),
             hashes: Arc::clone(&self.hashes),
+            cpus: std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32),
+            space: Arc::clone(&self.space),
+            write_timer: Arc::clone(&self.write_timer),
+            suspended: Arc::clone(&self.suspended),
+            draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
             dropped: metrics::dropped("raftstore"),
             dropped_liveness: metrics::dropped("liveness"),
@@ -185,7 +197,7 @@ impl Wiring {
             iterations: Arc::clone(&self.iterations),
             low_space: Arc::clone(&self.low_space),
             watch: ClockWatch::new(self.ports.clock.max_offset()),
-            suspended: false,
+            suspended: Arc::clone(&self.suspended),
             on_failure: self.config.on_failure.clone(),
         }
     }

@@ -48,7 +48,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::{LogEntry, LogOp};
-use flotilla_types::{RangeError, RangeId, RangeRequest, ReplicaId, StoreId};
+use flotilla_types::{RangeChanges, RangeError, RangeId, RangeReport, RangeRequest, ReplicaId, ReportCursor, StoreId};
 
 use crate::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
 use crate::flush::{FlushQueue, PostFlushAction};
@@ -161,7 +161,7 @@ impl RaftStore {
     fn handle_event(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, out: &mut IterationOutput) {
         match event {
             Event::Message { from, message } => self.handle_message(ctx, from, message, engine, out),
-            Event::Request { caller, request } => self.handle_request(ctx, caller, request, engine, out),
+            Event::Request { caller, request, .. } => self.handle_request(ctx, caller, request, engine, out),
             Event::Persisted(through) => self.log_persisted(ctx, through, out),
             Event::Flushed(through) => self.engine_flushed(ctx, through, out),
             Event::Pinned(ranges) => self.truncate_pinned(ctx, ranges, out),
@@ -221,6 +221,7 @@ impl RaftStore {
                 self.scheduler.enqueue_all(self.replicas.ranges());
             }
             Event::Protections(protections) => self.gc.set_protections(protections),
+            Event::Settings(settings) => self.gc.set_ttl(settings.gc_ttl),
             Event::DiskFull(full) => self.health.set_disk_full(full),
             Event::Backlog(percent) => self.health.set_backlog(percent),
             Event::Busy(busy) => self.health.set_busy(busy),
@@ -670,6 +671,27 @@ impl RaftStore {
     #[must_use]
     pub fn status_of(&self, range: RangeId) -> Option<RangeStatus> {
         self.replicas.get(range).map(RangeStatus::of)
+    }
+
+    /// Returns the ranges that this store leads.
+    pub fn range_changes(&mut self, cursor: ReportCursor, _now: Duration) -> RangeChanges {
+        let leaders = self.replicas.iter().filter(|replica| replica.group().usable());
+        let report = |leader: &Replica| RangeReport {
+            descriptor: leader.descriptor().clone(),
+            term: leader.group().term(),
+            size_bytes: None,
+            load: None,
+            gateways: Vec::new(),
+            successors: Vec::new(),
+            lagging: Vec::new(),
+            split: None,
+        };
+        RangeChanges {
+            cursor,
+            more: false,
+            ranges: leaders.map(report).collect(),
+            unhealthy: self.unhealthy_replicas(),
+        }
     }
 
     /// Returns the number of initialized replicas.

@@ -25,6 +25,8 @@ pub(super) struct MvccGc {
     config: GcConfig,
     /// The protected timestamps as this store last read them.
     protections: Protections,
+    /// Whether `config` has the cluster's TTL.
+    ttl_is_known: bool,
     tombstones: TombstoneGc,
     /// Whether the disk of this store or of a live peer is nearly full. A peer holds the same garbage, and depends on
     /// the leaders here to raise the threshold.
@@ -39,6 +41,7 @@ impl MvccGc {
         Self {
             config,
             protections: Protections::default(),
+            ttl_is_known: false,
             tombstones: TombstoneGc::default(),
             low_on_space: false,
             estimate_queue: VecDeque::new(),
@@ -48,6 +51,10 @@ impl MvccGc {
 
     pub(super) fn set_protections(&mut self, protections: Protections) {
         self.protections = protections;
+    }
+
+    pub(super) const fn set_ttl(&mut self, ttl: Duration) {
+        (self.config.ttl, self.ttl_is_known) = (ttl, true);
     }
 
     pub(super) const fn config(&self) -> &GcConfig {
@@ -62,7 +69,10 @@ impl MvccGc {
         engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        replica.run_maintenance(ctx, &self.config, &self.protections, engine, &mut out.effects);
+        // Without the cluster's TTL, proceed as if the protections had never been read, which raises no threshold.
+        let unread = Protections::default();
+        let protections = if self.ttl_is_known { &self.protections } else { &unread };
+        replica.run_maintenance(ctx, &self.config, protections, engine, &mut out.effects);
     }
 
     /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.

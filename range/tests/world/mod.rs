@@ -33,8 +33,8 @@ use flotilla_storage::memory_log::MemoryLog;
 use flotilla_storage::state::{Applied, LeaseState, encode_replica_id};
 use flotilla_types::{
     Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Protection, Protections,
-    RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, Read, ReadAt, ReplicaDescriptor, ReplicaHash,
-    ReplicaId, ReplicaKind, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
+    RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, RangeSettings, Read, ReadAt, ReplicaDescriptor,
+    ReplicaHash, ReplicaId, ReplicaKind, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
 
 pub const USER: RangeId = RangeId(5);
@@ -135,6 +135,8 @@ pub struct World {
     /// How far each store's wall clock is ahead of true time.
     pub ahead: BTreeMap<StoreId, Duration>,
     gc: GcConfig,
+    /// The settings that a store receives when it starts, if any.
+    pub settings: Option<RangeSettings>,
     /// The heartbeat interval and support duration, for both store liveness and Raft.
     times: LivenessConfig,
     /// The protected timestamps. Each store reads them once per second.
@@ -213,6 +215,7 @@ impl World {
             cut_liveness: BTreeSet::new(),
             ahead: BTreeMap::new(),
             gc,
+            settings: Some(RangeSettings { gc_ttl: gc.ttl, ..RangeSettings::DEFAULT }),
             times,
             protections: Vec::new(),
             without_protections: BTreeSet::new(),
@@ -265,7 +268,7 @@ impl World {
             raftstore,
             liveness,
             clock,
-            events: Vec::new(),
+            events: self.settings.map(Event::Settings).into_iter().collect(),
             reported_view: Arc::default(),
             boot,
             down: false,
@@ -578,7 +581,7 @@ impl World {
         self.next_caller += 1;
         let caller = CallerId(self.next_caller);
         let request = RangeRequest { range, timeout: Duration::from_secs(3), command };
-        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller, request });
+        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller, gateway: store, request });
         caller
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
 use flotilla_range::message::PeerMessage;
-use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, Term};
+use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use prost::Message as _;
@@ -168,7 +168,7 @@ impl Connection {
             };
             self.peers.check_not_superseded(self.caller)?;
             let admitted = self.handle_frame(frame, requests.len())?.into_iter();
-            requests.extend(admitted.map(|(id, request)| execute(self.store.clone(), id, request)));
+            requests.extend(admitted.map(|(id, request)| execute(self.store.clone(), self.caller.store, id, request)));
             if !ack_pending {
                 ack_pending = true;
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);
@@ -258,8 +258,13 @@ impl Connection {
     }
 }
 
-async fn execute(store: StoreHandle, id: u64, request: RangeRequest) -> (u64, Result<RangeReply, RangeError>) {
-    (id, store.request(request).await)
+async fn execute(
+    store: StoreHandle,
+    gateway: StoreId,
+    id: u64,
+    request: RangeRequest,
+) -> (u64, Result<RangeReply, RangeError>) {
+    (id, store.request_from(gateway, request).await)
 }
 
 /// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes

@@ -235,7 +235,7 @@ impl RaftStoreLoop {
 
     /// Rejects the batch's requests and drops its messages, because a store may not act above its HLC upper bound
     /// (docs/design/leases.md, 1.3). The caller keeps the internal events for a later iteration.
-    fn reject_unready(&self, batch: &mut Batch) {
+    fn reject_unready(&mut self, batch: &mut Batch) {
         self.metrics.unready_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
@@ -249,7 +249,7 @@ impl RaftStoreLoop {
     }
 
     fn admit(&self, queued: QueuedRequest, now: Instant, state: &mut LoopState) -> Event {
-        let QueuedRequest { mut request, sender, queued_at } = queued;
+        let QueuedRequest { mut request, gateway, sender, queued_at } = queued;
         let waited = now.saturating_duration_since(queued_at);
         request.timeout = request.timeout.saturating_sub(waited);
         (state.requests, state.waited) = (state.requests + 1, state.waited + waited);
@@ -266,11 +266,11 @@ impl RaftStoreLoop {
                 durable: Arc::default(),
             });
         }
-        Event::Request { caller, request }
+        Event::Request { caller, gateway, request }
     }
 
     /// Responds to a read-only query. For a drain, returns its response channel instead.
-    fn handle_query(&self, query: Query) -> Option<oneshot::Sender<()>> {
+    fn handle_query(&mut self, query: Query) -> Option<oneshot::Sender<()>> {
         match query {
             Query::All(sender) => drop(sender.send(self.raftstore.status())),
             Query::One(range, sender) => drop(sender.send(self.raftstore.status_of(range))),
@@ -279,6 +279,9 @@ impl RaftStoreLoop {
             }
             Query::UnhealthyReplicas(sender) => {
                 drop(sender.send((self.raftstore.unhealthy_replicas(), self.raftstore.descriptor_changes())))
+            }
+            Query::RangeChanges(cursor, sender) => {
+                drop(sender.send(self.raftstore.range_changes(cursor, self.clock.mono())))
             }
             Query::Drain(sender) => return Some(sender),
         }

@@ -17,8 +17,8 @@ use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    BatchOp, Command, ConditionalOp, Protections, PushResult, RangeDescriptor, RangeError, RangeId, RangeReply,
-    RangeRequest, ReplicaId, StoreId, TxnOp, Write,
+    BatchOp, Command, ConditionalOp, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId,
+    RangeReply, RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreId, TxnOp, Write,
 };
 use tokio::sync::oneshot;
 
@@ -40,6 +40,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// A queued request, with its response channel and arrival time.
 pub(crate) struct QueuedRequest {
     pub(crate) request: RangeRequest,
+    pub(crate) gateway: StoreId,
     pub(crate) sender: oneshot::Sender<Result<RangeReply, RangeError>>,
     pub(crate) queued_at: Instant,
 }
@@ -52,6 +53,7 @@ pub(crate) enum Query {
     Counts(oneshot::Sender<(u64, u64)>),
     /// Returns the replicas that need replacement, and the number of descriptor changes.
     UnhealthyReplicas(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
+    RangeChanges(ReportCursor, oneshot::Sender<RangeChanges>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),
 }
@@ -69,6 +71,7 @@ pub(crate) struct Batch {
     pub(crate) unreachable: BTreeSet<StoreId>,
     pub(crate) descriptor_found: BTreeMap<RangeId, RangeDescriptor>,
     pub(crate) protections: Option<Protections>,
+    pub(crate) settings: Option<RangeSettings>,
     /// Internal events that do not coalesce. Their number is bounded by the background work in flight.
     pub(crate) events: Vec<Event>,
     pub(crate) messages: Vec<(StoreId, PeerMessage)>,
@@ -102,6 +105,7 @@ impl Batch {
             || !self.unreachable.is_empty()
             || !self.descriptor_found.is_empty()
             || self.protections.is_some()
+            || self.settings.is_some()
             || !self.events.is_empty()
     }
 
@@ -126,6 +130,7 @@ impl Batch {
         let descriptor_found = std::mem::take(&mut self.descriptor_found).into_iter();
         events.extend(descriptor_found.map(|(range, current)| Event::DescriptorFound { range, current }));
         events.extend(self.protections.take().map(Event::Protections));
+        events.extend(self.settings.take().map(Event::Settings));
         events.append(&mut self.events);
     }
 }
@@ -223,6 +228,11 @@ impl Mailbox {
     /// Reports the cluster's protected timestamps. Only the latest report is kept.
     pub(crate) fn protections(&self, protections: Protections) {
         self.put(|batch| batch.protections = Some(protections));
+    }
+
+    /// Reports the cluster settings. Only the latest report is kept.
+    pub(crate) fn settings(&self, settings: RangeSettings) {
+        self.put(|batch| batch.settings = Some(settings));
     }
 
     /// Reports the result of a push. The range worker's concurrency limit bounds the number of these events.

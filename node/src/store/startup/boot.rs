@@ -135,6 +135,7 @@ fn disk_monitor(dir: &StoreDir, config: &StoreConfig) -> Result<DiskMonitor, Sta
         reserve: Reserve::new(dir.path().join("reserve"), reserve_bytes),
         reserve_bytes,
         probe: Arc::clone(&config.space),
+        latest: Arc::default(),
     })
 }
 

@@ -1,0 +1,26 @@
+//! The cluster settings that stores act on.
+
+use std::time::Duration;
+
+/// The cluster settings that apply to every range. Each node reads them from the cluster and passes them to its store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RangeSettings {
+    /// The size above which a range should be split, in bytes before compression, including old MVCC versions.
+    pub range_max_bytes: u64,
+    /// The requests per second above which a range should be split. 0 disables splits by load.
+    pub load_split_requests: u32,
+    /// How long a version stays readable after it was overwritten or deleted.
+    pub gc_ttl: Duration,
+}
+
+impl RangeSettings {
+    /// The settings of a new cluster.
+    pub const DEFAULT: Self =
+        Self { range_max_bytes: 256 << 20, load_split_requests: 2500, gc_ttl: Duration::from_secs(4 * 3600) };
+}
+
+impl Default for RangeSettings {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
