@@ -14,6 +14,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod can_stop;
 mod checker;
 mod config;
 mod driver;
@@ -23,6 +24,7 @@ mod snapshot;
 mod tests;
 mod unhealthy;
 
+pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_leader, ranges_without_quorum};
 pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreView, Urgency, check};
 pub use config::{Config, Member, Membership, Settings, StoreState};
 pub use driver::{

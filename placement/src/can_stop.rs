@@ -1,0 +1,233 @@
+//! Decides whether nodes can be stopped or drained without making a range unavailable.
+//!
+//! The functions judge a [`ClusterSnapshot`] and assume the worst about what it does not show. The caller is
+//! responsible for the snapshot being complete, and for the states of its stores being current.
+
+use std::collections::BTreeSet;
+use std::fmt;
+
+use flotilla_types::{RangeId, StoreId};
+
+use crate::{ClusterSnapshot, Membership, RangeSnapshot, StoreSnapshot};
+
+/// A range that would have no quorum if certain nodes were stopped.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RangeAtRisk {
+    /// The range's id.
+    pub range: RangeId,
+    /// The stores of all voters, including both halves of a joint configuration.
+    pub voters: Vec<StoreId>,
+    /// The voters that would not count towards the quorum.
+    pub missing: Vec<(StoreId, MissingVoter)>,
+}
+
+/// The reason why a voter would not count towards a quorum.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissingVoter {
+    /// Its node is one of those to be stopped.
+    Stopping,
+    /// Its node is unreachable, is shutting down, or distrusts its clock.
+    Down,
+    /// It is far behind the leader, or quarantined.
+    Lagging,
+    /// The range has no live leader that could tell whether the voter is up to date.
+    Unconfirmed,
+}
+
+impl fmt::Display for RangeAtRisk {
+    /// Describes the missing voters, such as `node 1 would stop, node 3 is down`.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (position, (store, why)) in self.missing.iter().enumerate() {
+            let why = match why {
+                MissingVoter::Stopping => "would stop",
+                MissingVoter::Down => "is down",
+                MissingVoter::Lagging => "has a lagging or damaged replica",
+                MissingVoter::Unconfirmed => "may be behind (the range has no leader)",
+            };
+            write!(f, "{}node {} {why}", if position == 0 { "" } else { ", " }, store.0)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the ranges, in key order, that would be left without a quorum of live, up-to-date and healthy voters if the
+/// nodes in `stopping` were stopped. Stopping them is safe if there are none.
+///
+/// A range without a voter on these nodes is not affected, and is not returned even if it is already unavailable.
+#[must_use]
+pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec<RangeAtRisk> {
+    let up = stores(snapshot, is_up);
+    let at_risk = |range: &RangeSnapshot| {
+        let has_leader = range.leader.is_some_and(|leader| up.contains(&leader));
+        let missing = |store: StoreId| {
+            if stopping.contains(&store) {
+                Some(MissingVoter::Stopping)
+            } else if !up.contains(&store) {
+                Some(MissingVoter::Down)
+            } else if range.lagging.contains(&store) {
+                Some(MissingVoter::Lagging)
+            } else {
+                (!has_leader).then_some(MissingVoter::Unconfirmed)
+            }
+        };
+        let affected = voters(range).any(|store| stopping.contains(&store));
+        (affected && !range.descriptor.is_quorum(|replica| missing(replica.store).is_none())).then(|| RangeAtRisk {
+            range: range.descriptor.range,
+            voters: voters(range).collect(),
+            missing: voters(range).filter_map(|store| Some((store, missing(store)?))).collect(),
+        })
+    };
+    snapshot.ranges.iter().filter_map(at_risk).collect()
+}
+
+/// Returns the ranges with a voter on `store` whose leadership no other node could take, because all other voters are
+/// down or not active.
+#[must_use]
+pub fn ranges_without_other_leader(snapshot: &ClusterSnapshot, store: StoreId) -> Vec<RangeId> {
+    let others =
+        stores(snapshot, |other| other.store != store && is_up(other) && other.membership == Membership::Active);
+    let stuck = |range: &&RangeSnapshot| {
+        voters(range).any(|voter| voter == store)
+            && !range.descriptor.voters_incoming().any(|voter| others.contains(&voter.store))
+    };
+    snapshot.ranges.iter().filter(stuck).map(|range| range.descriptor.range).collect()
+}
+
+/// Returns the ranges with a replica on `store` whose live voters are not a quorum. Their replicas cannot be moved.
+#[must_use]
+pub fn ranges_without_quorum(snapshot: &ClusterSnapshot, store: StoreId) -> Vec<RangeId> {
+    let live = stores(snapshot, |store| store.state.is_live());
+    let descriptors = snapshot.ranges.iter().map(|range| &range.descriptor);
+    descriptors
+        .filter(|range| range.on_store(store).is_some() && !range.is_quorum(|replica| live.contains(&replica.store)))
+        .map(|range| range.range)
+        .collect()
+}
+
+/// Returns whether the store responds and is expected to go on doing so.
+const fn is_up(store: &StoreSnapshot) -> bool {
+    store.state.is_live() && !store.health.declines_leadership
+}
+
+fn stores(snapshot: &ClusterSnapshot, selected: impl Fn(&StoreSnapshot) -> bool) -> BTreeSet<StoreId> {
+    snapshot.stores.iter().filter(|store| selected(store)).map(|store| store.store).collect()
+}
+
+fn voters(range: &RangeSnapshot) -> impl Iterator<Item = StoreId> {
+    let replicas = range.descriptor.replicas.iter();
+    replicas.filter(|replica| replica.kind.votes_incoming() || replica.kind.votes_outgoing()).map(|voter| voter.store)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::ReplicaKind::{Learner, Voter, VoterIncoming, VoterOutgoing};
+    use flotilla_types::{
+        Generation, KeySpan, Locality, RangeDescriptor, RangeLoad, ReplicaDescriptor, ReplicaId, ReplicaKind,
+        StoreHealth,
+    };
+
+    use super::*;
+    use crate::StoreState;
+
+    /// Returns five healthy stores and one range, which has the given replicas on stores 1, 2, ... and is led by store 1.
+    fn cluster(kinds: &[ReplicaKind]) -> ClusterSnapshot {
+        let store = |id| StoreSnapshot {
+            store: StoreId(id),
+            locality: Locality::default(),
+            membership: Membership::Active,
+            state: StoreState::Up,
+            health: StoreHealth::default(),
+        };
+        let replica = |(kind, id): (&ReplicaKind, u64)| ReplicaDescriptor {
+            replica: ReplicaId(id),
+            store: StoreId(id),
+            kind: *kind,
+        };
+        let descriptor = RangeDescriptor {
+            range: RangeId(7),
+            span: KeySpan::ALL,
+            generation: Generation(1),
+            replicas: kinds.iter().zip(1..).map(replica).collect(),
+            next_replica: ReplicaId(9),
+        };
+        let range = RangeSnapshot {
+            descriptor,
+            policy: 0,
+            leader: Some(StoreId(1)),
+            successors: Vec::new(),
+            lagging: Vec::new(),
+            size_bytes: 0,
+            load: RangeLoad::default(),
+            gateways: Vec::new(),
+        };
+        ClusterSnapshot { stores: (1..=5).map(store).collect(), ranges: vec![range], ..ClusterSnapshot::default() }
+    }
+
+    fn verdict(snapshot: &ClusterSnapshot, stopping: &[u64]) -> String {
+        let at_risk = can_stop(snapshot, &stopping.iter().copied().map(StoreId).collect());
+        at_risk.first().map_or_else(|| "safe".to_owned(), ToString::to_string)
+    }
+
+    #[test]
+    fn a_minority_of_voters_can_stop() {
+        let three = cluster(&[Voter, Voter, Voter, Learner]);
+        assert_eq!(verdict(&three, &[1, 4, 5]), "safe");
+        assert_eq!(verdict(&three, &[1, 2]), "node 1 would stop, node 2 would stop");
+        assert_eq!(verdict(&cluster(&[Voter; 5]), &[1, 2]), "safe");
+        assert_eq!(verdict(&cluster(&[Voter]), &[1]), "node 1 would stop");
+    }
+
+    #[test]
+    fn voters_that_are_down_or_behind_do_not_count() {
+        let changed = |change: fn(&mut ClusterSnapshot)| {
+            let mut snapshot = cluster(&[Voter; 3]);
+            change(&mut snapshot);
+            assert_eq!(verdict(&snapshot, &[3]), "safe", "the node that is missing anyway can stop");
+            verdict(&snapshot, &[2])
+        };
+        let down = "node 2 would stop, node 3 is down";
+        assert_eq!(changed(|snapshot| snapshot.stores[2].state = StoreState::Suspect), down);
+        assert_eq!(changed(|snapshot| snapshot.stores[2].health.declines_leadership = true), down);
+        assert_eq!(changed(|snapshot| snapshot.stores.retain(|store| store.store != StoreId(3))), down);
+        assert_eq!(
+            changed(|snapshot| snapshot.ranges[0].lagging = vec![StoreId(3)]),
+            "node 2 would stop, node 3 has a lagging or damaged replica"
+        );
+    }
+
+    #[test]
+    fn range_without_a_live_leader_is_at_risk_only_if_it_has_a_voter_on_the_nodes() {
+        let mut snapshot = cluster(&[Voter; 4]);
+        snapshot.ranges[0].leader = None;
+        assert!(verdict(&snapshot, &[2]).contains("node 3 may be behind"));
+        assert_eq!(verdict(&snapshot, &[5]), "safe");
+    }
+
+    #[test]
+    fn both_halves_of_a_joint_configuration_need_a_quorum() {
+        let joint = cluster(&[Voter, Voter, VoterOutgoing, VoterIncoming]);
+        assert_eq!(verdict(&joint, &[3, 4]), "safe");
+        assert_eq!(verdict(&joint, &[2, 3]), "node 2 would stop, node 3 would stop");
+        assert_eq!(verdict(&joint, &[2, 4]), "node 2 would stop, node 4 would stop");
+    }
+
+    #[test]
+    fn leaders_move_only_to_voters_that_are_up_and_active() {
+        let mut snapshot = cluster(&[Voter, Voter, Voter, Learner]);
+        snapshot.stores[1].membership = Membership::Draining;
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1)), []);
+        snapshot.stores[2].state = StoreState::Suspect;
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1)), [RangeId(7)]);
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(5)), []);
+    }
+
+    #[test]
+    fn lost_quorum_concerns_only_the_stores_of_the_range() {
+        let mut snapshot = cluster(&[Voter; 3]);
+        snapshot.stores[2].state = StoreState::Dead;
+        assert_eq!(ranges_without_quorum(&snapshot, StoreId(3)), []);
+        snapshot.stores[1].state = StoreState::Suspect;
+        assert_eq!(ranges_without_quorum(&snapshot, StoreId(3)), [RangeId(7)]);
+        assert_eq!(ranges_without_quorum(&snapshot, StoreId(4)), []);
+    }
+}
