@@ -14,6 +14,7 @@
 //! | 4 | a write or fsync of the Raft log failed |
 //! | 5 | the disk is full |
 //! | 6 | the system clock is unusable |
+//! | 7 | the node was decommissioned and removed from the cluster |
 //!
 //! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
 

@@ -19,7 +19,7 @@ use super::Cluster;
 use crate::lock::lock;
 use crate::peer::directory::Directory;
 use crate::peer::member::{Contact, Member};
-use crate::peer::{Peers, connect, malformed};
+use crate::peer::{Fence, Peers, connect, malformed};
 use crate::store::FreshDir;
 
 /// Timeout for one node in `--join`, which may be waiting for the system range or still starting.
@@ -107,6 +107,9 @@ pub enum Membership {
 
 /// Waits until an `init` request is accepted or the node has joined a cluster. The caller then creates the store and,
 /// after an `init`, responds through the returned sender.
+///
+/// # Errors
+/// Returns the cluster's explanation if the directory was registered earlier, and has since been removed.
 pub async fn become_member(
     fresh: &FreshDir,
     local: &Contact,
@@ -114,21 +117,22 @@ pub async fn become_member(
     peers: &Peers,
     handler: &InitHandler,
     requests: mpsc::Receiver<InitReply>,
-) -> (Membership, Option<InitReply>) {
+) -> Result<(Membership, Option<InitReply>), String> {
     tokio::select! {
-        membership = join_cluster(fresh, local, join, peers, handler) => (membership, None),
-        (cluster, reply) = await_init(local, join, peers, requests) => (Membership::Bootstrap(cluster), Some(reply)),
+        membership = join_cluster(fresh, local, join, peers, handler) => Ok((membership?, None)),
+        (cluster, reply) = await_init(local, join, peers, requests) => Ok((Membership::Bootstrap(cluster), Some(reply))),
     }
 }
 
-/// Sends join requests to the nodes in `--join`, with exponential backoff, until one succeeds.
+/// Sends join requests to the nodes in `--join`, with exponential backoff, until one succeeds or reports that
+/// this directory was removed from the cluster.
 async fn join_cluster(
     fresh: &FreshDir,
     local: &Contact,
     join: &[String],
     peers: &Peers,
     handler: &InitHandler,
-) -> Membership {
+) -> Result<Membership, String> {
     let mut backoff = BACKOFF_MIN;
     let mut last_errors = BTreeMap::new();
     loop {
@@ -141,8 +145,9 @@ async fn join_cluster(
             match request_join(address, request).await.and_then(|response| accept_join_response(response, peers)) {
                 Ok(membership) => {
                     handler.set_joining();
-                    return membership;
+                    return Ok(membership);
                 }
+                Err(status) if Fence::of(&status) == Some(Fence::Removed) => return Err(status.message().to_owned()),
                 Err(status) => {
                     let reason = status.message().to_owned();
                     // Log only when the reason changes.
@@ -270,6 +275,7 @@ async fn with_timeout<T>(call: impl Future<Output = Result<Response<T>, Status>>
 
 fn accept_join_response(response: wire::JoinResponse, peers: &Peers) -> Result<Membership, Status> {
     let cluster = ClusterId::try_from(&response.cluster_id[..]).map_err(|error| malformed(&error))?;
+    peers.directory.learn_removed(response.removed.into_iter().map(StoreId));
     peers.directory.learn(members(response.members)?);
     if response.store_id == 0 {
         return Err(Status::data_loss("join response has no store ID"));

@@ -40,7 +40,7 @@ pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
-use crate::peer::{JoinHandler, Peers, check_offset, malformed};
+use crate::peer::{JoinHandler, Peers, check_offset, malformed, rejection};
 use crate::store::StoreHandle;
 
 /// Interval at which the registry is reread if nothing else triggers a refresh.
@@ -292,6 +292,7 @@ impl JoinHandler for Cluster {
         let contact = request.contact.ok_or_else(|| Status::invalid_argument("join request has no contact"))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
         check_offset(request.max_offset_ns, self.peers.max_offset())?;
+        self.peers.directory.check_not_removed(uuid).map_err(|removed| rejection(&removed.into()))?;
         // A node never asks to join once it has created its store, so this request comes from a copy of the directory.
         // Accepting it would replace the member with an empty store that has forgotten its Raft votes.
         if uuid == self.local.uuid || self.peers.directory.has_started(uuid) {
@@ -319,6 +320,7 @@ impl JoinHandler for Cluster {
             cluster_id: self.id.0.to_vec().into(),
             store_id: store.0,
             members: registry.members.iter().map(Into::into).collect(),
+            removed: self.peers.directory.removed_members().iter().map(|member| member.store.0).collect(),
         })
     }
 }

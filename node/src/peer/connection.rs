@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 
 use super::link::{HeartbeatItem, Link};
 use super::metrics::ConnectionClass;
-use super::{Peers, convert, handshake};
+use super::{Peers, convert};
 use crate::lock::lock;
 
 /// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
@@ -43,9 +43,22 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(2);
 /// HTTP/2 flow-control window of a stream, in bytes.
 pub(super) const STREAM_WINDOW: u32 = 8 << 20;
 
-/// Opens a new gRPC connection to `address`.
+/// Opens a new gRPC connection to `address`, without identifying the caller.
 pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"));
+    connect_as(address, "flotilla").await
+}
+
+/// Opens a new gRPC connection to `peer`, on which every RPC identifies this node.
+pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Status> {
+    let address = address(peers, peer)?;
+    match peers.local_node() {
+        Some(local_node) => connect_as(&address, &local_node.user_agent()).await,
+        None => connect(&address).await,
+    }
+}
+
+async fn connect_as(address: &str, user_agent: &str) -> Result<Channel, Status> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(user_agent));
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
     let endpoint = endpoint
         .connect_timeout(CONNECT_TIMEOUT)
@@ -100,7 +113,7 @@ fn error_chain(error: &dyn std::error::Error) -> String {
 }
 
 pub(super) async fn client(peers: &Peers, peer: StoreId) -> Result<PeerClient<Channel>, Status> {
-    let channel = connect(&address(peers, peer)?).await?;
+    let channel = channel(peers, peer).await?;
     let bytes_max = peers.message_bytes_max;
     Ok(PeerClient::new(channel).max_decoding_message_size(bytes_max).max_encoding_message_size(bytes_max))
 }
@@ -124,9 +137,7 @@ pub(super) async fn maintain<F>(
         if peers.stopping() {
             return;
         }
-        if handshake::fences(&cause) {
-            peers.fenced(cause.message());
-        }
+        peers.on_rejection(&cause);
         // Log only when the reason changes, and not on every attempt.
         if last_reason.as_deref() != Some(cause.message()) {
             tracing::info!(peer = %link.peer, class = class.name(), reason = cause.message(), "not connected to peer");

@@ -2,9 +2,10 @@
 //!
 //! A node needs both before it can read anything from the cluster. They are saved in a file in the store directory, so
 //! that the nodes find each other after a restart of the whole cluster. The directory also records each peer's boot
-//! count and log position, to detect a store directory that was copied or rolled back.
+//! count and log position, to detect a store directory that was copied or rolled back, and the stores
+//! that were removed from the cluster, so that they are rejected from the moment this node starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,12 +46,24 @@ struct MemberRecord {
     verified: bool,
 }
 
+/// A store was decommissioned, and can never be a member again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error(
+    "node {} was decommissioned and removed from the cluster, and its store directory cannot be used again; to add \
+     this machine as a new node, start it with an empty directory and --join",
+    .0.0
+)]
+pub struct Removed(pub StoreId);
+
 /// The reason why a node's handshake is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum HandshakeError {
     /// The store is not in the directory, possibly because it has only just joined.
-    #[error("node {0} is not known to this node: it was removed, or it has only just joined and should retry")]
+    #[error("node {0} is not known to this node: if it has only just joined, it should retry")]
     Unknown(StoreId),
+    /// The store was removed from the cluster.
+    #[error(transparent)]
+    Removed(#[from] Removed),
     /// The store id belongs to a store directory with a different UUID.
     #[error(
         "{store} is registered with UUID {known}, but the caller has UUID {presented}: a node that was set up \
@@ -99,13 +112,25 @@ pub struct Directory {
     state: Mutex<State>,
     /// Notified of every change that should be saved.
     changed: watch::Sender<u64>,
+    /// Notified only of removals, for which several tasks per peer wait.
+    removals: watch::Sender<()>,
     file: PathBuf,
 }
 
 #[derive(Default)]
 struct State {
+    /// All nodes that have ever joined, including the removed ones.
     members: BTreeMap<StoreId, MemberRecord>,
+    /// The stores that were removed from the cluster. The set only grows.
+    removed: BTreeSet<StoreId>,
     root: Option<RangeDescriptor>,
+}
+
+impl State {
+    fn members(&self, removed: bool) -> Vec<Member> {
+        let all = self.members.values().map(|known| &known.member);
+        all.filter(|member| self.removed.contains(&member.store) == removed).cloned().collect()
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -114,6 +139,8 @@ struct File {
     /// The encoded meta1 descriptor, in hexadecimal.
     root: Option<String>,
     nodes: Vec<Row>,
+    #[serde(default)]
+    removed: BTreeSet<StoreId>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -144,7 +171,12 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => State::default(),
             Err(error) => return Err(failed(error.to_string())),
         };
-        Ok(Arc::new(Self { state: Mutex::new(state), changed: watch::Sender::new(0), file }))
+        Ok(Arc::new(Self {
+            state: Mutex::new(state),
+            changed: watch::Sender::new(0),
+            removals: watch::Sender::new(()),
+            file,
+        }))
     }
 
     /// Merges members reported by the node registry or by a peer.
@@ -176,10 +208,49 @@ impl Directory {
         }
     }
 
+    /// Records that `stores` were removed from the cluster. This cannot be undone.
+    pub fn learn_removed(&self, stores: impl IntoIterator<Item = StoreId>) {
+        let mut state = self.state();
+        let before = state.removed.len();
+        state.removed.extend(stores);
+        let changed = state.removed.len() > before;
+        drop(state);
+        if changed {
+            self.removals.send_replace(());
+            self.notify();
+        }
+    }
+
+    /// Returns whether `store` is known to have been removed from the cluster.
+    #[must_use]
+    pub fn is_removed(&self, store: StoreId) -> bool {
+        self.state().removed.contains(&store)
+    }
+
+    /// Verifies that the store directory with this UUID does not belong to a removed store.
+    ///
+    /// # Errors
+    /// The store was removed.
+    pub fn check_not_removed(&self, uuid: StoreUuid) -> Result<(), Removed> {
+        let state = self.state();
+        let has_uuid = |store: &&StoreId| state.members.get(store).is_some_and(|known| known.member.uuid == uuid);
+        state.removed.iter().find(has_uuid).map_or(Ok(()), |store| Err(Removed(*store)))
+    }
+
+    /// Waits until `store` is known to have been removed from the cluster.
+    pub async fn wait_for_removal(&self, store: StoreId) -> Removed {
+        let mut removals = self.removals.subscribe();
+        while !self.is_removed(store) {
+            // Cannot fail, because `self` owns the sender.
+            let _ = removals.changed().await;
+        }
+        Removed(store)
+    }
+
     /// Validates a node's handshake, and records its boot count, nonce, log position and addresses.
     ///
     /// # Errors
-    /// The node is unknown, or its store directory is a different one, a copy, or rolled back.
+    /// The node is unknown or removed, or its store directory is a different one, a copy, or rolled back.
     pub fn record_handshake(
         &self,
         member: Member,
@@ -189,6 +260,9 @@ impl Directory {
     ) -> Result<(), HandshakeError> {
         let (store, presented) = (member.store, member.uuid);
         let mut state = self.state();
+        if state.removed.contains(&store) {
+            return Err(Removed(store).into());
+        }
         let known = state.members.get_mut(&store).ok_or(HandshakeError::Unknown(store))?;
         if known.member.uuid != presented {
             return Err(HandshakeError::OtherDirectory { store, known: known.member.uuid, presented });
@@ -231,10 +305,16 @@ impl Directory {
         self.state().members.values().any(|known| known.member.uuid == uuid && known.boot > 0)
     }
 
-    /// Returns all members, ordered by store id.
+    /// Returns the current members, ordered by store id.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        self.state().members.values().map(|known| known.member.clone()).collect()
+        self.state().members(false)
+    }
+
+    /// Returns the former members that were removed from the cluster, ordered by store id.
+    #[must_use]
+    pub fn removed_members(&self) -> Vec<Member> {
+        self.state().members(true)
     }
 
     /// Returns the stores that have sent a valid handshake to this process.
@@ -243,10 +323,12 @@ impl Directory {
         self.state().members.values().filter(|known| known.verified).map(|known| known.member.store).collect()
     }
 
-    /// Returns the addresses and locality of `store`, if it is known.
+    /// Returns the addresses and locality of `store`, if it is a current member.
     #[must_use]
     pub fn contact(&self, store: StoreId) -> Option<Contact> {
-        self.state().members.get(&store).map(|known| known.member.contact.clone())
+        let state = self.state();
+        let known = state.members.get(&store).filter(|_| !state.removed.contains(&store));
+        known.map(|known| known.member.contact.clone())
     }
 
     /// Returns how much the locality of `store` differs from `from` (see [`Locality::diversity`]), if the store is
@@ -312,7 +394,12 @@ impl Directory {
             }
         };
         let hex = |root: &RangeDescriptor| root.encode().iter().map(|byte| format!("{byte:02x}")).collect();
-        File { version: VERSION, root: state.root.as_ref().map(hex), nodes: state.members.values().map(row).collect() }
+        File {
+            version: VERSION,
+            root: state.root.as_ref().map(hex),
+            nodes: state.members.values().map(row).collect(),
+            removed: state.removed.clone(),
+        }
     }
 
     fn notify(&self) {
@@ -329,7 +416,7 @@ fn parse(bytes: &[u8]) -> Result<State, String> {
     if file.version != VERSION {
         return Err(format!("unsupported version {} (expected {VERSION})", file.version));
     }
-    let mut state = State::default();
+    let mut state = State { removed: file.removed, ..State::default() };
     for row in file.nodes {
         let locality = if row.locality.is_empty() { Ok(Locality::default()) } else { row.locality.parse() };
         let contact = Contact {
@@ -460,6 +547,24 @@ mod tests {
     }
 
     #[test]
+    fn removed_store_stays_rejected_after_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        directory.learn(vec![member(1, 1), member(2, 2)]);
+        directory.learn_removed([StoreId(2)]);
+        directory.save().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        // The registry still lists removed nodes.
+        directory.learn(vec![member(1, 1), member(2, 2)]);
+        let removed = Removed(StoreId(2));
+        assert_eq!(directory.record_handshake(member(2, 2), 1, 10, LogSeq(0)), Err(removed.into()));
+        assert_eq!(directory.check_not_removed(StoreUuid([2; 16])), Err(removed));
+        assert_eq!(directory.check_not_removed(StoreUuid([1; 16])), Ok(()));
+        assert_eq!((directory.members(), directory.removed_members()), (vec![member(1, 1)], vec![member(2, 2)]));
+        assert_eq!(directory.contact(StoreId(2)), None);
+    }
+
+    #[test]
     fn corrupt_file_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"{").unwrap();
@@ -467,5 +572,12 @@ mod tests {
         assert!(error.contains("--join"), "{error}");
         fs::write(dir.path().join(FILE), br#"{"version":9,"root":null,"nodes":[]}"#).unwrap();
         assert!(Directory::open(dir.path()).is_err());
+    }
+
+    #[test]
+    fn file_of_an_earlier_version_has_no_removed_stores() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(FILE), br#"{"version":1,"root":null,"nodes":[]}"#).unwrap();
+        assert_eq!(Directory::open(dir.path()).unwrap().removed_members(), []);
     }
 }

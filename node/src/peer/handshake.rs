@@ -1,5 +1,6 @@
 //! The handshake that opens every stream between nodes. It verifies that both nodes belong to the same cluster and use
-//! the same maximum clock offset, and that the caller's store directory was not copied or rolled back.
+//! the same maximum clock offset, that the caller was not removed from the cluster, and that its store directory
+//! was not copied or rolled back.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -9,16 +10,48 @@ use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{ClusterId, StoreId, StoreUuid, nanoseconds};
-use tonic::{Code, Status};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status};
 
 use super::directory::{Directory, HandshakeError};
 use super::member::{Contact, Member};
 use crate::lock::lock;
 use crate::store::Identity;
 
-/// Metadata key that marks a rejection as fencing. The rejected process must exit, because its store directory is a
-/// copy or was rolled back.
+/// Metadata key that marks a rejection as fencing. Its value is [`Fence::as_str`].
 const FENCED: &str = "flotilla-fenced";
+/// Precedes the caller's store UUID in the `user-agent` header of RPCs between members.
+const USER_AGENT_PREFIX: &str = "flotilla-store/";
+
+/// The reason why a rejected process must exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fence {
+    /// Its store directory is a copy, was rolled back, or is not the registered one.
+    WrongDirectory,
+    /// Its store was removed from the cluster.
+    Removed,
+}
+
+impl Fence {
+    /// Returns the fence that `status` carries, if any.
+    pub(crate) fn of(status: &Status) -> Option<Self> {
+        let value = status.metadata().get(FENCED).filter(|_| status.code() == Code::FailedPrecondition)?;
+        Some(if *value == Self::Removed.as_str() { Self::Removed } else { Self::WrongDirectory })
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::WrongDirectory => "1",
+            Self::Removed => "removed",
+        }
+    }
+
+    fn status(self, message: String) -> Status {
+        let mut status = Status::failed_precondition(message);
+        status.metadata_mut().insert(FENCED, MetadataValue::from_static(self.as_str()));
+        status
+    }
+}
 
 /// The information that this node sends in its handshakes.
 #[derive(Debug, Clone)]
@@ -55,6 +88,11 @@ impl LocalNode {
             called_store_id: target.0,
             recovered: self.recovered.0,
         }
+    }
+
+    /// Returns the `user-agent` header that identifies this node in RPCs without a handshake.
+    pub(super) fn user_agent(&self) -> String {
+        format!("{USER_AGENT_PREFIX}{}", self.identity.uuid)
     }
 
     pub(super) fn member(&self) -> Member {
@@ -148,41 +186,44 @@ pub(crate) fn check_offset(remote_ns: u64, local_offset: Duration) -> Result<(),
 }
 
 /// Converts a handshake error to a gRPC status. Every error except an unknown store fences the caller.
-pub(super) fn rejection(error: &HandshakeError) -> Status {
-    let code = match error {
-        HandshakeError::Unknown(_) => Code::Unavailable,
+pub(crate) fn rejection(error: &HandshakeError) -> Status {
+    match error {
+        HandshakeError::Unknown(_) => Status::unavailable(error.to_string()),
+        HandshakeError::Removed(_) => Fence::Removed.status(error.to_string()),
         HandshakeError::OtherDirectory { .. } | HandshakeError::Copy { .. } | HandshakeError::Rewound { .. } => {
-            Code::FailedPrecondition
+            Fence::WrongDirectory.status(error.to_string())
         }
-    };
-    let mut status = Status::new(code, error.to_string());
-    if code == Code::FailedPrecondition {
-        mark_fenced(&mut status);
     }
-    status
 }
 
-fn mark_fenced(status: &mut Status) {
-    status.metadata_mut().insert(FENCED, tonic::metadata::MetadataValue::from_static("1"));
+/// Rejects an RPC if its caller identifies itself as a removed store. A node that is not a member yet does not identify
+/// itself. Like the handshake, this guards against mistakes and not against attackers.
+pub(super) fn check_caller(request: Request<()>, directory: &Directory) -> Result<Request<()>, Status> {
+    let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok()).unwrap_or_default();
+    if let Some(uuid) = agent.split(' ').find_map(|product| product.strip_prefix(USER_AGENT_PREFIX)?.parse().ok()) {
+        directory.check_not_removed(uuid).map_err(|removed| rejection(&removed.into()))?;
+    }
+    Ok(request)
 }
 
 /// Encodes a rejection for the Raft connection, which does not use gRPC.
 pub(super) fn rejection_to_wire(status: &Status) -> wire::Rejection {
-    wire::Rejection { code: status.code().into(), message: status.message().to_owned(), fenced: fences(status) }
+    let fence = Fence::of(status);
+    wire::Rejection {
+        code: status.code().into(),
+        message: status.message().to_owned(),
+        fenced: fence.is_some(),
+        removed: fence == Some(Fence::Removed),
+    }
 }
 
 /// Decodes a rejection that [`rejection_to_wire`] encoded.
 pub(super) fn rejection_from_wire(rejection: wire::Rejection) -> Status {
-    let mut status = Status::new(rejection.code.into(), rejection.message);
-    if rejection.fenced {
-        mark_fenced(&mut status);
+    match rejection {
+        wire::Rejection { removed: true, message, .. } => Fence::Removed.status(message),
+        wire::Rejection { fenced: true, message, .. } => Fence::WrongDirectory.status(message),
+        wire::Rejection { code, message, .. } => Status::new(code.into(), message),
     }
-    status
-}
-
-/// Returns whether `status` fences this process, which must then exit.
-pub(super) fn fences(status: &Status) -> bool {
-    status.code() == Code::FailedPrecondition && status.metadata().contains_key(FENCED)
 }
 
 pub(crate) fn malformed(error: &dyn std::fmt::Display) -> Status {
@@ -192,6 +233,15 @@ pub(crate) fn malformed(error: &dyn std::fmt::Display) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fence_survives_the_raft_connection() {
+        for fence in [Fence::WrongDirectory, Fence::Removed] {
+            let received = rejection_from_wire(rejection_to_wire(&fence.status("reason".to_owned())));
+            assert_eq!((Fence::of(&received), received.message()), (Some(fence), "reason"));
+        }
+        assert_eq!(Fence::of(&rejection_from_wire(rejection_to_wire(&Status::failed_precondition("")))), None);
+    }
 
     #[test]
     fn rejection_is_logged_once_per_caller_and_reason() {

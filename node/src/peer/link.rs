@@ -244,8 +244,8 @@ impl Link {
     }
 
     /// Fails all pending requests and closes the queues permanently.
-    pub(super) fn close(&self) {
-        self.on_raft_failure("this node is stopping");
+    pub(super) fn close(&self, reason: &str) {
+        self.on_raft_failure(reason);
         self.raft.close();
         self.heartbeats.close();
         self.liveness.close();

@@ -12,11 +12,12 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::service::InterceptorLayer;
 use tonic::transport::{Error, Server};
 
 use super::raft::server;
 use super::service::{HANDSHAKE_TIMEOUT, PeerService};
-use super::{Peers, connection};
+use super::{Peers, connection, handshake};
 
 /// Maximum number of accepted connections queued for the gRPC server, which normally takes them immediately.
 const GRPC_QUEUE_MAX: usize = 16;
@@ -30,7 +31,9 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
     let service = PeerServer::new(PeerService::new(Arc::clone(&peers)))
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(bytes_max);
+    let directory = Arc::clone(&peers.directory);
     let server = Server::builder()
+        .layer(InterceptorLayer::new(move |request| handshake::check_caller(request, &directory)))
         .http2_keepalive_interval(Some(Duration::from_secs(10)))
         .http2_keepalive_timeout(Some(Duration::from_secs(3)))
         .initial_stream_window_size(connection::STREAM_WINDOW)

@@ -14,6 +14,7 @@
 //! - A forwarded request that was never sent (`SendError::NotSent`) is distinguished from one whose outcome is
 //!   ambiguous (`SendError::Lost`).
 //! - Connections fail independently and are re-established with backoff.
+//! - A store that was removed from the cluster is no longer dialled, and its connections and RPCs are rejected.
 //! - The traffic between two idle nodes depends only on store liveness, and not on the number of ranges.
 
 mod connection;
@@ -65,7 +66,7 @@ use crate::ports::{Network, SnapshotSink};
 use crate::store::StoreHandle;
 
 pub(crate) use self::connection::connect;
-pub(crate) use self::handshake::{check_offset, malformed};
+pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
 
 /// Timeout for a unary RPC to a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -110,7 +111,7 @@ impl Peers {
     /// Creates the peer layer with no connections. Must be called within a tokio runtime.
     ///
     /// `on_fenced` is called if a peer reports that this store's directory is a copy or was rolled back. The process
-    /// must then exit.
+    /// must then exit. If a peer reports that this store was removed, that is recorded in `directory` instead.
     #[must_use]
     pub fn new(
         directory: Arc<Directory>,
@@ -172,7 +173,7 @@ impl Peers {
     /// Closes all connections and waits for their tasks to exit.
     pub async fn close(&self) {
         self.stop.cancel();
-        self.links.iter().for_each(|link| link.close());
+        self.links.iter().for_each(|link| link.close("this node is stopping"));
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -219,10 +220,8 @@ impl Peers {
             let mut client = wire::peer_client::PeerClient::new(connect(address).await?);
             client.heartbeats(stream::iter([frame])).await
         };
-        if let Ok(Err(status)) = tokio::time::timeout(RPC_TIMEOUT, handshake).await
-            && handshake::fences(&status)
-        {
-            self.fenced(status.message());
+        if let Ok(Err(status)) = tokio::time::timeout(RPC_TIMEOUT, handshake).await {
+            self.on_rejection(&status);
         }
     }
 
@@ -268,8 +267,13 @@ impl Peers {
         self.stop.is_cancelled()
     }
 
-    fn fenced(&self, reason: &str) {
-        (self.on_fenced)(reason);
+    /// Acts on a peer's rejection of this node, if it is one after which this process must exit.
+    fn on_rejection(&self, status: &Status) {
+        match Fence::of(status) {
+            Some(Fence::WrongDirectory) => (self.on_fenced)(status.message()),
+            Some(Fence::Removed) => self.directory.learn_removed(self.local_node().map(|local| local.identity.store)),
+            None => {}
+        }
     }
 
     /// Spawns a task that is cancelled when the peer layer closes.
@@ -332,14 +336,39 @@ impl Peers {
         }
     }
 
+    /// Keeps connections to `peer` open until it is removed from the cluster.
     fn link_to(self: &Arc<Self>, peer: StoreId) {
         if self.local_node().is_none_or(|local| local.identity.store == peer) || self.links.contains_key(&peer) {
             return;
         }
         let link = Arc::new(Link::new(peer, self.clock.mono()));
         self.links.insert(peer, Arc::clone(&link));
-        self.spawn(connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run));
-        self.spawn(connection::maintain(Arc::clone(self), link, ConnectionClass::Heartbeats, connection::heartbeats));
+        let raft = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run);
+        let heartbeats = connection::maintain(
+            Arc::clone(self),
+            Arc::clone(&link),
+            ConnectionClass::Heartbeats,
+            connection::heartbeats,
+        );
+        self.spawn_until_removed(peer, raft);
+        self.spawn_until_removed(peer, heartbeats);
+        let peers = Arc::clone(self);
+        self.spawn(async move {
+            peers.directory.wait_for_removal(peer).await;
+            peers.links.remove(&peer);
+            link.close("the node was removed from the cluster");
+            tracing::info!(%peer, "peer was removed from the cluster");
+        });
+    }
+
+    fn spawn_until_removed(&self, peer: StoreId, task: impl Future<Output = ()> + Send + 'static) {
+        let directory = Arc::clone(&self.directory);
+        self.spawn(async move {
+            tokio::select! {
+                () = task => {}
+                _ = directory.wait_for_removal(peer) => {}
+            }
+        });
     }
 
     fn metrics(&self, peer: StoreId) -> Arc<PeerMetrics> {

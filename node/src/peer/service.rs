@@ -73,6 +73,7 @@ impl Peer for PeerService {
                 let frame = tokio::select! {
                     frame = frames.message() => frame,
                     () = peers.stop.cancelled() => return None,
+                    removed = peers.directory.wait_for_removal(caller.store) => Err(rejection(&removed.into())),
                 };
                 let frame = match frame {
                     Ok(Some(frame)) => frame,
@@ -315,7 +316,7 @@ mod tests {
     use crate::clock::NodeClock;
     use crate::fixture::range_on;
     use crate::peer::directory::Directory;
-    use crate::peer::handshake::LocalNode;
+    use crate::peer::handshake::{Fence, LocalNode};
 
     #[tokio::test]
     async fn misdirected_handshake_updates_address_without_registry_refresh() {
@@ -331,6 +332,28 @@ mod tests {
         assert!(!unknown.has_changed().unwrap());
         peers.admit(Some(LocalNode::local(4, 4).handshake(StoreId(1)))).unwrap_err();
         assert!(unknown.has_changed().unwrap(), "an unknown caller may have just joined");
+    }
+
+    #[tokio::test]
+    async fn rpcs_from_a_removed_store_are_rejected() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let [caller, callee] = dirs.each_ref().map(|dir| {
+            let clock = Arc::new(NodeClock::new(Duration::ZERO));
+            Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {})
+        });
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        caller.directory.learn(vec![LocalNode::local(2, listener.local_addr().unwrap().port()).member()]);
+        assert!(caller.local_node.set(LocalNode::local(1, 1)).is_ok());
+        callee.directory.learn(vec![LocalNode::local(1, 1).member()]);
+        tokio::spawn(crate::peer::serve(Arc::clone(&callee), listener));
+        let root = || {
+            let rpc =
+                |mut client: wire::peer_client::PeerClient<_>| async move { client.root(wire::RootRequest {}).await };
+            caller.call(StoreId(2), Duration::from_secs(60), rpc)
+        };
+        root().await.unwrap();
+        callee.directory.learn_removed([StoreId(1)]);
+        assert_eq!(Fence::of(&root().await.unwrap_err()), Some(Fence::Removed));
     }
 
     #[tokio::test]

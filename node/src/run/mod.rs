@@ -32,7 +32,7 @@ use crate::clock::NodeClock;
 use crate::cluster::{InitHandler, InitRejected, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::observability::http;
-use crate::peer::directory::{Directory, DirectoryError};
+use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
 use crate::rpc::{self, ServeError};
@@ -73,6 +73,9 @@ pub enum NodeError {
     /// A peer reported that another process runs, or ran, on a newer copy of this data directory. Exit code 3.
     #[error("{0}")]
     Fenced(String),
+    /// The node was decommissioned and removed from its cluster. Exit code 7.
+    #[error("{0}")]
+    Removed(String),
     /// The gRPC services could not be set up. Exit code 1.
     #[error(transparent)]
     Serve(#[from] ServeError),
@@ -90,6 +93,7 @@ impl NodeError {
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
             Self::Listen { .. } | Self::Serve(_) | Self::Thread(_) => 1,
+            Self::Removed(_) => 7,
         }
     }
 }
@@ -101,7 +105,7 @@ pub enum Progress {
     Fresh,
     /// The node is a member of this cluster and its store is open.
     Member(ClusterId),
-    /// The node stopped because of the given error.
+    /// The node cannot continue, for the given reason.
     Ended(String),
 }
 
@@ -125,7 +129,8 @@ impl Node {
     /// [`Node::progress`]. To export metrics, install the recorder first and pass its handle.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, an address cannot be bound, or the data directory cannot be used.
+    /// Fails if the configuration is invalid, an address cannot be bound, the data directory cannot be used, or the
+    /// node knows that it was removed from its cluster.
     pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
         let client_listener = listen("clients", &config.listen).await?;
@@ -140,6 +145,11 @@ impl Node {
             Ok((opened, Directory::open(&store_path)?))
         })
         .await??;
+        if let Opened::Store(dir) = &opened
+            && directory.is_removed(dir.identity().store)
+        {
+            return Err(NodeError::Removed(Removed(dir.identity().store).to_string()));
+        }
 
         let addresses = [address_of(&client_listener)?, address_of(&peer_listener)?];
         let http_address = http_listener.as_ref().map(address_of).transpose()?;
@@ -245,7 +255,8 @@ impl Node {
         self.context.init_handler().init().await
     }
 
-    /// Waits until the node stops on its own, which happens only on an error. [`Node::stop`] then returns that error.
+    /// Waits until the node stops on its own, because of an error or because it was removed from the cluster. Call
+    /// [`Node::stop`] next, which returns the reason.
     pub async fn ended(&mut self) {
         let has_ended = |progress: &Progress| matches!(progress, Progress::Ended(_));
         // An error means that the sender was dropped, so the lifecycle task has ended too.
@@ -301,7 +312,9 @@ impl Lifecycle {
     ) -> Result<(), NodeError> {
         let result = self.run_member(opened, init_requests, &progress, fenced, stop).await;
         if let Err(error) = &result {
-            tracing::error!(%error, "node is stopping because of an error");
+            if !matches!(error, NodeError::Removed(_)) {
+                tracing::error!(%error, "node is stopping because of an error");
+            }
             progress.send_replace(Progress::Ended(error.to_string()));
         }
         result
@@ -322,7 +335,7 @@ impl Lifecycle {
                 let init_handler = context.init_handler();
                 let member = become_member(&fresh, contact, &config.join, peers, init_handler, init_requests);
                 let (membership, init_reply) = tokio::select! {
-                    member = member => member,
+                    member = member => member.map_err(NodeError::Removed)?,
                     () = stop.cancelled() => return Ok(()),
                 };
                 let directory = Arc::clone(directory);
@@ -341,10 +354,16 @@ impl Lifecycle {
         let member = member?;
         self.context.set_member(&member);
         progress.send_replace(Progress::Member(cluster));
+        let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {
             () = stop.cancelled() => Ok(()),
-            reason = fenced.wait_for(Option::is_some) => {
-                Err(NodeError::Fenced(reason.ok().and_then(|reason| reason.clone()).unwrap_or_default()))
+            reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            removed = self.directory.wait_for_removal(member.store.store()) => {
+                tracing::info!("node was removed from the cluster; finishing the requests in flight");
+                progress.send_replace(Progress::Ended(removed.to_string()));
+                // `Node::stop` lets the clients' requests finish first, and they need the router.
+                stop.cancelled().await;
+                Err(NodeError::Removed(removed.to_string()))
             }
         };
         member.stop().await?;

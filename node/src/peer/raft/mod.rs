@@ -90,7 +90,7 @@ mod tests {
     use super::*;
     use crate::clock::NodeClock;
     use crate::peer::directory::Directory;
-    use crate::peer::handshake::{LocalNode, fences};
+    use crate::peer::handshake::{Fence, LocalNode};
     use crate::peer::link::Link;
     use crate::peer::{Peers, serve};
 
@@ -141,12 +141,16 @@ mod tests {
         tokio::spawn(serve(Arc::clone(&there), listener));
         let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2), std::time::Duration::ZERO)));
         let status = call().await;
-        assert!(status.message().contains("not known") && !fences(&status), "{status}");
+        assert!(status.message().contains("not known") && Fence::of(&status).is_none(), "{status}");
         let copy = LocalNode::local(1, 1).member();
         there.directory.learn(vec![copy.clone()]);
         there.directory.record_handshake(copy, 2, 7, LogSeq(0)).unwrap();
         let status = call().await;
-        assert!(fences(&status), "a higher boot count was seen for this store: {status}");
+        assert_eq!(
+            Fence::of(&status),
+            Some(Fence::WrongDirectory),
+            "a higher boot count was seen for this store: {status}"
+        );
     }
 
     #[test]

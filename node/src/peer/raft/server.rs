@@ -44,6 +44,9 @@ const ACK_DELAY: Duration = Duration::from_millis(20);
 /// A connection is closed after this long without a frame. The timeout is generous, because a client with a stalled log
 /// disk sends nothing but still waits for responses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the open connection of a removed node is still served, so that the node can complete the requests of its
+/// clients. Its Raft messages are harmless, because no range has it as a member.
+const REMOVAL_GRACE: Duration = Duration::from_secs(10);
 
 type FrameReader<'a> = FramedRead<ReadHalf<'a>, ProtoCodec<wire::RaftFrame>>;
 type ResponseWriter<'a> = FramedWrite<WriteHalf<'a>, ProtoCodec<wire::RaftFrameResponse>>;
@@ -59,6 +62,7 @@ pub(in crate::peer) async fn serve(peers: Arc<Peers>, mut connection: TcpStream)
             tokio::select! {
                 ended = accepted.receive_frames(&mut frames) => ended,
                 () = accepted.send_responses(&mut responses) => Ok(()),
+                rejection = accepted.reject_after_removal() => Err(rejection),
             }
         }
         Err(status) => Err(status),
@@ -174,6 +178,13 @@ impl Connection {
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);
             }
         }
+    }
+
+    /// Waits until the caller was removed from the cluster and its grace period has ended.
+    async fn reject_after_removal(&self) -> Status {
+        let removed = self.peers.directory.wait_for_removal(self.caller.store).await;
+        sleep(REMOVAL_GRACE).await;
+        handshake::rejection(&removed.into())
     }
 
     /// Sends queued responses until the connection fails.
