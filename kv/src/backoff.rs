@@ -31,15 +31,17 @@ impl JitterRng {
     }
 }
 
-/// The backoff state of one retry loop.
+/// The backoff state of one retry loop. See [`crate::Router::back_off`].
 #[derive(Debug, Clone)]
-pub(crate) struct Backoff {
+pub struct Backoff {
     next: Duration,
     max: Duration,
 }
 
 impl Backoff {
-    pub(crate) const fn new(min: Duration, max: Duration) -> Self {
+    /// Returns a backoff whose delay starts at `min` and doubles up to `max`.
+    #[must_use]
+    pub const fn new(min: Duration, max: Duration) -> Self {
         Self { next: min, max }
     }
 

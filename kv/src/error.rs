@@ -171,7 +171,7 @@ pub enum KvError {
     /// The transaction exceeded the maximum age and has no effects.
     #[error(
         "the transaction is older than {max:?} and was rolled back: shorten it, or raise --txn-age-max \
-         (which is capped at half of --gc-ttl)"
+         (which is capped at half of the setting gc.ttl)"
     )]
     TxnTooOld {
         /// The maximum age.

@@ -47,6 +47,7 @@ mod txn;
 mod write;
 
 pub use admin::Halves;
+pub use backoff::Backoff;
 pub use error::{KvError, RetryReason};
 pub use ports::{Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;

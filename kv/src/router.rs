@@ -1,12 +1,12 @@
 //! The [`Router`] type, its configuration and its shared state.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use flotilla_types::{Key, RangeDescriptor, RequestId, StoreId};
+use flotilla_types::{Key, RangeDescriptor, RequestId, StoreId, nanoseconds};
 
-use crate::backoff::JitterRng;
+use crate::backoff::{Backoff, JitterRng};
 use crate::cache::RangeCache;
 use crate::replicas::Replicas;
 use crate::txn::limiter::CleanupLimiter;
@@ -70,6 +70,8 @@ pub(crate) struct Shared {
     pub(crate) cleanup_limiter: CleanupLimiter,
     /// The counter part of the next request id.
     request_counter: AtomicU32,
+    /// A limit on `TxnConfig::age_max`, in nanoseconds.
+    txn_age_cap: AtomicU64,
 }
 
 impl Router {
@@ -98,6 +100,7 @@ impl Router {
             waits,
             cleanup_limiter,
             request_counter,
+            txn_age_cap: AtomicU64::new(u64::MAX),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -118,6 +121,22 @@ impl Router {
         let descriptor = self.shared.cache.owner(key)?;
         let leader = self.shared.replicas.leader(descriptor.range)?;
         Some((descriptor, leader))
+    }
+
+    /// Limits the age of transactions, including open ones, to `cap` if that is below [`TxnConfig::age_max`]. Replaces
+    /// the previous cap.
+    pub fn cap_txn_age(&self, cap: Duration) {
+        self.shared.txn_age_cap.store(nanoseconds(cap), Ordering::Relaxed);
+    }
+
+    /// Returns the maximum age of a transaction.
+    pub(crate) fn txn_age_max(&self) -> Duration {
+        self.shared.config.txn.age_max.min(Duration::from_nanos(self.shared.txn_age_cap.load(Ordering::Relaxed)))
+    }
+
+    /// Sleeps for the next delay of `backoff`, with jitter from the router's seed.
+    pub async fn back_off(&self, backoff: &mut Backoff) {
+        self.shared.clock.sleep(backoff.next_delay(&self.shared.rng)).await;
     }
 
     /// Returns the clock that deadlines refer to.

@@ -1,6 +1,27 @@
 //! Cluster-wide state and the services that act on it. All of it is stored in the system keyspace and changed by
 //! transactions.
+//!
+//! - [`records`] reads and writes JSON records and retries transactions. The other modules build on it.
+//! - [`settings`] defines, validates and stores the cluster settings and their history.
+//! - [`events`] is the event log.
+//! - [`jobs`] runs long operations that survive the failure of a node.
+//! - [`nodes`] stores the lifecycle stage of each node.
+//!
+//! # Invariants
+//!
+//! - The crate does no I/O of its own and depends on no async runtime. It reaches the cluster and the clock through a
+//!   [`Router`](flotilla_kv::Router), and background work is a future that the caller runs. The node and the simulator
+//!   therefore run the same code. Every `deadline` is an instant on [`Clock::mono`](flotilla_kv::Clock::mono).
+//! - An idle cluster writes nothing. Polling uses non-transactional reads, which do not wake the system range.
+//! - A write can end with an ambiguous error. Every operation is idempotent, or says how to repeat it safely.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod error;
+pub mod events;
+pub mod jobs;
 pub mod nodes;
+pub mod records;
+pub mod settings;
+
+pub use error::SystemError;

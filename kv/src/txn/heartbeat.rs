@@ -95,7 +95,7 @@ impl Heartbeat {
             if let Either::Right(_) = select(router.shared.clock.sleep(INTERVAL), pin!(self.stopped())).await {
                 return;
             }
-            let too_old = meta.min_ts.plus(router.shared.config.txn.age_max);
+            let too_old = meta.min_ts.plus(router.txn_age_max());
             if router.shared.clock.now().is_ok_and(|now| now > too_old) {
                 return self.roll_back(router, meta).await;
             }

@@ -439,7 +439,7 @@ impl Txn {
     /// Fails if the transaction exceeds the maximum age, either now or at timestamp `at`. Historical transactions are
     /// exempt: they block nothing, and can run until GC reaches their timestamp.
     fn check_age(&self, at: Timestamp) -> Result<(), KvError> {
-        let max = self.router.shared.config.txn.age_max;
+        let max = self.router.txn_age_max();
         let Some(timestamps) = self.timestamps.filter(|_| self.options.as_of.is_none()) else { return Ok(()) };
         let now = self.router.shared.clock.now().unwrap_or_default();
         if now.max(at) <= timestamps.started.plus(max) { Ok(()) } else { Err(KvError::TxnTooOld { max }) }

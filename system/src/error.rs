@@ -1,0 +1,62 @@
+//! The error type of this crate.
+
+use flotilla_kv::KvError;
+use flotilla_types::Key;
+use thiserror::Error;
+
+/// A failed operation on the cluster's system state.
+///
+/// The operation had no effect, unless the error is [`KvError::Ambiguous`].
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SystemError {
+    /// A request to the system keyspace failed. See [`SystemError::is_transient`].
+    #[error(transparent)]
+    Kv(#[from] KvError),
+    /// The request is malformed or out of bounds. The caller must change it.
+    #[error("{0}")]
+    Invalid(String),
+    /// No node has the requested id.
+    #[error("{0}")]
+    NodeNotFound(String),
+    /// No job has the requested id.
+    #[error("job {0} does not exist, or finished longer ago than the setting jobs.retention")]
+    JobNotFound(u64),
+    /// The request is well-formed, but the current state of the cluster does not allow it.
+    #[error("{0}")]
+    Rejected(String),
+    /// A stored record cannot be decoded. An operator must intervene.
+    #[error("the system record {key} is corrupt, or was written by an incompatible version: {message}")]
+    Corrupt {
+        /// The key of the record.
+        key: Key,
+        /// The reason why decoding failed.
+        message: String,
+    },
+    /// The job was paused, cancelled or adopted by another node. Its code must return this error without doing more.
+    #[error("the job was paused, cancelled or adopted by another node")]
+    JobInterrupted,
+}
+
+impl SystemError {
+    /// Returns whether the same operation may succeed later without anybody's intervention.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        matches!(
+            self,
+            Self::Kv(
+                KvError::Ambiguous { .. }
+                    | KvError::CommitUnknown { .. }
+                    | KvError::Unavailable { .. }
+                    | KvError::DeadlineExceeded { .. }
+                    | KvError::Overloaded { .. }
+                    | KvError::DiskFull { .. }
+                    | KvError::FutureTimestamp { .. }
+                    | KvError::GenerationMismatch { .. }
+                    | KvError::RetryTxn { .. }
+                    | KvError::TxnAborted { .. }
+                    | KvError::Locked(_)
+                    | KvError::Clock(_)
+            )
+        )
+    }
+}

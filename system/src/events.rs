@@ -1,0 +1,273 @@
+//! The event log: an append-only, time-ordered record of what happened in the cluster.
+//!
+//! Each event is one record, keyed by its time, the node that recorded it and a sequence number. Writers therefore
+//! never conflict, and repeating a write is harmless. There are two ways to add an event:
+//!
+//! - [`EventLog::append`] writes it in the caller's transaction, so it exists exactly if the change that it describes
+//!   was committed.
+//! - [`EventLog::record`] never blocks. It puts the event into a bounded queue, which the [`EventWriter`] writes in
+//!   batches. The event is lost if the queue is full or the node crashes first.
+//!
+//! Events of different nodes are ordered by their clocks, and an event may become visible after a later one.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use flotilla_kv::{Backoff, Router};
+use flotilla_types::{BatchOp, Key, KeySpan, NodeId, RangeId, Row, StoreId, Write, nanoseconds};
+use futures::StreamExt;
+use futures::channel::mpsc;
+use serde::{Deserialize, Serialize};
+
+use crate::SystemError;
+use crate::records::{self, Order, Transaction};
+
+const PREFIX: &str = "events/";
+/// Maximum number of events that wait to be written.
+const QUEUE_MAX: usize = 4096;
+const BATCH_MAX: usize = 256;
+/// Longer messages are truncated, which bounds the size of the queue and of the log.
+const MESSAGE_BYTES_MAX: usize = 2048;
+/// Pause after each batch. It limits a node to a few writes per second, however many events it records.
+const BATCH_PAUSE: Duration = Duration::from_millis(200);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Something that happened in the cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Event {
+    /// When the event was recorded, in nanoseconds since the Unix epoch. Set by the log.
+    pub time: u64,
+    /// The node that recorded the event. Set by the log.
+    pub node: NodeId,
+    /// The type of the event, as `subject.verb`: for example `node.joined`.
+    pub kind: String,
+    /// The range concerned, if any.
+    pub range: Option<RangeId>,
+    /// The store concerned, if any.
+    pub store: Option<StoreId>,
+    /// The id of the job concerned, if any.
+    pub job: Option<u64>,
+    /// A description for people.
+    pub message: String,
+}
+
+impl Event {
+    /// Returns an event that concerns no particular range, store or job.
+    pub fn new(kind: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { kind: kind.into(), message: message.into(), ..Self::default() }
+    }
+
+    /// Sets the range concerned.
+    #[must_use]
+    pub fn with_range(self, range: RangeId) -> Self {
+        Self { range: Some(range), ..self }
+    }
+
+    /// Sets the store concerned.
+    #[must_use]
+    pub fn with_store(self, store: StoreId) -> Self {
+        Self { store: Some(store), ..self }
+    }
+}
+
+/// Selects events. An event must match all fields that are set.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct EventFilter {
+    /// A kind, such as `job.failed`, or the part before a dot, such as `job`.
+    pub kind: Option<String>,
+    /// The range concerned.
+    pub range: Option<RangeId>,
+    /// The node that recorded the event, or whose store it concerns.
+    pub node: Option<NodeId>,
+    /// The id of the job concerned.
+    pub job: Option<u64>,
+    /// The maximum age.
+    pub since: Option<Duration>,
+}
+
+impl EventFilter {
+    /// Checks every field except `since`, which limits the scanned span instead.
+    fn matches(&self, event: &Event) -> bool {
+        let is_kind = |kind| event.kind.strip_prefix(kind).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
+        self.kind.as_deref().is_none_or(is_kind)
+            && self.range.is_none_or(|range| event.range == Some(range))
+            && self.node.is_none_or(|node| event.node == node || event.store == Some(node.into()))
+            && self.job.is_none_or(|job| event.job == Some(job))
+    }
+}
+
+/// One node's handle for adding events. Cloning is cheap.
+#[derive(Clone)]
+pub struct EventLog {
+    router: Router,
+    node: NodeId,
+    /// Distinguishes the keys of events with the same time.
+    sequence: Arc<AtomicU64>,
+    /// Shared rather than cloned, because every clone of a sender raises the channel's capacity.
+    queue: Arc<Mutex<mpsc::Sender<(Key, Event)>>>,
+}
+
+impl EventLog {
+    /// Returns the log of `node`, and the writer that the caller must run for [`EventLog::record`] to have an effect.
+    #[must_use]
+    pub fn new(router: Router, node: NodeId) -> (Self, EventWriter) {
+        let (sender, queue) = mpsc::channel(QUEUE_MAX);
+        let writer = EventWriter { router: router.clone(), queue };
+        (Self { router, node, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
+    }
+
+    /// Returns the node on whose behalf this log records events.
+    #[must_use]
+    pub const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// Queues an event without blocking. If the queue is full, the event is dropped and counted.
+    pub fn record(&self, event: Event) {
+        let entry = self.stamp(event);
+        if self.queue.lock().unwrap_or_else(PoisonError::into_inner).try_send(entry).is_err() {
+            count_dropped(1);
+        }
+    }
+
+    /// Writes an event as part of `txn`.
+    ///
+    /// # Errors
+    /// Fails if the transaction step fails.
+    pub async fn append(&self, txn: &Transaction, event: Event) -> Result<(), SystemError> {
+        let (key, event) = self.stamp(event);
+        txn.put(&key, &event).await
+    }
+
+    /// Stops queueing events. The writer finishes once it has written those that are queued.
+    pub fn close(&self) {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner).close_channel();
+    }
+
+    fn stamp(&self, mut event: Event) -> (Key, Event) {
+        (event.time, event.node) = (records::now(&self.router), self.node);
+        let end = (0..=MESSAGE_BYTES_MAX).rfind(|end| event.message.is_char_boundary(*end));
+        event.message.truncate(end.unwrap_or_default());
+        let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);
+        (records::key(PREFIX, &[event.time, self.node.0, sequence]), event)
+    }
+}
+
+/// Writes the events that [`EventLog::record`] queues.
+pub struct EventWriter {
+    router: Router,
+    queue: mpsc::Receiver<(Key, Event)>,
+}
+
+impl EventWriter {
+    /// Runs until the log is closed or dropped. Writes nothing while there are no events. While the system range is
+    /// unavailable, it retries the current batch and the queue fills up.
+    pub async fn run(self) {
+        let (router, mut batches) = (self.router, self.queue.ready_chunks(BATCH_MAX));
+        let mut not_before = Duration::ZERO;
+        while let Some(batch) = batches.next().await {
+            router.clock().sleep(not_before.saturating_sub(router.clock().mono())).await;
+            let mut backoff = Backoff::new(BATCH_PAUSE, WRITE_TIMEOUT);
+            while let Err(error) = write_batch(&router, &batch).await {
+                if !error.is_transient() {
+                    tracing::warn!(%error, events = batch.len(), "cannot write to the event log; dropping events");
+                    count_dropped(batch.len());
+                    break;
+                }
+                tracing::debug!(%error, "cannot write to the event log; retrying");
+                router.back_off(&mut backoff).await;
+            }
+            not_before = router.clock().mono() + BATCH_PAUSE;
+        }
+    }
+}
+
+async fn write_batch(router: &Router, batch: &[(Key, Event)]) -> Result<(), SystemError> {
+    let put = |(key, event): &(Key, Event)| Ok(BatchOp::Put { key: key.clone(), value: records::encode(event)? });
+    let ops = batch.iter().map(put).collect::<Result<_, SystemError>>()?;
+    router.write(router.request_id()?, Write::Batch { ops }, router.clock().mono() + WRITE_TIMEOUT).await?;
+    Ok(())
+}
+
+fn count_dropped(events: usize) {
+    metrics::counter!("flotilla_events_dropped_total").increment(events as u64);
+}
+
+/// Returns the lowest key of the events that are at most `age` old.
+fn first_key_within(router: &Router, age: Duration) -> Key {
+    records::key(PREFIX, &[records::now(router).saturating_sub(nanoseconds(age))])
+}
+
+/// Returns the newest `limit` events that match `filter`, oldest first.
+///
+/// # Errors
+/// Fails if the system range is unavailable or a record is corrupt.
+pub async fn list(
+    router: &Router,
+    filter: &EventFilter,
+    limit: usize,
+    deadline: Duration,
+) -> Result<Vec<Event>, SystemError> {
+    let mut span = records::span(PREFIX);
+    if let Some(age) = filter.since {
+        span.start = first_key_within(router, age);
+    }
+    let mut events = Vec::new();
+    let collect = |row: &Row| {
+        if events.len() == limit {
+            return Ok(ControlFlow::Break(()));
+        }
+        events.extend(Some(records::decode(row)?).filter(|event| filter.matches(event)));
+        Ok(ControlFlow::Continue(()))
+    };
+    records::visit(router, span, Order::Descending, deadline, collect).await?;
+    events.reverse();
+    Ok(events)
+}
+
+/// Deletes the events that are older than `retention` or not among the newest `count_max`. Writes nothing if there are
+/// none. Several nodes may call this concurrently.
+///
+/// # Errors
+/// Fails if the system range is unavailable. Some of the events may have been deleted, oldest first.
+pub async fn trim(router: &Router, retention: Duration, count_max: u32, deadline: Duration) -> Result<(), SystemError> {
+    let (all, oldest_kept) = (records::span(PREFIX), first_key_within(router, retention));
+    let (mut kept, mut expired) = (0, None);
+    let find_newest_expired = |row: &Row| {
+        if kept == count_max || row.key < oldest_kept {
+            expired = Some(KeySpan { start: all.start.clone(), end: row.key.next() });
+            return Ok(ControlFlow::Break(()));
+        }
+        kept += 1;
+        Ok(ControlFlow::Continue(()))
+    };
+    records::visit(router, all.clone(), Order::Descending, deadline, find_newest_expired).await?;
+    while let Some(span) = expired {
+        let deleted = router.delete_range(router.request_id()?, span.clone(), 0, deadline).await?;
+        expired = deleted.resume.map(|start| KeySpan { start, end: span.end });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kind_matches_whole_components() {
+        let matches = |kind: &str| {
+            EventFilter { kind: Some(kind.to_owned()), ..EventFilter::default() }.matches(&Event::new("job.failed", ""))
+        };
+        assert_eq!(["job.failed", "job", "jo", "job.fail", "failed"].map(matches), [true, true, false, false, false]);
+    }
+
+    #[test]
+    fn a_node_matches_as_recorder_and_as_subject() {
+        let event = Event { node: NodeId(1), ..Event::new("node.joined", "").with_store(StoreId(2)) };
+        let matches = |node| EventFilter { node: Some(NodeId(node)), ..EventFilter::default() }.matches(&event);
+        assert_eq!([1, 2, 3].map(matches), [true, true, false]);
+    }
+}

@@ -1,0 +1,240 @@
+//! Adopts jobs and runs them under a lease.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::time::Duration;
+
+use flotilla_kv::Backoff;
+use flotilla_types::nanoseconds;
+use futures::future::select;
+use futures::{FutureExt, StreamExt, stream};
+use tracing::Instrument;
+
+use super::context::{JobContext, JobKind, JobUpdate, UPDATE_TIMEOUT};
+use super::job::{Job, JobId, JobState, Lease, UNFINISHED};
+use super::store::Jobs;
+use crate::{SystemError, records};
+
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+/// The limits and intervals of a [`JobRunner`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RunnerConfig {
+    /// How long a lease lasts, and so how long the jobs of a crashed node stand still. Renewed after a third of it.
+    pub lease_duration: Duration,
+    /// How often the node looks for jobs to adopt, and checks whether its own have been paused or cancelled.
+    pub poll_interval: Duration,
+    /// The maximum number of jobs that the node runs at a time. Must not be zero.
+    pub running_max: usize,
+}
+
+impl Default for RunnerConfig {
+    fn default() -> Self {
+        Self { lease_duration: Duration::from_secs(15), poll_interval: Duration::from_secs(2), running_max: 16 }
+    }
+}
+
+/// Runs jobs on one node. It leaves jobs of unregistered kinds to other nodes, which may run a newer version.
+pub struct JobRunner {
+    jobs: Jobs,
+    config: RunnerConfig,
+    kinds: BTreeMap<&'static str, Box<dyn JobKind>>,
+}
+
+impl JobRunner {
+    /// Returns a runner without kinds. There must be at most one for `jobs` and its clones.
+    #[must_use]
+    pub fn new(jobs: Jobs, config: RunnerConfig) -> Self {
+        assert!(config.running_max > 0, "a job runner needs room for at least one job");
+        Self { jobs, config, kinds: BTreeMap::new() }
+    }
+
+    /// Registers the code for jobs of kind `name`. The name is stored in job records, so it must never change.
+    pub fn register(&mut self, name: &'static str, kind: impl JobKind) {
+        assert!(self.kinds.insert(name, Box::new(kind)).is_none(), "job kind {name} is registered twice");
+    }
+
+    /// Adopts and runs jobs for ever. They run inside this future, so dropping it stops them all.
+    pub async fn run(self) {
+        let runner = &self;
+        // The stream is polled only while there is room, so no job is adopted that cannot start.
+        let adopted = stream::repeat(()).then(|()| runner.next_job());
+        adopted.for_each_concurrent(self.config.running_max, |job| runner.execute(job)).await;
+    }
+
+    fn now(&self) -> u64 {
+        records::now(&self.jobs.router)
+    }
+
+    fn deadline(&self) -> Duration {
+        self.jobs.router.clock().mono() + UPDATE_TIMEOUT
+    }
+
+    fn new_lease(&self) -> Lease {
+        Lease { node: self.jobs.events.node(), expires: self.now() + nanoseconds(self.config.lease_duration) }
+    }
+
+    /// Waits until this node has adopted a job.
+    async fn next_job(&self) -> Job {
+        loop {
+            match self.adopt_any().await {
+                Ok(Some(job)) => return job,
+                Ok(None) => {}
+                Err(error) if error.is_transient() => tracing::debug!(%error, "cannot look for jobs; retrying"),
+                Err(error) => tracing::error!(%error, "cannot look for jobs"),
+            }
+            select(self.jobs.runner.notified(), self.jobs.router.clock().sleep(self.config.poll_interval)).await;
+        }
+    }
+
+    /// Adopts the oldest job that needs an owner. Starts no transaction if there is none.
+    async fn adopt_any(&self) -> Result<Option<Job>, SystemError> {
+        if !self.jobs.runner.is_adopting() {
+            return Ok(None);
+        }
+        for job in self.jobs.unfinished(self.deadline()).await? {
+            if self.kinds.contains_key(job.kind.as_str())
+                && job.is_adoptable(self.now())
+                && let Some(job) = self.adopt(job.id).await?
+            {
+                return Ok(Some(job));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Takes the lease of a job, unless another node was faster. After an ambiguous commit, nobody runs the job until
+    /// that lease expires.
+    async fn adopt(&self, id: JobId) -> Result<Option<Job>, SystemError> {
+        records::transact(&self.jobs.router, self.deadline(), |txn| async move {
+            let (before, now) = (txn.get_for_update::<Job>(&id.key(UNFINISHED)).await?, self.now());
+            let Some(before) = before.filter(|job| job.is_adoptable(now)) else { return Ok(None) };
+            let mut job = before.clone();
+            job.adopt(self.new_lease(), now);
+            self.jobs.save(&txn, Some(&before), &job).await?;
+            Ok(Some(job))
+        })
+        .await
+    }
+
+    /// Runs an adopted job until it finishes, is paused, or is lost to another node.
+    async fn execute(&self, job: Job) {
+        let span = tracing::info_span!("job", id = job.id.0, kind = job.kind);
+        let _running = RunningGauge::increment();
+        let run = async {
+            tracing::info!(epoch = job.epoch, state = job.state.as_str(), "adopted a job");
+            match self.run_while_owned(job).await {
+                Ok(()) | Err(SystemError::JobInterrupted) => {}
+                Err(error) => tracing::info!(%error, "cannot renew the job's lease; it will be adopted again"),
+            }
+        };
+        run.instrument(span).await;
+    }
+
+    async fn run_while_owned(&self, mut job: Job) -> Result<(), SystemError> {
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        while job.lease.is_some() {
+            let context = JobContext { jobs: self.jobs.clone(), job };
+            select(pin!(self.attempt(&context, &mut backoff)), pin!(self.keep_lease(&context.job))).await;
+            // The job's code has stopped. Whatever the reason was, the stored record decides what happens next.
+            let renew_or_release = |job: &mut Job| {
+                let continues = job.state != JobState::Paused && self.jobs.runner.is_adopting();
+                job.lease = continues.then(|| self.new_lease());
+            };
+            let Job { id, epoch, .. } = context.job;
+            job = self.jobs.update_owned(id, epoch, self.deadline(), renew_or_release).await?;
+            if job.checkpoint != context.job.checkpoint || job.state != context.job.state {
+                backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+            }
+        }
+        Ok(())
+    }
+
+    /// Calls the job's code once and records the result. After a transient error, waits before it returns.
+    async fn attempt(&self, context: &JobContext, backoff: &mut Backoff) {
+        let job = &context.job;
+        let recorded = match self.call(context).await {
+            Ok(()) => context.update(JobUpdate::default().finish()).await,
+            Err(error) if error.is_transient() || error == SystemError::JobInterrupted => Err(error),
+            Err(error) => {
+                tracing::warn!(%error, state = job.state.as_str(), "job failed");
+                self.update_unless_interrupted(job, |job| job.fail(&error.to_string(), self.now())).await
+            }
+        };
+        let error = match recorded {
+            Ok(()) | Err(SystemError::JobInterrupted) => return,
+            Err(error) => error,
+        };
+        tracing::info!(%error, "job hit a transient error; retrying");
+        metrics::counter!("flotilla_job_retries_total", "kind" => job.kind.clone()).increment(1);
+        let report = |job: &mut Job| job.progress.status = format!("retrying after an error: {error}");
+        // The status is only informative, and the cause of the error may well prevent this write too.
+        let _ = self.update_unless_interrupted(job, report).await;
+        self.jobs.router.back_off(backoff).await;
+    }
+
+    /// Calls `resume` or `clean_up`. A panic fails the job: otherwise it would stop the runner of every node in turn.
+    async fn call(&self, context: &JobContext) -> Result<(), SystemError> {
+        let kind = &self.kinds[context.job.kind.as_str()];
+        let call = async {
+            match context.job.state {
+                JobState::Cancelling => kind.clean_up(context).await,
+                _ => kind.resume(context).await,
+            }
+        };
+        let panicked = |_| Err(SystemError::Rejected("the job panicked; see the log of its node".to_owned()));
+        AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(panicked)
+    }
+
+    /// Applies `change` to the stored record, unless its state is no longer that of `job`.
+    async fn update_unless_interrupted(&self, job: &Job, change: impl Fn(&mut Job)) -> Result<(), SystemError> {
+        let change = |stored: &mut Job| {
+            if stored.state == job.state {
+                change(stored);
+            }
+        };
+        self.jobs.update_owned(job.id, job.epoch, self.deadline(), change).await.map(drop)
+    }
+
+    /// Renews the lease of `job`, and returns when its code must stop: when its state or owner has changed, this node
+    /// declines jobs, or the lease has expired because the system range is unreachable.
+    async fn keep_lease(&self, job: &Job) {
+        let clock = self.jobs.router.clock();
+        let mut lease = job.lease;
+        // HAZARD: a clock that is off makes two owners overlap for longer. The epoch still fences the former one.
+        let remaining = |lease: Lease| Duration::from_nanos(lease.expires.saturating_sub(self.now()));
+        while let Some(held) = lease.filter(|lease| !remaining(*lease).is_zero() && self.jobs.runner.is_adopting()) {
+            clock.sleep(self.config.poll_interval.min(remaining(held))).await;
+            let deadline = clock.mono() + remaining(held);
+            let stored = if remaining(held) < self.config.lease_duration * 2 / 3 {
+                self.jobs.update_owned(job.id, job.epoch, deadline, |job| job.lease = Some(self.new_lease())).await
+            } else {
+                self.jobs.get(job.id, deadline).await
+            };
+            match stored {
+                Ok(stored) if stored.is_owned_at(job.epoch) && stored.state == job.state => lease = stored.lease,
+                Err(error) if error.is_transient() => tracing::debug!(%error, "cannot check the job's lease; retrying"),
+                Ok(_) | Err(_) => return,
+            }
+        }
+    }
+}
+
+/// Counts a job in `flotilla_jobs_running` for as long as it exists.
+struct RunningGauge(metrics::Gauge);
+
+impl RunningGauge {
+    fn increment() -> Self {
+        let gauge = metrics::gauge!("flotilla_jobs_running");
+        gauge.increment(1);
+        Self(gauge)
+    }
+}
+
+impl Drop for RunningGauge {
+    fn drop(&mut self) {
+        self.0.decrement(1);
+    }
+}

@@ -1,0 +1,191 @@
+//! The table of all cluster settings. To add one, add an entry here and to docs/reference/settings.md.
+
+use std::time::Duration;
+
+use bytesize::ByteSize;
+use flotilla_types::RangeSettings;
+
+use super::value::{self, Value};
+use crate::SystemError;
+
+/// The definition of one setting.
+#[derive(Debug)]
+pub struct Setting {
+    /// The name, as `subject.property`.
+    pub name: &'static str,
+    /// The type: `boolean`, `integer`, `duration` or `size`.
+    pub type_name: &'static str,
+    doc: &'static str,
+    bounds: fn() -> Option<String>,
+    validate: fn(&str) -> Result<String, String>,
+    get: fn(&ClusterSettings) -> String,
+    set: fn(&mut ClusterSettings, &str) -> Result<(), String>,
+}
+
+/// Defines [`ClusterSettings`] and [`SETTINGS`] from entries of the form `"name" => field: Type = default, bounds;`.
+/// The doc comment of an entry is the description that users see.
+macro_rules! settings {
+    ($($(#[doc = $doc:literal])+ $name:literal => $field:ident: $type:ty = $default:expr, $bounds:expr;)+) => {
+        /// The values of all cluster settings.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub struct ClusterSettings {
+            $($(#[doc = $doc])+ pub $field: $type,)+
+        }
+
+        impl Default for ClusterSettings {
+            fn default() -> Self {
+                Self { $($field: $default,)+ }
+            }
+        }
+
+        /// All settings that this version knows, sorted by name.
+        pub const SETTINGS: &[Setting] = &[$(Setting {
+            name: $name,
+            type_name: <$type>::TYPE,
+            doc: concat!($($doc),+),
+            bounds: || $bounds.as_ref().map(value::format_bounds::<$type>),
+            validate: |text| value::validate::<$type>(text, $bounds),
+            get: |settings| settings.$field.format(),
+            set: |settings, text| value::parse(text).map(|value| settings.$field = value),
+        },)+];
+    };
+}
+
+const fn minutes(count: u64) -> Duration {
+    Duration::from_secs(count * 60)
+}
+
+const fn days(count: u64) -> Duration {
+    minutes(count * 24 * 60)
+}
+
+settings! {
+    /// How often the replicas of each range are compared by checksum. 0s disables the checks.
+    "consistency_check.interval" => consistency_check_interval: Duration = days(1), Some(Duration::ZERO..=days(365));
+
+    /// The number of events above which the oldest are deleted from the event log.
+    "events.max_count" => events_max_count: u32 = 20_000, Some(100..=100_000);
+
+    /// How long an event stays in the event log.
+    "events.retention" => events_retention: Duration = days(30), Some(Duration::from_secs(1)..=days(3650));
+
+    // The minimum is four times the period in which a client may retry a request (docs/design/durability.md, "Requests
+    // take effect once").
+    /// How long a version stays readable after it is overwritten or deleted. Transactions may stay open for at most
+    /// half of this time.
+    "gc.ttl" => gc_ttl: Duration = minutes(4 * 60), Some(minutes(4)..=days(3650));
+
+    /// How long the record of a finished job is kept.
+    "jobs.retention" => jobs_retention: Duration = days(14), Some(Duration::from_secs(1)..=days(3650));
+
+    /// Whether leaders are moved to even out datacenters and nodes. Leaders leave slow, draining and disallowed nodes
+    /// in any case.
+    "placement.balance_leaders" => balance_leaders: bool = true, None;
+
+    /// Whether replicas are moved to even out the nodes. Repairs and policies do not depend on it.
+    "placement.balance_replicas" => balance_replicas: bool = true, None;
+
+    /// How long a node may be unreachable before its replicas are re-created on other nodes.
+    "placement.dead_after" => dead_after: Duration = minutes(5), Some(Duration::from_secs(5)..=days(30));
+
+    /// How long a range whose replica was moved for balance is exempt from further such moves.
+    "placement.move_cooldown" => move_cooldown: Duration = minutes(10), Some(Duration::ZERO..=days(1));
+
+    /// The maximum number of splits, replica changes and leader transfers that are started per second.
+    "placement.operators_per_second" => operators_per_second: u32 = 100, Some(1..=10_000);
+
+    /// The maximum number of snapshots in flight from one datacenter to another.
+    "placement.snapshots_per_link_max" => snapshots_per_link_max: u32 = 16, Some(1..=1024);
+
+    /// The maximum number of snapshots that one node receives at a time.
+    "placement.snapshots_received_max" => snapshots_received_max: u32 = 2, Some(1..=64);
+
+    /// The maximum number of snapshots that one node sends at a time.
+    "placement.snapshots_sent_max" => snapshots_sent_max: u32 = 4, Some(1..=64);
+
+    /// The number of requests per second above which a range is split to spread its load. 0 disables these splits.
+    "range.load_split_threshold" => load_split_threshold: u32 = 2500, Some(0..=10_000_000);
+
+    /// The size above which a range is split.
+    "range.max_size" => range_max_size: ByteSize = ByteSize::mib(256), Some(ByteSize::kib(64)..=ByteSize::gib(8));
+}
+
+impl ClusterSettings {
+    /// Returns the settings that concern the placement driver.
+    #[must_use]
+    pub const fn placement(&self) -> flotilla_placement::Settings {
+        flotilla_placement::Settings {
+            dead_after: self.dead_after,
+            balance_replicas: self.balance_replicas,
+            balance_leaders: self.balance_leaders,
+            snapshots_sent_max: self.snapshots_sent_max,
+            snapshots_received_max: self.snapshots_received_max,
+            snapshots_per_link_max: self.snapshots_per_link_max,
+            operators_per_second: self.operators_per_second,
+            move_cooldown: self.move_cooldown,
+        }
+    }
+
+    /// Returns the settings that concern every store.
+    #[must_use]
+    pub const fn range(&self) -> RangeSettings {
+        RangeSettings {
+            range_max_bytes: self.range_max_size.0,
+            load_split_requests: self.load_split_threshold,
+            gc_ttl: self.gc_ttl,
+        }
+    }
+}
+
+impl Setting {
+    /// Looks up a setting by name.
+    ///
+    /// # Errors
+    /// Returns `Invalid`, with the most similar name if there is one, if the setting does not exist.
+    pub fn named(name: &str) -> Result<&'static Self, SystemError> {
+        SETTINGS.iter().find(|setting| setting.name == name).ok_or_else(|| {
+            let advice = match most_similar(name) {
+                Some(similar) => format!("did you mean '{similar}'?"),
+                None => "`flotilla settings ls` lists all settings".to_owned(),
+            };
+            SystemError::Invalid(format!("unknown setting '{name}': {advice}"))
+        })
+    }
+
+    /// Returns what the setting means.
+    #[must_use]
+    pub fn description(&self) -> &'static str {
+        self.doc.trim_start()
+    }
+
+    /// Returns the allowed values as `MIN to MAX`, or `None` if every value of the type is allowed.
+    #[must_use]
+    pub fn bounds(&self) -> Option<String> {
+        (self.bounds)()
+    }
+
+    /// Returns the default value as text.
+    #[must_use]
+    pub fn default_value(&self) -> String {
+        (self.get)(&ClusterSettings::default())
+    }
+
+    /// Checks the type and the bounds of `text`, and returns it in canonical form.
+    pub(super) fn validate(&self, text: &str) -> Result<String, SystemError> {
+        (self.validate)(text)
+            .map_err(|reason| SystemError::Invalid(format!("invalid value '{text}' for {}: {reason}", self.name)))
+    }
+
+    /// Sets this setting in `settings`. The bounds are not checked, because a newer version may have widened them.
+    pub(super) fn apply(&self, settings: &mut ClusterSettings, text: &str) -> Result<(), String> {
+        (self.set)(settings, text).map_err(|reason| format!("{} is '{text}': {reason}", self.name))
+    }
+}
+
+/// Returns the name of the setting that is most similar to `name`, by the Sørensen–Dice coefficient of their bigrams.
+/// Unlike an edit distance, it also finds a name whose prefix was left out or whose words were swapped.
+fn most_similar(name: &str) -> Option<&'static str> {
+    let name = name.to_lowercase();
+    let scored = SETTINGS.iter().map(|setting| (strsim::sorensen_dice(&name, setting.name), setting.name));
+    scored.filter(|(score, _)| *score >= 0.4).max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, name)| name)
+}
