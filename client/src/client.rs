@@ -8,6 +8,7 @@ use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_proto::v1::admin_client::AdminClient;
 use flotilla_proto::v1::kv_client::KvClient;
+use flotilla_proto::v1::placement_client::PlacementClient;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::{RequestId, Timestamp};
@@ -217,19 +218,40 @@ impl Client {
         self.check_clock_drift(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await)
     }
 
-    /// Calls an RPC of the Admin service with retries. RPCs that are not idempotent may have to wait for several nodes,
-    /// so a single attempt may use the whole timeout.
+    /// Calls an RPC of the Admin service with retries.
     pub(crate) async fn admin<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
     where
         M: Clone,
         F: Fn(AdminClient<Channel>, Request<M>) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        let bytes_max = self.shared.options.message_bytes_max;
+        self.administer(safety, message, |channel, request| method(admin_client(channel, bytes_max), request)).await
+    }
+
+    /// Calls an RPC of the Placement service with retries.
+    pub(crate) async fn placement<M, T, F, Fut>(&self, safety: RetrySafety, message: M, method: F) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(PlacementClient<Channel>, Request<M>) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let bytes_max = self.shared.options.message_bytes_max;
+        let stub = |channel| PlacementClient::new(channel).max_decoding_message_size(bytes_max);
+        self.administer(safety, message, |channel, request| method(stub(channel), request)).await
+    }
+
+    /// Calls an administrative RPC with retries. RPCs that are not idempotent may have to wait for several nodes, so a
+    /// single attempt may use the whole timeout.
+    pub(crate) async fn administer<M, T, F, Fut>(&self, safety: RetrySafety, message: M, attempt: F) -> Result<T, Error>
+    where
+        M: Clone,
+        F: Fn(Channel, Request<M>) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
         let attempt_timeout =
             if safety == RetrySafety::Idempotent { self.shared.options.attempt_timeout } else { self.timeout };
         let policy = self.policy(safety, attempt_timeout);
-        let bytes_max = self.shared.options.message_bytes_max;
-        let attempt = |channel, request| method(admin_client(channel, bytes_max), request);
         Ok(call(&self.shared.pool, &self.shared.options, policy, message, attempt).await?.response)
     }
 

@@ -75,6 +75,7 @@ mod client;
 mod error;
 mod kv;
 mod options;
+mod placement;
 mod protect;
 mod request_id;
 mod scan;

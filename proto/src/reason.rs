@@ -64,6 +64,8 @@ reasons! {
     NodeNotServing = "NODE_NOT_SERVING", Unavailable;
     /// The range's replicas differ and no majority of them agrees. An administrator must intervene.
     Diverged = "DIVERGED", Unavailable;
+    /// No placement driver responded before the deadline, usually because the system range has no leader.
+    DriverUnavailable = "DRIVER_UNAVAILABLE", Unavailable;
     /// The deadline expired, and the request had no effect.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;
     /// A queue is full. Retry after the delay in `RetryInfo`.
@@ -97,6 +99,8 @@ reasons! {
     ProtectionNotFound = "PROTECTION_NOT_FOUND", NotFound;
     /// The range changed concurrently with an admin command. Check its current state before retrying.
     RangeChanged = "RANGE_CHANGED", Aborted;
+    /// The placement policy contradicts itself or another policy's span, or the cluster cannot satisfy it.
+    PolicyRejected = "POLICY_REJECTED", FailedPrecondition;
     /// No range has the given id.
     RangeNotFound = "RANGE_NOT_FOUND", NotFound;
     /// No node or store has the given id.

@@ -1,4 +1,4 @@
-//! The public API, `flotilla.v1`: the messages, clients and servers of the `Kv` and `Admin` services.
+//! The public API, `flotilla.v1`: the messages, clients and servers of all its services.
 //!
 //! This module is generated from `proto/flotilla/v1/*.proto`, whose comments are the API reference. Decoded messages
 //! are not validated: lengths, ids and missing fields are exactly as the peer sent them.

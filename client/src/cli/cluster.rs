@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use super::args::{DebugCommand, Encoding, NodeCommand, RangeCommand};
 use super::failure::{Failure, Outcome};
 use super::output::{Output, counted};
+use super::placement::ranges;
 use crate::{Client, Error};
 
 pub(crate) async fn init(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
@@ -75,15 +76,31 @@ pub(crate) async fn range(
     match command {
         RangeCommand::Ls { user, limit } => {
             let span = if user { keys::user_span() } else { KeySpan::ALL };
-            let ranges: Vec<Value> = client.ranges(&span, limit).await?.iter().map(range_object).collect();
-            list_ranges(&ranges, output)?;
+            list_span(client, &span, limit, output).await?;
         }
-        RangeCommand::Split { key } => {
+        RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,
+        RangeCommand::Split { key: Some(key), scatter, .. } => {
             let key = keys::user(&encoding.argument("<KEY>", &key)?);
             let result = client.split(&key).await?;
-            let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(descriptor_object).collect();
-            list_ranges(&halves, output)?;
+            if scatter {
+                let right = KeySpan::point(key);
+                client.scatter(&right).await?;
+                list_span(client, &right, 0, output).await?;
+            } else {
+                let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(descriptor_object).collect();
+                list_ranges(&halves, output)?;
+            }
         }
+        RangeCommand::Split { key: None, span, count, alphabet, scatter } => {
+            let logical = encoding.required_span(&span)?;
+            let count = count.ok_or_else(|| Failure::Usage("give a split key or --count".to_owned()))?;
+            ranges::split_span(client, &encoding.span(&span)?, count, alphabet, output.json).await?;
+            if scatter {
+                client.scatter(&logical).await?;
+            }
+            list_span(client, &logical, 0, output).await?;
+        }
+        RangeCommand::Scatter { span } => ranges::scatter(client, &encoding.required_span(&span)?, output).await?,
         RangeCommand::Transfer { range, to } => {
             client.transfer_leader(range, to).await?;
             output.result(&json!({ "range": range, "leader": to }), || {
@@ -97,6 +114,11 @@ pub(crate) async fn range(
         }
     }
     Ok(Outcome::Done)
+}
+
+async fn list_span(client: &Client, span: &KeySpan, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {
+    let ranges: Vec<Value> = client.ranges(span, limit).await?.iter().map(range_object).collect();
+    list_ranges(&ranges, output)
 }
 
 fn list_ranges(ranges: &[Value], output: &mut Output<'_>) -> Result<(), Failure> {

@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use flotilla_types::{KeySpan, keys};
 
 use super::args::{Encoding, SpanArgs};
 use super::failure::Failure;
@@ -66,6 +67,22 @@ impl Encoding {
             return Err(Failure::Usage("the span is empty: --to must be greater than --from".to_owned()));
         }
         Ok(Span { start, end })
+    }
+
+    /// Decodes a command's span options to logical keys. Returns `None` if none of them is given.
+    pub(crate) fn logical_span(self, args: &SpanArgs) -> Result<Option<KeySpan>, Failure> {
+        if args.from.is_none() && args.to.is_none() && args.prefix.is_none() {
+            return Ok(None);
+        }
+        let span = self.span(args)?;
+        let end = span.end.map_or_else(|| keys::user_span().end, |end| keys::user(&end));
+        Ok(Some(KeySpan { start: keys::user(&span.start), end }))
+    }
+
+    /// Like [`Self::logical_span`], for commands that must not act on all keys because the span was forgotten.
+    pub(crate) fn required_span(self, args: &SpanArgs) -> Result<KeySpan, Failure> {
+        let missing = "select the keys with --prefix, or with --from and --to; --prefix '' selects all keys";
+        self.logical_span(args)?.ok_or_else(|| Failure::Usage(missing.to_owned()))
     }
 }
 

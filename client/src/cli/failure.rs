@@ -77,6 +77,10 @@ impl Failure {
                 Reason::RangeUnavailable => {
                     Some("a range needs a majority of its replicas; check with `flotilla node ls` which nodes are live")
                 }
+                Reason::DriverUnavailable => {
+                    Some("the driver needs a majority of the system range; see `flotilla node ls` for live nodes")
+                }
+                Reason::PolicyRejected => Some("see `flotilla node ls` and `flotilla policy ls`"),
                 Reason::DeadlineExceeded | Reason::Overloaded => Some("retry, or increase --timeout"),
                 Reason::RangeChanged => Some("check the range's current state with `flotilla range ls`, then retry"),
                 Reason::ProtectionNotFound | Reason::TooManyProtections => {

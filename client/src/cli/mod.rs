@@ -1,5 +1,5 @@
-//! The client commands of the `flotilla` binary: `kv`, `node`, `range`, `txn`, `protection`, `debug`, `init` and
-//! `status`.
+//! The client commands of the `flotilla` binary: `kv`, `node`, `range`, `placement`, `policy`, `txn`, `protection`,
+//! `debug`, `init` and `status`.
 //!
 //! The binary embeds [`Command`] in its argument parser and passes it to [`run`]. Results go to standard output, as
 //! text or, with `--json`, as JSON. Errors and hints go to standard error.
@@ -12,6 +12,7 @@ mod failure;
 mod import;
 mod kv;
 mod output;
+mod placement;
 mod progress;
 mod protection;
 mod rows;
@@ -72,6 +73,8 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Kv(kv) => kv::run(&client, kv, &mut output).await,
         Command::Node(node) => cluster::node(&client, &node.command, &mut output).await,
         Command::Range(range) => cluster::range(&client, range.encoding, range.command, &mut output).await,
+        Command::Placement(placement) => placement::run(&client, placement.command, &mut output).await,
+        Command::Policy(policy) => placement::policy::run(&client, policy.encoding, policy.command, &mut output).await,
         Command::Txn(txn) => txn::run(&client, &txn.command, &mut output).await,
         Command::Protection(protection) => {
             protection::run(&client, protection.encoding, protection.command, &mut output).await

@@ -2,6 +2,7 @@
 
 use std::io::Write;
 
+use bytesize::ByteSize;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 
@@ -30,8 +31,7 @@ impl Output<'_> {
         if self.json {
             return ignore_closed_pipe(items.iter().try_for_each(|item| self.object(item)));
         }
-        let table = table(header, items.iter().map(row));
-        ignore_closed_pipe(printed(table.lines().try_for_each(|line| writeln!(self.to, "{}", line.trim_end()))))
+        ignore_closed_pipe(printed(writeln!(self.to, "{}", table_text(header, items.iter().map(row)))))
     }
 
     pub(crate) fn object(&mut self, object: &impl Serialize) -> Result<(), Failure> {
@@ -45,6 +45,11 @@ pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Formats a number of bytes in binary units, such as "1.5 MiB".
+pub(crate) fn size(bytes: u64) -> String {
+    ByteSize(bytes).display().iec().to_string()
+}
+
 /// Prints a line to standard error. Unlike `eprintln!`, does not panic if that is a closed pipe.
 pub(crate) fn print_stderr(line: &str) {
     let _ = writeln!(std::io::stderr(), "{line}");
@@ -55,19 +60,25 @@ fn ignore_closed_pipe(shown: Result<(), Failure>) -> Result<(), Failure> {
     shown.or_else(|failure| if matches!(failure, Failure::Closed) { Ok(()) } else { Err(failure) })
 }
 
-/// Builds a borderless table with one line per item. Numeric columns are right-aligned.
-fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> Table {
+/// Formats a borderless table with one line per row, without a final newline. Numeric columns are right-aligned.
+pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let rows: Vec<Vec<String>> = rows.collect();
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_header(header);
     for (i, column) in table.column_iter_mut().enumerate() {
         let left = if i == 0 { 0 } else { 1 };
         column.set_padding((left, 1));
-        let numbers = rows.iter().all(|row| row[i] == "-" || row[i].bytes().all(|byte| byte.is_ascii_digit()));
+        let numbers = rows.iter().all(|row| is_numeric(&row[i]));
         if numbers && !rows.is_empty() {
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
     table.add_rows(rows);
-    table
+    table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns whether a cell is an integer, a [`size`], or the placeholder for a missing value.
+fn is_numeric(cell: &str) -> bool {
+    let is_size = |(number, unit): (&str, &str)| number.parse::<f64>().is_ok() && unit.ends_with('B');
+    cell == "-" || cell.bytes().all(|byte| byte.is_ascii_digit()) || cell.split_once(' ').is_some_and(is_size)
 }

@@ -1,10 +1,10 @@
 //! `flotilla protection`: manages protected timestamps.
 
 use flotilla_proto::v1;
-use flotilla_types::{Key, KeySpan, RequestId, keys};
+use flotilla_types::{Key, KeySpan, RequestId};
 use serde_json::{Value, json};
 
-use super::args::{Encoding, ProtectionCommand, SpanArgs};
+use super::args::{Encoding, ProtectionCommand};
 use super::cluster::cell;
 use super::failure::{Failure, Outcome};
 use super::output::Output;
@@ -21,7 +21,8 @@ pub(crate) async fn run(
     let protections = match command {
         ProtectionCommand::Ls => client.protections().await?,
         ProtectionCommand::Add { lifetime, span, at, owner } => {
-            let spans = spans(encoding, &span)?;
+            // Without a span, all application keys and tables are protected.
+            let spans = encoding.logical_span(&span)?.into_iter().collect();
             vec![client.protect(Protect { spans, timestamp: at, lifetime, owner }).await?]
         }
         ProtectionCommand::Renew { id, lifetime } => vec![client.renew_protection(id, lifetime).await?],
@@ -35,17 +36,6 @@ pub(crate) async fn run(
     let protections = protections.iter().map(object).collect::<Result<Vec<_>, _>>()?;
     output.list(&COLUMNS, &protections, |one| COLUMNS.iter().map(|column| cell(&one[*column])).collect())?;
     Ok(Outcome::Done)
-}
-
-/// Converts the span options to logical keys. Without options, returns no spans, which protects all application keys
-/// and tables.
-fn spans(encoding: Encoding, args: &SpanArgs) -> Result<Vec<KeySpan>, Failure> {
-    if args.from.is_none() && args.to.is_none() && args.prefix.is_none() {
-        return Ok(Vec::new());
-    }
-    let span = encoding.span(args)?;
-    let end = span.end.map_or_else(|| keys::user_span().end, |end| keys::user(&end));
-    Ok(vec![KeySpan { start: keys::user(&span.start), end }])
 }
 
 fn object(protection: &v1::Protection) -> Result<Value, Error> {

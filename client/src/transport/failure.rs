@@ -93,7 +93,9 @@ impl Failure {
 
     fn rejected(reason: Reason, message: String, after: Option<Duration>, node: &str) -> Self {
         let next = match reason {
-            Reason::Ambiguous | Reason::RangeUnavailable | Reason::DeadlineExceeded => Next::Elsewhere(after),
+            Reason::Ambiguous | Reason::RangeUnavailable | Reason::DriverUnavailable | Reason::DeadlineExceeded => {
+                Next::Elsewhere(after)
+            }
             Reason::Overloaded | Reason::Locked | Reason::RetryTxn | Reason::TxnAborted => Next::Later(after),
             Reason::NodeNotServing | Reason::NotInitialized => Next::OtherNode,
             _ => Next::GiveUp,

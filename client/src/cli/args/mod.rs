@@ -2,11 +2,15 @@
 
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
+mod placement;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_types::{RequestId, Timestamp};
+
+pub(super) use self::placement::*;
 
 /// The subcommands that operate on a running cluster.
 #[derive(Debug, Clone, Subcommand)]
@@ -17,6 +21,10 @@ pub enum Command {
     Node(Node),
     /// List, split and move ranges.
     Range(Range),
+    /// Inspect the placement of replicas and leaders.
+    Placement(Placement),
+    /// Choose how many replicas keys have, and where their replicas and leaders are.
+    Policy(Policy),
     /// Inspect open transactions.
     Txn(Txn),
     /// Protect old versions from garbage collection, for backups and long-running reads.
@@ -226,12 +234,40 @@ pub enum RangeCommand {
         #[arg(long, default_value_t = 0)]
         limit: u64,
     },
-    /// Split a range at a key.
+    /// List the busiest ranges, and the ranges that a split would not help, with the reason.
+    Hot {
+        /// Maximum number of ranges, from 1 to 1000.
+        #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=1000))]
+        limit: u64,
+    },
+    /// Split a range at a key, or with --count divide a span into ranges, usually before a bulk load.
+    ///
+    /// Ranges also split by themselves when they grow large or busy. They are never merged.
     Split {
         /// The split key, which becomes the start key of the right-hand range.
-        key: String,
+        #[arg(required_unless_present = "count", conflicts_with_all = ["count", "from", "to", "prefix", "alphabet"])]
+        key: Option<String>,
+        #[command(flatten)]
+        span: SpanArgs,
+        /// Divide the span into this many ranges of equal width, from 2 to 10000.
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(2..=10_000))]
+        count: Option<u16>,
+        /// With --count: the characters of which the keys consist after their common prefix.
+        #[arg(long, default_value = "bytes")]
+        alphabet: Alphabet,
+        /// Then spread the new ranges over the cluster, and wait until that is done.
+        #[arg(long)]
+        scatter: bool,
+    },
+    /// Spread the replicas and leaders of a span's ranges over the cluster, and wait until that is done.
+    Scatter {
+        #[command(flatten)]
+        span: SpanArgs,
     },
     /// Transfer a range's Raft leadership and lease to another replica.
+    ///
+    /// The placement driver may move the leader again. To prevent that, pin it with `flotilla policy set`, or turn off
+    /// the setting placement.balance_leaders.
     Transfer {
         /// The range id.
         range: u64,
@@ -240,6 +276,9 @@ pub enum RangeCommand {
         to: u64,
     },
     /// Move a range's replicas to the given stores, and wait until the change is complete.
+    ///
+    /// The placement driver undoes a change that violates the range's policy (see `flotilla policy`). It may also move
+    /// the replicas for balance, unless the setting placement.balance_replicas is off.
     Replicas {
         /// The range id.
         range: u64,
@@ -352,6 +391,8 @@ impl Command {
             Self::Kv(kv) => &kv.common,
             Self::Node(node) => &node.common,
             Self::Range(range) => &range.common,
+            Self::Placement(placement) => &placement.common,
+            Self::Policy(policy) => &policy.common,
             Self::Txn(txn) => &txn.common,
             Self::Protection(protection) => &protection.common,
             Self::Debug(debug) => &debug.common,

@@ -1,0 +1,153 @@
+//! The arguments of `flotilla placement` and `flotilla policy`.
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+use flotilla_proto::v1::ReplicaMinimum;
+
+use super::{Common, Encoding, SpanArgs};
+
+/// The arguments of `flotilla placement`.
+#[derive(Debug, Clone, Args)]
+pub struct Placement {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: PlacementCommand,
+}
+
+/// The subcommands of `flotilla placement`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum PlacementCommand {
+    /// Show leaders, replicas and load per datacenter and node, the running operators, and what is blocked.
+    Status {
+        /// First wait until the placement driver has nothing more to do. Exits with status 1 if --timeout passes first.
+        #[arg(long)]
+        wait: bool,
+    },
+}
+
+/// The arguments of `flotilla policy`.
+#[derive(Debug, Clone, Args)]
+pub struct Policy {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(flatten)]
+    pub encoding: Encoding,
+    #[command(subcommand)]
+    pub command: PolicyCommand,
+}
+
+/// The subcommands of `flotilla policy`.
+#[derive(Debug, Clone, Subcommand)]
+pub enum PolicyCommand {
+    /// List the policies, and show which of them the cluster cannot satisfy.
+    Ls,
+    /// Show the policy that applies to a key.
+    Get {
+        /// The key.
+        key: String,
+    },
+    /// Create or change the policy of a span, or change the default policy.
+    ///
+    /// Options that are omitted keep the values that apply to the span now. A repeatable option replaces the whole
+    /// list. A locality such as dc=east selects every node that has this tier. A policy that the cluster cannot
+    /// satisfy is rejected.
+    #[command(group = ArgGroup::new("target").args(["default", "from", "to", "prefix"]).required(true).multiple(true))]
+    Set {
+        /// Change the default policy, which applies to all keys that no other policy covers.
+        #[arg(long, conflicts_with_all = ["from", "to", "prefix"])]
+        default: bool,
+        #[command(flatten)]
+        span: SpanArgs,
+        #[command(flatten)]
+        options: Box<PolicyOptions>,
+    },
+    /// Remove the policy of a span, whose keys then follow the enclosing policy. Exits with status 1 if there is none.
+    Rm {
+        #[command(flatten)]
+        span: SpanArgs,
+    },
+}
+
+/// The options that describe a policy.
+#[derive(Debug, Clone, Args)]
+pub struct PolicyOptions {
+    /// Number of voting replicas. Choose an odd number.
+    #[arg(long, value_name = "N")]
+    pub replicas: Option<u8>,
+    /// Number of additional non-voting replicas, which serve follower reads.
+    #[arg(long, value_name = "N")]
+    pub non_voters: Option<u8>,
+    /// Place replicas only in this locality. Repeatable.
+    #[arg(long, value_name = "LOCALITY")]
+    pub allow: Vec<String>,
+    /// Place no replica in this locality. Repeatable.
+    #[arg(long, value_name = "LOCALITY")]
+    pub deny: Vec<String>,
+    /// Place at least N voters in this locality, for example region=us:2. Repeatable.
+    #[arg(long, value_name = "LOCALITY:N", value_parser = minimum)]
+    pub voters_in: Vec<ReplicaMinimum>,
+    /// Place at least N non-voting replicas in this locality. Repeatable.
+    #[arg(long, value_name = "LOCALITY:N", value_parser = minimum)]
+    pub non_voters_in: Vec<ReplicaMinimum>,
+    /// Require that a quorum survives the loss of any one failure domain of this kind.
+    #[arg(long, value_name = "DOMAIN")]
+    pub survive: Option<Survive>,
+    /// How to place leaders that are not pinned.
+    #[arg(long, value_name = "MODE", conflicts_with = "pin_leaders")]
+    pub leaders: Option<Leaders>,
+    /// Keep the leaders in this locality. Repeat to name fallbacks, best first.
+    #[arg(long, value_name = "LOCALITY")]
+    pub pin_leaders: Vec<String>,
+    /// Comma-separated options to clear. Clearing `leaders` spreads them again.
+    #[arg(long, value_name = "OPTIONS", value_delimiter = ',')]
+    pub clear: Vec<PolicyField>,
+}
+
+/// The values of `--survive`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Survive {
+    Node,
+    Rack,
+    Datacenter,
+    Region,
+}
+
+/// The values of `--leaders`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Leaders {
+    /// Evenly over datacenters and nodes.
+    Spread,
+    /// Close to the nodes that receive most of a range's requests.
+    FollowLoad,
+}
+
+/// The values of `--clear`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum PolicyField {
+    NonVoters,
+    Allow,
+    Deny,
+    VotersIn,
+    NonVotersIn,
+    Survive,
+    Leaders,
+}
+
+/// The characters of which keys consist after their common prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Alphabet {
+    /// Any bytes, as in binary hashes.
+    Bytes,
+    /// 0-9 and a-f, as in UUIDs.
+    Hex,
+    /// 0-9.
+    Decimal,
+    /// a-z.
+    Lowercase,
+}
+
+fn minimum(text: &str) -> Result<ReplicaMinimum, &'static str> {
+    let parsed = text.rsplit_once(':').and_then(|(locality, count)| Some((locality.to_owned(), count.parse().ok()?)));
+    let (locality, count) = parsed.ok_or("expected a locality, a colon and a count, such as dc=east:2")?;
+    Ok(ReplicaMinimum { locality, count })
+}

@@ -1,0 +1,96 @@
+//! `flotilla range hot`, `flotilla range scatter`, and the splitting of a span into several ranges.
+
+use flotilla_proto::v1::{self, SplitFinding};
+use flotilla_types::{Key, KeySpan, keys};
+use serde_json::{Value, json};
+
+use super::split_keys::split_keys;
+use super::{key_span, whole};
+use crate::cli::args::Alphabet;
+use crate::cli::failure::Failure;
+use crate::cli::output::{Output, counted, size};
+use crate::cli::progress;
+use crate::{Client, Span};
+
+pub(crate) async fn hot(client: &Client, limit: u64, output: &mut Output<'_>) -> Result<(), Failure> {
+    let ranges = client.hot_ranges(limit).await?;
+    if output.json {
+        return ranges.iter().try_for_each(|range| output.result(&hot_object(range), String::new));
+    }
+    let header = ["range", "start", "end", "leader", "requests/s", "written/s", "size", "split"];
+    output.list(&header, &ranges.iter().map(hot_row).collect::<Vec<_>>(), Vec::clone)
+}
+
+fn hot_object(range: &v1::HotRange) -> Value {
+    let span = key_span(&range.span.clone().unwrap_or_default());
+    json!({
+        "range": range.range_id,
+        "start": span.start.to_string(),
+        "end": span.end.to_string(),
+        "leader": range.leader,
+        "requests_per_second": whole(range.requests_per_second),
+        "written_bytes_per_second": whole(range.written_bytes_per_second),
+        "bytes": range.bytes,
+        "split": finding(range.split()).map(|(name, _)| name),
+        "key": range.key.clone().map(|key| Key::new(key).to_string()),
+    })
+}
+
+fn hot_row(range: &v1::HotRange) -> Vec<String> {
+    let span = key_span(&range.span.clone().unwrap_or_default());
+    let key = range.key.clone().map(|key| format!(" {}", Key::new(key))).unwrap_or_default();
+    vec![
+        range.range_id.to_string(),
+        span.start.to_string(),
+        span.end.to_string(),
+        range.leader.map_or_else(|| "-".to_owned(), |leader| leader.to_string()),
+        whole(range.requests_per_second).to_string(),
+        size(whole(range.written_bytes_per_second)),
+        size(range.bytes),
+        finding(range.split()).map_or_else(|| "-".to_owned(), |(_, text)| format!("{text}{key}")),
+    ]
+}
+
+/// Returns the name of a finding in JSON, and the text that precedes its key in the table.
+const fn finding(finding: SplitFinding) -> Option<(&'static str, &'static str)> {
+    Some(match finding {
+        SplitFinding::Unspecified => return None,
+        SplitFinding::Size => ("size", "possible by size at"),
+        SplitFinding::Load => ("load", "possible by load at"),
+        SplitFinding::LargeKey => ("large-key", "would not help: most data is in the key"),
+        SplitFinding::HotKey => ("hot-key", "would not help: most requests are for the key"),
+        SplitFinding::Sequential => ("sequential", "would not help: sequential access, now at"),
+        SplitFinding::WideRequests => ("wide-requests", "would not help: requests span the range"),
+    })
+}
+
+pub(crate) async fn scatter(client: &Client, span: &KeySpan, output: &mut Output<'_>) -> Result<(), Failure> {
+    let ranges = client.scatter(span).await?;
+    output.result(&json!({ "span": span.to_string(), "ranges": ranges }), || {
+        format!("scattered {}", counted(ranges, "range"))
+    })
+}
+
+/// Splits at both ends of `span`, and at the keys that divide it into `count` parts.
+pub(crate) async fn split_span(
+    client: &Client,
+    span: &Span,
+    count: u16,
+    alphabet: Alphabet,
+    hide_progress: bool,
+) -> Result<(), Failure> {
+    let inner = split_keys(span, count, alphabet).ok_or_else(|| {
+        Failure::Usage(format!(
+            "the span is too narrow for {count} ranges: lower --count, or choose another --alphabet"
+        ))
+    })?;
+    let start = Some(&span.start[..]).filter(|start| !start.is_empty());
+    let boundaries = start.into_iter().chain(inner.iter().map(Vec::as_slice)).chain(span.end.as_deref());
+    let progress = progress::bar(None, hide_progress);
+    for (done, key) in boundaries.enumerate() {
+        progress.set_message(counted(done as u64, "split"));
+        client.split(&keys::user(key)).await.inspect_err(|_| progress.finish_and_clear())?;
+    }
+    progress.finish_and_clear();
+    Ok(())
+}
