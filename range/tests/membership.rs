@@ -127,16 +127,17 @@ fn leader_may_die_right_after_dead_replica_is_replaced() {
 }
 
 /// Starts moving the range from stores 1-3 to stores 2-4, and kills the leader after all followers have appended the
-/// change. The next leader applies the change only after its election. `wait` varies which store wins.
-fn half_way_through_a_change(wait: u64) -> World {
+/// change. Store 1 is the next leader, and applies the change only after its election.
+fn half_way_through_a_change() -> World {
     let mut world = World::with(&[1, 2, 3], 4);
     write_some(&mut world, 0, 5);
     let leader = world.leader(USER).unwrap();
     world.submit(leader, Command::Admin(Admin::TransferLeader { to: StoreId(2) }));
     world.run_until("a leader on store 2", |world| world.leader(USER) == Some(StoreId(2)));
+    world.call(&Command::Admin(Admin::SetSuccessors { stores: vec![StoreId(1)] })).unwrap();
     world.step_towards(&[2, 3, 4]);
     write_some(&mut world, 5, 1);
-    world.run_for(Duration::from_millis(1000 + wait));
+    world.run_for(Duration::from_secs(1));
     // Drop the followers' acknowledgements, so that the leader cannot commit the change.
     world.cut_ranges.extend([1, 3, 4].map(|store| (StoreId(store), StoreId(2))));
     let generation = world.descriptor().unwrap().generation;
@@ -151,8 +152,7 @@ fn half_way_through_a_change(wait: u64) -> World {
 
 #[test]
 fn demoted_leader_transfers_leadership() {
-    let mut worlds = (0..10).map(|n| half_way_through_a_change(n * 50));
-    let mut world = worlds.find(|world| world.leader(USER) == Some(StoreId(1))).unwrap();
+    let mut world = half_way_through_a_change();
     world.run_for(Duration::from_secs(1));
     assert_eq!(world.leader(USER), Some(StoreId(1)));
     assert!(world.descriptor().unwrap().is_joint(), "a demoted leader cannot finish the change");

@@ -14,18 +14,10 @@ fn asleep(world: &World) -> usize {
     world.nodes.values().filter(|node| !node.down).map(|node| node.raftstore.asleep_count()).sum()
 }
 
-fn all_asleep(world: &World) -> bool {
-    world
-        .nodes
-        .values()
-        .filter(|node| !node.down)
-        .all(|node| node.raftstore.asleep_count() == node.raftstore.replica_count())
-}
-
 fn settled() -> World {
     let mut world = World::new();
     world.write(1, put("k", "1")).unwrap();
-    world.run_until("all ranges sleep", all_asleep);
+    world.run_until("all ranges sleep", World::all_asleep);
     world
 }
 
@@ -38,7 +30,7 @@ fn idle_ranges_fall_asleep_and_send_nothing() {
     let mut world = settled();
     let (terms_before, sent) = (terms(&world), world.range_messages);
     world.run_for(Duration::from_secs(30));
-    assert!(all_asleep(&world));
+    assert!(world.all_asleep());
     assert_eq!(world.range_messages, sent, "a sleeping range sends no messages");
     assert_eq!(terms(&world), terms_before);
 }
@@ -49,7 +41,7 @@ fn ranges_fall_asleep_with_long_heartbeat_interval() {
         LivenessConfig { support_duration: Duration::from_secs(5), heartbeat_interval: Duration::from_millis(1500) };
     let mut world = World::with_times(times);
     world.write(1, put("k", "1")).unwrap();
-    world.run_until("all ranges sleep", all_asleep);
+    world.run_until("all ranges sleep", World::all_asleep);
 }
 
 /// The peers still support the suspended store, so they would never elect another leader for its sleeping ranges.
@@ -68,11 +60,11 @@ fn leased_read_wakes_no_replica_but_write_does() {
     let caller = world.submit(leader, get("k"));
     world.tick();
     assert!(matches!(world.responses.get(&caller), Some(Ok(_))));
-    assert!(all_asleep(&world));
+    assert!(world.all_asleep());
     let sleeping = asleep(&world);
     assert_eq!(world.write(2, put("k", "2")), Ok(WriteResult::Done));
     assert!(asleep(&world) < sleeping);
-    world.run_until("all ranges sleep again", all_asleep);
+    world.run_until("all ranges sleep again", World::all_asleep);
     assert_eq!(text(world.get("k")), Some("2".to_owned()));
 }
 
@@ -86,10 +78,10 @@ fn dead_sleeping_leader_is_replaced_and_rejoins() {
     let took = world.time - died;
     assert!(took < Duration::from_millis(3800), "{took:?}");
     world.write(3, put("k", "3")).unwrap();
-    world.run_until("the survivors sleep", all_asleep);
+    world.run_until("the survivors sleep", World::all_asleep);
     world.restart(leader);
     assert_eq!(text(world.get("k")), Some("3".to_owned()));
-    world.run_until("all three sleep", all_asleep);
+    world.run_until("all three sleep", World::all_asleep);
     let follower = world.nodes[&leader].raftstore.status_of(USER).unwrap();
     assert_eq!(follower.leader, world.leader(USER));
     assert_eq!(follower.applied, follower.last);
@@ -102,9 +94,9 @@ fn returning_follower_catches_up_and_sleeps() {
     let other = world.follower();
     world.kill(other);
     world.write(4, put("k", "4")).unwrap();
-    world.run_until("the two sleep", all_asleep);
+    world.run_until("the two sleep", World::all_asleep);
     world.restart(other);
-    world.run_until("all three sleep", all_asleep);
+    world.run_until("all three sleep", World::all_asleep);
     let applied = |store: StoreId| world.nodes[&store].raftstore.status_of(USER).unwrap().applied;
     assert_eq!(applied(other), applied(leader));
     assert_eq!(world.leader(USER), Some(leader), "the leader kept its lease");
@@ -144,7 +136,7 @@ fn all_ranges_sleep_again_after_cluster_restart() {
     stores.iter().for_each(|store| world.kill(*store));
     stores.iter().for_each(|store| world.restart(*store));
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
-    world.run_until("all ranges sleep", all_asleep);
+    world.run_until("all ranges sleep", World::all_asleep);
     assert!(world.leader(USER).is_some());
 }
 
@@ -169,7 +161,7 @@ fn lost_heartbeat_responses_only_delay_sleep() {
         world.run_for(Duration::from_millis(100));
     }
     world.cut.clear();
-    world.run_until("all ranges sleep", all_asleep);
+    world.run_until("all ranges sleep", World::all_asleep);
     assert_eq!(text(world.get("k")), Some("1".to_owned()));
 }
 

@@ -398,6 +398,9 @@ impl Liveness {
         for peer in peers {
             self.record_durable(peer, through, effects);
         }
+        // Elections wait for the hint that support was withdrawn. If it travelled with the next regular heartbeat, the
+        // phases of the stores' heartbeats would decide who campaigns first (docs/design/leases.md, 8.2).
+        let mut heartbeats_due = effects.iter().any(|effect| matches!(effect, LivenessEffect::SupportWithdrawn(..)));
         if let Some((seq, bound)) = self.bound_write
             && seq <= through
         {
@@ -406,6 +409,9 @@ impl Liveness {
             self.bound = bound;
             effects.push(LivenessEffect::RaiseBound(bound));
             effects.push(LivenessEffect::ViewChanged);
+            heartbeats_due = true;
+        }
+        if heartbeats_due {
             self.send_heartbeats(now, effects);
         }
     }

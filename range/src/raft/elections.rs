@@ -3,15 +3,19 @@
 //! | situation | delay before campaigning |
 //! |---|---|
 //! | a quorum has withdrawn its support for the leader's store | rank × `rank_delay` + 0..50 ms |
+//! | after granting another voter's pre-vote in that situation | 500 ms + rank × `rank_delay` + 0..50 ms |
+//! | after voting, for itself or another replica | at least 500 ms × 1..2 |
 //! | no lead support, after the last leader message | `support_duration` × 1..1.5 |
 //! | after failed attempt k | 500 ms × 2^k (at most 4 s) × 0.5..1.5 |
 //! | the same for a range that a split just created, while k < 6 | 15 ms × 2^k × 0.5..1.5 |
 //!
-//! A replica's rank is its position among the live voters, ordered by id. Staggering by rank avoids split votes.
+//! A replica's rank is its position among the live voters in the range's election order, not counting the old leader.
+//! Staggering by rank avoids split votes, and lets the successor list decide who wins (docs/design/leases.md, section
+//! 8).
 
 use std::time::Duration;
 
-use flotilla_types::nanoseconds;
+use flotilla_types::{ReplicaId, nanoseconds};
 
 /// A SplitMix64 generator. Its state is 8 bytes, which matters with a hundred thousand groups per store.
 #[derive(Debug, Clone)]
@@ -37,6 +41,8 @@ impl ElectionRng {
 }
 
 const RANK_JITTER: Duration = Duration::from_millis(50);
+/// How long an election in progress is left undisturbed: enough for a round trip between continents and a log sync.
+const CANDIDATE_GRACE: Duration = Duration::from_millis(500);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 /// First retry delay of a split child. Other stores drop its vote requests until they have applied the split, which
 /// usually takes only a moment.
@@ -60,6 +66,9 @@ pub(crate) struct Elections {
     eager_tries_left: u32,
     /// Whether the last leader message was accepted without active lead support.
     pub(crate) heard_without_support: bool,
+    /// The leader that this replica campaigns to replace. Zero if it has not campaigned on its own since it last heard
+    /// from a leader, or if the range never had one.
+    pub(crate) replacing: ReplicaId,
     rng: ElectionRng,
 }
 
@@ -71,6 +80,7 @@ impl Elections {
             last_leader_contact: mono,
             eager_tries_left: 0,
             heard_without_support: false,
+            replacing: ReplicaId(0),
             rng,
         }
     }
@@ -81,6 +91,7 @@ impl Elections {
         self.last_leader_contact = mono;
         self.eager_tries_left = 0;
         self.heard_without_support = !supported;
+        self.replacing = ReplicaId(0);
         self.tries = 0;
         self.campaign_at = None;
         if !supported {
@@ -98,6 +109,19 @@ impl Elections {
     pub(crate) fn schedule_ranked(&mut self, mono: Duration, rank: u32, rank_delay: Duration) {
         let at = mono + rank_delay * rank + self.rng.below(RANK_JITTER);
         self.campaign_at = Some(self.campaign_at.map_or(at, |planned| planned.min(at)));
+    }
+
+    /// Schedules an election by rank, but only after another voter's campaign has had time to succeed.
+    pub(crate) fn schedule_after_candidate(&mut self, mono: Duration, rank: u32, rank_delay: Duration) {
+        self.campaign_at = None;
+        self.schedule_ranked(mono + CANDIDATE_GRACE, rank, rank_delay);
+    }
+
+    /// Postpones a scheduled election after a vote, so that the election in progress can finish. Between continents, a
+    /// candidate would otherwise abandon its own campaign while the votes are on their way.
+    pub(crate) fn on_vote(&mut self, mono: Duration) {
+        let earliest = mono + CANDIDATE_GRACE + self.rng.below(CANDIDATE_GRACE);
+        self.campaign_at = self.campaign_at.map(|planned| planned.max(earliest));
     }
 
     /// Schedules an immediate election with fast retries, for a split child.
@@ -124,5 +148,6 @@ impl Elections {
         self.tries = 0;
         self.eager_tries_left = 0;
         self.heard_without_support = false;
+        self.replacing = ReplicaId(0);
     }
 }

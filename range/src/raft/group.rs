@@ -1,5 +1,5 @@
-//! The state of a Raft group, its startup and its accessors. The `receive`, `ready`, `propose`, `tick` and `lease`
-//! modules implement its operations.
+//! The state of a Raft group, its startup and its accessors. The `receive`, `ready`, `propose`, `tick`,
+//! `failover` and `lease` modules implement its operations.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -27,13 +27,17 @@ const HEARTBEAT_TICKS: usize = 1;
 /// Discards the log output of raft-rs. Role changes and errors are logged by the group's callers.
 static NO_LOG: LazyLock<slog::Logger> = LazyLock::new(|| slog::Logger::root(slog::Discard, slog::o!()));
 
-/// The store of each replica. This is a slice because a range has few replicas and lookups are frequent.
+/// The store of each replica, beginning with the voters in election order. This is a slice because a range has few
+/// replicas and lookups are frequent.
 #[derive(Debug, Default)]
 pub(super) struct Stores(Box<[(ReplicaId, StoreId)]>);
 
 impl Stores {
-    fn of(descriptor: &RangeDescriptor) -> Self {
-        Self(descriptor.replicas.iter().map(|replica| (replica.replica, replica.store)).collect())
+    fn of(descriptor: &RangeDescriptor, successors: &[StoreId]) -> Self {
+        let order = descriptor.election_order(successors);
+        let mut stores: Box<[_]> = descriptor.replicas.iter().map(|replica| (replica.replica, replica.store)).collect();
+        stores.sort_by_key(|(_, store)| order.iter().position(|voter| voter == store).unwrap_or(usize::MAX));
+        Self(stores)
     }
 
     pub(super) fn get(&self, replica: ReplicaId) -> Option<StoreId> {
@@ -85,6 +89,12 @@ pub(super) struct LeaderTerm {
     pub(super) eager_commit: bool,
     /// Whether the next ready must report that a peer is stranded at a higher term.
     pub(super) wants_catch_up: bool,
+    /// Set if a failover elected this leader: the leader that it replaced, and the monotonic time until which it may
+    /// pass leadership on to a voter that should have won (docs/design/leases.md, 8.5).
+    pub(super) failover: Option<(ReplicaId, Duration)>,
+    /// Whether the store could not campaign when this leader was elected, so that it was given a leadership that it
+    /// does not want.
+    pub(super) unwanted: bool,
 }
 
 impl LeaderTerm {
@@ -105,6 +115,8 @@ impl LeaderTerm {
             announced_commit,
             eager_commit: false,
             wants_catch_up: false,
+            failover: None,
+            unwanted: false,
         }
     }
 
@@ -206,7 +218,8 @@ pub struct Group {
     pub(super) leader: Option<Box<LeaderTerm>>,
     pub(super) former: LazyBox<FormerLeader>,
     pub(super) elections: Elections,
-    /// The lead support whose epoch was withdrawn. Kept until an election is scheduled or a leader is heard from.
+    /// The lead support whose epoch was withdrawn. Kept while a change of support may bring the election
+    /// forward: until the first attempt, a vote, or a message from a leader.
     pub(super) withdrawn_support: Option<Box<LeadSupport>>,
     /// The last known (term, leader). Unlike the leader in raft-rs, it is not cleared by `forget_leader`.
     pub(super) term_leader: (u64, u64),
@@ -362,7 +375,7 @@ impl Group {
         };
         group.node.raft.set_randomized_election_timeout(Self::fixed_timeout());
         if let Some(descriptor) = boot.descriptor {
-            group.set_descriptor(descriptor);
+            group.set_descriptor(descriptor, boot.successors);
         }
         group.schedule_first_election(boot.mono);
         group.shrink();
@@ -418,10 +431,11 @@ impl Group {
         self.quarantined.as_deref()
     }
 
-    /// Updates the replicas' stores from a newly applied descriptor, and marks the replica as initialised.
-    pub fn set_descriptor(&mut self, descriptor: &RangeDescriptor) {
+    /// Updates the replicas' stores and the election order from a newly applied descriptor or successor list, and marks
+    /// the replica as initialised.
+    pub fn set_descriptor(&mut self, descriptor: &RangeDescriptor, successors: &[StoreId]) {
         self.initialised = true;
-        self.stores = Stores::of(descriptor);
+        self.stores = Stores::of(descriptor, successors);
     }
 
     pub(super) fn is_leader(&self) -> bool {

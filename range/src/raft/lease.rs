@@ -59,6 +59,7 @@ impl Group {
             self.set_lead_support(Some(LeadSupport { term, leader_replica: leader, leader_store: from_store, epoch }));
         } else if self.lead_support.is_some_and(|lead_support| lead_support.term < term) {
             // The election of the new leader proves that the older lease has ended.
+            self.withdrawn_support = None;
             self.set_lead_support(None);
         }
     }
@@ -203,6 +204,8 @@ impl Group {
         if voted {
             // A vote, including one for itself, clears the replica's lead support in the same log batch.
             self.set_lead_support(None);
+            self.withdrawn_support = None;
+            self.elections.on_vote(ctx.mono);
         }
         if role == StateRole::Candidate && self.elections.campaign_at.is_none() {
             // A transferee campaigns without a schedule. Schedule a retry in case the election fails.
@@ -227,7 +230,11 @@ impl Group {
         // A follower that receives two membership changes must learn with them that the first is committed. Otherwise
         // it could win an election with the votes of removed replicas.
         let announced_commit = self.committed();
-        self.leader = Some(Box::new(LeaderTerm::new(self.term_now(), tick_at, announced_commit)));
+        let replaced = Some(self.elections.replacing).filter(|old| old.0 != INVALID_ID && *old != self.me);
+        // Within one support duration, every voter that failed together with the old leader has lost its support.
+        let failover = replaced.map(|old| (old, ctx.mono + self.config.support_duration));
+        let term = LeaderTerm::new(self.term_now(), tick_at, announced_commit);
+        self.leader = Some(Box::new(LeaderTerm { failover, unwanted: !ctx.may_campaign, ..term }));
         // An earlier term may have ended during a split, with eager commit broadcasts still enabled.
         self.node.skip_bcast_commit(true);
         self.clear_former_leader();

@@ -27,6 +27,7 @@
 //! log reads for slow followers. An entry that is not cached is read synchronously.
 
 mod elections;
+mod failover;
 mod filter;
 mod group;
 mod lease;

@@ -3,7 +3,7 @@
 
 use flotilla_storage::log::{HardState, LogOp, LogPos};
 use flotilla_storage::state::LeaseState;
-use flotilla_types::{LogIndex, RangeDescriptor, ReplicaId, Term};
+use flotilla_types::{LogIndex, RangeDescriptor, ReplicaId, StoreId, Term};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 use raft::{Ready, StateRole};
 
@@ -206,12 +206,18 @@ impl Group {
         sends
     }
 
-    /// Reports that the snapshot of the last ready was ingested, and passes the descriptor and lease that it contained.
-    /// Returns the log ops that reset the log. Call `persisted` once they are durable.
-    pub fn restored(&mut self, ctx: &Ctx<'_>, descriptor: &RangeDescriptor, lease: &LeaseState) -> GroupReady {
+    /// Reports that the snapshot of the last ready was ingested, and passes the descriptor, successor list and lease that
+    /// it contained. Returns the log ops that reset the log. Call `persisted` once they are durable.
+    pub fn restored(
+        &mut self,
+        ctx: &Ctx<'_>,
+        descriptor: &RangeDescriptor,
+        successors: &[StoreId],
+        lease: &LeaseState,
+    ) -> GroupReady {
         let out = self.guard(ctx, |group| {
             let Some(restoring) = group.restoring.take() else { return GroupReady::default() };
-            group.set_descriptor(descriptor);
+            group.set_descriptor(descriptor, successors);
             let at = restoring.snapshot.pos;
             group.node.mut_store().applied = at;
             for op in &restoring.ops {

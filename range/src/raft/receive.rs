@@ -158,6 +158,9 @@ impl Group {
         if matches!(kind, MsgAppendResponse | MsgHeartbeatResponse) {
             self.fortify(ReplicaId(sender), term, lead_epoch);
         }
+        if kind == MessageType::MsgRequestPreVote {
+            self.give_way_to_candidate(ctx, &message);
+        }
         // An error means that raft-rs dropped the message, for example because the sender is not in the configuration.
         let _ = self.node.step(message);
         self.observe(ctx);

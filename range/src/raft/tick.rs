@@ -3,8 +3,7 @@
 
 use std::time::Duration;
 
-use flotilla_storage::log::LeadSupport;
-use flotilla_types::{ReplicaId, StoreId, Term};
+use flotilla_types::{ReplicaId, Term};
 use raft::{INVALID_ID, StateRole};
 
 use super::elections::TRIES_WITH_SUPPORT;
@@ -114,12 +113,12 @@ impl Group {
     }
 
     /// Returns whether active lead support or an unexpired hold forbids this replica to campaign.
-    fn is_blocked(&self, ctx: &Ctx<'_>) -> bool {
+    pub(super) fn is_blocked(&self, ctx: &Ctx<'_>) -> bool {
         self.lead_support_is_active(ctx) || self.former.hold.is_some_and(|(_, until)| ctx.now < until)
     }
 
     /// Returns whether the chosen voters form a majority, in both halves of a joint configuration.
-    fn is_quorum(&self, chosen: impl Fn(ReplicaId) -> bool) -> bool {
+    pub(super) fn is_quorum(&self, chosen: impl Fn(ReplicaId) -> bool) -> bool {
         let majority = |voters: &[u64]| {
             let yes = voters.iter().filter(|id| chosen(ReplicaId(**id))).count();
             voters.is_empty() || yes * 2 > voters.len()
@@ -155,6 +154,7 @@ impl Group {
         let allowed = ctx.may_campaign && durable && self.is_supported(ctx);
         self.elections.on_attempt(ctx.mono);
         if allowed {
+            self.elections.replacing = self.last_leader();
             // Stepping a local `MsgHup` cannot fail.
             let _ = self.node.campaign();
             self.observe(ctx);
@@ -174,57 +174,6 @@ impl Group {
         if self.promotable() && !self.is_leader() {
             self.elections.campaign_at = Some(ctx.mono);
         }
-    }
-
-    /// Handles this store's durable withdrawal of support for `peer` in `epoch`. Lead support that depends on that
-    /// epoch no longer binds, so an election is scheduled.
-    pub fn support_withdrawn(&mut self, ctx: &Ctx<'_>, peer: StoreId, epoch: u64) {
-        self.guard(ctx, |group| {
-            let Some(lead_support) = group.lead_support else { return };
-            if lead_support.leader_store != peer || lead_support.epoch > epoch {
-                return;
-            }
-            group.withdrawn_support = Some(Box::new(lead_support));
-            group.forget_leader(ctx);
-            group.elections.schedule_after_timeout(ctx.mono, group.config.support_duration);
-            group.schedule_if_winnable(ctx, &lead_support);
-        });
-    }
-
-    /// Handles a change of support epochs or hints, which may have made an election winnable.
-    pub fn support_changed(&mut self, ctx: &Ctx<'_>) {
-        self.guard(ctx, |group| {
-            if let Some(lead_support) = group.withdrawn_support.as_deref().copied() {
-                group.schedule_if_winnable(ctx, &lead_support);
-            }
-        });
-    }
-
-    /// Schedules an early election once a quorum has withdrawn its support for the leader, judging by hints
-    /// (docs/design/leases.md, 2.9). A flapping link therefore starts no election that cannot be won.
-    fn schedule_if_winnable(&mut self, ctx: &Ctx<'_>, withdrawn: &LeadSupport) {
-        let has_withdrawn = |id| {
-            let store = self.stores.get(id);
-            let hinted = |store| ctx.support.hinted_withdrawn(store, withdrawn.leader_store, withdrawn.epoch);
-            id == self.me || store.is_some_and(hinted)
-        };
-        if self.is_quorum(has_withdrawn) {
-            self.withdrawn_support = None;
-            self.schedule_ranked_election(ctx, withdrawn.leader_replica);
-        }
-    }
-
-    /// Schedules an election with a delay by rank: this replica's position among the live voters, ordered by id and
-    /// excluding `old_leader`.
-    pub(super) fn schedule_ranked_election(&mut self, ctx: &Ctx<'_>, old_leader: ReplicaId) {
-        if !self.promotable() || self.is_leader() || self.is_blocked(ctx) {
-            return;
-        }
-        let live = |id: &ReplicaId| self.stores.get(*id).is_some_and(|store| ctx.support.supports(store));
-        let voters = self.voters();
-        let before = voters.range(..self.me).filter(|id| **id != old_leader && live(id)).count();
-        let rank = u32::try_from(before).unwrap_or(u32::MAX);
-        self.elections.schedule_ranked(ctx.mono, rank, self.config.rank_delay);
     }
 
     /// Prepares a replica that wakes from sleep (docs/design/leases.md, 7.3). A leader restarts its timers. A follower

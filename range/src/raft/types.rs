@@ -37,7 +37,8 @@ pub struct GroupConfig {
     pub support_duration: Duration,
     /// The maximum offset between the clocks of two stores.
     pub max_offset: Duration,
-    /// How much later each voter campaigns than the voter ranked before it.
+    /// How much later each voter campaigns than the voter ranked before it. The first voter does not wait, so
+    /// this delays a failover only if that voter cannot win.
     pub rank_delay: Duration,
     /// Seeds the jitter of election delays, together with the range and replica ids.
     pub seed: u64,
@@ -63,7 +64,7 @@ impl Default for GroupConfig {
             heartbeat_interval: Duration::from_millis(500),
             support_duration: Duration::from_millis(2500),
             max_offset: Duration::from_millis(250),
-            rank_delay: Duration::from_millis(100),
+            rank_delay: Duration::from_millis(300),
             seed: 0,
             verify_entries: true,
             // Fits the largest command (a 16 MiB request) in one entry, with a margin for its batch and envelope.
@@ -87,6 +88,8 @@ pub struct GroupBoot<'a> {
     pub store: StoreId,
     /// The applied descriptor, or `None` for an uninitialised replica, which can only vote and receive a snapshot.
     pub descriptor: Option<&'a RangeDescriptor>,
+    /// The applied successor list.
+    pub successors: &'a [StoreId],
     /// The metadata of the replica's Raft log.
     pub head: LogHead,
     /// The last entry applied to the engine, or the zero position if the replica is uninitialised.

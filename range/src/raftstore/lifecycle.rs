@@ -300,10 +300,10 @@ impl RaftStore {
                 return;
             }
         };
-        let (descriptor, lease) = (state.descriptor.clone(), state.lease);
+        let (descriptor, successors, lease) = (state.descriptor.clone(), state.successors.clone(), state.lease);
         out.effects.extend(self.replicas.restore(range, state));
         if let Some(group) = self.schedule_group(range) {
-            out.append(range, &mut group.restored(ctx, &descriptor, &lease));
+            out.append(range, &mut group.restored(ctx, &descriptor, &successors, &lease));
         }
     }
 

@@ -423,6 +423,7 @@ impl RaftStore {
         if self.health.must_transfer_leadership(ctx.mono) {
             replica.transfer_away(ctx);
         }
+        replica.transfer_to_successor(ctx);
         // Applying entries may destroy the replica, so it is looked up again for each ready.
         while let Some(replica) = self.replicas.get_mut(range)
             && let Some(ready) = replica.group_mut().ready(ctx)

@@ -19,7 +19,8 @@ use crate::snapshot::{IncomingSnapshots, LogSize, OutgoingSnapshots, Stage, Tran
 /// A replica rejects snapshots for this long after a split created it. The delay is longer than the leader needs to
 /// retry replication from its log.
 const ACCEPT_DELAY_AFTER_SPLIT: Duration = Duration::from_secs(5);
-/// A leader sends no snapshots for this long after a split created it.
+/// For this long after a split, the new range's leader sends no snapshots to the replicas that the split creates.
+/// Replicas that were added afterwards do not wait, because nothing but a snapshot can initialize them.
 ///
 /// A lagging store creates the child itself when it applies the split, and likewise the children of later splits. A
 /// snapshot would skip those later splits, and each of their children would then need a snapshot too.
@@ -50,7 +51,7 @@ impl Snapshots {
     pub(super) fn send_due(&mut self, ctx: &Ctx<'_>, replicas: &mut ReplicaTable, out: &mut IterationOutput) {
         for (range, to) in self.outgoing.due(ctx.mono) {
             let Some(replica) = replicas.get_mut(range) else { continue };
-            if replica.split_within(SEND_DELAY_AFTER_SPLIT, ctx.mono) {
+            if replica.split_within(to, SEND_DELAY_AFTER_SPLIT, ctx.mono) {
                 // Report success without sending. After the next heartbeat raft-rs then probes the follower's log above
                 // the snapshot index, and finds out whether the child exists there by now. After a reported failure it
                 // would request another snapshot without probing.
@@ -112,7 +113,7 @@ impl Snapshots {
         }
         // The snapshot was meant for the uninitialized replica that preceded the split. Replaying the log also creates
         // the children of later splits. The snapshot would skip those splits and leave their children without data.
-        if replica.is_some_and(|replica| replica.split_within(ACCEPT_DELAY_AFTER_SPLIT, ctx.mono)) {
+        if replica.is_some_and(|replica| replica.split_within(to, ACCEPT_DELAY_AFTER_SPLIT, ctx.mono)) {
             return Err("a split just created the replica, which can catch up from the log");
         }
         if self.incoming.overlapping(descriptor).is_some() || replicas.overlapping(descriptor).is_some() {

@@ -296,8 +296,10 @@ impl ReplicaCore {
         if applied.lease_changed {
             self.group.note_applied_lease(ctx, &self.state.lease);
         }
+        if applied.conf_change.is_some() || applied.successors_changed {
+            self.group.set_descriptor(&self.state.descriptor, &self.state.successors);
+        }
         if let Some(change) = &applied.conf_change {
-            self.group.set_descriptor(&self.state.descriptor);
             self.group.apply_conf_change(ctx, change)?;
             if !self.group.conf_matches(&self.state.descriptor) {
                 return Err("the Raft configuration does not match the applied descriptor".to_owned());

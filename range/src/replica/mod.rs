@@ -66,10 +66,18 @@ pub(crate) struct Replica {
     /// Present from the `role_changed` that reports an election until the next `role_changed`.
     leader: Option<Box<Leader>>,
     checksums: LazyBox<ApplyChecksums>,
-    /// When a split created this replica, if that happened since the process started.
-    split_at: Option<Duration>,
+    /// Set if a split created this replica since the process started.
+    split: Option<Box<CreatedBySplit>>,
     /// When this replica last looked up its descriptor in the addressing records.
     looked_up_at: Duration,
+}
+
+/// The split that created a range.
+struct CreatedBySplit {
+    /// When this store applied it, in monotonic time.
+    at: Duration,
+    /// The split created the replicas with ids below this one. Higher ids were added later.
+    next_replica: ReplicaId,
 }
 
 // A store holds many thousands of replicas, and the allocator's next size class is 2,560 bytes.
@@ -79,13 +87,14 @@ impl Replica {
     /// Creates a follower from a started Raft group and the state that it has applied.
     pub(crate) fn new(group: Group, state: RangeState) -> Self {
         let core = ReplicaCore::new(group, state);
-        Self { core, leader: None, checksums: LazyBox::default(), split_at: None, looked_up_at: Duration::ZERO }
+        Self { core, leader: None, checksums: LazyBox::default(), split: None, looked_up_at: Duration::ZERO }
     }
 
     /// Creates the right-hand side of a split of this replica. The child holds the same data, so it inherits the result
     /// of the parent's consistency checks.
     pub(crate) fn new_child(&self, group: Group, state: RangeState, mono: Duration) -> Self {
-        let mut child = Self { split_at: Some(mono), ..Self::new(group, state) };
+        let split = CreatedBySplit { at: mono, next_replica: state.descriptor.next_replica };
+        let mut child = Self { split: Some(Box::new(split)), ..Self::new(group, state) };
         child.core.health = self.core.health.inherit();
         child
     }
@@ -128,9 +137,9 @@ impl Replica {
         self.descriptor().span.start >= keys::USER
     }
 
-    /// Returns whether a split created this replica less than `age` ago.
-    pub(crate) fn split_within(&self, age: Duration, mono: Duration) -> bool {
-        self.split_at.is_some_and(|at| mono.saturating_sub(at) < age)
+    /// Returns whether the range's replica `id` comes from a split that this store applied less than `age` ago.
+    pub(crate) fn split_within(&self, id: ReplicaId, age: Duration, mono: Duration) -> bool {
+        self.split.as_ref().is_some_and(|split| id < split.next_replica && mono.saturating_sub(split.at) < age)
     }
 
     /// Returns the stores of the voters in ascending order.
@@ -353,6 +362,13 @@ impl Replica {
     pub(crate) fn transfer_away(&mut self, ctx: &Ctx<'_>) {
         if let Some((leader, core)) = self.leading() {
             leader.transfer_away(core, ctx);
+        }
+    }
+
+    /// Transfers leadership to the range's first live successor, if a failover has just elected this replica instead.
+    pub(crate) fn transfer_to_successor(&mut self, ctx: &Ctx<'_>) {
+        if let Some((leader, core)) = self.leading() {
+            leader.transfer_to_successor(core, ctx);
         }
     }
 

@@ -22,6 +22,7 @@ fn replica() -> Replica {
         me: found.me,
         store: StoreId(1),
         descriptor: Some(&found.state.descriptor),
+        successors: &[],
         head: found.head.unwrap(),
         applied: found.state.applied.pos,
         lease: found.state.lease,

@@ -1,8 +1,8 @@
 //! A deterministic test cluster: several raftstores with store liveness, on in-memory engines and logs, driven by one
 //! thread in virtual time.
 //!
-//! Messages are delivered within one tick unless the link is cut. A crash loses all engine writes that were not
-//! flushed. The client helpers retry with the same request id.
+//! Messages are delivered within one tick unless the link is cut or has a latency. A crash loses all engine writes that
+//! were not flushed. The client helpers retry with the same request id.
 
 #![allow(unreachable_pub)]
 
@@ -132,6 +132,8 @@ pub struct World {
     pub cut_ranges: BTreeSet<(StoreId, StoreId)>,
     /// Links that drop liveness messages but deliver range messages.
     pub cut_liveness: BTreeSet<(StoreId, StoreId)>,
+    /// The one-way delay of links, measured from the sender's clock reading.
+    pub latency: BTreeMap<(StoreId, StoreId), Duration>,
     /// How far each store's wall clock is ahead of true time.
     pub ahead: BTreeMap<StoreId, Duration>,
     gc: GcConfig,
@@ -184,6 +186,11 @@ impl World {
         Self::build(&[1, 2, 3], 3, ranges, GcConfig::default(), TIMES)
     }
 
+    /// Creates `stores` stores that each hold all ranges, with `ranges` additional ones and the default liveness timing.
+    pub fn replicated_on(stores: u64, ranges: u64) -> Self {
+        Self::build(&(1..=stores).collect::<Vec<_>>(), stores, ranges, GcConfig::default(), LivenessConfig::default())
+    }
+
     /// Creates `stores` stores, with all ranges initially on those listed in `first`.
     pub fn with(first: &[u64], stores: u64) -> Self {
         Self::build(first, stores, 0, GcConfig::default(), TIMES)
@@ -213,6 +220,7 @@ impl World {
             cut: BTreeSet::new(),
             cut_ranges: BTreeSet::new(),
             cut_liveness: BTreeSet::new(),
+            latency: BTreeMap::new(),
             ahead: BTreeMap::new(),
             gc,
             settings: Some(RangeSettings { gc_ttl: gc.ttl, ..RangeSettings::DEFAULT }),
@@ -515,6 +523,10 @@ impl World {
         }
         for _ in 0..self.network.len() {
             let (from, to, sent, packet) = self.network.pop_front().unwrap();
+            if self.latency.get(&(from, to)).is_some_and(|delay| self.time < Duration::from_nanos(sent.wall) + *delay) {
+                self.network.push_back((from, to, sent, packet));
+                continue;
+            }
             let wall = self.wall(to);
             let node = self.nodes.get_mut(&to).unwrap();
             if node.down || self.cut.contains(&(from, to)) || node.clock.forward(sent, wall).is_err() {
@@ -677,6 +689,32 @@ impl World {
             (0..20).for_each(|_| self.tick());
         }
         panic!("never reached {voters:?}: {:?}", self.descriptor());
+    }
+
+    /// Changes the membership of `range` until it has exactly these voters and learners.
+    pub fn configure(&mut self, range: RangeId, voters: &[u64], learners: &[u64]) {
+        let stores = |stores: &[u64]| stores.iter().map(|store| StoreId(*store)).collect();
+        let target = ConfTarget { voters: stores(voters), learners: stores(learners) };
+        let limit = self.time + Duration::from_secs(60);
+        loop {
+            assert!(self.time < limit, "never reached {target:?}: {:?}", self.descriptor_of(range));
+            self.run_until("a leader", |world| world.leader(range).is_some());
+            let (leader, before) = (self.leader(range).unwrap(), self.descriptor_of(range).unwrap());
+            let admin = Admin::ChangeReplicas { generation: before.generation, target: target.clone() };
+            // A step that succeeds without changing the descriptor had nothing left to do.
+            if self
+                .request_to(leader, range, Command::Admin(admin))
+                .is_ok_and(|r| r.reply == Reply::Admin(vec![before]))
+            {
+                return;
+            }
+        }
+    }
+
+    /// Returns whether all replicas on running stores are asleep.
+    pub fn all_asleep(&self) -> bool {
+        let mut up = self.nodes.values().filter(|node| !node.down);
+        up.all(|node| node.raftstore.asleep_count() == node.raftstore.replica_count())
     }
 
     pub fn get(&mut self, key: &str) -> Option<Bytes> {

@@ -18,17 +18,56 @@ fn new_lease_starts_after_the_crashed_leaders_lease() {
     assert!(net.nodes[&leader].lease.start.wall >= until);
 }
 
-#[test]
-fn first_ranked_follower_campaigns_first() {
-    let mut net = Net::voters(3);
+/// Returns a group of `voters` in which the stores in `withdrawn` have just withdrawn their support for leader 1.
+fn failed_over(voters: usize, successors: &[u64], withdrawn: &[u64]) -> Net {
+    let mut net = Net::voters(voters);
     net.lead(1);
     net.pass(Duration::from_millis(600), |_| false);
     net.partitioned = [1].into();
-    net.withdraw(2, 1);
-    net.withdraw(3, 1);
-    let (two, three) = (net.group(2).next_wake().unwrap(), net.group(3).next_wake().unwrap());
-    assert!(two < net.mono + Duration::from_millis(50));
-    assert!(three >= net.mono + Duration::from_millis(100));
+    let successors: Vec<_> = successors.iter().copied().map(StoreId).collect();
+    let descriptor = descriptor(&vec![ReplicaKind::Voter; voters]);
+    for store in 1..=voters as u64 {
+        net.with(store, |group, _| group.set_descriptor(&descriptor, &successors));
+    }
+    withdrawn.iter().for_each(|store| net.withdraw(*store, 1));
+    net
+}
+
+fn campaigns_in(net: &Net, store: u64) -> Duration {
+    net.group(store).next_wake().unwrap() - net.mono
+}
+
+#[test]
+fn first_successor_campaigns_first() {
+    for (first, second) in [(2, 3), (3, 2)] {
+        let net = failed_over(3, &[1, first, second], &[2, 3]);
+        assert!(campaigns_in(&net, first) < Duration::from_millis(50), "the old leader is skipped");
+        assert!(campaigns_in(&net, second) >= GroupConfig::default().rank_delay);
+    }
+}
+
+#[test]
+fn successor_moves_up_when_the_one_before_it_fails_too() {
+    let mut net = failed_over(5, &[2, 3, 4, 5], &[3, 4, 5]);
+    assert!(campaigns_in(&net, 3) >= GroupConfig::default().rank_delay);
+    net.withdraw(3, 2);
+    assert!(campaigns_in(&net, 3) < Duration::from_millis(50));
+}
+
+#[test]
+fn voter_that_grants_a_pre_vote_postpones_its_own_campaign() {
+    let mut net = failed_over(3, &[2, 3], &[2, 3]);
+    let planned = campaigns_in(&net, 3);
+    net.with(2, |group, ctx| group.campaign_soon(ctx));
+    net.with(2, |group, ctx| group.tick(ctx));
+    net.drain(2);
+    for (from, to, post) in std::mem::take(&mut net.post) {
+        net.deliver(from, to, &post);
+    }
+    net.with(3, |group, ctx| group.support_changed(ctx));
+    assert!(campaigns_in(&net, 3) > planned + Duration::from_millis(400));
+    net.partitioned = [1, 2].into();
+    assert!(net.pass(Duration::from_secs(1), |net| net.group(3).role().role == Role::Candidate));
 }
 
 #[test]

@@ -222,6 +222,7 @@ fn start_fails_if_log_and_state_contradict_each_other() {
             me: ReplicaId(1),
             store: StoreId(1),
             descriptor: Some(&d),
+            successors: &[],
             head,
             applied,
             lease: LeaseState::default(),
@@ -256,7 +257,7 @@ fn a_learner_gets_a_snapshot_and_is_promoted() {
     disk.create(ReplicaId(4), LogPos::default());
     net.boot(4, &d, disk, LogPos::default(), LeaseState::default());
     for store in 1..=3 {
-        net.with(store, |group, _| group.set_descriptor(&d));
+        net.with(store, |group, _| group.set_descriptor(&d, &[]));
     }
     let add = change(&[(ConfChangeType::AddLearnerNode, 4)]);
     net.with(1, |group, ctx| group.propose_conf_change(ctx, &add, Bytes::new())).unwrap();

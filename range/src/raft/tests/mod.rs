@@ -205,6 +205,7 @@ impl Net {
             me: ReplicaId(store),
             store: StoreId(store),
             descriptor: (applied.index.0 > 0).then_some(d),
+            successors: &[],
             head,
             applied,
             lease,
@@ -285,7 +286,7 @@ impl Net {
             if let Some(snapshot) = ready.snapshot {
                 node.applied = snapshot.pos;
                 let (d, lease) = (node.descriptor.clone(), node.lease);
-                let after = self.with(store, |group, ctx| group.restored(ctx, &d, &lease));
+                let after = self.with(store, |group, ctx| group.restored(ctx, &d, &[], &lease));
                 self.nodes.get_mut(&store).unwrap().writing.push_back(after);
             }
             for entry in ready.committed {

@@ -11,7 +11,7 @@ use std::time::Duration;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
     Admin, ConfTarget, Generation, LogIndex, RangeDescriptor, RangeError, RangeReply, ReplicaDescriptor, ReplicaId,
-    ReplicaKind, Reply, StoreId, Term,
+    ReplicaKind, Reply, StoreId, Term, stable_hash,
 };
 use raft::eraftpb::ConfChangeV2;
 
@@ -101,6 +101,10 @@ impl RangeAdmin {
         admin: &Admin,
     ) -> Result<Option<RangeReply>, RangeError> {
         self.check_lease(core)?;
+        if matches!(admin, Admin::TransferLeader { .. } | Admin::SetSuccessors { .. }) {
+            // The sender knows that this replica leads, so its choice overrides the list from before the failover.
+            core.group.end_failover();
+        }
         let proposed = match admin {
             Admin::Split { .. } => unreachable!("a split is sequenced like a write"),
             Admin::TransferLeader { to } => self.transfer(core, sequencer, ctx, *to)?,
@@ -245,7 +249,7 @@ impl RangeAdmin {
         }
     }
 
-    /// Starts a transfer to any other voter that is ready to lead.
+    /// Starts a transfer to the first other voter in the election order that is ready to lead.
     pub(super) fn transfer_away(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
         if core.group.usable() {
             let voters = core.state.descriptor.voters_incoming().map(|voter| voter.replica);
@@ -254,6 +258,18 @@ impl RangeAdmin {
         }
     }
 
+    /// Starts a transfer to the listed successor that should have won the failover that elected this leader, once it
+    /// has caught up. Raft cannot elect it if its log is even one entry shorter (docs/design/leases.md, 8.5).
+    pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, sequencer: &mut Sequencer, ctx: &Ctx<'_>) {
+        if core.group.usable()
+            && let Some((voter, store)) = core.group.passed_over_voter(ctx)
+            && core.state.successors.contains(&store)
+        {
+            self.transfer_to_any(core, sequencer, ctx, &[voter]);
+        }
+    }
+
+    /// Starts a transfer to the first of `candidates`, in election order, that is ready to lead.
     fn transfer_to_any(
         &mut self,
         core: &mut ReplicaCore,
@@ -261,10 +277,17 @@ impl RangeAdmin {
         ctx: &Ctx<'_>,
         candidates: &[ReplicaId],
     ) {
-        // Each range starts at a different candidate. Otherwise one store would receive all of this store's leaders.
-        let (tail, head) = candidates.split_at(core.range().0 as usize % candidates.len().max(1));
+        let descriptor = &core.state.descriptor;
+        let mut order = descriptor.election_order(&core.state.successors);
+        if core.group.is_unwanted_leader() {
+            // Two stores that shut down together would otherwise pass the leadership back and forth for ever.
+            let term = core.group.term();
+            order.sort_unstable_by_key(|store| stable_hash(term.0, store.0));
+        }
+        let voters = order.iter().filter_map(|store| descriptor.on_store(*store)).map(|voter| voter.replica);
         let is_ready = |id: &ReplicaId| self.is_ready_to_lead(core, *id) && core.group.can_transfer(ctx, *id).is_ok();
-        if let Some(transferee) = head.iter().chain(tail).copied().find(is_ready)
+        let transferee = voters.filter(|id| candidates.contains(id)).find(is_ready);
+        if let Some(transferee) = transferee
             && let Err(error) = self.end_lease(core, sequencer, ctx, AfterEnd::Transfer(transferee))
         {
             tracing::debug!(range = %core.range(), %error, "could not start a leadership transfer");

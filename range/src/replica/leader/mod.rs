@@ -544,6 +544,10 @@ impl Leader {
         self.admin.transfer_away(core, &mut self.sequencer, ctx);
     }
 
+    pub(super) fn transfer_to_successor(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
+        self.admin.transfer_to_successor(core, &mut self.sequencer, ctx);
+    }
+
     /// Ends the lease and campaigns in a higher term, because a follower's term is ahead of this leader's.
     pub(super) fn end_lease_and_campaign(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>) {
         self.admin.end_lease_and_campaign(core, &mut self.sequencer, ctx);
