@@ -103,6 +103,57 @@ async fn cluster_of_three_survives_losing_first_node() {
     }
 }
 
+/// Runs every kind of request until `done` is set, and returns the number of rounds. No request may fail. All workers
+/// increment one counter in their transactions, so they wait for each other's locks.
+async fn work_until(client: Client, worker: usize, done: Arc<AtomicBool>) -> i64 {
+    let (key, mut previous, mut rounds) = (format!("worker {worker}"), None, 0);
+    while !done.load(Ordering::Relaxed) {
+        rounds += 1;
+        let next = Some(Bytes::from(format!("round {rounds}")));
+        client.compare_and_swap(key.clone(), previous, next.clone()).await.unwrap();
+        previous = client.get(key.clone()).await.unwrap().map(|row| row.value);
+        assert_eq!(previous, next);
+        let txn = client.begin(TxnOptions::default()).await.unwrap();
+        txn.put(format!("{key} in a transaction"), "x").await.unwrap();
+        txn.commit().await.unwrap();
+        client.run(TxnOptions::default(), |txn| async move { txn.increment("counter", 1).await }).await.unwrap();
+    }
+    rounds
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_request_fails_while_leaders_and_replicas_move() {
+    const USER: u64 = 5;
+    let (_dirs, [first, second, third]) = three_nodes().await;
+    let all = client(&[&first, &second, &third]).await.with_timeout(TIMEOUT);
+    eventually("three voters of every range", || fully_replicated(&all)).await;
+    let dir = tempfile::tempdir().unwrap();
+    let fourth = node(dir.path(), &[&first]).await;
+    wait_for_membership(&fourth).await;
+    let nodes = [first, second, third, fourth];
+    let (done, mut workers) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    for (worker, gateway) in nodes.iter().enumerate() {
+        workers.spawn(work_until(single_node_client(gateway).await.with_timeout(TIMEOUT), worker, Arc::clone(&done)));
+    }
+    workers.spawn(work_until(all.clone(), nodes.len(), Arc::clone(&done)));
+    // Each store loses its replica once. The placement driver may interfere, so a failed step is repeated.
+    for without in 1..=4 {
+        let voters: Vec<u64> = (1..=4).filter(|store| *store != without).collect();
+        eventually("a move and two transfers", || async {
+            all.change_replicas(USER, voters.clone(), Vec::new()).await.ok()?;
+            all.transfer_leader(USER, voters[2]).await.ok()?;
+            all.transfer_leader(USER, voters[0]).await.ok()
+        })
+        .await;
+    }
+    done.store(true, Ordering::Relaxed);
+    let rounds: i64 = workers.join_all().await.into_iter().sum();
+    assert_eq!(all.increment("counter", 0).await.unwrap(), rounds);
+    for node in nodes {
+        node.stop().await.unwrap();
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_is_rejected_if_join_target_has_cluster() {
     let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();

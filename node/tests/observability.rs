@@ -1,9 +1,10 @@
-//! Tests what an operator can see of transactions: `flotilla txn ls` and `/metrics`. Runs two nodes in one process,
-//! separate from the other tests because the metrics recorder is global.
+//! Tests what an operator can see of transactions and of the traffic between datacenters: `flotilla txn ls` and
+//! `/metrics`. Runs its nodes in one process, separate from the other tests because the metrics recorder is global.
 
 #![allow(clippy::unwrap_used, reason = "helpers of a test may unwrap as the test may")]
 
 use std::future::Future;
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -12,11 +13,14 @@ use flotilla_client::{Client, Options, TxnOptions};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::observability::http::install_metrics;
 use flotilla_node::run::{Node, Progress};
+use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+static METRICS: LazyLock<PrometheusHandle> = LazyLock::new(|| install_metrics().unwrap());
 
 async fn eventually<T, F: Future<Output = Result<T, String>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
     let start = Instant::now();
@@ -59,6 +63,10 @@ async fn sample(node: &Node, name: &str) -> Result<f64, String> {
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").await.unwrap();
     let mut page = String::new();
     stream.read_to_string(&mut page).await.map_err(|error| error.to_string())?;
+    find_sample(&page, name)
+}
+
+fn find_sample(page: &str, name: &str) -> Result<f64, String> {
     let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok());
     line.ok_or_else(|| format!("/metrics has no {name}"))
 }
@@ -71,7 +79,7 @@ async fn at_least(node: &Node, name: &str, minimum: f64) {
     eventually(name, poll).await;
 }
 
-async fn start(dir: &std::path::Path, join: &[&Node], metrics: metrics_exporter_prometheus::PrometheusHandle) -> Node {
+async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     // Transaction steps are not retried, so the clock must stay readable even if the Raft log stalls for several
@@ -89,7 +97,7 @@ async fn client(node: &Node) -> Client {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_are_visible_in_cli_and_metrics() {
-    let metrics = install_metrics().unwrap();
+    let metrics = METRICS.clone();
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let one = start(dirs[0].path(), &[], metrics.clone()).await;
     one.init().await.unwrap();
@@ -205,4 +213,44 @@ async fn transactions_are_visible_in_cli_and_metrics() {
     .await;
     left.rollback().await.unwrap();
     one.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn traffic_between_datacenters_is_measured() {
+    // Rendered directly, because a scrape would overwrite the gauges that the other test reads.
+    let metrics = METRICS.clone();
+    let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let mut nodes: Vec<Node> = Vec::new();
+    for (dir, locality) in dirs.iter().zip(["dc=east,rack=1", "dc=west,rack=1", "dc=west,rack=2"]) {
+        let mut config = NodeConfig::local(dir.path().to_owned());
+        config.locality = locality.parse().unwrap();
+        config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
+        let node = Node::start(config, None).await.unwrap();
+        if nodes.is_empty() {
+            node.init().await.unwrap();
+        }
+        nodes.push(node);
+    }
+    // A new node reads the registry through the first one, which then replicates its ranges.
+    for (name, from, to, class) in [
+        ("requests_forwarded_total", "west", "east", None),
+        ("bytes_sent_total", "west", "east", Some("requests")),
+        ("bytes_sent_total", "east", "west", Some("requests")),
+        ("bytes_sent_total", "east", "west", Some("snapshot")),
+        ("bytes_sent_total", "east", "west", Some("raft")),
+        ("bytes_sent_total", "west", "west", Some("heartbeats")),
+        ("round_trip_seconds_sum", "east", "west", None),
+        ("round_trip_seconds_sum", "west", "west", None),
+    ] {
+        let class = class.map(|class| format!(",class=\"{class}\"")).unwrap_or_default();
+        let series = format!("flotilla_locality_{name}{{from=\"dc={from}\",to=\"dc={to}\"{class}}}");
+        eventually(&series, || async {
+            if find_sample(&metrics.render(), &series)? > 0.0 { Ok(()) } else { Err("it is zero".to_owned()) }
+        })
+        .await;
+    }
+    assert!(!metrics.render().contains("from=\"dc=east\",to=\"dc=east\""), "a node sends nothing to itself");
+    for node in nodes {
+        node.stop().await.unwrap();
+    }
 }
