@@ -202,6 +202,14 @@ mod tests {
     }
 
     #[test]
+    fn learner_is_chosen_first_only_if_it_is_nearest() {
+        let (replicas, mut range) = (Replicas::default(), three());
+        range.replicas[0].kind = ReplicaKind::Learner;
+        assert_eq!(replicas.choose(&range, &[], Duration::ZERO), Some(S[1]));
+        assert_eq!(replicas.nearest(&range, Duration::ZERO, |store| usize::from(store != S[0])), Some(S[0]));
+    }
+
+    #[test]
     fn open_breaker_allows_one_probe_at_a_time() {
         let (replicas, range) = (Replicas::default(), three());
         replicas.record_leader(RANGE, S[1]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{KvError, ScanRequest};
 use flotilla_types::{
-    BatchOp, CheckId, ConfTarget, Key, KeySpan, RangeId, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
+    Admin, BatchOp, CheckId, ConfTarget, Key, KeySpan, RangeId, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
 use futures::future::join;
 
@@ -421,6 +421,38 @@ fn replicas_are_changed_step_by_step_until_they_match() {
     ));
     world.run(router.check(&key("a"), CheckId(1), world.deadline(10))).unwrap();
     world.run(router.update_meta_record(changed, world.deadline(10))).unwrap();
+}
+
+#[test]
+fn send_admin_performs_one_step_and_leaves_retries_to_the_caller() {
+    let world = World::new(30);
+    let router = world.router();
+    let before = world.state().range_of(&key("k")).descriptor.clone();
+    let send = |range, admin| world.run(router.send_admin(range, &before.span.start, admin, world.deadline(10)));
+    let target = ConfTarget { voters: [STORES[0]].into_iter().collect(), learners: Default::default() };
+    let step = Admin::ChangeReplicas { generation: before.generation, target };
+    let after = send(before.range, step.clone()).unwrap().remove(0);
+    assert_eq!((after.generation, after.replicas.len()), (before.generation.next(), 2));
+    assert_eq!(send(before.range, step), Err(KvError::GenerationMismatch { current: Box::new(after) }));
+
+    let set = Admin::SetSuccessors { stores: STORES.to_vec() };
+    assert!(matches!(send(RangeId(999), set.clone()), Err(KvError::Unavailable { .. })), "another range has the key");
+    world.state().faults = Faults { overloaded: 1000, ..Faults::default() };
+    let requests = world.state().requests;
+    assert!(matches!(send(before.range, set), Err(KvError::Overloaded { .. })));
+    assert_eq!(world.state().requests, requests + 1);
+}
+
+#[test]
+fn router_follows_a_range_that_left_all_cached_stores() {
+    let world = World::new(31);
+    let (router, mover) = (world.router(), world.router());
+    for store in STORES {
+        let target = ConfTarget { voters: [store].into_iter().collect(), learners: Default::default() };
+        world.run(mover.change_replicas(&key("k"), target, world.deadline(10))).unwrap();
+        world.state().move_leader(&key("k"), Some(store));
+        world.run(router.check(&key("k"), CheckId(1), world.deadline(1))).unwrap();
+    }
 }
 
 #[test]
