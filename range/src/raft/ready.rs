@@ -206,8 +206,8 @@ impl Group {
         sends
     }
 
-    /// Reports that the snapshot of the last ready was ingested, and passes the descriptor, successor list and lease that
-    /// it contained. Returns the log ops that reset the log. Call `persisted` once they are durable.
+    /// Reports that the snapshot of the last ready was ingested, and passes the descriptor, successor list and lease
+    /// that it contained. Returns the log ops that reset the log. Call `persisted` once they are durable.
     pub fn restored(
         &mut self,
         ctx: &Ctx<'_>,

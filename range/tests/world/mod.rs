@@ -186,7 +186,7 @@ impl World {
         Self::build(&[1, 2, 3], 3, ranges, GcConfig::default(), TIMES)
     }
 
-    /// Creates `stores` stores that each hold all ranges, with `ranges` additional ones and the default liveness timing.
+    /// Creates `stores` stores that each hold all ranges, with `ranges` additional ones and a node's liveness timing.
     pub fn replicated_on(stores: u64, ranges: u64) -> Self {
         Self::build(&(1..=stores).collect::<Vec<_>>(), stores, ranges, GcConfig::default(), LivenessConfig::default())
     }
