@@ -19,6 +19,7 @@ use flotilla_types::{
 };
 
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
+use crate::stats::measure::{MeasureJob, Measurement};
 
 /// The clock readings that are used throughout one step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +98,15 @@ pub enum Event {
     },
     /// An [`Effect::Ingest`] completed: the SSTs are durably part of the engine.
     Ingested(SnapshotId),
+    /// An [`Effect::Measure`] ended.
+    Measured {
+        /// The job's range.
+        range: RangeId,
+        /// The job's number.
+        number: u64,
+        /// The result, or `None` if the job failed.
+        result: Option<Measurement>,
+    },
     /// A replica's data could not be read while it was being hashed or sent as a snapshot. The replica is quarantined.
     Damaged {
         /// The range.
@@ -227,6 +237,9 @@ pub enum Effect {
         /// The applied index that the engine snapshot reflects.
         applied: flotilla_types::LogIndex,
     },
+    /// Take an engine snapshot now, and run [`measure`](crate::stats::measure::measure) on it in the background. Always
+    /// report [`Event::Measured`], even on failure.
+    Measure(Box<MeasureJob>),
     /// Compact the span of a replica whose destruction is durable, to reclaim its disk space. Another replica may own
     /// the span by now, and its data must be preserved.
     Reclaim {

@@ -15,6 +15,7 @@ mod lock_wait_queue;
 mod membership;
 mod non_voters;
 mod reads;
+mod reports;
 mod sleep;
 mod snapshots_on_disk;
 mod splits;

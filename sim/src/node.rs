@@ -21,6 +21,7 @@ use flotilla_range::raft::{GroupConfig, LogRead};
 use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
+use flotilla_range::stats::measure::measure;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, Reader};
 use flotilla_storage::keys;
@@ -95,6 +96,8 @@ pub(crate) enum Work {
     Flush,
     Compact,
     Ingest(SnapshotId),
+    /// Reports the oldest finished measurement of a range.
+    Measured,
 }
 
 /// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that old
@@ -137,6 +140,8 @@ pub(crate) struct Node {
     written: u64,
     /// Unfinished snapshot ingestions, as (engine change number, files to ingest, files that clear old data).
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
+    /// The results of measurements that have not been reported to the raftstore yet.
+    measured: VecDeque<Event>,
     /// Time of the next scheduled raftstore iteration. `liveness_at` and `flush_at` are the same for their work.
     iteration_at: Option<Duration>,
     /// The raftstore is blocked on slow engine reads until this time.
@@ -263,6 +268,7 @@ impl Host {
             view,
             written: 0,
             ingesting: BTreeMap::new(),
+            measured: VecDeque::new(),
             iteration_at: None,
             reads_until: Duration::ZERO,
             liveness_at: None,
@@ -312,6 +318,11 @@ impl Host {
             Work::Flush if node.flush_at.is_some_and(|at| at <= env.time) => {
                 node.flush_at = None;
                 return self.flush(env);
+            }
+            Work::Measured => {
+                if let Some(event) = node.measured.pop_front() {
+                    self.send_event(env, event);
+                }
             }
             Work::Compact => self.compact(env),
             Work::Synced => return self.synced(env),
@@ -448,6 +459,12 @@ impl Host {
             Effect::Discard { files } => {
                 let discarded: Result<Vec<()>, _> = files.iter().map(|file| engine.discard_ssts(file)).collect();
                 assert!(discarded.is_ok(), "failed to discard {files:?}: {discarded:?}");
+            }
+            Effect::Measure(job) => {
+                let result = measure(&job, engine.snapshot().as_ref(), engine, &mut |_| true);
+                node.measured.push_back(Event::Measured { range: job.range, number: job.number, result });
+                let at = env.time + Duration::from_millis(env.random.random_range(1..200));
+                env.schedule_at(at, Work::Measured);
             }
             Effect::Hash { descriptor, replica, check, applied } => {
                 if let Ok(hash) = hash(engine.snapshot().as_ref(), &descriptor, replica, applied) {

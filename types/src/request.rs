@@ -10,9 +10,9 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::{
-    AbortedBy, ConditionalTxn, Generation, Increment, Key, KeySpan, LogIndex, Outcome, PushResult, RangeDescriptor,
-    RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged, StoreId, Timestamp, TxnHeader, TxnOp, TxnOpResult,
-    TxnStatus, WaitsFor,
+    AbortedBy, ConditionalOp, ConditionalTxn, Generation, Increment, Key, KeySpan, LogIndex, Outcome, PushResult,
+    RangeDescriptor, RangeId, RecordOp, ReplicaId, RequestId, Resolve, Staged, StoreId, Timestamp, TxnHeader, TxnOp,
+    TxnOpResult, TxnStatus, WaitsFor,
 };
 
 /// How far a leaseholder's closed timestamp trails its clock. Any replica can serve reads at or below the closed
@@ -468,4 +468,45 @@ impl Write {
 fn covering_span<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeySpan> {
     let (first, last) = (keys.clone().min()?, keys.max()?);
     Some(KeySpan { start: first.clone(), end: last.next() })
+}
+
+impl RangeRequest {
+    /// Estimates the memory that the request occupies, in bytes. Keys are small and limited at admission, so only values
+    /// are measured.
+    #[must_use]
+    pub fn approximate_bytes(&self) -> usize {
+        let values = match &self.command {
+            Command::Write { write, .. } => write_size(write),
+            Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
+            Command::Txn { op: TxnOp::Batch { writes }, .. } => {
+                writes.iter().map(|(_, value)| 64 + length(value)).sum()
+            }
+            Command::Txn { op: TxnOp::CompareAndSet { expected, new, .. }, .. } => length(expected) + length(new),
+            _ => 0,
+        };
+        256 + values
+    }
+}
+
+fn write_size(write: &Write) -> usize {
+    let batch_op_size = |op: &BatchOp| match op {
+        BatchOp::Put { value, .. } => 64 + value.len(),
+        BatchOp::Delete { .. } => 64,
+    };
+    let conditional_op_size =
+        |step: &ConditionalOp| if let ConditionalOp::Write(_, value) = step { 64 + length(value) } else { 64 };
+    match write {
+        Write::Put { value, .. } => value.len(),
+        Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
+        Write::Batch { ops } => ops.iter().map(batch_op_size).sum(),
+        Write::ConditionalTxn(txn) => {
+            let compares = txn.compares.iter().map(|compare| 64 + length(&compare.expected));
+            compares.chain(txn.success.iter().chain(&txn.failure).map(conditional_op_size)).sum()
+        }
+        _ => 0,
+    }
+}
+
+fn length(value: &Option<Bytes>) -> usize {
+    value.as_ref().map_or(0, Bytes::len)
 }

@@ -178,7 +178,7 @@ impl Peer for PeerService {
     }
 
     async fn replicas(&self, _: Request<wire::ReplicasRequest>) -> Result<Response<Self::ReplicasStream>, Status> {
-        let replicas: Vec<_> = self.peers.serving_store()?.inspect_sizes().await.iter().map(replica_to_wire).collect();
+        let replicas: Vec<_> = self.peers.serving_store()?.inspect().await.iter().map(replica_to_wire).collect();
         let pages: Vec<_> =
             replicas.chunks(PAGE_SIZE).map(|page| Ok(wire::ReplicasResponse { replicas: page.to_vec() })).collect();
         Ok(Response::new(Box::pin(stream::iter(pages))))
@@ -211,13 +211,13 @@ impl Peer for PeerService {
     }
 }
 
-fn replica_to_wire((status, bytes): &(flotilla_range::raftstore::RangeStatus, u64)) -> wire::Replica {
+fn replica_to_wire(status: &flotilla_range::raftstore::RangeStatus) -> wire::Replica {
     wire::Replica {
         range_id: status.descriptor.range.0,
         leads: status.leads,
         applied_index: status.applied.0,
         term: status.term.0,
-        bytes: *bytes,
+        bytes: status.size_bytes.unwrap_or(0),
     }
 }
 

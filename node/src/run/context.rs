@@ -198,14 +198,14 @@ async fn counts(components: &Components, store: StoreId, timeout: Duration) -> O
 
 async fn replicas(components: &Components, store: StoreId, deadline: Duration) -> Result<Vec<ReplicaView>, String> {
     if components.store.store() == store {
-        let local = components.store.inspect_sizes().await.into_iter();
+        let local = components.store.inspect().await.into_iter();
         return Ok(local
-            .map(|(status, bytes)| ReplicaView {
+            .map(|status| ReplicaView {
                 range: status.descriptor.range,
                 leads: status.leads,
                 applied: status.applied,
                 term: status.term,
-                bytes,
+                bytes: status.size_bytes.unwrap_or(0),
             })
             .collect());
     }

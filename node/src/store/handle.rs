@@ -218,18 +218,6 @@ impl StoreHandle {
         status.await.unwrap_or_default()
     }
 
-    /// Returns the status of every range on the store, with its approximate size in bytes (0 if unknown).
-    pub async fn inspect_sizes(&self) -> Vec<(RangeStatus, u64)> {
-        let ranges = self.inspect().await;
-        let spans = ranges.iter().map(|status| status.descriptor.span.clone()).collect();
-        let sizes = match self.shared.incoming.load_full() {
-            Some(incoming) => incoming.sizes(spans).await.unwrap_or_default(),
-            None => Vec::new(),
-        };
-        let sizes = sizes.into_iter().chain(std::iter::repeat(0));
-        ranges.into_iter().zip(sizes).collect()
-    }
-
     /// Returns the status of one range, or `None` if the store has no replica of it or cannot run the query.
     pub async fn inspect_range(&self, range: RangeId) -> Option<RangeStatus> {
         let (sender, status) = oneshot::channel();

@@ -8,7 +8,7 @@
 //!     │           ▲  ▲  ▲            │
 //!     │ records   │  │  └─ flusher ◄─┤ flush requests          disk: reserve and watermark
 //!     ▼           │  │               │
-//!   log-writer ───┘  └─── io-N, snapshot-out, hasher ◄─┘
+//!   log-writer ───┘  └─── workers ◄──────────┘   io-N, snapshot-out, hasher, measurer
 //! ```
 //!
 //! All protocol decisions are made in `flotilla_range`. This module is the I/O layer that executes the resulting
@@ -50,6 +50,7 @@ use startup::boot;
 use wiring::Wiring;
 use workers::background::Background;
 use workers::hasher::Hasher;
+use workers::measurer::Measurer;
 use workers::rate_limiter::RateLimiter;
 use workers::reclaim::Reclaim;
 use workers::threads::{self, Workers};
@@ -124,6 +125,9 @@ impl Store {
         let (hashes, hasher) =
             Hasher::new(limiter, Arc::clone(&wiring.hashes), Arc::clone(&wiring.mailbox), workers.stop_signal());
         workers.spawn("hasher", move || hasher.run())?;
+        let (measurements, measurer) =
+            Measurer::new(Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers.stop_signal());
+        workers.spawn("measurer", move || measurer.run())?;
         let (disk, stop, failure) = (booted.disk, workers.stop_signal(), on_failure.clone());
         let (mailbox, low_space) = (Arc::clone(&wiring.mailbox), Arc::clone(&wiring.low_space));
         workers.spawn("disk", move || disk.run(&stop, &mailbox, &low_space, &failure))?;
@@ -138,6 +142,7 @@ impl Store {
             outgoing,
             reclaim: Arc::clone(&store.reclaim),
             hashes,
+            measurements,
             on_failure: on_failure.clone(),
         };
         let raftstore = wiring.raftstore_loop(raftstore, booted.point_reader, Arc::clone(&writer), background, flush);

@@ -1,7 +1,7 @@
 //! Store-level admission control: rejects a request before it reaches its range.
 //!
 //! A suspended store rejects all requests. Writes that add user data are also rejected when the range depends on a full
-//! disk, or when the engine is close to a write stall.
+//! disk, when the engine is close to a write stall, or when they outrun the splits of their range.
 
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use flotilla_types::{
 use super::health::StoreHealth;
 use super::table::ReplicaTable;
 use crate::raft::Ctx;
+use crate::replica::Replica;
+use crate::stats::leader::{SplitLimits, THROTTLE_BURST};
 
 /// The retry delay for a write that was rejected because of the engine's backlog. A flush takes about this long.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -37,6 +39,24 @@ pub(super) fn check(
     if health.backlog() >= backlog_max(&request.command) {
         let queue = "the engine's flushes and compactions".into();
         return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
+    }
+    Ok(())
+}
+
+/// Limits the rate at which data is added to a range that is far above its size limit.
+pub(super) fn check_backpressure(
+    replica: &mut Replica,
+    limits: SplitLimits,
+    request: &RangeRequest,
+    mono: Duration,
+) -> Result<(), RangeError> {
+    if let Some((stats, size)) = replica.stats_mut()
+        && stats.is_throttled(size, limits)
+        && adds_data(&request.command)
+        && !stats.admit_throttled(request.approximate_bytes(), mono)
+    {
+        let queue = "the range's writes (it is far above the size limit and waits to be split)".into();
+        return Err(RangeError::Overloaded { queue, retry_after: THROTTLE_BURST });
     }
     Ok(())
 }

@@ -22,6 +22,7 @@ use super::cache_budget::CacheBudget;
 use super::destroy::{self, Destroyer};
 use super::health::StoreHealth;
 use super::mvcc_gc::{self, MvccGc};
+use super::reporter::Reporter;
 use super::scheduler::Scheduler;
 use super::sleep::SleepTracker;
 use super::snapshots::Snapshots;
@@ -66,6 +67,7 @@ impl RaftStore {
             truncator: LogTruncator::default(),
             cache_budget: CacheBudget::default(),
             gc: MvccGc::new(config.gc, mono),
+            reporter: Reporter::new(config.boot, mono),
         };
         let (mut effects, mut repairs) = (Vec::new(), Vec::new());
         for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
@@ -375,6 +377,7 @@ impl RaftStore {
         self.snapshots.cancel(range, out);
         let Some((mut replica, peers)) = self.replicas.remove(range) else { return };
         self.sleep.remove(range);
+        self.reporter.activate(range, ctx.mono);
         self.scheduler.cancel_timer(range);
         let damaged = replica.group().quarantine_reason().is_some();
         replica.shut_down(ctx, &mut out.effects);

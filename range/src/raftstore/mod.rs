@@ -23,6 +23,7 @@
 //! | `destroy` | deleting removed replicas |
 //! | `truncate`, `cache_budget` | bounding the Raft logs on disk and in memory |
 //! | `mvcc_gc`, `tombstone_gc` | garbage collection of old versions |
+//! | `reporter` | the size and load of the leaders, and the reports for the placement driver |
 
 mod admission;
 mod appends;
@@ -33,6 +34,7 @@ mod health;
 mod lifecycle;
 mod mvcc_gc;
 mod peers;
+mod reporter;
 mod scheduler;
 mod sleep;
 mod sleepers;
@@ -48,7 +50,7 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::{LogEntry, LogOp};
-use flotilla_types::{RangeChanges, RangeError, RangeId, RangeReport, RangeRequest, ReplicaId, ReportCursor, StoreId};
+use flotilla_types::{RangeChanges, RangeError, RangeId, RangeRequest, ReplicaId, ReportCursor, StoreId};
 
 use crate::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
 use crate::flush::{FlushQueue, PostFlushAction};
@@ -58,11 +60,14 @@ use crate::message::{Envelope, PeerMessage, RaftHeartbeat, RaftHeartbeatResponse
 use crate::raft::{Ctx, Group, GroupConfig, GroupReady, Outbox, QuarantineReason, Role, Support};
 pub use crate::replica::LockStats;
 use crate::replica::Replica;
+use crate::stats::leader::SplitLimits;
 use appends::LogAppends;
 use cache_budget::CacheBudget;
 use destroy::Destroyer;
 use health::StoreHealth;
 use mvcc_gc::MvccGc;
+pub use reporter::MEASUREMENTS_MAX;
+use reporter::Reporter;
 use scheduler::Scheduler;
 use sleep::SleepTracker;
 use snapshots::Snapshots;
@@ -100,6 +105,7 @@ pub struct RaftStore {
     truncator: LogTruncator,
     cache_budget: CacheBudget,
     gc: MvccGc,
+    reporter: Reporter,
 }
 
 /// The iteration.
@@ -128,6 +134,8 @@ impl RaftStore {
         self.evict_entry_caches(&mut out);
         self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, engine, &mut out);
         self.snapshots.send_due(ctx, &mut self.replicas, &mut out);
+        self.reporter.update_if_due(&mut self.replicas, ctx.mono);
+        self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
         self.finish(out)
     }
 
@@ -152,6 +160,7 @@ impl RaftStore {
             self.snapshots.next_wake(),
             self.sleep.next_wake(),
             self.gc.next_wake(),
+            self.reporter.next_wake(),
             self.health.next_wake(),
             self.destroyer.next_wake(&self.replicas),
         ];
@@ -161,7 +170,9 @@ impl RaftStore {
     fn handle_event(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, out: &mut IterationOutput) {
         match event {
             Event::Message { from, message } => self.handle_message(ctx, from, message, engine, out),
-            Event::Request { caller, request, .. } => self.handle_request(ctx, caller, request, engine, out),
+            Event::Request { caller, gateway, request } => {
+                self.handle_request(ctx, caller, gateway, request, engine, out)
+            }
             Event::Persisted(through) => self.log_persisted(ctx, through, out),
             Event::Flushed(through) => self.engine_flushed(ctx, through, out),
             Event::Pinned(ranges) => self.truncate_pinned(ctx, ranges, out),
@@ -183,6 +194,9 @@ impl RaftStore {
                 {
                     group.report_snapshot(ctx, transfer.to, delivered);
                 }
+            }
+            Event::Measured { range, number, result } => {
+                self.reporter.on_measured(self.replicas.get_mut(range), number, result, ctx.mono, out);
             }
             Event::Damaged { range, replica, reason } => {
                 if let Some(group) = self.schedule_group(range).filter(|group| group.me() == replica) {
@@ -221,7 +235,10 @@ impl RaftStore {
                 self.scheduler.enqueue_all(self.replicas.ranges());
             }
             Event::Protections(protections) => self.gc.set_protections(protections),
-            Event::Settings(settings) => self.gc.set_ttl(settings.gc_ttl),
+            Event::Settings(settings) => {
+                self.gc.set_ttl(settings.gc_ttl);
+                self.reporter.set_limits(SplitLimits::of(&settings), &mut self.replicas, ctx.mono);
+            }
             Event::DiskFull(full) => self.health.set_disk_full(full),
             Event::Backlog(percent) => self.health.set_backlog(percent),
             Event::Busy(busy) => self.health.set_busy(busy),
@@ -232,6 +249,7 @@ impl RaftStore {
         &mut self,
         ctx: &Ctx<'_>,
         caller: CallerId,
+        gateway: StoreId,
         request: RangeRequest,
         engine: &dyn Reader,
         out: &mut IterationOutput,
@@ -243,6 +261,11 @@ impl RaftStore {
         let Some(replica) = self.replicas.get_mut(range) else {
             return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
         };
+        let limits = self.reporter.limits(replica);
+        if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
+            out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
+        }
         // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
         // is being installed, or while this iteration has unwritten changes, such as replayed splits.
         let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
@@ -250,7 +273,7 @@ impl RaftStore {
             return;
         }
         self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
-        replica.request(ctx, caller, request, &mut out.effects);
+        replica.request(ctx, caller, gateway, request, &mut out.effects);
         self.scheduler.enqueue(range);
     }
 
@@ -337,6 +360,7 @@ impl RaftStore {
                 "a follower's apply checksum differs from the leader's; the follower must be replaced"
             );
             out.effects.push(Effect::Count("flotilla_replicas_diverged_total", 1));
+            self.replicas.mark_suspect(response.range);
         }
     }
 
@@ -361,7 +385,11 @@ impl RaftStore {
             match action {
                 PostFlushAction::MayTruncate { range } => {
                     let Some(replica) = self.replicas.get_mut(range) else { continue };
-                    if let Some(next_mark) = replica.retention_mut().flushed_through(through) {
+                    let next_mark = replica.retention_mut().flushed_through(through);
+                    if replica.size().unflushed() > 0 {
+                        replica.size_mut().on_flushed(next_mark.is_none());
+                    }
+                    if let Some(next_mark) = next_mark {
                         self.flushes.push_at(next_mark, action);
                     }
                     self.truncator.truncate(ctx, replica, &mut self.snapshots, out);
@@ -557,7 +585,9 @@ impl RaftStore {
 
     /// Updates the store's bookkeeping for a range whose readies have all been handled.
     fn finish_range(&mut self, ctx: &Ctx<'_>, range: RangeId, out: &mut IterationOutput) {
-        self.replicas.refresh_role(range);
+        if self.replicas.refresh_role(range) {
+            self.reporter.activate(range, ctx.mono);
+        }
         let Some(replica) = self.replicas.get_mut(range) else { return self.cache_budget.record(range, 0) };
         replica.resume_confirmed_reads(ctx, &mut out.effects);
         self.snapshots.discard_if_rejected(range, out);
@@ -572,6 +602,7 @@ impl RaftStore {
         if let Some(reason) = replica.take_new_quarantine() {
             out.effects.push(Effect::Quarantined { range, reason });
             replica.role_changed(ctx, replica.group().role(), &mut out.effects);
+            self.replicas.mark_suspect(range);
             self.pending_splits.report_orphans(Some(range), &self.replicas, &mut out.effects);
         }
     }
@@ -674,25 +705,12 @@ impl RaftStore {
         self.replicas.get(range).map(RangeStatus::of)
     }
 
-    /// Returns the ranges that this store leads.
-    pub fn range_changes(&mut self, cursor: ReportCursor, _now: Duration) -> RangeChanges {
-        let leaders = self.replicas.iter().filter(|replica| replica.group().usable());
-        let report = |leader: &Replica| RangeReport {
-            descriptor: leader.descriptor().clone(),
-            term: leader.group().term(),
-            size_bytes: None,
-            load: None,
-            gateways: Vec::new(),
-            successors: Vec::new(),
-            lagging: Vec::new(),
-            split: None,
-        };
-        RangeChanges {
-            cursor,
-            more: false,
-            ranges: leaders.map(report).collect(),
-            unhealthy: self.unhealthy_replicas(),
-        }
+    /// Answers a poll of the placement driver: returns one page of the ranges that this store leads and that changed
+    /// after `cursor`. `mono` is the monotonic time. The call wakes no range, and its cost does not depend on the number
+    /// of idle ranges.
+    pub fn range_changes(&mut self, cursor: ReportCursor, mono: Duration) -> RangeChanges {
+        self.reporter.update_if_due(&mut self.replicas, mono);
+        RangeChanges { unhealthy: self.unhealthy_replicas(), ..self.reporter.changes(cursor, &self.replicas) }
     }
 
     /// Returns the number of initialized replicas.
@@ -705,6 +723,12 @@ impl RaftStore {
     #[must_use]
     pub fn leader_count(&self) -> usize {
         self.replicas.leaders().len()
+    }
+
+    /// Returns the number of leaders whose statistics are still changing. The cost of a poll is proportional to it.
+    #[must_use]
+    pub fn active_leader_count(&self) -> usize {
+        self.reporter.active_count()
     }
 
     /// Returns the number of sleeping replicas.
@@ -764,7 +788,7 @@ impl RaftStore {
     pub fn unhealthy_replicas(&self) -> Vec<(RangeId, ReplicaId)> {
         let unstartable = self.replicas.unstartable().map(|replica| (replica.descriptor.range, replica.id));
         let mut unhealthy: Vec<_> = unstartable.collect();
-        for replica in self.replicas.iter() {
+        for replica in self.replicas.suspects() {
             let range = replica.descriptor().range;
             unhealthy.extend(replica.group().quarantine_reason().map(|_| (range, replica.id())));
             if replica.group().usable() {

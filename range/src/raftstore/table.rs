@@ -42,6 +42,8 @@ pub(super) struct ReplicaTable {
     unstartable: BTreeMap<RangeId, Unstartable>,
     /// The replicas that were Raft leaders when they were last processed.
     leaders: RangeSet,
+    /// The replicas that were quarantined, or that found a follower to have diverged.
+    suspects: BTreeSet<RangeId>,
     peers: Peers,
     descriptor_changes: u64,
 }
@@ -56,6 +58,7 @@ impl ReplicaTable {
             uninit: BTreeMap::new(),
             unstartable: BTreeMap::new(),
             leaders: RangeSet::default(),
+            suspects: BTreeSet::new(),
             peers: Peers::new(store),
             descriptor_changes: 0,
         }
@@ -157,6 +160,7 @@ impl ReplicaTable {
     pub(super) fn remove(&mut self, range: RangeId) -> Option<(Box<Replica>, Option<Effect>)> {
         let replica = self.initialized.remove(&range)?;
         self.leaders.remove(&range);
+        self.suspects.remove(&range);
         let peers = self.peers.update(&replica.descriptor().replicas, &[]);
         Some((replica, peers))
     }
@@ -189,12 +193,13 @@ impl ReplicaTable {
         self.peers.stores()
     }
 
-    /// Updates the set of leaders from the replica's current Raft role.
-    pub(super) fn refresh_role(&mut self, range: RangeId) {
+    /// Updates the set of leaders from the replica's current Raft role. Returns whether it leads, or did until now.
+    pub(super) fn refresh_role(&mut self, range: RangeId) -> bool {
         if self.get(range).is_some_and(|replica| replica.group().role().role == Role::Leader) {
             self.leaders.insert(range);
+            true
         } else {
-            self.leaders.remove(&range);
+            self.leaders.remove(&range)
         }
     }
 
@@ -204,6 +209,16 @@ impl ReplicaTable {
 
     pub(super) fn leaders(&self) -> impl ExactSizeIterator<Item = RangeId> {
         self.leaders.iter().copied()
+    }
+
+    /// Records that a replica was quarantined, or found a follower to have diverged.
+    pub(super) fn mark_suspect(&mut self, range: RangeId) {
+        self.suspects.insert(range);
+    }
+
+    /// Returns the replicas that were passed to `mark_suspect`, ordered by range id.
+    pub(super) fn suspects(&self) -> impl Iterator<Item = &Replica> {
+        self.suspects.iter().filter_map(|range| self.get(*range))
     }
 
     pub(super) fn uninit_id(&self, range: RangeId) -> Option<ReplicaId> {

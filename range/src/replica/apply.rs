@@ -58,6 +58,8 @@ pub(crate) struct AppliedEntry {
     /// A consistency check that must hash the range as of this entry.
     pub(crate) check: Option<CheckId>,
     pub(crate) txns: TxnChanges,
+    /// The size of the MVCC versions that were written.
+    pub(crate) version_bytes: u64,
     /// The new GC threshold, if the entry raised it.
     pub(crate) gc: Option<RaisedThreshold>,
 }
@@ -239,9 +241,11 @@ impl RangeState {
                     LeaseState { term: pos.term, replica, store, start, ended: false, read_floor, seq: seq + 1 };
             }
             Command::Write(versions) => {
+                let before = batch.bytes;
                 for (key, value) in &versions.changes {
                     mvcc::write(batch, key, versions.timestamp, value.as_deref(), Some(request));
                 }
+                outcome.version_bytes += (batch.bytes - before) as u64;
                 if let Some((anchor, record)) = versions.dedup_record {
                     batch.put(keys::dedup_record(&anchor, request), record);
                 }
@@ -249,7 +253,11 @@ impl RangeState {
             Command::Edit(edits) => {
                 for edit in edits {
                     outcome.txns.record(&edit);
+                    let (before, is_version) = (batch.bytes, matches!(edit, Edit::Version { .. }));
                     edit.apply(batch);
+                    if is_version {
+                        outcome.version_bytes += (batch.bytes - before) as u64;
+                    }
                 }
             }
             Command::Split { left, right, floor } => {

@@ -23,6 +23,8 @@ use crate::codec::entry::{EntryCommand, Payload};
 use crate::eval::EvalError;
 use crate::event::{CallerId, Effect};
 use crate::raft::{Ctx, Group, QuarantineReason, Role};
+use crate::stats::size::SizeEstimate;
+use crate::util::lazy_box::LazyBox;
 
 /// The request id of commands that no client will retry, and that therefore need no deduplication.
 pub(super) const NO_REQUEST_ID: RequestId = RequestId([0; 16]);
@@ -47,6 +49,7 @@ pub(super) struct ReplicaCore {
     pub(super) state: RangeState,
     pub(super) retention: LogRetention,
     pub(super) health: Health,
+    pub(super) size: LazyBox<SizeEstimate>,
     pub(super) sleep: SleepState,
     pub(super) leader_wait: LeaderWaitQueue,
     /// Replies that are held until the clock reaches their timestamp (commit wait). They stay valid when leadership is
@@ -66,6 +69,7 @@ impl ReplicaCore {
             state,
             retention: LogRetention::default(),
             health: Health::default(),
+            size: LazyBox::default(),
             sleep: SleepState::default(),
             leader_wait: LeaderWaitQueue::default(),
             commit_waits: ClockQueue::default(),
@@ -308,7 +312,14 @@ impl ReplicaCore {
         if applied.txns.wrote_lock {
             self.locks.known_empty = false;
         }
+        if applied.version_bytes > 0 {
+            self.size.on_written(applied.version_bytes);
+        }
+        if let Some(raised) = applied.gc {
+            self.size.on_collected(raised.garbage);
+        }
         if let Some(child) = &applied.split {
+            self.size.on_split();
             self.split_off = Some(Box::new(child.state.descriptor.clone()));
             self.group.set_eager_commit_broadcast(false);
         }
@@ -318,6 +329,7 @@ impl ReplicaCore {
     /// Replaces the applied state with that of an ingested snapshot.
     pub(super) fn restore(&mut self, state: RangeState) {
         self.locks = LockProbe::default();
+        self.size = LazyBox::default();
         self.retention.reset(state.applied.pos.index);
         self.state = state;
     }

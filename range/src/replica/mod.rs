@@ -38,8 +38,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogEntry;
 use flotilla_types::{
-    Admin, Command as RangeCommand, LogIndex, Protections, PushResult, RangeDescriptor, RangeError, RangeRequest,
-    ReplicaId, StoreId, keys,
+    Admin, Command as RangeCommand, LogIndex, Protections, PushResult, RangeDescriptor, RangeError, RangeReport,
+    RangeRequest, ReplicaId, StoreId, keys,
 };
 
 use self::apply::{AppliedEntry, RangeState, SplitChild};
@@ -55,6 +55,8 @@ use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
 use crate::message::{RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{Ctx, Group, QuarantineReason, Role, RoleState};
+use crate::stats::leader::{LeaderStats, SplitLimits};
+use crate::stats::size::SizeEstimate;
 use crate::util::lazy_box::LazyBox;
 
 /// A replica that has not heard from a leader for this long looks up its descriptor, in case it was removed.
@@ -96,6 +98,8 @@ impl Replica {
         let split = CreatedBySplit { at: mono, next_replica: state.descriptor.next_replica };
         let mut child = Self { split: Some(Box::new(split)), ..Self::new(group, state) };
         child.core.health = self.core.health.inherit();
+        // The size is unknown on both sides, and the parent's unflushed writes may belong to either.
+        *child.core.size = *self.core.size;
         child
     }
 
@@ -236,6 +240,7 @@ impl Replica {
         &mut self,
         ctx: &Ctx<'_>,
         caller: CallerId,
+        gateway: StoreId,
         request: RangeRequest,
         effects: &mut Vec<Effect>,
     ) {
@@ -248,6 +253,9 @@ impl Replica {
                 None => effects.push(Effect::Reply { caller, result: Err(self.core.not_leaseholder()) }),
             }
             return;
+        }
+        if let Some(leader) = &mut self.leader {
+            leader.stats.record_request(gateway, &request.command);
         }
         let pending = PendingRequest::new(caller, request, ctx.mono);
         let queued_at_leader = self.leader.as_ref().map_or(0, |leader| leader.queued());
@@ -486,6 +494,38 @@ impl Replica {
     pub(crate) fn take_new_quarantine(&mut self) -> Option<String> {
         let reason = self.core.group.quarantine_reason()?;
         self.core.health.report_quarantine().then(|| reason.to_string())
+    }
+
+    // Statistics.
+
+    pub(crate) fn size(&self) -> &SizeEstimate {
+        &self.core.size
+    }
+
+    pub(crate) fn size_mut(&mut self) -> &mut SizeEstimate {
+        &mut self.core.size
+    }
+
+    /// Returns the leader's statistics together with the size estimate, or `None` on a follower.
+    pub(crate) fn stats_mut(&mut self) -> Option<(&mut LeaderStats, &SizeEstimate)> {
+        Some((&mut self.leader.as_mut()?.stats, &*self.core.size))
+    }
+
+    /// Returns the range's report for the placement driver, or `None` unless this replica has a usable lease.
+    pub(crate) fn report(&self, limits: SplitLimits) -> Option<RangeReport> {
+        let stats = &self.leader.as_ref().filter(|_| self.group().usable())?.stats;
+        let followers = self.descriptor().replicas.iter().filter(|replica| replica.replica != self.id());
+        let lagging = followers.filter(|follower| !self.has_caught_up(follower.replica));
+        Some(RangeReport {
+            descriptor: self.descriptor().clone(),
+            term: self.group().term(),
+            size_bytes: self.size().bytes(),
+            load: stats.load(),
+            gateways: stats.gateways(),
+            successors: self.successors().to_vec(),
+            lagging: lagging.map(|follower| follower.store).collect(),
+            split: stats.advice(self.size(), limits).cloned(),
+        })
     }
 
     // Background work of the leader.

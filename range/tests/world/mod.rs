@@ -25,6 +25,7 @@ use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_range::raftstore::{RaftStore, RaftStoreConfig};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
+use flotilla_range::stats::measure::measure;
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader, WriteBatch};
 use flotilla_storage::keys::RangeRecord;
 use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
@@ -165,10 +166,15 @@ pub struct World {
     flushes: Vec<StoreId>,
     /// Pending descriptor lookups, by requesting store and range.
     lookups: Vec<(StoreId, RangeId)>,
+    /// The results of measurements, by store and boot. They are delivered in the next tick unless `hold_measurements`.
+    measured: Vec<(StoreId, u32, Event)>,
+    pub hold_measurements: bool,
     /// The number of snapshots sent.
     pub snapshots: u32,
     /// The number of range messages sent.
     pub range_messages: u32,
+    /// The number of store liveness messages sent.
+    pub liveness_messages: u32,
     /// The number of raftstore iterations, over all stores.
     pub iterations: u32,
     /// The hashes computed by consistency checks.
@@ -238,8 +244,11 @@ impl World {
             during_ingest: None,
             flushes: Vec::new(),
             lookups: Vec::new(),
+            measured: Vec::new(),
+            hold_measurements: false,
             snapshots: 0,
             range_messages: 0,
+            liveness_messages: 0,
             iterations: 0,
             hashes: BTreeMap::new(),
         };
@@ -350,6 +359,7 @@ impl World {
                     LivenessEffect::RaiseBound(bound) => node.clock.raise_bound(bound),
                     LivenessEffect::Send(to, message) => {
                         if let Ok(sent) = node.clock.now(wall) {
+                            self.liveness_messages += 1;
                             self.network.push_back((store, to, sent, Packet::Liveness(message)));
                         }
                     }
@@ -430,6 +440,11 @@ impl World {
                     Effect::Discard { files } => {
                         files.iter().for_each(|file| engine.discard_ssts(file).unwrap());
                     }
+                    Effect::Measure(job) => {
+                        let result = measure(&job, engine.snapshot().as_ref(), engine, &mut |_| true);
+                        let event = Event::Measured { range: job.range, number: job.number, result };
+                        self.measured.push((store, node.boot, event));
+                    }
                     Effect::Hash { descriptor, replica, check, applied } => {
                         let hash = hash(engine.snapshot().as_ref(), &descriptor, replica, applied).unwrap();
                         self.hashes.insert((store, descriptor.range, check), hash);
@@ -483,6 +498,13 @@ impl World {
         node.push(Event::DiskFull(full));
     }
 
+    /// Changes the cluster settings on all stores.
+    pub fn change_settings(&mut self, change: impl FnOnce(&mut RangeSettings)) {
+        let settings = self.settings.get_or_insert_default();
+        change(settings);
+        self.nodes.values_mut().for_each(|node| node.push(Event::Settings(*settings)));
+    }
+
     /// Returns a store's engine and log.
     pub fn disk(&self, store: StoreId) -> &(MemoryEngine, Arc<MemoryLog>) {
         &self.disks[&store]
@@ -514,6 +536,11 @@ impl World {
         for store in std::mem::take(&mut self.flushes) {
             if !self.nodes[&store].down {
                 self.flush(store);
+            }
+        }
+        for (store, boot, event) in self.measured.extract_if(.., |_| !self.hold_measurements) {
+            if let Some(node) = self.nodes.get_mut(&store).filter(|node| node.boot == boot) {
+                node.push(event);
             }
         }
         for (store, range) in std::mem::take(&mut self.lookups) {
@@ -590,10 +617,13 @@ impl World {
     }
 
     pub fn submit_to(&mut self, store: StoreId, range: RangeId, command: Command) -> CallerId {
+        self.submit_from(store, store, RangeRequest { range, timeout: Duration::from_secs(3), command })
+    }
+
+    pub fn submit_from(&mut self, gateway: StoreId, store: StoreId, request: RangeRequest) -> CallerId {
         self.next_caller += 1;
         let caller = CallerId(self.next_caller);
-        let request = RangeRequest { range, timeout: Duration::from_secs(3), command };
-        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller, gateway: store, request });
+        self.nodes.get_mut(&store).unwrap().events.push(Event::Request { caller, gateway, request });
         caller
     }
 

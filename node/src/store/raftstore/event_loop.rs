@@ -305,6 +305,7 @@ impl RaftStoreLoop {
                 Effect::Hash { descriptor, replica, check, applied } => {
                     self.background.hash(*descriptor, replica, check, applied, self.engine.snapshot());
                 }
+                Effect::Measure(job) => self.background.measure(job, self.engine.snapshot()),
                 Effect::Reclaim { span } => self.background.reclaim.add_destroyed(span),
                 Effect::PublishGc { span, threshold, garbage } => {
                     self.engine.gc().publish(&span, threshold);

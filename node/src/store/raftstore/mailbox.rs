@@ -12,13 +12,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use flotilla_range::event::{AppendSeq, Event, FlushMark};
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
-    BatchOp, Command, ConditionalOp, Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId,
-    RangeReply, RangeRequest, RangeSettings, ReplicaId, ReportCursor, StoreId, TxnOp, Write,
+    Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
+    RangeSettings, ReplicaId, ReportCursor, StoreId,
 };
 use tokio::sync::oneshot;
 
@@ -267,7 +266,7 @@ impl Mailbox {
 
     /// Queues a request. Fails if the queue is full or the mailbox is closed.
     pub(crate) fn request(&self, queued: QueuedRequest) -> Result<(), RangeError> {
-        let bytes = request_size(&queued.request);
+        let bytes = queued.request.approximate_bytes();
         let mut state = self.state();
         if state.closed {
             return Err(self.stopped());
@@ -374,41 +373,6 @@ fn message_size(message: &PeerMessage) -> usize {
         PeerMessage::RaftHeartbeatResponses(replies) => 72 * replies.len(),
         _ => 64,
     }
-}
-
-/// Estimates the memory that a request occupies. Keys are small and limited at admission, so only values are measured.
-fn request_size(request: &RangeRequest) -> usize {
-    let values = match &request.command {
-        Command::Write { write, .. } => write_size(write),
-        Command::Txn { op: TxnOp::Write { value, .. }, .. } => length(value),
-        Command::Txn { op: TxnOp::Batch { writes }, .. } => writes.iter().map(|(_, value)| 64 + length(value)).sum(),
-        Command::Txn { op: TxnOp::CompareAndSet { expected, new, .. }, .. } => length(expected) + length(new),
-        _ => 0,
-    };
-    256 + values
-}
-
-fn write_size(write: &Write) -> usize {
-    let batch_op_size = |op: &BatchOp| match op {
-        BatchOp::Put { value, .. } => 64 + value.len(),
-        BatchOp::Delete { .. } => 64,
-    };
-    let conditional_op_size =
-        |step: &ConditionalOp| if let ConditionalOp::Write(_, value) = step { 64 + length(value) } else { 64 };
-    match write {
-        Write::Put { value, .. } => value.len(),
-        Write::CompareAndSwap { expected, new, .. } => length(expected) + length(new),
-        Write::Batch { ops } => ops.iter().map(batch_op_size).sum(),
-        Write::ConditionalTxn(txn) => {
-            let compares = txn.compares.iter().map(|compare| 64 + length(&compare.expected));
-            compares.chain(txn.success.iter().chain(&txn.failure).map(conditional_op_size)).sum()
-        }
-        _ => 0,
-    }
-}
-
-fn length(value: &Option<Bytes>) -> usize {
-    value.as_ref().map_or(0, Bytes::len)
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ use flotilla_range::event::Event;
 use flotilla_range::message::SnapshotHeader;
 use flotilla_range::snapshot::receiver::{self, SnapshotReceiver, file_prefix};
 use flotilla_storage::engine::Engine;
-use flotilla_storage::keys;
-use flotilla_types::{KeySpan, RangeError, StoreId};
+use flotilla_types::{RangeError, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
@@ -80,21 +79,6 @@ impl ReceiveManager {
             engine: Arc::clone(&self.engine),
         };
         Ok(IncomingSnapshot { incoming: self, header, staging: Some(Box::new(staging)), handed_over: false })
-    }
-
-    /// Estimates the size in bytes of each span's MVCC data on an I/O thread. The channel closes without a result if
-    /// the I/O queue is full.
-    pub(crate) fn sizes(&self, spans: Vec<KeySpan>) -> oneshot::Receiver<Vec<u64>> {
-        let (sender, sizes) = oneshot::channel();
-        let engine = Arc::clone(&self.engine);
-        let job = move || {
-            let spans: Vec<_> = spans.iter().map(keys::version_span).collect();
-            let _ = sender.send(engine.approximate_bytes(&spans));
-        };
-        if self.io.run(job).is_err() {
-            tracing::debug!("skipped estimating range sizes: the I/O queue is full");
-        }
-        sizes
     }
 }
 

@@ -1,12 +1,14 @@
 //! Dispatches the raftstore's slow effects to background threads: sending, ingesting and discarding snapshots, and
-//! hashing replicas.
+//! hashing and measuring replicas.
 
 use std::sync::Arc;
 use std::time::Instant;
 
+use crossbeam::channel::Sender;
 use flotilla_range::event::Event;
 use flotilla_range::message::{SnapshotHeader, SnapshotId};
 use flotilla_range::snapshot::receiver::install;
+use flotilla_range::stats::measure::MeasureJob;
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::{Engine, EngineError, Reader};
 use flotilla_types::{CheckId, LogIndex, RangeDescriptor, ReplicaId, StoreId};
@@ -15,6 +17,7 @@ use super::flush_marks::FlushMarks;
 use super::hasher::{HashJob, HashQueue};
 use super::io::IoQueue;
 use super::is_backlogged;
+use super::measurer::QueuedJob;
 use super::reclaim::Reclaim;
 use crate::store::fatal::OnFailure;
 use crate::store::raftstore::mailbox::Mailbox;
@@ -30,6 +33,7 @@ pub(crate) struct Background {
     pub(crate) outgoing: Arc<SendManager>,
     pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) hashes: HashQueue,
+    pub(crate) measurements: Sender<QueuedJob>,
     pub(crate) on_failure: OnFailure,
 }
 
@@ -70,6 +74,13 @@ impl Background {
         let engine = Arc::clone(&self.engine);
         if self.io.run(move || discard(engine.as_ref(), &files)).is_err() {
             tracing::debug!("the I/O queue is full; files of a rejected snapshot remain until the next start");
+        }
+    }
+
+    pub(crate) fn measure(&self, job: Box<MeasureJob>, snapshot: Box<dyn Reader + Send>) {
+        let (range, number) = (job.range, job.number);
+        if self.measurements.try_send((job, snapshot)).is_err() {
+            self.mailbox.push_event(Event::Measured { range, number, result: None });
         }
     }
 

@@ -67,6 +67,7 @@ use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
 use crate::raft::{Ctx, ProposeError};
+use crate::stats::leader::LeaderStats;
 
 /// Bytes that one range may read and propose in one iteration before the other ranges are served.
 const MAX_ITERATION_BYTES: usize = 4 << 20;
@@ -92,6 +93,7 @@ pub(super) struct Leader {
     dedup: DedupGc,
     abandoned_locks: AbandonedLocks,
     sleep: SleepOffer,
+    pub(super) stats: LeaderStats,
     /// The monotonic time since which the lease has been unusable, or `None` while it is usable.
     unusable_since: Option<Duration>,
 }
@@ -109,6 +111,7 @@ impl Leader {
             dedup: DedupGc::new(mono),
             abandoned_locks: AbandonedLocks::default(),
             sleep: SleepOffer::new(LogIndex(0), mono),
+            stats: LeaderStats::new(mono),
             unusable_since: Some(mono),
         }
     }
@@ -257,6 +260,7 @@ impl Leader {
                 self.sequencer.release(latch);
             }
         }
+        self.stats.record_proposed(entry.total_bytes() as u64);
         let can_close = !core.sleep.is_asleep() && core.group.usable() && self.proposals.is_empty();
         if !entry.is_empty() || (can_close && self.closed.needs_own_entry(ctx.mono, core.group.heartbeat_interval())) {
             self.propose(core, ctx, &mut entry, &mut out.effects);
@@ -411,8 +415,10 @@ impl Leader {
         if applied.closed_advanced {
             self.closed.reset_stall(ctx.mono);
         }
+        self.stats.on_written(applied.version_bytes);
         if let Some(raised) = applied.gc {
             self.garbage.on_threshold_applied(raised);
+            self.stats.on_collected();
         }
         self.dedup.on_txns_applied(&applied.txns);
         for key in self.caches.txns.on_applied(&applied.txns, core.span()) {
@@ -423,6 +429,7 @@ impl Leader {
         self.finish_proposals(core, ctx, pos, applied.accepted, replies);
         self.admin.on_applied(core, ctx, pos, applied.accepted, replies);
         if applied.split.is_some() {
+            self.stats = LeaderStats::new(ctx.mono);
             self.caches.txns.unreplicated.retain_span(core.span());
             // Some waiters now belong to the right-hand side, and admission redirects them.
             let waiting = self.sequencer.lock_waits.take_all();

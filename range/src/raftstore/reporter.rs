@@ -1,0 +1,187 @@
+//! Keeps the statistics of a store's leaders current, and answers the placement driver's polls.
+//!
+//! A leader is *active* from the moment it is processed until it sleeps, its load has decayed to zero and its size is
+//! known. Only active leaders are visited: once per second to update their rates and schedule measurements, and on each
+//! poll to detect changes. An idle range therefore costs nothing. Visiting a leader reads its state and never wakes it.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use flotilla_types::{RangeChanges, RangeId, ReportCursor};
+
+use super::table::ReplicaTable;
+use crate::event::Effect;
+use crate::iteration::IterationOutput;
+use crate::replica::Replica;
+use crate::stats::changes::ChangeLog;
+use crate::stats::leader::SplitLimits;
+use crate::stats::measure::{MeasureJob, Measurement};
+use crate::util::hash::RangeSet;
+
+/// The interval at which the active leaders are updated.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of measurements in progress. Each holds an engine snapshot.
+pub const MEASUREMENTS_MAX: usize = 8;
+
+/// The store-wide state for range statistics.
+pub(super) struct Reporter {
+    limits: SplitLimits,
+    changes: ChangeLog,
+    /// The active leaders, and the ranges that lost leadership since the last update.
+    active: RangeSet,
+    /// The start of the current interval.
+    updated_at: Duration,
+    /// The ranges that wanted a measurement at the last update. Oversized ranges come first.
+    to_measure: VecDeque<RangeId>,
+    measurements_started: u64,
+    measurements_running: usize,
+}
+
+impl Reporter {
+    pub(super) fn new(boot: u32, mono: Duration) -> Self {
+        Self {
+            limits: SplitLimits::NONE,
+            changes: ChangeLog::new(boot),
+            active: RangeSet::default(),
+            updated_at: mono,
+            to_measure: VecDeque::new(),
+            measurements_started: 0,
+            measurements_running: 0,
+        }
+    }
+
+    /// Returns the limits that apply to a replica's range.
+    pub(super) fn limits(&self, replica: &Replica) -> SplitLimits {
+        self.limits.for_span(&replica.descriptor().span)
+    }
+
+    /// Sets the limits. If the size limit changed, every leader is compared with it at the next update.
+    pub(super) fn set_limits(&mut self, limits: SplitLimits, replicas: &mut ReplicaTable, mono: Duration) {
+        if std::mem::replace(&mut self.limits, limits).bytes == limits.bytes {
+            return;
+        }
+        for replica in replicas.iter_mut() {
+            if let Some((stats, _)) = replica.stats_mut() {
+                stats.on_size_limit_changed();
+                self.activate(replica.descriptor().range, mono);
+            }
+        }
+    }
+
+    /// Records that a range that this store leads, or led until now, may have changed.
+    pub(super) fn activate(&mut self, range: RangeId, mono: Duration) {
+        if self.active.is_empty() {
+            self.updated_at = mono;
+        }
+        self.active.insert(range);
+    }
+
+    pub(super) fn active_count(&self) -> usize {
+        self.active.len()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        (!self.active.is_empty()).then_some(self.updated_at + UPDATE_INTERVAL)
+    }
+
+    /// Updates the active leaders if the interval is over, and deactivates those that will not change any more.
+    pub(super) fn update_if_due(&mut self, replicas: &mut ReplicaTable, mono: Duration) {
+        if self.next_wake().is_none_or(|at| mono < at) {
+            return;
+        }
+        let interval = mono - std::mem::replace(&mut self.updated_at, mono);
+        self.to_measure.clear();
+        let mut active = std::mem::take(&mut self.active);
+        active.retain(|range| {
+            let stays = replicas.get_mut(*range).is_some_and(|replica| self.update(replica, interval, mono));
+            if !stays {
+                self.refresh_report(*range, replicas);
+            }
+            stays
+        });
+        // Iterating over a hash set takes time proportional to its capacity.
+        active.shrink_to(active.len() * 2);
+        self.active = active;
+    }
+
+    /// Updates one range, and returns whether it stays active.
+    fn update(&mut self, replica: &mut Replica, interval: Duration, mono: Duration) -> bool {
+        let (limits, is_asleep) = (self.limits(replica), replica.is_asleep());
+        let (range, span) = (replica.descriptor().range, replica.descriptor().span.clone());
+        let Some((stats, size)) = replica.stats_mut() else { return false };
+        stats.end_interval(&span, limits, interval, mono);
+        if stats.wants_measurement(size, limits, mono) {
+            if size.bytes().is_some_and(|bytes| bytes > limits.bytes) {
+                self.to_measure.push_front(range);
+            } else {
+                self.to_measure.push_back(range);
+            }
+        }
+        !is_asleep || !stats.is_settled(size, limits)
+    }
+
+    /// Starts queued measurements. Call it after the iteration has applied its entries.
+    pub(super) fn start_measurements(
+        &mut self,
+        replicas: &mut ReplicaTable,
+        mono: Duration,
+        out: &mut IterationOutput,
+    ) {
+        while self.measurements_running < MEASUREMENTS_MAX
+            && let Some(range) = self.to_measure.pop_front()
+        {
+            let Some(replica) = replicas.get_mut(range).filter(|replica| replica.group().usable()) else { continue };
+            let (limits, span) = (self.limits(replica), replica.descriptor().span.clone());
+            let gc_threshold = replica.state().thresholds.gc;
+            let wanted = replica.stats_mut().filter(|(stats, size)| stats.wants_measurement(size, limits, mono));
+            let Some((stats, size)) = wanted else { continue };
+            self.measurements_started += 1;
+            self.measurements_running += 1;
+            let number = self.measurements_started;
+            stats.start_measurement(number);
+            // An approximation is no better than an existing estimate.
+            let unflushed = size.bytes().is_none().then_some(size.unflushed());
+            let job = MeasureJob { range, number, span, gc_threshold, limit: limits.bytes, unflushed };
+            out.push_engine_read(Effect::Measure(Box::new(job)));
+        }
+    }
+
+    /// Handles the end of a measurement. `replica` is the local replica of its range, if there still is one.
+    pub(super) fn on_measured(
+        &mut self,
+        replica: Option<&mut Replica>,
+        number: u64,
+        result: Option<Measurement>,
+        mono: Duration,
+        out: &mut IterationOutput,
+    ) {
+        assert!(self.measurements_running > 0, "measurement {number} ended, but none was running");
+        self.measurements_running -= 1;
+        if let Some(Measurement { bytes_read, .. }) = &result {
+            out.effects.push(Effect::Count("flotilla_range_measurements_total", 1));
+            out.effects.push(Effect::Count("flotilla_range_measured_bytes_total", *bytes_read));
+        }
+        let Some(replica) = replica else { return };
+        let limits = self.limits(replica);
+        if let Some(bytes) =
+            replica.stats_mut().and_then(|(stats, _)| stats.finish_measurement(number, result, limits, mono))
+        {
+            replica.size_mut().on_measured(bytes);
+        }
+    }
+
+    /// Returns one page of the ranges that changed after `cursor`.
+    pub(super) fn changes(&mut self, cursor: ReportCursor, replicas: &ReplicaTable) -> RangeChanges {
+        let active = std::mem::take(&mut self.active);
+        active.iter().for_each(|range| self.refresh_report(*range, replicas));
+        self.active = active;
+        self.changes.after(cursor)
+    }
+
+    fn refresh_report(&mut self, range: RangeId, replicas: &ReplicaTable) {
+        match replicas.get(range).and_then(|replica| replica.report(self.limits(replica))) {
+            Some(report) => self.changes.update(report),
+            None => self.changes.remove(range),
+        }
+    }
+}

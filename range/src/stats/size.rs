@@ -1,0 +1,70 @@
+//! The running estimate of a range's size: the last measurement, plus the versions written since, minus the garbage
+//! collected since.
+//!
+//! The size is that of the keys and values of all MVCC versions that the GC threshold leaves readable, before
+//! compression. Followers update the estimate too, so leadership can return to a replica without another measurement.
+
+use crate::util::lazy_box::ConstDefault;
+
+/// The size is measured again once GC has removed one part in this many. Written bytes are counted exactly, but the
+/// amount of garbage is the leader's guess.
+const REMEASURE_AFTER_COLLECTING_ONE_IN: u64 = 8;
+
+/// One replica's estimate of its size. All fields are in bytes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SizeEstimate {
+    /// `None` after a restart, a split or a snapshot, until the replica leads and measures the range.
+    bytes: Option<u64>,
+    /// The garbage that has been subtracted since the last measurement.
+    collected: u64,
+    /// The written bytes that may still be in memtables.
+    unflushed: u64,
+    written_since_flush: u64,
+}
+
+impl ConstDefault for SizeEstimate {
+    const NEW: Self = Self { bytes: None, collected: 0, unflushed: 0, written_since_flush: 0 };
+    const NEW_REF: &'static Self = &Self::NEW;
+}
+
+impl SizeEstimate {
+    pub(crate) const fn bytes(&self) -> Option<u64> {
+        self.bytes
+    }
+
+    pub(crate) const fn unflushed(&self) -> u64 {
+        self.unflushed
+    }
+
+    /// Returns whether the estimate exists and is close to the true size.
+    pub(crate) fn is_reliable(&self) -> bool {
+        self.bytes.is_some_and(|bytes| self.collected.saturating_mul(REMEASURE_AFTER_COLLECTING_ONE_IN) <= bytes)
+    }
+
+    pub(crate) fn on_written(&mut self, written: u64) {
+        self.bytes = self.bytes.map(|bytes| bytes + written);
+        self.unflushed += written;
+        self.written_since_flush += written;
+    }
+
+    pub(crate) fn on_collected(&mut self, garbage: u64) {
+        self.bytes = self.bytes.map(|bytes| bytes.saturating_sub(garbage));
+        self.collected = self.collected.saturating_add(garbage);
+    }
+
+    /// Records a flush of the engine. If it did not include all of the replica's writes, it is assumed to include those
+    /// that preceded the previous flush.
+    pub(crate) fn on_flushed(&mut self, includes_all: bool) {
+        let recent = std::mem::take(&mut self.written_since_flush);
+        self.unflushed = if includes_all { 0 } else { recent };
+    }
+
+    /// Discards the estimate, because it is unknown how a split divided the bytes.
+    pub(crate) const fn on_split(&mut self) {
+        self.bytes = None;
+    }
+
+    pub(crate) const fn on_measured(&mut self, bytes: u64) {
+        (self.bytes, self.collected) = (Some(bytes), 0);
+    }
+}
