@@ -8,7 +8,7 @@
 //!     │           ▲  ▲  ▲            │
 //!     │ records   │  │  └─ flusher ◄─┤ flush requests          disk: reserve and watermark
 //!     ▼           │  │               │
-//!   log-writer ───┘  └─── workers ◄──────────┘   io-N, snapshot-out, hasher, measurer
+//!   log-writer ───┘  └─── workers ◄──┘ io-N, snapshot-out, hasher, measurer
 //! ```
 //!
 //! All protocol decisions are made in `flotilla_range`. This module is the I/O layer that executes the resulting
