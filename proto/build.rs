@@ -7,7 +7,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::SmallBuffers")
         .file_descriptor_set_path(out.join("flotilla_descriptor.bin"))
         .compile_protos(
-            &["proto/flotilla/v1/kv.proto", "proto/flotilla/v1/admin.proto", "proto/flotilla/v1/placement.proto"],
+            &[
+                "proto/flotilla/v1/kv.proto",
+                "proto/flotilla/v1/admin.proto",
+                "proto/flotilla/v1/system.proto",
+                "proto/flotilla/v1/placement.proto",
+            ],
             &["proto"],
         )?;
     // Use a separate directory: code for imported files is generated again and would overwrite the public API's.

@@ -31,9 +31,6 @@ const SUPPORT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// Minimum of `--max-offset`. Clock readings jitter by a few milliseconds, and a change of half the maximum offset is
 /// treated as a clock jump (docs/design/leases.md, 1.4).
 const MAX_OFFSET_MIN: Duration = Duration::from_millis(10);
-/// Minimum of `--gc-ttl`: four times the period in which a client may retry a request (docs/design/durability.md,
-/// "Requests take effect once").
-const GC_TTL_MIN: Duration = Duration::from_secs(240);
 /// Minimum of `--cache`, in bytes. RocksDB needs space for its index blocks and a working set of data blocks.
 const CACHE_MIN: u64 = 8 << 20;
 
@@ -95,18 +92,6 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME")]
     #[arg(default_value = "250ms", value_parser = parse_duration, help_heading = "Replication")]
     pub max_offset: Duration,
-    /// How long a node may be unreachable before its replicas are re-created on other nodes.
-    #[arg(long, env = "FLOTILLA_DEAD_AFTER", value_name = "TIME")]
-    #[arg(default_value = "5m", value_parser = parse_duration, help_heading = "Replication")]
-    pub dead_after: Duration,
-    /// How often the replicas of each range are compared by checksum. 0s disables the checks.
-    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", value_name = "TIME")]
-    #[arg(default_value = "24h", value_parser = parse_duration, help_heading = "Replication")]
-    pub consistency_check_interval: Duration,
-    /// How long an MVCC version stays readable after it is overwritten or deleted. Must be the same on all nodes.
-    #[arg(long, env = "FLOTILLA_GC_TTL", value_name = "TIME")]
-    #[arg(default_value = "4h", value_parser = parse_duration, help_heading = "Storage")]
-    pub gc_ttl: Duration,
     /// How often the leader of a range checks whether it has enough old MVCC versions to garbage-collect them.
     #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME")]
     #[arg(default_value = "10m", value_parser = parse_duration, help_heading = "Storage")]
@@ -119,7 +104,7 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE")]
     #[arg(default_value = "64MiB", help_heading = "Transactions")]
     pub txn_bytes_max: ByteSize,
-    /// Maximum time that a transaction may stay open. Capped at half of --gc-ttl.
+    /// Maximum time that a transaction may stay open. Capped at half of the cluster setting gc.ttl.
     #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME")]
     #[arg(default_value = "1h", value_parser = parse_duration, help_heading = "Transactions")]
     pub txn_age_max: Duration,
@@ -168,6 +153,33 @@ pub struct StartArgs {
     /// For tests: offset added to this node's wall clock, in milliseconds. May be negative.
     #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
     pub clock_skew_ms: i64,
+    #[command(flatten)]
+    removed: RemovedArgs,
+}
+
+// Options that have become cluster settings. They are still parsed, so that they and their environment variables cause
+// an error: a node that ignored FLOTILLA_GC_TTL could delete versions that its operator meant to keep.
+#[derive(Debug, Clone, Args)]
+struct RemovedArgs {
+    #[arg(long, env = "FLOTILLA_GC_TTL", hide = true)]
+    gc_ttl: Option<String>,
+    #[arg(long, env = "FLOTILLA_DEAD_AFTER", hide = true)]
+    dead_after: Option<String>,
+    #[arg(long, env = "FLOTILLA_CONSISTENCY_CHECK_INTERVAL", hide = true)]
+    consistency_check_interval: Option<String>,
+}
+
+impl RemovedArgs {
+    fn reject(self) -> Result<(), ConfigError> {
+        let options = [
+            ("gc-ttl", "gc.ttl", self.gc_ttl),
+            ("dead-after", "placement.dead_after", self.dead_after),
+            ("consistency-check-interval", "consistency_check.interval", self.consistency_check_interval),
+        ];
+        options.into_iter().try_for_each(|(option, setting, value)| {
+            value.map_or(Ok(()), |value| Err(ConfigError::Removed { option, setting, value }))
+        })
+    }
 }
 
 /// Values of `--sched-policy`.
@@ -226,11 +238,7 @@ pub struct NodeConfig {
     pub liveness: LivenessConfig,
     /// Maximum clock offset between any two nodes.
     pub max_offset: Duration,
-    /// Time after which the replicas of an unreachable node are replaced.
-    pub dead_after: Duration,
-    /// Interval between consistency checks of each range. Zero disables the checks.
-    pub consistency_check_interval: Duration,
-    /// Settings of MVCC garbage collection.
+    /// Settings of MVCC garbage collection. The TTL is ignored: it comes from the cluster setting `gc.ttl`.
     pub gc: GcConfig,
     /// Limits on the transactions that this node coordinates.
     pub txn: TxnConfig,
@@ -280,13 +288,21 @@ pub enum ConfigError {
         minimum = MAX_OFFSET_MIN
     )]
     MaxOffset(Duration),
-    /// The GC TTL is too short to deduplicate retried requests.
+    /// The option has become a cluster setting.
     #[error(
-        "--gc-ttl {0:?} is too short: it must be at least {minimum:?}, because old MVCC versions are needed to \
-         deduplicate requests, which clients retry for up to a minute",
-        minimum = GC_TTL_MIN
+        "--{option} (FLOTILLA_{variable}) has been replaced by the cluster setting {setting}: remove the option, and \
+         run `flotilla settings set {setting} {value}`, or `flotilla init --set {setting}={value}` for a new cluster; \
+         before you upgrade a cluster, read \"Upgrading\" in docs/reference/settings.md",
+        variable = .option.to_uppercase().replace('-', "_")
     )]
-    GcTtl(Duration),
+    Removed {
+        /// Name of the option, without the leading dashes.
+        option: &'static str,
+        /// Name of the cluster setting.
+        setting: &'static str,
+        /// The value that was given.
+        value: String,
+    },
     /// The named option is zero.
     #[error("--{0} must be greater than zero")]
     Zero(&'static str),
@@ -327,6 +343,7 @@ impl TryFrom<StartArgs> for NodeConfig {
         if !args.insecure {
             return Err(ConfigError::Insecure);
         }
+        args.removed.reject()?;
         let join: Vec<String> =
             args.join.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect();
         let config = Self {
@@ -346,9 +363,7 @@ impl TryFrom<StartArgs> for NodeConfig {
                 heartbeat_interval: args.heartbeat_interval,
             },
             max_offset: args.max_offset,
-            dead_after: args.dead_after,
-            consistency_check_interval: args.consistency_check_interval,
-            gc: GcConfig { ttl: args.gc_ttl, interval: args.gc_interval, ..GcConfig::default() },
+            gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
             txn: TxnConfig {
                 locks_max: args.txn_locks_max,
                 bytes_max: bytes(args.txn_bytes_max),
@@ -393,8 +408,6 @@ impl NodeConfig {
             reserve_bytes: Some(64 << 20),
             liveness: LivenessConfig::default(),
             max_offset: Duration::from_millis(250),
-            dead_after: Duration::from_secs(300),
-            consistency_check_interval: Duration::from_secs(24 * 3600),
             gc: GcConfig::default(),
             txn: TxnConfig::default(),
             raft_log_priority: LogPriority::Normal,
@@ -422,11 +435,7 @@ impl NodeConfig {
         if self.max_offset < MAX_OFFSET_MIN {
             return Err(ConfigError::MaxOffset(self.max_offset));
         }
-        if self.gc.ttl < GC_TTL_MIN {
-            return Err(ConfigError::GcTtl(self.gc.ttl));
-        }
         let times = [
-            ("dead-after", self.dead_after),
             ("request-timeout", self.admission.timeout),
             ("gc-interval", self.gc.interval),
             ("txn-age-max", self.txn.age_max),
@@ -551,6 +560,15 @@ mod tests {
     }
 
     #[test]
+    fn removed_options_name_an_existing_setting() {
+        for option in ["gc-ttl", "dead-after", "consistency-check-interval"] {
+            let error = parse(&format!("--insecure --{option} 25h")).unwrap_err();
+            let ConfigError::Removed { setting, value, .. } = error else { panic!("{error}") };
+            flotilla_system::settings::Assignment::set(setting, &value).unwrap();
+        }
+    }
+
+    #[test]
     fn batch_scheduling_is_opt_in() {
         let policy =
             |flags: &[&str]| Cli::parse_from([&["flotilla", "--store", "x"], flags].concat()).start.sched_policy;
@@ -584,9 +602,7 @@ mod tests {
         assert!(matches!(parse("--insecure --support-duration 20s").unwrap_err(), ConfigError::SupportDuration(_)));
         assert!(matches!(parse("--insecure --cache 1KiB").unwrap_err(), ConfigError::Size { option: "cache", .. }));
         assert!(matches!(parse("--insecure --request-max 1GiB").unwrap_err(), ConfigError::Size { .. }));
-        assert!(matches!(parse("--insecure --gc-ttl 3m").unwrap_err(), ConfigError::GcTtl(_)));
         assert_eq!(parse("--insecure --gc-interval 0s").unwrap_err(), ConfigError::Zero("gc-interval"));
-        assert_eq!(parse("--insecure --gc-ttl 25h").unwrap().gc.ttl, Duration::from_secs(25 * 3600));
         assert_eq!(parse("--insecure --max-offset 0s").unwrap_err(), ConfigError::MaxOffset(Duration::ZERO));
         assert!(matches!(parse("--insecure --listen nowhere").unwrap_err(), ConfigError::Address { .. }));
         let advertised = parse("--insecure --advertise n1.example:0").unwrap_err();

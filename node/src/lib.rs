@@ -14,6 +14,7 @@
 //! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
 //! - [`peer::Peers`] holds the connections to other nodes.
 //! - [`cluster::Cluster`] handles membership, replica placement and consistency checks.
+//! - [`system::System`] follows the cluster settings, records events and runs jobs.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
 //!
 //! # Invariants
@@ -38,3 +39,4 @@ pub mod ports;
 pub mod rpc;
 pub mod run;
 pub mod store;
+pub mod system;

@@ -12,6 +12,7 @@ mod protect;
 mod rejections;
 mod store;
 mod streams;
+mod system;
 mod test_node;
 mod txns;
 mod world;

@@ -107,7 +107,7 @@ async fn invalid_requests_are_rejected_with_reasons() {
     server.node.stop().await.unwrap();
 
     let mut server = cluster(|config| config.admission.limits.value_bytes = 1 << 20).await;
-    assert_eq!(reason(&server.admin.init(v1::InitRequest {}).await.unwrap_err()), Reason::AlreadyInitialized);
+    assert_eq!(reason(&server.admin.init(v1::InitRequest::default()).await.unwrap_err()), Reason::AlreadyInitialized);
     let long = "k".repeat((16 << 10) + 1);
     assert_eq!(reason(&server.kv.get(get(&long)).await.unwrap_err()), Reason::TooLarge);
     let error = server.kv.put(put("a", &"v".repeat((1 << 20) + 1))).await.unwrap_err();

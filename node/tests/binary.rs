@@ -41,6 +41,14 @@ fn invalid_options_are_rejected_before_touching_the_disk() {
 }
 
 #[test]
+fn removed_option_in_the_environment_names_its_setting() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+    command.args(["start", "--insecure", "--store"]).arg(dir.path()).env("FLOTILLA_GC_TTL", "25h");
+    assert_fails(&command.output().unwrap(), 2, "`flotilla settings set gc.ttl 25h`");
+}
+
+#[test]
 fn directory_with_foreign_files_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("holiday.jpg"), "beach").unwrap();

@@ -36,12 +36,7 @@ async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl
 }
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
-    node_with_checks(dir, join, Duration::ZERO).await
-}
-
-async fn node_with_checks(dir: &Path, join: &[&Node], interval: Duration) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());
-    config.consistency_check_interval = interval;
     config.join = join.iter().map(|node| node.peer_address().to_string()).collect();
     Node::start(config, None).await.unwrap()
 }
@@ -319,12 +314,11 @@ fn corrupt_value(dir: &Path, key: &[u8], to: &[u8]) {
 /// Starts three nodes with consistency checks, stops the third, applies `damage` to its directory and restarts it.
 /// Asserts that the damaged replica is detected and replaced.
 async fn assert_detected_and_replaced(damage: impl FnOnce(&Path)) {
-    let interval = Duration::from_secs(4);
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let first = node_with_checks(dirs[0].path(), &[], interval).await;
-    first.init().await.unwrap();
-    let second = node_with_checks(dirs[1].path(), &[&first], interval).await;
-    let third = node_with_checks(dirs[2].path(), &[&first, &second], interval).await;
+    let first = node(dirs[0].path(), &[]).await;
+    first.init_with(&[("consistency_check.interval", "4s")]).await.unwrap();
+    let second = node(dirs[1].path(), &[&first]).await;
+    let third = node(dirs[2].path(), &[&first, &second]).await;
     wait_for_membership(&second).await;
     wait_for_membership(&third).await;
     let all = client(&[&first, &second]).await;
@@ -336,7 +330,7 @@ async fn assert_detected_and_replaced(damage: impl FnOnce(&Path)) {
     let before = eventually("three voters of every range", || fully_replicated(&all)).await;
     third.stop().await.unwrap();
     damage(dirs[2].path());
-    let third = node_with_checks(dirs[2].path(), &[&first, &second], interval).await;
+    let third = node(dirs[2].path(), &[&first, &second]).await;
     wait_for_membership(&third).await;
     // Exactly one replica must be new.
     let ids = |ranges: &[RangeDescriptor]| {

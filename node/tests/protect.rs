@@ -24,8 +24,8 @@ struct TestNode {
 }
 
 impl TestNode {
-    async fn start(dir: &Path, ahead: Duration, ttl: Duration) -> Self {
-        let gc = GcConfig { ttl, interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
+    async fn start(dir: &Path, ahead: Duration) -> Self {
+        let gc = GcConfig { interval: Duration::from_millis(200), min_garbage_bytes: 1, ..GcConfig::default() };
         let clock_skew_ms = i64::try_from(ahead.as_millis()).unwrap();
         let config = NodeConfig { gc, clock_skew_ms, ..stall_tolerant_config(dir.join("store")) };
         let node = Node::start(config, None).await.unwrap();
@@ -73,8 +73,8 @@ fn protect(spans: Vec<KeySpan>, timestamp: Option<v1::Timestamp>) -> v1::Protect
 #[tokio::test(flavor = "multi_thread")]
 async fn protected_versions_survive_gc() {
     let dir = tempfile::tempdir().unwrap();
-    let mut server = TestNode::start(dir.path(), Duration::ZERO, GcConfig::TTL).await;
-    server.admin.init(v1::InitRequest {}).await.unwrap();
+    let mut server = TestNode::start(dir.path(), Duration::ZERO).await;
+    server.node.init_with(&[("gc.ttl", "4m")]).await.unwrap();
     server.put("kept", "1").await;
     let first = server.put("other", "1").await;
     let split_key = keys::user(b"m").into_bytes();
@@ -87,7 +87,7 @@ async fn protected_versions_survive_gc() {
     server.put("other", "2").await;
     server.node.stop().await.unwrap();
 
-    let mut server = TestNode::start(dir.path(), Duration::from_secs(3600), Duration::from_secs(240)).await;
+    let mut server = TestNode::start(dir.path(), Duration::from_secs(3600)).await;
     server.wait_for_gc("other", first).await;
     for _ in 0..20 {
         server.put("kept, busy", "x").await;

@@ -105,6 +105,10 @@ reasons! {
     RangeNotFound = "RANGE_NOT_FOUND", NotFound;
     /// No node or store has the given id.
     NodeNotFound = "NODE_NOT_FOUND", NotFound;
+    /// No job has the given id. It may have finished long ago.
+    JobNotFound = "JOB_NOT_FOUND", NotFound;
+    /// The current state of a job, a node or the cluster does not allow the request. The message says why.
+    WrongState = "WRONG_STATE", FailedPrecondition;
     /// The node does not belong to a cluster yet. Run `flotilla init` to create one.
     NotInitialized = "NOT_INITIALIZED", FailedPrecondition;
     /// The node already belongs to a cluster, or is joining one.

@@ -24,7 +24,8 @@ use crate::target::Target;
 use crate::workload::ycsb;
 
 /// Use a small cache and a short GC TTL, so that the effect of garbage collection on disk usage shows within the run.
-const OPTIONS: [&str; 6] = ["--cache", "64MiB", "--gc-ttl", "4m", "--gc-interval", "30s"];
+const OPTIONS: [&str; 4] = ["--cache", "64MiB", "--gc-interval", "30s"];
+const GC_TTL: &str = "4m";
 const WARM_UP: Duration = Duration::from_secs(5);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest tolerated interval without any successful operation, in milliseconds, outside the restart window.
@@ -77,6 +78,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
 async fn measure(args: &Args, dir: &Path) -> Result<Report, BenchError> {
     let environment = Environment::capture(args, Some(dir)).await?;
     let mut servers = args.local.start("flotilla", dir, &OPTIONS).await?;
+    Client::open(&servers.args()).await?.set_setting("gc.ttl", GC_TTL).await?;
     let client = Client::open(&servers.args()).await?;
     // A restart resets a node's counters and process id, so `monitor` collects the metrics instead of the runner.
     let cluster = ClusterArgs { http: Vec::new(), server_pids: Vec::new(), unary: false, ..servers.args() };

@@ -12,8 +12,14 @@ use super::output::{Output, counted};
 use super::placement::ranges;
 use crate::{Client, Error};
 
-pub(crate) async fn init(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let id = cluster_id(&client.init().await?)?.ok_or(Error::BadResponse { message: "the cluster id is missing" })?;
+pub(crate) async fn init(
+    client: &Client,
+    settings: &[(String, String)],
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    let settings: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
+    let id = cluster_id(&client.init_with(&settings).await?)?
+        .ok_or(Error::BadResponse { message: "the cluster id is missing" })?;
     output.result(&json!({ "cluster_id": id }), || format!("initialized cluster {id}"))?;
     Ok(Outcome::Done)
 }

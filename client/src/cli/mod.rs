@@ -1,5 +1,4 @@
-//! The client commands of the `flotilla` binary: `kv`, `node`, `range`, `placement`, `policy`, `txn`, `protection`,
-//! `debug`, `init` and `status`.
+//! The client commands of the `flotilla` binary, which [`Command`] lists.
 //!
 //! The binary embeds [`Command`] in its argument parser and passes it to [`run`]. Results go to standard output, as
 //! text or, with `--json`, as JSON. Errors and hints go to standard error.
@@ -16,6 +15,7 @@ mod placement;
 mod progress;
 mod protection;
 mod rows;
+mod system;
 mod txn;
 
 use std::io::Write;
@@ -80,7 +80,10 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             protection::run(&client, protection.encoding, protection.command, &mut output).await
         }
         Command::Debug(debug) => cluster::debug(&client, &debug.command, &mut output).await,
-        Command::Init(_) => cluster::init(&client, &mut output).await,
+        Command::Settings(settings) => system::settings::run(&client, settings.command, &mut output).await,
+        Command::Jobs(jobs) => system::jobs::run(&client, jobs.command, &mut output).await,
+        Command::Events(events) => system::events::run(&client, events, &mut output).await,
+        Command::Init(init) => cluster::init(&client, &init.settings, &mut output).await,
         Command::Status(_) => cluster::status(&client, &mut output).await,
     };
     let outcome = outcome?;

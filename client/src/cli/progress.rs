@@ -4,13 +4,21 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 /// Returns a progress bar if `total_bytes` is known, and otherwise a spinner.
 pub(crate) fn bar(total_bytes: Option<u64>, hidden: bool) -> ProgressBar {
-    // indicatif hides the `stderr` target if it is not a terminal.
-    let target = if hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let (bar, template) = match total_bytes {
         Some(bytes) => (ProgressBar::new(bytes), "{bar:30} {percent}% of {total_bytes}, {msg}, {eta} left"),
         None => (ProgressBar::new_spinner(), "{spinner} {msg}, {elapsed}"),
     };
-    bar.set_draw_target(target);
+    styled(bar, template, hidden)
+}
+
+/// Returns a progress bar whose position runs from 0 to 100.
+pub(crate) fn percent_bar(hidden: bool) -> ProgressBar {
+    styled(ProgressBar::new(100), "{bar:30} {percent}% {wide_msg}", hidden)
+}
+
+fn styled(bar: ProgressBar, template: &str, hidden: bool) -> ProgressBar {
+    // indicatif hides the `stderr` target if it is not a terminal.
+    bar.set_draw_target(if hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() });
     if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }

@@ -6,7 +6,7 @@
 //!
 //! - immediately, if it was split off a range whose replicas differ;
 //! - within `PRIORITY_DELAY`, if it was never checked, its descriptor has changed, or one of its stores has restarted;
-//! - otherwise once per configured interval.
+//! - otherwise once per `consistency_check.interval`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub(super) struct ConsistencyChecker {
     pub(super) store: StoreHandle,
     /// Used to wake the placement driver, which runs on the same node.
     pub(super) range_worker: Arc<RangeWorker>,
-    /// Interval between checks of each range.
+    /// Interval between checks of each range, or zero for no checks. `run` keeps it equal to the cluster setting.
     pub(super) interval: Duration,
 }
 
@@ -93,6 +93,12 @@ struct Schedule {
 }
 
 impl Schedule {
+    /// Makes the listing and every check due at the monotonic time `latest` or earlier.
+    fn bring_forward(&mut self, latest: Duration) {
+        self.list_at = self.list_at.min(latest);
+        self.ranges.values_mut().for_each(|known| known.due = known.due.min(latest));
+    }
+
     /// Replaces the set of ranges with a new listing. New and changed ranges become due at `soon`. `boot` returns the
     /// boot counter of a store.
     fn update_ranges(&mut self, ranges: Vec<RangeDescriptor>, soon: Duration, boot: impl Fn(StoreId) -> u32) {
@@ -116,9 +122,25 @@ impl Schedule {
 }
 
 impl ConsistencyChecker {
-    /// Runs checks until the task is aborted.
-    pub(super) async fn run(self) {
+    /// Runs checks at the interval that the cluster settings give, until the task is aborted.
+    pub(super) async fn run(mut self) {
         let mut schedule = Schedule::default();
+        loop {
+            let current = self.interval;
+            let changed = self.cluster.system.wait_for_settings(|new| new.consistency_check_interval != current);
+            let settings = tokio::select! {
+                settings = changed => settings,
+                () = self.run_checks(&mut schedule), if !current.is_zero() => return,
+            };
+            self.interval = settings.consistency_check_interval;
+            if !self.interval.is_zero() {
+                schedule.bring_forward(self.store.clock().mono() + self.interval);
+            }
+        }
+    }
+
+    /// Runs checks at the current interval. Never returns.
+    async fn run_checks(&self, schedule: &mut Schedule) {
         // Scale the pauses down for the short intervals that tests configure.
         let (gap, list_interval) = (CHECK_GAP_MIN.min(self.interval / 4), LIST_INTERVAL.min(self.interval));
         let mut pause = gap;
@@ -126,13 +148,13 @@ impl ConsistencyChecker {
             tokio::time::sleep(pause).await;
             pause = gap;
             if !self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads) {
-                schedule = Schedule::default();
+                *schedule = Schedule::default();
                 pause = STANDBY_INTERVAL.min(self.interval);
                 continue;
             }
             let mono = self.store.clock().mono();
             if schedule.list_at <= mono {
-                let listed = self.list(&mut schedule).await;
+                let listed = self.list(schedule).await;
                 schedule.list_at = mono + if listed.is_ok() { list_interval } else { RETRY_DELAY.min(list_interval) };
                 if let Err(error) = listed {
                     // Keep checking the known ranges: an unreadable addressing record must not stop all checks.

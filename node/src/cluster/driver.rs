@@ -49,9 +49,7 @@ pub(super) struct Driver {
     pub(super) peers: Arc<Peers>,
     pub(super) range_worker: Arc<RangeWorker>,
     pub(super) config: CheckerConfig,
-    /// Time without contact after which a store is dead and its replicas are replaced. The effective value is at least
-    /// `SUSPECT_AFTER + TICK`.
-    pub(super) dead_after: Duration,
+    pub(super) settings: tokio::sync::watch::Receiver<Option<flotilla_system::settings::ClusterSettings>>,
 }
 
 /// State that the driver keeps between rounds.
@@ -173,7 +171,9 @@ impl Driver {
                 _ if silent_for < SUSPECT_AFTER => StoreState::Up,
                 // A store known only through other stores always appears silent for `SUSPECT_AFTER`. That alone must
                 // not make it dead.
-                _ if silent_for < self.dead_after.max(SUSPECT_AFTER + TICK) => StoreState::Suspect,
+                _ if silent_for < self.settings.borrow().map_or(Duration::MAX, |settings| settings.dead_after) => {
+                    StoreState::Suspect
+                }
                 _ => StoreState::Dead,
             };
             store_states.insert(store, health);

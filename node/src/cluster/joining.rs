@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_system::settings::Assignment;
 use flotilla_types::{ClusterId, StoreId, nanoseconds};
 use futures::future::try_join_all;
 use tokio::sync::{mpsc, oneshot};
@@ -41,7 +42,13 @@ pub enum InitRejected {
     Failed(String),
 }
 
-type InitReply = oneshot::Sender<Result<ClusterId, InitRejected>>;
+/// A request to bootstrap a cluster.
+pub struct InitRequest {
+    /// The cluster settings that are in effect from the start.
+    pub settings: Vec<Assignment>,
+    /// Receives the result.
+    pub reply: oneshot::Sender<Result<ClusterId, InitRejected>>,
+}
 
 /// Forwards `init` requests to [`become_member`] while the node is fresh, and rejects them afterwards.
 pub struct InitHandler {
@@ -49,7 +56,7 @@ pub struct InitHandler {
 }
 
 enum InitState {
-    Open(mpsc::Sender<InitReply>),
+    Open(mpsc::Sender<InitRequest>),
     Joining,
     Member(ClusterId),
 }
@@ -57,18 +64,18 @@ enum InitState {
 impl InitHandler {
     /// Returns a handler, and the receiver of its requests to pass to [`become_member`].
     #[must_use]
-    pub fn new() -> (Self, mpsc::Receiver<InitReply>) {
+    pub fn new() -> (Self, mpsc::Receiver<InitRequest>) {
         let (sender, requests) = mpsc::channel(1);
         (Self { state: Mutex::new(InitState::Open(sender)) }, requests)
     }
 
-    /// Bootstraps a new cluster with this node as its first member.
+    /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
     ///
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if bootstrapping fails.
-    pub async fn init(&self) -> Result<ClusterId, InitRejected> {
+    pub async fn init(&self, settings: Vec<Assignment>) -> Result<ClusterId, InitRejected> {
         let (reply, outcome) = oneshot::channel();
-        let sent = self.sender()?.try_send(reply);
+        let sent = self.sender()?.try_send(InitRequest { settings, reply });
         sent.map_err(|_| InitRejected::Failed("another init is in progress".to_owned()))?;
         outcome.await.unwrap_or_else(|_| {
             // The request was dropped, perhaps because the node has joined a cluster meanwhile. If so, report that.
@@ -78,7 +85,7 @@ impl InitHandler {
     }
 
     /// Returns the channel for `init` requests, or the reason why they are no longer accepted.
-    fn sender(&self) -> Result<mpsc::Sender<InitReply>, InitRejected> {
+    fn sender(&self) -> Result<mpsc::Sender<InitRequest>, InitRejected> {
         match &*lock(&self.state) {
             InitState::Open(sender) => Ok(sender.clone()),
             InitState::Joining => Err(InitRejected::Joining),
@@ -106,7 +113,7 @@ pub enum Membership {
 }
 
 /// Waits until an `init` request is accepted or the node has joined a cluster. The caller then creates the store and,
-/// after an `init`, responds through the returned sender.
+/// after an `init`, responds to the returned request.
 ///
 /// # Errors
 /// Returns the cluster's explanation if the directory was registered earlier, and has since been removed.
@@ -116,11 +123,11 @@ pub async fn become_member(
     join: &[String],
     peers: &Peers,
     handler: &InitHandler,
-    requests: mpsc::Receiver<InitReply>,
-) -> Result<(Membership, Option<InitReply>), String> {
+    requests: mpsc::Receiver<InitRequest>,
+) -> Result<(Membership, Option<InitRequest>), String> {
     tokio::select! {
         membership = join_cluster(fresh, local, join, peers, handler) => Ok((membership?, None)),
-        (cluster, reply) = await_init(local, join, peers, requests) => Ok((Membership::Bootstrap(cluster), Some(reply))),
+        (cluster, init) = await_init(local, join, peers, requests) => Ok((Membership::Bootstrap(cluster), Some(init))),
     }
 }
 
@@ -167,20 +174,20 @@ async fn await_init(
     local: &Contact,
     join: &[String],
     peers: &Peers,
-    mut requests: mpsc::Receiver<InitReply>,
-) -> (ClusterId, InitReply) {
-    while let Some(reply) = requests.recv().await {
+    mut requests: mpsc::Receiver<InitRequest>,
+) -> (ClusterId, InitRequest) {
+    while let Some(init) = requests.recv().await {
         let cluster = ClusterId(rand::random());
         // Announce the ID before querying the other nodes. Of two nodes that receive `init` concurrently, at least one
         // then sees the other.
         peers.set_cluster(Some(cluster));
         let others = join.iter().filter(|address| **address != local.peer_address);
         match try_join_all(others.map(|address| confirm_no_cluster(address, cluster))).await {
-            Ok(_) => return (cluster, reply),
+            Ok(_) => return (cluster, init),
             Err(error) => {
                 peers.set_cluster(None);
                 // The caller of `init` may have disconnected.
-                let _ = reply.send(Err(error));
+                let _ = init.reply.send(Err(error));
             }
         }
     }

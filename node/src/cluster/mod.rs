@@ -27,6 +27,8 @@ use flotilla_kv::{KvError, Router};
 use flotilla_placement::CheckerConfig;
 use flotilla_proto::internal as wire;
 use flotilla_range::check::ChunkedHash;
+use flotilla_system::events::Event;
+use flotilla_system::jobs::{JobRunner, RunnerConfig};
 use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
 use tonic::{Response, Status};
@@ -35,13 +37,14 @@ use self::consistency::ConsistencyChecker;
 use self::driver::Driver;
 use self::ids::RangeIds;
 use self::joining::rediscover_peers;
-pub use self::joining::{InitHandler, InitRejected, Membership, become_member};
+pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
 use crate::peer::{JoinHandler, Peers, check_offset, malformed, rejection};
 use crate::store::StoreHandle;
+use crate::system::System;
 
 /// Interval at which the registry is reread if nothing else triggers a refresh.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -58,6 +61,7 @@ pub struct Cluster {
     router: Router,
     peers: Arc<Peers>,
     store: StoreHandle,
+    system: System,
     /// Allocator of range IDs.
     ids: RangeIds,
     /// Whether this node has recorded its current addresses in the registry since it started.
@@ -67,12 +71,8 @@ pub struct Cluster {
 /// Settings of the cluster's background tasks.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Time after which an unreachable store is considered dead.
-    pub dead_after: Duration,
     /// Replication goals of the placement driver.
     pub checker: CheckerConfig,
-    /// Interval between consistency checks of each range. Zero disables the checks.
-    pub consistency_check_interval: Duration,
     /// Interval at which leaders check for MVCC garbage.
     pub gc_interval: Duration,
     /// Peer addresses from `--join`, used to find the cluster again if no known peer is reachable.
@@ -92,18 +92,23 @@ impl Cluster {
     ) -> (Arc<Self>, JoinSet<()>) {
         let identity = store.identity();
         let local = Member { store: identity.store, uuid: identity.uuid, contact };
+        let mut tasks = JoinSet::new();
+        let system = System::start(router, store, &mut tasks);
+        let Contact { client_address, version, .. } = &local.contact;
+        let message = format!("node {} started at {client_address}, version {version}", local.store.0);
+        system.events.record(Event::new("node.started", message).with_store(local.store));
         let cluster = Arc::new(Self {
             id: identity.cluster,
             local,
             router: router.clone(),
             peers: Arc::clone(peers),
             store: store.clone(),
+            system: system.clone(),
             ids: RangeIds::default(),
             registered: AtomicBool::new(false),
         });
         peers.set_join_handler(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
-        let mut tasks = JoinSet::new();
-        tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone()));
+        tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone(), system.events.clone()));
         tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(&cluster).follow_registry());
         tasks.spawn(rediscover_peers(Arc::clone(&cluster), config.join));
@@ -114,22 +119,26 @@ impl Cluster {
             peers: Arc::clone(peers),
             range_worker: Arc::clone(range_worker),
             config: config.checker,
-            dead_after: config.dead_after,
+            settings: system.settings(),
         };
         tasks.spawn(driver.run());
-        if !config.consistency_check_interval.is_zero() {
-            let (router, store, range_worker) = (router.clone(), store.clone(), Arc::clone(range_worker));
-            let cluster = Arc::clone(&cluster);
-            let checker = ConsistencyChecker {
-                cluster,
-                router,
-                store,
-                range_worker,
-                interval: config.consistency_check_interval,
-            };
-            tasks.spawn(checker.run());
-        }
+        let checker = ConsistencyChecker {
+            cluster: Arc::clone(&cluster),
+            router: router.clone(),
+            store: store.clone(),
+            range_worker: Arc::clone(range_worker),
+            interval: Duration::ZERO,
+        };
+        tasks.spawn(checker.run());
+        let job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
+        system.run_jobs(job_runner, &mut tasks);
         (cluster, tasks)
+    }
+
+    /// Returns this node's access to the cluster's settings, events and jobs.
+    #[must_use]
+    pub const fn system(&self) -> &System {
+        &self.system
     }
 
     /// Returns all known nodes, each with whether it is reachable from this one.
@@ -315,6 +324,11 @@ impl JoinHandler for Cluster {
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
+        // A node repeats its request if the response was lost.
+        if self.peers.directory.contact(store).is_none() {
+            let message = format!("node {} joined the cluster from {}", store.0, contact.peer_address);
+            self.system.events.record(Event::new("node.joined", message).with_store(store));
+        }
         self.peers.directory.learn(registry.members.clone());
         Ok(wire::JoinResponse {
             cluster_id: self.id.0.to_vec().into(),

@@ -1,7 +1,7 @@
 //! Performs the KV requests that replicas need but cannot send themselves, because the raftstore does no I/O: updating
-//! addressing records, looking up the current owner of a key, and pushing transactions.
+//! addressing records, looking up the current owner of a key, recording quarantines, and pushing transactions.
 //!
-//! The first two queues keep only the newest entry per range, so the number of replicas on the store bounds them. The
+//! The first three queues keep only the newest entry per range, so the number of replicas on the store bounds them. The
 //! push queue has a fixed size; if a push is dropped, the range requests it again.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_system::events::{Event, EventLog};
 use flotilla_types::{Key, RangeDescriptor, RangeId};
 use futures::{StreamExt, stream};
 use tokio::sync::{Notify, mpsc};
@@ -48,6 +49,8 @@ struct Pending {
     descriptors: BTreeMap<RangeId, RangeDescriptor>,
     /// For each requesting range, the key whose current owner must be looked up.
     lookups: BTreeMap<RangeId, Key>,
+    /// Why replicas were quarantined. The store can report this at startup, before there is an event log.
+    quarantined: BTreeMap<RangeId, String>,
 }
 
 impl RangeWorker {
@@ -85,12 +88,17 @@ impl RangeWorker {
         pushed.await;
     }
 
-    /// Processes addressing record updates and owner lookups until the task is aborted.
-    pub(super) async fn run(self: Arc<Self>, router: Router, store: StoreHandle) {
+    /// Processes addressing record updates, owner lookups and quarantines until the task is aborted.
+    pub(super) async fn run(self: Arc<Self>, router: Router, store: StoreHandle, events: EventLog) {
         loop {
             self.work_added.notified().await;
             loop {
-                let Pending { descriptors, lookups } = std::mem::take(&mut *self.pending());
+                let Pending { descriptors, lookups, quarantined } = std::mem::take(&mut *self.pending());
+                for (range, reason) in quarantined {
+                    let message = format!("the replica on node {} is quarantined: {reason}", store.store().0);
+                    events
+                        .record(Event::new("replica.quarantined", message).with_range(range).with_store(store.store()));
+                }
                 if descriptors.is_empty() && lookups.is_empty() {
                     break;
                 }
@@ -164,6 +172,8 @@ impl RangeTasks for RangeWorker {
     fn quarantined(&self, range: RangeId, reason: &str) {
         tracing::error!(%range, reason, "replica is quarantined until it is replaced");
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
+        self.pending().quarantined.insert(range, reason.to_owned());
+        self.work_added.notify_one();
         self.placement_changed.notify_one();
     }
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use flotilla_kv::Router;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, admin_server::Admin};
+use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ConfTarget, Key, KeySpan, NodeId, RangeDescriptor, RangeId, StoreId};
 use futures::{StreamExt, stream};
 use tokio::sync::mpsc;
@@ -19,7 +20,7 @@ use super::admission::{Admission, Method};
 use super::context::{InitError, NodeContext, NodeView, ReplicaView};
 use super::convert;
 use super::protect;
-use super::status::{error_status, kv_status};
+use super::status::{error_status, kv_status, system_status};
 
 /// Number of ranges per message of a listing, which is about 200 KiB.
 const RANGES_PER_PAGE: usize = 500;
@@ -45,8 +46,10 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl Admin for AdminService {
-    async fn init(&self, _: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
-        match self.admission.context.init().await {
+    async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
+        let settings = request.into_inner().settings;
+        let settings: Result<_, _> = settings.iter().map(|one| Assignment::set(&one.name, &one.value)).collect();
+        match self.admission.context.init(settings.map_err(|error| system_status(&error))?).await {
             Ok(cluster) => Ok(Response::new(v1::InitResponse { cluster_id: Bytes::copy_from_slice(&cluster.0) })),
             Err(InitError::Already(text)) => Err(error_status(Reason::AlreadyInitialized, &text)),
             Err(InitError::Failed(text)) => Err(error_status(Reason::NodeNotServing, &text)),

@@ -4,9 +4,12 @@
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
 use futures::future::BoxFuture;
 use thiserror::Error;
+
+use crate::system::System;
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
 /// clock.
@@ -15,14 +18,16 @@ pub trait NodeContext: Send + Sync + 'static {
     fn identity(&self) -> Option<(ClusterId, NodeId)>;
     /// Returns the KV router, or `None` if the store is not open yet or the clock is not trusted.
     fn router(&self) -> Option<Router>;
+    /// Returns the settings, events and jobs, or `None` if the store is not open yet.
+    fn system(&self) -> Option<System>;
     /// Returns the reason why the node is not serving, or `None` if it is.
     fn not_serving(&self) -> Option<String>;
     /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;
     /// Returns the current HLC timestamp, or `None` if the clock cannot be read.
     fn timestamp(&self) -> Option<Timestamp>;
-    /// Bootstraps a new cluster with this node as its first member.
-    fn init(&self) -> BoxFuture<'static, Result<ClusterId, InitError>>;
+    /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
+    fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>>;
     /// Lists the nodes of the cluster, including this one.
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>>;
     /// Returns the client address of `node`, or `None` if this node does not know it.

@@ -1,4 +1,4 @@
-//! The public gRPC services of a node: `flotilla.v1.Kv`, `flotilla.v1.Admin`, health checking and reflection.
+//! The public gRPC services of a node: `Kv`, `Admin` and `System` of `flotilla.v1`, health checking and reflection.
 //!
 //! ```text
 //!   HTTP/2 ──► route ───► admit ───────► handle ──────────► KV router ──► response, or error status
@@ -23,6 +23,7 @@ mod router;
 mod serve;
 mod status;
 mod stream;
+mod system;
 mod txn;
 
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use std::time::Duration;
 
 use flotilla_proto::v1::admin_server::{self, AdminServer};
 use flotilla_proto::v1::kv_server::{self, KvServer};
+use flotilla_proto::v1::system_server::{self, SystemServer};
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -42,6 +44,7 @@ pub use serve::serve;
 use admin::AdminService;
 use admission::Admission;
 use kv::KvService;
+use system::SystemService;
 
 /// HTTP/2 ping interval. A vanished client is detected within `KEEPALIVE + KEEPALIVE_TIMEOUT`. That is no later than a
 /// dead gateway is detected, because other transactions may be waiting for the client's locks.
@@ -76,10 +79,12 @@ pub async fn services(
     let max = config.limits.message_bytes();
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
+    let system = SystemServer::new(SystemService { admission: admission.clone() });
     let admin = AdminServer::new(AdminService { admission });
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_not_serving::<KvServer<KvService>>().await;
     reporter.set_serving::<AdminServer<AdminService>>().await;
+    reporter.set_serving::<SystemServer<SystemService>>().await;
     let describe = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(flotilla_proto::v1::DESCRIPTOR_SET)
@@ -89,6 +94,7 @@ pub async fn services(
     let (reflection, reflection_v1alpha) = (describe().build_v1()?, describe().build_v1alpha()?);
     let kv = kv.max_decoding_message_size(max).max_encoding_message_size(max);
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
+        .add_service(system)
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
@@ -110,7 +116,7 @@ pub async fn report_serving(health: &Health, serving: bool) {
 /// shutdown.
 pub async fn report_shutdown(mut health: Health) {
     report_serving(&health, false).await;
-    for service in ["", kv_server::SERVICE_NAME, admin_server::SERVICE_NAME] {
+    for service in ["", kv_server::SERVICE_NAME, admin_server::SERVICE_NAME, system_server::SERVICE_NAME] {
         health.clear_service_status(service).await;
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use flotilla_kv::KvError;
 use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
+use flotilla_system::SystemError;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -34,6 +35,19 @@ pub(crate) fn overloaded(cause: &str, retry_after: Duration) -> Status {
 /// Converts an error of the KV router.
 pub(crate) fn kv_status(error: &KvError) -> Status {
     build(reason(error), &error.to_string(), retry_after(error), HashMap::new())
+}
+
+/// Converts an error of an operation on the cluster's system state.
+pub(crate) fn system_status(error: &SystemError) -> Status {
+    let reason = match error {
+        SystemError::Kv(error) => return kv_status(error),
+        SystemError::Invalid(_) => Reason::Invalid,
+        SystemError::NodeNotFound(_) => Reason::NodeNotFound,
+        SystemError::JobNotFound(_) => Reason::JobNotFound,
+        SystemError::Rejected(_) => Reason::WrongState,
+        SystemError::Corrupt { .. } | SystemError::JobInterrupted => return internal(&error.to_string()),
+    };
+    error_status(reason, &error.to_string())
 }
 
 /// Logs a violated invariant as an error and builds an `INTERNAL` status.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use flotilla_kv::{KvError, Router};
+use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
@@ -16,6 +17,7 @@ use crate::clock::{NodeClock, ticks};
 use crate::cluster::{Cluster, InitHandler, InitRejected};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
+use crate::system::System;
 
 /// Interval at which the status of the gRPC health service is updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,6 +96,10 @@ impl NodeContext for NodeState {
         self.components.load().as_ref().map(|components| components.router.clone())
     }
 
+    fn system(&self) -> Option<System> {
+        self.components.load().as_ref().map(|components| components.cluster.system().clone())
+    }
+
     fn not_serving(&self) -> Option<String> {
         if self.stopping.load(Ordering::Acquire) {
             return Some("node is shutting down".to_owned());
@@ -125,10 +131,10 @@ impl NodeContext for NodeState {
         self.clock.now().ok()
     }
 
-    fn init(&self) -> BoxFuture<'static, Result<ClusterId, InitError>> {
+    fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>> {
         let init_handler = Arc::clone(&self.init_handler);
         Box::pin(async move {
-            init_handler.init().await.map_err(|error| match error {
+            init_handler.init(settings).await.map_err(|error| match error {
                 InitRejected::Member(_) | InitRejected::Joining => InitError::Already(error.to_string()),
                 InitRejected::Failed(_) => InitError::Failed(error.to_string()),
             })

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use flotilla_kv::{Clock, Router, RouterConfig, Tasks, Transport, TxnConfig};
+use bytes::Bytes;
+use flotilla_kv::{Clock, Router, RouterConfig, Tasks, Transport};
 use flotilla_placement::CheckerConfig;
 use flotilla_storage::rocks::RocksOptions;
-use flotilla_types::{RangeSettings, StoreId};
+use flotilla_system::settings::{self, Assignment};
+use flotilla_types::{Key, StoreId};
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -33,10 +35,17 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time that shutdown waits for open transactions to be rolled back.
 const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Creates the store in a fresh directory, either bootstrapping a cluster or joining one. Blocks on disk I/O.
+/// Returns the system records with which a new cluster starts.
+pub(super) fn initial_records(settings: &[Assignment], clock: &dyn Clock) -> Vec<(Key, Bytes)> {
+    settings::initial_records(settings, clock.physical().wall, FIRST_STORE.into())
+}
+
+/// Creates the store in a fresh directory, either bootstrapping a cluster that contains `records` or joining one.
+/// Blocks on disk I/O.
 pub(super) fn create_store(
     fresh: FreshDir,
     membership: Membership,
+    records: &[(Key, Bytes)],
     directory: &Directory,
 ) -> Result<StoreDir, DirError> {
     // Save the peers first. After a crash, a store without them could not find its cluster, and it can never join
@@ -44,7 +53,7 @@ pub(super) fn create_store(
     let failed = |source| DirError::Io { action: "save the peer directory in", path: fresh.path().to_owned(), source };
     directory.save().map_err(failed)?;
     match membership {
-        Membership::Bootstrap(cluster) => fresh.begin_cluster(cluster, &[FIRST_STORE], FIRST_STORE),
+        Membership::Bootstrap(cluster) => fresh.begin_cluster(cluster, &[FIRST_STORE], FIRST_STORE, records),
         Membership::Join(cluster, store) => fresh.join_cluster(cluster, store),
     }
 }
@@ -83,24 +92,14 @@ impl Member {
         };
         let store_config = store_config(config);
         let (owner, store) = run_blocking("start-store", move || Store::start(dir, store_config, ports)).await??;
-        store.apply_settings(RangeSettings { gc_ttl: config.gc.ttl, ..RangeSettings::DEFAULT });
         peers.attach(store.clone(), contact.clone());
-        // Cap transactions at half the GC TTL, so that their locks never hold back the GC threshold for longer than the
-        // TTL.
-        let txn = TxnConfig { age_max: config.txn.age_max.min(config.gc.ttl / 2), ..config.txn };
-        let router_config = RouterConfig { seed: rand::random(), txn, ..RouterConfig::default() };
+        let router_config = RouterConfig { seed: rand::random(), txn: config.txn, ..RouterConfig::default() };
         let transport: Arc<dyn Transport> = Arc::new(network);
         let background = Arc::new(BackgroundTasks::default());
         let router =
             Router::new(transport, Arc::clone(clock) as Arc<dyn Clock>, Arc::clone(&background) as _, router_config);
         let checker = CheckerConfig { seed: rand::random(), ..CheckerConfig::default() };
-        let cluster_config = ClusterConfig {
-            dead_after: config.dead_after,
-            checker,
-            consistency_check_interval: config.consistency_check_interval,
-            gc_interval: config.gc.interval,
-            join: config.join.clone(),
-        };
+        let cluster_config = ClusterConfig { checker, gc_interval: config.gc.interval, join: config.join.clone() };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let stop_saver = CancellationToken::new();
         let saver = spawn_saver(Arc::clone(directory), stop_saver.clone())?;
@@ -210,7 +209,7 @@ mod tests {
         let first = Peer { store: FIRST_STORE, uuid: StoreUuid([1; 16]), contact: Contact::local(1) };
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![first.clone()]);
-        drop(create_store(fresh, Membership::Join(ClusterId([7; 16]), StoreId(2)), &directory).unwrap());
+        drop(create_store(fresh, Membership::Join(ClusterId([7; 16]), StoreId(2)), &[], &directory).unwrap());
         // Simulate a crash here, before anything else is written.
         assert_eq!(Directory::open(dir.path()).unwrap().members(), [first]);
         assert!(matches!(StoreDir::open(dir.path()).unwrap(), Opened::Store(_)));

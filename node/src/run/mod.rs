@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_range::raft::GroupConfig;
+use flotilla_system::settings::Assignment;
 use flotilla_types::ClusterId;
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
@@ -29,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use self::context::{NodeState, report_health};
 use self::member::Member;
 use crate::clock::NodeClock;
-use crate::cluster::{InitHandler, InitRejected, become_member};
+use crate::cluster::{InitHandler, InitRejected, InitRequest, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::observability::http;
 use crate::peer::directory::{Directory, DirectoryError, Removed};
@@ -37,6 +38,7 @@ use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
 use crate::rpc::{self, ServeError};
 use crate::store::{DirError, Opened, StartError, StoreDir};
+use crate::system::System;
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -252,7 +254,22 @@ impl Node {
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if the store cannot be created.
     pub async fn init(&self) -> Result<ClusterId, InitRejected> {
-        self.context.init_handler().init().await
+        self.init_with(&[]).await
+    }
+
+    /// Bootstraps a new cluster with cluster settings such as `("range.max_size", "64KiB")` in effect from the start.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, and for the same reasons as [`Node::init`].
+    pub async fn init_with(&self, settings: &[(&str, &str)]) -> Result<ClusterId, InitRejected> {
+        let settings: Result<_, _> = settings.iter().map(|(name, value)| Assignment::set(name, value)).collect();
+        self.context.init_handler().init(settings.map_err(|error| InitRejected::Failed(error.to_string()))?).await
+    }
+
+    /// Returns the node's access to the cluster's settings, events and jobs, or `None` until it is a member.
+    #[must_use]
+    pub fn system(&self) -> Option<System> {
+        rpc::NodeContext::system(self.context.as_ref())
     }
 
     /// Waits until the node stops on its own, because of an error or because it was removed from the cluster. Call
@@ -275,6 +292,10 @@ impl Node {
             if !store.drain(deadline).await {
                 tracing::warn!("timed out transferring leaderships; the remaining ranges will hold elections");
             }
+        }
+        // This needs the connections to other nodes, so it precedes stopping the servers.
+        if let Some(system) = self.system() {
+            system.shut_down().await;
         }
         self.stop_services.cancel();
         for service in self.services {
@@ -299,7 +320,7 @@ struct Lifecycle {
     peers: Arc<Peers>,
 }
 
-type InitRequests = tokio::sync::mpsc::Receiver<oneshot::Sender<Result<ClusterId, InitRejected>>>;
+type InitRequests = tokio::sync::mpsc::Receiver<InitRequest>;
 
 impl Lifecycle {
     async fn run(
@@ -334,12 +355,14 @@ impl Lifecycle {
                 let Lifecycle { config, contact, directory, context, peers, .. } = self;
                 let init_handler = context.init_handler();
                 let member = become_member(&fresh, contact, &config.join, peers, init_handler, init_requests);
-                let (membership, init_reply) = tokio::select! {
+                let (membership, init) = tokio::select! {
                     member = member => member.map_err(NodeError::Removed)?,
                     () = stop.cancelled() => return Ok(()),
                 };
                 let directory = Arc::clone(directory);
-                let make = move || member::create_store(fresh, membership, &directory);
+                let (settings, init_reply) = init.map(|init| (init.settings, init.reply)).unzip();
+                let records = member::initial_records(&settings.unwrap_or_default(), self.clock.as_ref());
+                let make = move || member::create_store(fresh, membership, &records, &directory);
                 (run_blocking("make-store", make).await??, init_reply)
             }
         };

@@ -45,7 +45,7 @@ pub async fn start(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
 /// Starts a single-node cluster and waits until it serves requests.
 pub async fn cluster(change: impl FnOnce(&mut NodeConfig)) -> TestNode {
     let mut server = start(change).await;
-    server.admin.init(v1::InitRequest {}).await.unwrap();
+    server.admin.init(v1::InitRequest::default()).await.unwrap();
     let started = Instant::now();
     while server.kv.get(get("is it there?")).await.is_err() {
         assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the node to serve");

@@ -75,7 +75,7 @@ impl RangeTasks for Isolated {
 pub fn store_dir(dir: &Path, cluster: ClusterId, stores: &[u64], here: u64) -> StoreDir {
     let Ok(Opened::Fresh(fresh)) = StoreDir::open(dir) else { panic!("not a fresh directory") };
     let stores: Vec<_> = stores.iter().copied().map(StoreId).collect();
-    fresh.begin_cluster(cluster, &stores, StoreId(here)).unwrap()
+    fresh.begin_cluster(cluster, &stores, StoreId(here), &[]).unwrap()
 }
 
 pub async fn try_start(dir: StoreDir, config: StoreConfig) -> Result<(Store, StoreHandle), StartError> {

@@ -3,6 +3,7 @@
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
 mod placement;
+mod system;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use flotilla_types::{RequestId, Timestamp};
 
 pub(super) use self::placement::*;
+pub(super) use self::system::*;
 
 /// The subcommands that operate on a running cluster.
 #[derive(Debug, Clone, Subcommand)]
@@ -29,10 +31,16 @@ pub enum Command {
     Txn(Txn),
     /// Protect old versions from garbage collection, for backups and long-running reads.
     Protection(Protection),
+    /// Show and change the cluster settings.
+    Settings(Settings),
+    /// List, pause, resume and cancel long-running operations.
+    Jobs(Jobs),
+    /// List what has happened in the cluster, oldest first.
+    Events(Events),
     /// Run diagnostics.
     Debug(Debug),
     /// Initialize a new cluster. Run this once, against one of its started nodes.
-    Init(CommonOnly),
+    Init(Init),
     /// Show a summary of the cluster, as seen by one node.
     Status(CommonOnly),
 }
@@ -396,7 +404,11 @@ impl Command {
             Self::Txn(txn) => &txn.common,
             Self::Protection(protection) => &protection.common,
             Self::Debug(debug) => &debug.common,
-            Self::Init(plain) | Self::Status(plain) => &plain.common,
+            Self::Settings(settings) => &settings.common,
+            Self::Jobs(jobs) => &jobs.common,
+            Self::Events(events) => &events.common,
+            Self::Init(init) => &init.common,
+            Self::Status(plain) => &plain.common,
         }
     }
 }

@@ -4,13 +4,14 @@
 use std::fs;
 use std::path::Path;
 
+use bytes::Bytes;
 use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_storage::engine::{Engine, WriteBatch};
-use flotilla_storage::keys;
 use flotilla_storage::log::{LogBatch, LogOp, LogStore, MetaKey};
 use flotilla_storage::raft_log::EngineLog;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
-use flotilla_types::{ClusterId, IdError, StoreId, StoreUuid};
+use flotilla_storage::{keys, mvcc};
+use flotilla_types::{ClusterId, IdError, Key, StoreId, StoreUuid, Timestamp};
 
 use super::dir::{DirError, FORMAT, IDENT_COPY, LockedDir, StoreDir};
 use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
@@ -55,13 +56,23 @@ impl FreshDir {
         self.uuid
     }
 
-    /// Creates `store` as one of the initial `stores` of a new cluster, with a replica of every initial range. All
-    /// initial stores must be created with the same list.
+    /// Creates `store` as one of the initial `stores` of a new cluster, with a replica of every initial range. The
+    /// ranges contain `records` from the start. All initial stores must be created with the same stores and records.
     ///
     /// # Errors
     /// A disk operation failed. The directory can be reopened to try again.
-    pub fn begin_cluster(self, cluster: ClusterId, stores: &[StoreId], store: StoreId) -> Result<StoreDir, DirError> {
-        let (batch, ops) = bootstrap(stores, store);
+    pub fn begin_cluster(
+        self,
+        cluster: ClusterId,
+        stores: &[StoreId],
+        store: StoreId,
+        records: &[(Key, Bytes)],
+    ) -> Result<StoreDir, DirError> {
+        let (mut batch, ops) = bootstrap(stores, store);
+        for (key, value) in records {
+            // The same timestamp as the initial addressing records: below that of any request.
+            mvcc::write(&mut batch, key, Timestamp::from_wall(1), Some(&value[..]), None);
+        }
         let identity = Identity { cluster, uuid: self.uuid, store };
         self.create(identity, batch, ops)
     }

@@ -3,6 +3,8 @@
 //! Requests that change a range have no request id, so they are not retried after an ambiguous result. The caller
 //! receives `Error::Ambiguous` and has to inspect the range.
 
+mod system;
+
 use std::time::Duration;
 
 use flotilla_proto::v1;
@@ -23,9 +25,22 @@ impl Client {
     /// # Errors
     /// `ALREADY_INITIALIZED` if the node already belongs to a cluster or is joining one. See also [`Error`].
     pub async fn init(&self) -> Result<bytes::Bytes, Error> {
+        self.init_with(&[]).await
+    }
+
+    /// Initializes a new cluster like [`Client::init`], with cluster settings such as `("range.max_size", "64MiB")` in
+    /// effect from the start.
+    ///
+    /// # Errors
+    /// `INVALID` if a setting is unknown or its value is not allowed; no cluster is created. See also [`Client::init`].
+    pub async fn init_with(&self, settings: &[(&str, &str)]) -> Result<bytes::Bytes, Error> {
+        let settings = settings
+            .iter()
+            .map(|&(name, value)| v1::InitialSetting { name: name.into(), value: value.into() })
+            .collect();
         let node = self.shared.pool.first();
         let mut admin = admin_client(node.channel(), self.shared.options.message_bytes_max);
-        let mut request = tonic::Request::new(v1::InitRequest {});
+        let mut request = tonic::Request::new(v1::InitRequest { settings });
         request.set_timeout(self.timeout());
         match admin.init(request).await {
             Ok(response) => Ok(response.into_inner().cluster_id),

@@ -1,0 +1,31 @@
+//! The commands `flotilla settings`, `jobs` and `events`.
+
+pub(super) mod events;
+pub(super) mod jobs;
+pub(super) mod settings;
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+
+use super::cluster::cell;
+use super::failure::Failure;
+use super::output::Output;
+
+/// Formats nanoseconds since the Unix epoch as RFC 3339 in UTC, with milliseconds.
+fn time(nanoseconds: u64) -> String {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_nanos(nanoseconds)).to_string()
+}
+
+/// Prints `objects` as JSON, or their fields named in `columns` as a table.
+fn list(output: &mut Output<'_>, columns: &[&str], objects: &[Value]) -> Result<(), Failure> {
+    output.list(columns, objects, |object| columns.iter().map(|column| cell(&object[*column])).collect())
+}
+
+/// Prints `object` as JSON, or those of its `fields` that have a value, one per line.
+fn show(output: &mut Output<'_>, fields: &[&str], object: &Value) -> Result<(), Failure> {
+    let width = fields.iter().map(|field| field.len()).max().unwrap_or_default();
+    let present = fields.iter().filter(|field| !object[**field].is_null() && object[**field] != "");
+    let lines: Vec<_> = present.map(|field| format!("{field:width$}  {}", cell(&object[*field]))).collect();
+    output.result(object, || lines.join("\n"))
+}

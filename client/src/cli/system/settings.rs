@@ -1,0 +1,68 @@
+//! `flotilla settings`: reads and changes cluster settings.
+
+use flotilla_proto::v1;
+use serde_json::{Value, json};
+
+use super::{list, show, time};
+use crate::Client;
+use crate::cli::args::SettingsCommand;
+use crate::cli::failure::{Failure, Outcome};
+use crate::cli::output::Output;
+
+pub(crate) async fn run(
+    client: &Client,
+    command: SettingsCommand,
+    output: &mut Output<'_>,
+) -> Result<Outcome, Failure> {
+    match command {
+        SettingsCommand::Ls => {
+            let settings: Vec<_> = client.settings().await?.iter().map(setting_object).collect();
+            list(output, &["name", "value", "default", "allowed"], &settings)?;
+        }
+        SettingsCommand::Get { name, describe } => {
+            let setting = client.setting(&name).await?;
+            let object = setting_object(&setting);
+            if describe {
+                show(output, &["name", "value", "default", "type", "allowed", "description"], &object)?;
+            } else {
+                output.result(&object, || setting.value)?;
+            }
+        }
+        SettingsCommand::Set { name, value } => {
+            let setting = client.set_setting(&name, &value).await?;
+            output.result(&setting_object(&setting), || format!("set {name} to {}", setting.value))?;
+        }
+        SettingsCommand::Reset { name } => {
+            let setting = client.reset_setting(&name).await?;
+            output.result(&setting_object(&setting), || format!("reset {name} to its default, {}", setting.value))?;
+        }
+        SettingsCommand::History { name } => {
+            let changes: Vec<_> = client.settings_history(name.as_deref()).await?.iter().map(change_object).collect();
+            list(output, &["time", "name", "old", "new", "reset", "node"], &changes)?;
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+fn setting_object(setting: &v1::Setting) -> Value {
+    json!({
+        "name": setting.name,
+        "value": setting.value,
+        "default": setting.default_value,
+        "overridden": setting.overridden,
+        "type": setting.r#type,
+        "allowed": Some(&setting.bounds).filter(|bounds| !bounds.is_empty()),
+        "description": setting.description,
+    })
+}
+
+fn change_object(change: &v1::SettingChange) -> Value {
+    json!({
+        "time": time(change.time),
+        "name": change.name,
+        "old": change.old_value,
+        "new": change.new_value,
+        "reset": change.reset,
+        "node": change.node_id,
+    })
+}

@@ -1,0 +1,57 @@
+use flotilla_proto::v1::EventsRequest;
+use flotilla_system::events::Event;
+use flotilla_system::{SystemError, records};
+use flotilla_types::RangeId;
+
+use super::{deadline, eventually, flotilla, stop, system_of, two_nodes};
+use crate::test_node::single_node_client;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_are_ordered_filtered_and_trimmed() {
+    let [first, second] = two_nodes().await;
+    let (system, client) = (&system_of(&second.node).await, single_node_client(&first.node).await);
+    let list = async |kind: &str, request: EventsRequest| {
+        let events = client.events(EventsRequest { kind: Some(kind.to_owned()), ..request }).await.unwrap();
+        events.into_iter().map(|event| event.message).collect::<Vec<_>>()
+    };
+    let all = EventsRequest { events_max: 5000, ..EventsRequest::default() };
+    let about_second = EventsRequest { node_id: Some(2), ..all.clone() };
+    eventually("node 2 to have joined and started", async || list("node", about_second.clone()).await.len() == 2).await;
+
+    let rolled_back = records::transact(&system.router, deadline(system), |txn| async move {
+        system.events.append(&txn, Event::new("test.event", "rolled back")).await?;
+        Err::<(), _>(SystemError::Rejected("no".to_owned()))
+    });
+    rolled_back.await.unwrap_err();
+    // Long messages, so that a listing needs several chunks.
+    let messages: Vec<_> = (0..300).map(|n| format!("{n:01500}")).collect();
+    for (message, range) in messages.iter().zip(1000..) {
+        system.events.record(Event::new("test.event", message).with_range(RangeId(range)));
+    }
+    eventually("all events", async || list("test", all.clone()).await.len() >= 300).await;
+    assert!(list("test", all.clone()).await == messages);
+    assert!(list("test", EventsRequest { events_max: 2, ..all.clone() }).await == messages[298..]);
+    assert!(list("test", EventsRequest { range_id: Some(1007), ..all.clone() }).await == messages[7..8]);
+    assert!(list("test", EventsRequest { since_ms: Some(3_600_000), ..all.clone() }).await == messages);
+    eventually("no new event", async || {
+        list("test", EventsRequest { since_ms: Some(1), ..all.clone() }).await.is_empty()
+    })
+    .await;
+
+    client.set_setting("events.max_count", "100").await.unwrap();
+    eventually("trimming by count", async || list("test", all.clone()).await.len() < 100).await;
+    let kept = list("test", all.clone()).await;
+    assert!(kept.len() > 50 && messages.ends_with(&kept), "{} events were kept", kept.len());
+    let (_, printed) = flotilla(&first.node, "events --kind setting --json").await;
+    assert!(printed.contains("events.max_count changed from 20000 to 100"), "{printed}");
+
+    // Trimming runs after every change of a setting, and otherwise only every few minutes.
+    let mut retentions = ["1s", "2s"].into_iter().cycle();
+    eventually("trimming by age", async || {
+        client.set_setting("events.retention", retentions.next().unwrap()).await.unwrap();
+        tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+        list("test", all.clone()).await.is_empty()
+    })
+    .await;
+    stop([first, second]).await;
+}
