@@ -48,6 +48,14 @@ pub enum Membership {
     Removed,
 }
 
+impl Membership {
+    /// Returns whether the node is going to remain in the cluster.
+    #[must_use]
+    pub const fn stays(self) -> bool {
+        matches!(self, Self::Active | Self::Draining)
+    }
+}
+
 /// The cluster settings that concern the driver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
@@ -66,7 +74,7 @@ pub struct Settings {
     pub snapshots_per_link_max: u32,
     /// The maximum number of operators started per second.
     pub operators_per_second: u32,
-    /// How long a range whose replica was moved for balance is exempt from further such moves.
+    /// How long a replica that was moved for balance stays on its new store, unless a repair needs to move it.
     pub move_cooldown: Duration,
 }
 

@@ -1,36 +1,61 @@
-//! Replica placement decisions.
+//! The placement driver: decides where ranges split, and where their replicas and leaders belong.
 //!
-//! The placement driver in the `node` crate builds a [`ClusterView`] of all stores and ranges and passes it to
-//! [`check`]. The result is a list of [`Operator`]s, each the desired replica set of one range, which the driver then
-//! executes. The checker finishes joint configurations, replaces replicas on dead stores, brings every range to its
-//! replication factor, and spreads voters over failure domains. It does not balance load or data size.
-//! [`without_unhealthy`] separately plans the removal of quarantined or inconsistent replicas on live stores.
+//! [`Driver`] is a state machine that takes [`Event`]s and returns [`Action`]s. It polls the stores for reports, keeps a
+//! view of the cluster, and corrects one range at a time with *operators*. Its ideas come from CockroachDB's allocator,
+//! the schedulers of TiKV's PD, and chapter 23 of Google's "Site Reliability Engineering". docs/design/placement.md
+//! explains the algorithms.
+//!
+//! | module | content |
+//! |---|---|
+//! | `driver` | the state machine: polling, store states, the decision round, running operators |
+//! | `view` | what the driver knows about stores and ranges |
+//! | `plan` | what a single range needs: repairs, conformance to its policy, splits |
+//! | `balance` | what the stores need: even shares of leaders, load, successors and replicas |
+//! | `policy`, `layout`, `feasibility` | policies, how well a layout fits one, and whether any layout can |
+//! | `can_stop`, `whatif` | predictions from a [`ClusterSnapshot`] |
+//! | [`model`] | an in-memory cluster for the planner and for scenario tests |
 //!
 //! # Invariants
 //!
-//! - The crate is pure: it performs no I/O, and the same view and seed produce the same operators.
-//! - A range gets no operator while it has one in flight or has lost its quorum.
-//! - An operator that adds or replaces voters targets an odd number of voters.
+//! - The crate performs no I/O and reads no clock. The same events and seed produce the same actions.
+//! - No operator lowers the fault tolerance of a range, unless its policy or a forced decommission demands it.
+//! - A range has at most one operator, and none while it has no quorum. Splits and replica changes name the descriptor
+//!   generation on which they are based, so an outdated view or a deposed driver cannot do harm.
+//! - The snapshot budgets hold at all times. A new driver counts its predecessor's snapshots before it starts its own.
+//! - The number of voters stays odd, unless the policy asks for an even number or a replica must go without a
+//!   replacement.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod balance;
 mod can_stop;
 mod checker;
 mod config;
 mod driver;
+mod feasibility;
+mod history;
+mod layout;
+pub mod model;
+mod plan;
 mod policy;
+mod protocol;
 mod snapshot;
+mod status;
 #[cfg(test)]
 mod tests;
+mod topology;
 mod unhealthy;
+mod view;
 
 pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_leader, ranges_without_quorum};
 pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreView, Urgency, check};
 pub use config::{Config, Member, Membership, Settings, StoreState};
-pub use driver::{
-    Action, Blocked, Command, CommandError, DatacenterStatus, Event, HotRange, Notice, NoticeKind, OperatorId,
-    OperatorStatus, RangeCounts, Reason, Status, StoreStatus, Totals, UnsatisfiablePolicy,
-};
+pub use driver::Driver;
+pub use feasibility::check_decommission;
 pub use policy::{FailureDomain, LeaderPolicy, Minimum, Policy, PolicyError, PolicySet, SpanPolicy};
+pub use protocol::{Action, Command, CommandError, Event, Notice, NoticeKind, OperatorId, Reason};
 pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
+pub use status::{
+    Blocked, DatacenterStatus, HotRange, OperatorStatus, RangeCounts, Status, StoreStatus, Totals, UnsatisfiablePolicy,
+};
 pub use unhealthy::without_unhealthy;

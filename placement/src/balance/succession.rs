@@ -1,0 +1,106 @@
+//! Assigns successor lists, so that the leaders of a lost datacenter, rack or node land evenly on the others at election
+//! time, without waiting for the driver.
+//!
+//! The default election order is pseudo-random, and so is roughly even already. Only the lists that correct the
+//! remainder are written, because each takes a Raft entry and wakes its range. Three distributions are evened out for
+//! the loss of each [`FailoverUnit`]:
+//!
+//! 1. the unit's leaders over the other units;
+//! 2. the unit's leaders over the stores of the other units;
+//! 3. the leaders of each of its stores over the other units, in case only that store or its rack is lost.
+//!
+//! A list is changed only if that lowers the weighted sum of the squared deviations, so the process ends.
+
+use std::collections::BTreeMap;
+
+use flotilla_types::{StoreId, stable_hash};
+
+use super::level::{Band, Level, Pool};
+use crate::Reason;
+use crate::plan::{Context, Plan, Step, successors_with};
+use crate::view::{FailoverUnit, View, failover_target};
+
+/// The band and the weight of each of the three distributions.
+const DISTRIBUTIONS: [(Band, f64); 3] = [
+    (Band { fraction: 0.02, minimum: 1.0 }, 4.0),
+    (Band { fraction: 0.1, minimum: 1.0 }, 1.0),
+    (Band { fraction: 0.1, minimum: 1.0 }, 1.0),
+];
+/// The number of a store's leaders that one search examines.
+const RANGES_EXAMINED: usize = 64;
+/// The least gain that is not a rounding error.
+const GAIN_MIN: f64 = 0.01;
+
+/// The planned leaders and the weight of each failover unit.
+#[derive(Debug, Default)]
+pub(super) struct Units {
+    pools: BTreeMap<FailoverUnit, Pool>,
+    weight: f64,
+}
+
+impl Units {
+    /// Stores that are down for a short time keep their weight. Elections skip them anyway, and rewriting the lists
+    /// twice would wake many ranges for nothing.
+    pub(super) fn new(view: &View) -> Self {
+        let mut units = Self::default();
+        for store in view.stores.iter().filter(|store| !store.is_leaving()) {
+            let leaders = view.tallies.get(store.id).leaders(None);
+            units.pools.entry(store.failover_unit).or_default().add(leaders, store.leader_weight());
+            units.weight += store.leader_weight();
+        }
+        units
+    }
+
+    /// Returns the levels of `successor` in the three distributions that concern the leaders on `leader`.
+    fn levels(&self, view: &View, leader: StoreId, successor: StoreId) -> [Level; 3] {
+        let pool = |unit| self.pools.get(&unit).copied().unwrap_or_default();
+        let (lost, store) = (view.stores.get(leader).failover_unit, view.stores.get(successor));
+        let (tallies, unit) = (&view.tallies, store.failover_unit);
+        let of_unit = Pool { value: pool(lost).value, weight: self.weight - pool(lost).weight };
+        let of_store = Pool { value: tallies.get(leader).leaders(None), ..of_unit };
+        [
+            of_unit.level(tallies.failovers.get((lost, unit)) as f64, pool(unit).weight),
+            of_unit.level(tallies.get(successor).takes_over_from.get(lost) as f64, store.leader_weight()),
+            of_store.level(tallies.get(leader).fails_over_to.get(unit) as f64, pool(unit).weight),
+        ]
+    }
+
+    /// Returns by how much it helps to replace the successor `from` by `to`, if some distribution needs that.
+    fn gain(&self, view: &View, leader: StoreId, from: StoreId, to: StoreId) -> Option<f64> {
+        let same_unit = view.stores.get(from).failover_unit == view.stores.get(to).failover_unit;
+        let (from, to) = (self.levels(view, leader, from), self.levels(view, leader, to));
+        let affected = || (0..DISTRIBUTIONS.len()).filter(|at| !same_unit || *at == 1);
+        let is_needed = affected().any(|at| DISTRIBUTIONS[at].0.calls_for(from[at], to[at], 1.0));
+        let gain: f64 = affected().map(|at| DISTRIBUTIONS[at].1 * (from[at].surplus() - to[at].surplus() - 1.0)).sum();
+        (is_needed && gain > GAIN_MIN).then_some(gain)
+    }
+
+    /// Finds the best change to the successor list of a range that `leader` leads.
+    pub(super) fn find(&self, cx: &Context<'_>, leader: StoreId) -> Option<Plan> {
+        let view = cx.view;
+        let lost = view.stores.get(leader).failover_unit;
+        let mut best: Option<(f64, Plan)> = None;
+        let ranges = view.sample(&view.tallies.get(leader).led, None, stable_hash(cx.seed, leader.0));
+        for (slot, range) in ranges.take(RANGES_EXAMINED).filter(|(slot, range)| cx.is_at_rest(*slot, range)) {
+            let voters = range.voters();
+            let from = failover_target(&view.stores, range, leader, &range.successors);
+            let Some(from) = from.filter(|_| voters.iter().all(|voter| view.stores.get(*voter).takes_its_share()))
+            else {
+                continue;
+            };
+            for to in voters.into_iter().filter(|to| *to != from && view.stores.get(*to).failover_unit != lost) {
+                let gain = self.gain(view, leader, from, to);
+                let Some(gain) = gain.filter(|gain| best.as_ref().is_none_or(|(best, _)| gain > best)) else {
+                    continue;
+                };
+                // Pins take precedence, and may keep `to` from coming first.
+                let list = successors_with(view, range, Some(to));
+                if failover_target(&view.stores, range, leader, &list) == Some(to) {
+                    best =
+                        Some((gain, Plan { slot, reason: Reason::Succession, steps: vec![Step::SetSuccessors(list)] }));
+                }
+            }
+        }
+        best.map(|(_, plan)| plan)
+    }
+}

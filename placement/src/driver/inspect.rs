@@ -1,0 +1,114 @@
+//! Turns the view into status output, snapshots and notices.
+
+use std::collections::BTreeMap;
+
+use flotilla_types::SplitAdvice;
+
+use crate::view::{Range, View};
+use crate::{
+    ClusterSnapshot, DatacenterStatus, HotRange, Membership, Notice, NoticeKind, RangeSnapshot, StoreSnapshot,
+    StoreStatus, Totals, UnsatisfiablePolicy,
+};
+
+pub(super) fn stores(view: &View) -> Vec<StoreStatus> {
+    let members = view.stores.iter().filter(|store| store.membership != Membership::Removed);
+    let statuses = members.map(|store| {
+        let mut totals = view.tallies.get(store.id).actual.totals();
+        if !store.state.is_live() {
+            // Its ranges have elected other leaders, or have none.
+            totals = Totals { replicas: totals.replicas, bytes: totals.bytes, ..Totals::default() };
+        }
+        let (locality, membership) = (store.location.locality.clone(), store.membership);
+        StoreStatus { store: store.id, locality, membership, state: store.state, health: store.health, totals }
+    });
+    statuses.collect()
+}
+
+pub(super) fn datacenters(stores: &[StoreStatus]) -> Vec<DatacenterStatus> {
+    let mut datacenters = BTreeMap::new();
+    for store in stores {
+        let entry = datacenters.entry(store.locality.datacenter()).or_insert_with_key(|datacenter| DatacenterStatus {
+            datacenter: datacenter.clone(),
+            stores: 0,
+            stores_live: 0,
+            totals: Totals::default(),
+        });
+        entry.stores += 1;
+        entry.stores_live += u64::from(store.state.is_live());
+        entry.totals.replicas += store.totals.replicas;
+        entry.totals.bytes += store.totals.bytes;
+        entry.totals.leaders += store.totals.leaders;
+        entry.totals.requests += store.totals.requests;
+        entry.totals.outgoing_bytes += store.totals.outgoing_bytes;
+    }
+    datacenters.into_values().collect()
+}
+
+pub(super) fn hot_ranges(view: &View, limit: usize) -> Vec<HotRange> {
+    let is_hot = |range: &&Range| range.load.requests > 0.0 || range.details().split.is_some();
+    let mut ranges: Vec<_> = view.ranges().iter().filter(is_hot).collect();
+    ranges.sort_by(|a, b| b.load.requests.total_cmp(&a.load.requests));
+    let describe = |range: &Range| HotRange {
+        range: range.descriptor.range,
+        span: range.descriptor.span.clone(),
+        leader: view.live_leader(range),
+        size_bytes: range.size_bytes,
+        load: range.load,
+        split: range.details().split.clone(),
+    };
+    ranges.into_iter().take(limit).map(describe).collect()
+}
+
+pub(super) fn snapshot(view: &View) -> ClusterSnapshot {
+    let describe = |range: &Range| RangeSnapshot {
+        descriptor: range.descriptor.clone(),
+        policy: range.policy.0 as usize,
+        leader: view.live_leader(range),
+        successors: range.successors.to_vec(),
+        lagging: {
+            let details = range.details();
+            let is_behind = |store: &_| details.lagging.contains(store) || details.initializing.contains(store);
+            range.stores().filter(|store| is_behind(store) || range.is_unhealthy_on(*store)).collect()
+        },
+        size_bytes: range.size_bytes,
+        load: range.load,
+        gateways: range.details().gateways.clone(),
+    };
+    let mut ranges: Vec<_> = view.ranges().iter().map(describe).collect();
+    ranges.sort_unstable_by(|a, b| a.descriptor.span.start.cmp(&b.descriptor.span.start));
+    let stores = stores(view).into_iter().map(|StoreStatus { store, locality, membership, state, health, .. }| {
+        StoreSnapshot { store, locality, membership, state, health }
+    });
+    ClusterSnapshot {
+        stores: stores.collect(),
+        ranges,
+        policies: view.policies.iter().map(|(_, rules)| rules.policy.clone()).collect(),
+        round_trips: view.stores.round_trips(),
+    }
+}
+
+/// Returns the notice for a range that exceeds a threshold and that no split would help.
+pub(super) fn unsplittable(range: &Range) -> Option<Notice> {
+    let message = match range.details().split.as_ref()? {
+        SplitAdvice::Size(_) | SplitAdvice::Load(_) => return None,
+        SplitAdvice::LargeKey(key) => format!("the range is too large, but consists of the versions of {key}"),
+        SplitAdvice::HotKey(key) => format!("the range is busy, but most requests are for {key}"),
+        SplitAdvice::Sequential(key) => format!("the range is busy, but is accessed in key order, now near {key}"),
+        SplitAdvice::WideRequests => "the range is busy, but most requests span any split key".to_owned(),
+    };
+    Some(Notice { kind: NoticeKind::Unsplittable, range: Some(range.descriptor.range), store: None, message })
+}
+
+/// Returns a notice for each policy that is unsatisfiable in only one of the two lists.
+pub(super) fn satisfiability_changes(before: &[UnsatisfiablePolicy], after: &[UnsatisfiablePolicy]) -> Vec<Notice> {
+    let name = |policy: &UnsatisfiablePolicy| {
+        policy.span.as_ref().map_or("the default policy".to_owned(), |span| format!("the policy of {span}"))
+    };
+    let lacks = |list: &[UnsatisfiablePolicy], policy: &UnsatisfiablePolicy| list.iter().all(|p| p.span != policy.span);
+    let broken = after.iter().filter(|policy| lacks(before, policy));
+    let broken = broken.map(|policy| format!("{} cannot be satisfied: {}", name(policy), policy.reason));
+    let mended = before.iter().filter(|policy| lacks(after, policy));
+    let mended = mended.map(|policy| format!("{} is no longer unsatisfiable", name(policy)));
+    let notice = |message| Notice { kind: NoticeKind::PolicySatisfiability, range: None, store: None, message };
+    broken.chain(mended).map(notice).collect()
+}

@@ -1,0 +1,250 @@
+//! One running operator: a list of steps for one range, each with a completion test and a timeout.
+//!
+//! An operator sends one command at a time and repeats it until the view shows the step's result. It keeps nothing that
+//! the range does not also have. A new driver therefore needs no handover: it finds a learner or a joint configuration
+//! in the descriptor, and plans from there.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use flotilla_types::{ConfTarget, Key, StoreId};
+
+use crate::plan::{Plan, Step};
+use crate::view::{Intent, Range, Slot, StoreList, View};
+use crate::{Command, NoticeKind, OperatorStatus, Reason, StoreState};
+
+/// The time allowed for a step that sends no snapshot.
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// A replica change is allowed this long, plus the time to send the range at `SNAPSHOT_BYTES_PER_SECOND`.
+const REPLICA_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 1 << 20;
+/// The pause before a command that made no progress is repeated. It doubles each time.
+const RETRY_FIRST: Duration = Duration::from_millis(50);
+const RETRY_MAX: Duration = Duration::from_secs(1);
+
+/// What an operator wants next.
+pub(super) enum Progress {
+    Wait,
+    Send(Command),
+    Succeeded,
+    /// The operator gives up, and the range backs off.
+    Failed(String),
+    /// The operator's premises no longer hold. The range is planned again at once.
+    Obsolete,
+}
+
+#[derive(Debug)]
+pub(super) struct Operator {
+    pub(super) slot: Slot,
+    pub(super) reason: Reason,
+    pub(super) description: String,
+    pub(super) notice: NoticeKind,
+    /// The stores on which the operator adds or removes a replica.
+    pub(super) affected_stores: StoreList,
+    steps: VecDeque<Step>,
+    /// The voters and the end key on which the plan is based.
+    base_voters: StoreList,
+    base_end: Key,
+    started: Duration,
+    /// When the current step times out, and the time allowed for a replica change.
+    deadline: Duration,
+    replica_timeout: Duration,
+    /// When to send the next command, or `None` while one is in flight.
+    send_at: Option<Duration>,
+    retry_pause: Duration,
+    last_error: Option<String>,
+    is_rejected: bool,
+}
+
+impl Operator {
+    /// Creates the operator for a plan. `failures` is the number of consecutive failed operators of the range. The
+    /// timeout grows with it, so that a snapshot of any size is eventually given enough time.
+    pub(super) fn new(plan: Plan, range: &Range, failures: u32, now: Duration) -> (Self, Intent) {
+        let mut intent = Intent::default();
+        for step in &plan.steps {
+            match step {
+                Step::ChangeReplicas(target) => intent.replicas = Some(target.clone()),
+                Step::TransferLeader(store) => intent.leader = Some(*store),
+                Step::SetSuccessors(list) => intent.successors = Some(list.clone()),
+                Step::Split(_) => {}
+            }
+        }
+        let notice = match plan.steps.first() {
+            Some(Step::ChangeReplicas(_)) => NoticeKind::ReplicasChanged(plan.reason),
+            Some(Step::TransferLeader(_)) => NoticeKind::LeaderTransferred(plan.reason),
+            Some(Step::Split(_)) => NoticeKind::Split(plan.reason),
+            Some(Step::SetSuccessors(_)) | None => NoticeKind::SuccessorsChanged,
+        };
+        let (added, removed) = intent.replicas.as_ref().map(|target| difference(range, target)).unwrap_or_default();
+        let transfer_time = Duration::from_secs(range.size_bytes / SNAPSHOT_BYTES_PER_SECOND);
+        let mut operator = Self {
+            slot: plan.slot,
+            reason: plan.reason,
+            description: describe(range, &plan.steps),
+            notice,
+            affected_stores: added.into_iter().chain(removed).collect(),
+            steps: plan.steps.into(),
+            base_voters: range.voters(),
+            base_end: range.descriptor.span.end.clone(),
+            started: now,
+            deadline: now,
+            replica_timeout: (REPLICA_CHANGE_TIMEOUT + transfer_time) * (1 << (failures / 2).min(6)),
+            send_at: Some(now),
+            retry_pause: RETRY_FIRST,
+            last_error: None,
+            is_rejected: false,
+        };
+        operator.begin_step(now);
+        (operator, intent)
+    }
+
+    fn begin_step(&mut self, now: Duration) {
+        let changes_replicas = matches!(self.steps.front(), Some(Step::ChangeReplicas(_)));
+        self.deadline = now + if changes_replicas { self.replica_timeout } else { STEP_TIMEOUT };
+        self.last_error = None;
+    }
+
+    pub(super) fn current_step(&self) -> Option<&Step> {
+        self.steps.front()
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.send_at
+    }
+
+    /// Records that the last command advanced the range.
+    pub(super) fn on_progress(&mut self, now: Duration) {
+        (self.send_at, self.retry_pause, self.last_error) = (Some(now), RETRY_FIRST, None);
+    }
+
+    /// Records that the last command did not advance the range.
+    pub(super) fn on_setback(&mut self, error: Option<String>, is_final: bool, now: Duration) {
+        self.send_at = Some(now + self.retry_pause);
+        self.retry_pause = RETRY_MAX.min(self.retry_pause * 2);
+        (self.last_error, self.is_rejected) = (error, is_final);
+    }
+
+    /// Compares the operator with the view, and returns what it wants next. While a command is in flight it only waits,
+    /// so that a range never has commands of two operators in flight.
+    pub(super) fn advance(&mut self, view: &View, now: Duration) -> Progress {
+        let Some(send_at) = self.send_at else { return Progress::Wait };
+        let range = view.range(self.slot);
+        while self.steps.front().is_some_and(|step| is_complete(step, range)) {
+            self.steps.pop_front();
+            self.begin_step(now);
+        }
+        let Some(step) = self.steps.front() else { return Progress::Succeeded };
+        if !self.is_still_wanted(step, view, range) {
+            return Progress::Obsolete;
+        }
+        if self.is_rejected || now >= self.deadline {
+            let verdict = if self.is_rejected { "rejected" } else { "timed out" };
+            return Progress::Failed(
+                self.last_error.as_ref().map_or(verdict.to_owned(), |e| format!("{verdict}: {e}")),
+            );
+        }
+        if now < send_at {
+            return Progress::Wait;
+        }
+        self.send_at = None;
+        let generation = range.descriptor.generation;
+        Progress::Send(match step.clone() {
+            Step::ChangeReplicas(target) => Command::ChangeReplicas { generation, target },
+            Step::TransferLeader(store) => Command::TransferLeader(store),
+            Step::Split(key) => Command::Split { generation, key },
+            Step::SetSuccessors(list) => Command::SetSuccessors(list),
+        })
+    }
+
+    /// Makes the operator end as soon as it has no command in flight.
+    pub(super) fn abandon(&mut self) {
+        self.base_voters.clear();
+    }
+
+    fn is_still_wanted(&self, step: &Step, view: &View, range: &Range) -> bool {
+        if self.base_voters.is_empty() || !view.has_quorum(range) {
+            return false;
+        }
+        match step {
+            Step::ChangeReplicas(target) => self.is_on_course(target, range) && self.is_still_safe(target, view, range),
+            Step::TransferLeader(store) => view.is_live(*store) && range.voters().contains(store),
+            Step::Split(_) | Step::SetSuccessors(_) => true,
+        }
+    }
+
+    /// Returns whether every change to the descriptor so far can be this operator's own. Otherwise an administrator or
+    /// another driver is at work, and the plan must not overwrite what they did.
+    fn is_on_course(&self, target: &ConfTarget, range: &Range) -> bool {
+        let voters = range.voters();
+        range.descriptor.span.end == self.base_end
+            && voters.iter().all(|store| self.base_voters.contains(store) || target.voters.contains(store))
+            && self.base_voters.iter().all(|store| voters.contains(store) || !target.voters.contains(store))
+    }
+
+    fn is_still_safe(&self, target: &ConfTarget, view: &View, range: &Range) -> bool {
+        let can_join = |store: &StoreId| {
+            let store = view.stores.get(*store);
+            store.state.is_live() && !store.is_leaving() && store.state != StoreState::Full
+        };
+        let voters = range.voters();
+        let promoted = target.voters.iter().filter(|store| !voters.contains(store));
+        let mut joining = promoted.chain(target.learners.iter().filter(|store| !range.is_on(**store)));
+        let is_working = |store: &StoreId| view.is_live(*store) && !range.is_unhealthy_on(*store);
+        let working = |stores: &[StoreId]| stores.iter().filter(|store| is_working(store)).count();
+        // If a voter that stays has failed, a repair may be more urgent, and no working voter can be spared.
+        let is_optional = self.reason >= Reason::Diversity || self.reason == Reason::OverReplicated;
+        let is_blocked = is_optional && working(&target.voters) < working(&voters).min(target.voters.len());
+        let gives_way = self.reason >= Reason::Diversity && working(&voters) < voters.len();
+        range.descriptor.is_joint() || (joining.all(can_join) && !is_blocked && !gives_way)
+    }
+
+    pub(super) fn status(&self, view: &View, now: Duration) -> OperatorStatus {
+        OperatorStatus {
+            range: view.range(self.slot).descriptor.range,
+            reason: self.reason,
+            description: self.description.clone(),
+            age: now.saturating_sub(self.started),
+            waiting_for: self.last_error.clone(),
+        }
+    }
+}
+
+fn is_complete(step: &Step, range: &Range) -> bool {
+    match step {
+        Step::ChangeReplicas(target) => range.has_replicas(target),
+        Step::TransferLeader(store) => range.leader == Some(*store),
+        Step::Split(key) => range.descriptor.span.end <= *key,
+        Step::SetSuccessors(list) => range.successors[..] == list[..],
+    }
+}
+
+/// Returns the stores on which `target` adds a replica, and those from which it removes one.
+fn difference(range: &Range, target: &ConfTarget) -> (StoreList, StoreList) {
+    let wanted = || target.voters.iter().chain(&target.learners).copied();
+    let added = wanted().filter(|store| !range.is_on(*store));
+    (added.collect(), range.stores().filter(|store| wanted().all(|other| other != *store)).collect())
+}
+
+fn describe(range: &Range, steps: &[Step]) -> String {
+    let list = |stores: &[StoreId]| stores.iter().map(StoreId::to_string).collect::<Vec<_>>().join(", ");
+    let describe_step = |step: &Step| match step {
+        Step::ChangeReplicas(target) => match difference(range, target) {
+            (added, removed) if added.is_empty() && removed.is_empty() => {
+                format!("change the voters to {}", list(&target.voters))
+            }
+            (added, removed) if removed.is_empty() => format!("add a replica on {}", list(&added)),
+            (added, removed) if added.is_empty() => format!("remove the replica on {}", list(&removed)),
+            (added, removed) => format!("move a replica from {} to {}", list(&removed), list(&added)),
+        },
+        Step::TransferLeader(to) => match range.leader {
+            Some(from) => format!("transfer the leader from {from} to {to}"),
+            None => format!("transfer the leader to {to}"),
+        },
+        Step::Split(key) => format!("split at {key}"),
+        Step::SetSuccessors(stores) => format!("set the successors to {}", list(stores)),
+    };
+    match steps {
+        [Step::Split(_), _, ..] => format!("split into {} ranges", steps.len() + 1),
+        _ => steps.iter().map(describe_step).collect::<Vec<_>>().join(", then "),
+    }
+}

@@ -1,0 +1,226 @@
+//! Polls the stores, and derives the state of each from the responses.
+//!
+//! The driver's own connections are not enough to declare a store dead, because the driver's node may be the one that
+//! is partitioned. Each report therefore says which stores the reporter cannot reach, and since when. This also lets a
+//! new driver continue the wait for `dead_after` where its predecessor stopped.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_types::{ReportCursor, StoreHealth, StoreId, StoreReport};
+
+use crate::view::{Store, Stores};
+use crate::{Action, Membership, StoreState};
+
+/// The interval between polls of a store whose ranges are changing, or that did not respond.
+const POLL_INTERVAL_BUSY: Duration = Duration::from_secs(1);
+/// The interval between polls of any other store.
+const POLL_INTERVAL_IDLE: Duration = Duration::from_secs(2);
+/// The time since its last response after which a store that fails a poll is suspect.
+const SUSPECT_AFTER: Duration = Duration::from_secs(3);
+/// For how long a store must respond again before it is stable. Also the time for which balancing pauses after a
+/// failure, while the store's ranges elect new leaders and report them.
+const SETTLING_TIME: Duration = Duration::from_secs(10);
+/// A store is slow if its log syncs take longer than this, and `SLOW_FACTOR` times as long as the median store's.
+const SLOW_SYNC: Duration = Duration::from_millis(50);
+const SLOW_FACTOR: u32 = 4;
+/// For how long a store must be slow before it gives up its leaders, and fast again before it gets them back.
+const SLOW_AFTER: Duration = Duration::from_secs(10);
+const FAST_AFTER: Duration = Duration::from_secs(60);
+
+/// The polling state of all stores that have not been removed.
+#[derive(Debug, Default)]
+pub(super) struct Poller {
+    stores: BTreeMap<StoreId, Polled>,
+}
+
+#[derive(Debug, Default)]
+struct Polled {
+    cursor: ReportCursor,
+    /// When to poll next, or `None` while a poll is in flight.
+    due: Option<Duration>,
+    /// Whether the store has reported all its ranges at least once, or has failed a poll.
+    is_known: bool,
+    last_poll_failed: bool,
+    /// When the store was last seen in working order. `None` if this driver never has.
+    last_seen: Option<Duration>,
+    /// Since when the store has not been in working order.
+    failing_since: Option<Duration>,
+    /// When the store last recovered from a failure.
+    recovered_at: Option<Duration>,
+    /// When the last report arrived, and for how long the store had then been unable to reach which others.
+    reported_at: Option<Duration>,
+    unreachable: Vec<(StoreId, Duration)>,
+    is_slow: bool,
+    /// Since when the store's sync time has contradicted `is_slow`.
+    speed_changed_at: Option<Duration>,
+}
+
+impl Polled {
+    fn responds(&self) -> bool {
+        self.reported_at.is_some() && !self.last_poll_failed
+    }
+
+    fn update_speed(&mut self, health: &StoreHealth, median_sync: Duration, now: Duration) {
+        let threshold = SLOW_SYNC.max(median_sync.saturating_mul(SLOW_FACTOR));
+        let looks_slow = health.log_sync > if self.is_slow { threshold / 2 } else { threshold };
+        if looks_slow == self.is_slow {
+            self.speed_changed_at = None;
+        } else if now - *self.speed_changed_at.get_or_insert(now) >= if looks_slow { SLOW_AFTER } else { FAST_AFTER } {
+            (self.is_slow, self.speed_changed_at) = (looks_slow, None);
+        }
+    }
+
+    /// Decides whether the store, which is failing, is dead. `unreachable_for` has an entry for each of the
+    /// `responding` stores that cannot reach it.
+    fn is_dead(&self, unreachable_for: &[Duration], responding: usize, dead_after: Duration, now: Duration) -> bool {
+        let is_long = |since: Duration| now - since >= dead_after;
+        if unreachable_for.is_empty() {
+            // Every store is connected to it, and yet it does not work. For example, its disk hangs.
+            return responding > 0 && self.failing_since.is_some_and(is_long);
+        }
+        let agreeing = unreachable_for.iter().filter(|time| **time >= dead_after).count();
+        agreeing * 2 > responding && self.last_seen.is_none_or(is_long)
+    }
+}
+
+/// A store's state changed.
+pub(super) struct Transition {
+    pub(super) store: StoreId,
+    /// False if only its stability changed, or if this driver has only just learned its state.
+    pub(super) is_news: bool,
+}
+
+impl Poller {
+    /// Starts polling new members, and stops polling removed ones.
+    pub(super) fn set_members(&mut self, stores: &Stores, now: Duration) {
+        let mut known = std::mem::take(&mut self.stores);
+        for store in stores.iter().filter(|store| store.membership != Membership::Removed) {
+            let polled = known.remove(&store.id).unwrap_or(Polled { due: Some(now), ..Polled::default() });
+            self.stores.insert(store.id, polled);
+        }
+    }
+
+    pub(super) fn send_due_polls(&mut self, now: Duration, actions: &mut Vec<Action>) {
+        for (store, polled) in &mut self.stores {
+            if polled.due.take_if(|due| *due <= now).is_some() {
+                actions.push(Action::Poll { store: *store, cursor: polled.cursor });
+            }
+        }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Duration> {
+        self.stores.values().filter_map(|polled| polled.due).min()
+    }
+
+    /// Records a response. Returns false if the store is not a member, so that its report must be ignored.
+    pub(super) fn on_report(&mut self, report: &StoreReport, now: Duration) -> bool {
+        let Some(polled) = self.stores.get_mut(&report.store) else { return false };
+        let changes = &report.changes;
+        let pause = match changes {
+            _ if changes.more => Duration::ZERO,
+            _ if changes.ranges.is_empty() => POLL_INTERVAL_IDLE,
+            _ => POLL_INTERVAL_BUSY,
+        };
+        (polled.cursor, polled.due) = (changes.cursor, Some(now + pause));
+        polled.is_known |= !changes.more;
+        (polled.last_poll_failed, polled.reported_at) = (false, Some(now));
+        polled.unreachable = report.peers.iter().filter_map(|peer| Some((peer.store, peer.unreachable_for?))).collect();
+        true
+    }
+
+    pub(super) fn on_failure(&mut self, store: StoreId, now: Duration) {
+        if let Some(polled) = self.stores.get_mut(&store) {
+            (polled.due, polled.is_known, polled.last_poll_failed) = (Some(now + POLL_INTERVAL_BUSY), true, true);
+        }
+    }
+
+    /// Returns whether every store has reported all its ranges or has failed to respond.
+    pub(super) fn knows_all_stores(&self) -> bool {
+        self.stores.values().all(|polled| polled.is_known)
+    }
+
+    /// Returns whether a store failed so recently that the leaders in the view may still be out of date.
+    pub(super) fn saw_recent_failure(&self, now: Duration) -> bool {
+        self.stores.values().any(|polled| polled.failing_since.is_some_and(|since| now - since < SETTLING_TIME))
+    }
+
+    /// Updates the state of every store. Returns the stores whose state or stability changed.
+    pub(super) fn update_states(
+        &mut self,
+        stores: &mut Stores,
+        dead_after: Duration,
+        now: Duration,
+    ) -> Vec<Transition> {
+        let responding: Vec<StoreId> =
+            self.stores.iter().filter(|(_, polled)| polled.responds()).map(|(store, _)| *store).collect();
+        let mut unreachable_for: BTreeMap<StoreId, Vec<Duration>> = BTreeMap::new();
+        let mut witnesses = 0;
+        let mut first_seen = Vec::new();
+        for (store, polled) in self.stores.iter_mut().filter(|(_, polled)| polled.is_known) {
+            if polled.last_seen.is_none() && polled.failing_since.is_none() {
+                first_seen.push(*store);
+            }
+            // Each node sends on connections that it dialled. One that can only accept them cannot replicate.
+            let missed = polled.unreachable.iter().filter(|(peer, _)| responding.binary_search(peer).is_ok()).count();
+            if !polled.responds() || missed * 2 >= responding.len() {
+                polled.failing_since.get_or_insert(now);
+                continue;
+            }
+            if polled.failing_since.take().is_some() && polled.last_seen.is_some() {
+                polled.recovered_at = Some(now);
+            }
+            polled.last_seen = polled.reported_at;
+            witnesses += 1;
+            for (peer, time) in &polled.unreachable {
+                unreachable_for.entry(*peer).or_default().push(*time);
+            }
+        }
+        let syncs = responding.iter().map(|store| stores.get(*store).health.log_sync);
+        let mut syncs: Vec<_> = syncs.filter(|sync| !sync.is_zero()).collect();
+        syncs.sort_unstable();
+        let median_sync = syncs.get(syncs.len() / 2).copied().unwrap_or_default();
+
+        let mut transitions = Vec::new();
+        for store in stores.iter_mut() {
+            let before = (store.state, store.is_stable);
+            (store.state, store.is_stable) = match self.stores.get_mut(&store.id) {
+                None => (StoreState::Removed, false),
+                Some(polled) => {
+                    polled.update_speed(&store.health, median_sync, now);
+                    let is_failing = polled.failing_since.is_some();
+                    let unreachable_for = unreachable_for.get(&store.id).map_or(&[][..], Vec::as_slice);
+                    match polled.last_seen {
+                        // Only a response ends the dead state. Witnesses that restart forget how long it has lasted.
+                        _ if is_failing && store.state == StoreState::Dead => (StoreState::Dead, false),
+                        Some(seen) if !is_failing || now - seen < SUSPECT_AFTER => {
+                            let has_settled = polled.recovered_at.is_none_or(|at| now - at >= SETTLING_TIME);
+                            (live_state(store, polled.is_slow), !is_failing && has_settled)
+                        }
+                        _ if is_failing && polled.is_dead(unreachable_for, witnesses, dead_after, now) => {
+                            (StoreState::Dead, false)
+                        }
+                        _ => (StoreState::Suspect, false),
+                    }
+                }
+            };
+            if before != (store.state, store.is_stable) {
+                let is_news = before.0 != store.state && !first_seen.contains(&store.id);
+                transitions.push(Transition { store: store.id, is_news });
+            }
+        }
+        transitions
+    }
+}
+
+fn live_state(store: &Store, is_slow: bool) -> StoreState {
+    match store.membership {
+        Membership::Removed => StoreState::Removed,
+        Membership::Decommissioning { .. } => StoreState::Decommissioning,
+        Membership::Draining => StoreState::Draining,
+        Membership::Active if store.health.declines_leadership => StoreState::Draining,
+        Membership::Active if store.health.disk_full => StoreState::Full,
+        Membership::Active if is_slow => StoreState::Slow,
+        Membership::Active => StoreState::Up,
+    }
+}

@@ -1,0 +1,296 @@
+//! Decides whether a cluster can satisfy a policy, now or after some of its nodes have left.
+
+use flotilla_types::{Locality, StoreId};
+
+use crate::layout::{Rules, count_in};
+use crate::topology::{Domains, Location, count_domains, survives};
+use crate::{Config, FailureDomain, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError};
+
+/// The maximum number of voters of a range, and also of non-voters. More voters only slow down commits.
+const REPLICAS_MAX: u8 = 9;
+/// The maximum length of each list of localities in a policy.
+const LOCALITIES_MAX: usize = 8;
+
+impl Policy {
+    /// Checks that the policy is well-formed and that the cluster can satisfy it. Members that are being
+    /// decommissioned or have been removed do not count. Returns warnings about a policy that is possible but unwise.
+    ///
+    /// # Errors
+    /// Returns the reason why the policy is malformed or impossible.
+    pub fn check(&self, members: &[Member]) -> Result<Vec<String>, PolicyError> {
+        self.check_form().map_err(PolicyError)?;
+        let locations = locate_staying(members, &[]);
+        let stores: Vec<_> = locations.iter().collect();
+        let rules = Rules::new(self.clone(), &stores);
+        check_satisfiable(&rules, &stores).map_err(PolicyError)?;
+        Ok(warnings(&rules, &stores))
+    }
+
+    fn check_form(&self) -> Result<(), String> {
+        if !(1..=REPLICAS_MAX).contains(&self.replicas) {
+            return Err(format!("the number of replicas is {}: choose 1 to {REPLICAS_MAX}", self.replicas));
+        }
+        if self.non_voters > REPLICAS_MAX {
+            return Err(format!("the number of non-voters is {}: choose 0 to {REPLICAS_MAX}", self.non_voters));
+        }
+        let pins: &[Locality] = match &self.leaders {
+            LeaderPolicy::Pinned(pins) if pins.is_empty() => {
+                return Err("leaders are pinned to no locality: name at least one".to_owned());
+            }
+            LeaderPolicy::Pinned(pins) => pins,
+            LeaderPolicy::Spread | LeaderPolicy::FollowLoad => &[],
+        };
+        let lengths = [self.allow.len(), self.deny.len(), self.voters_in.len(), self.non_voters_in.len(), pins.len()];
+        if lengths.into_iter().any(|length| length > LOCALITIES_MAX) {
+            return Err(format!("a list of localities has more than {LOCALITIES_MAX} entries: name larger localities"));
+        }
+        let minimums = self.voters_in.iter().chain(&self.non_voters_in).map(|minimum| &minimum.locality);
+        if self.allow.iter().chain(&self.deny).chain(pins).chain(minimums).any(|selector| selector.tiers.is_empty()) {
+            return Err("a locality is empty: name at least one tier, such as dc=east".to_owned());
+        }
+        for (minimums, total, role) in self.minimums() {
+            if let Some(Minimum { locality, count }) = minimums.iter().find(|m| m.count == 0 || m.count > total) {
+                return Err(format!(
+                    "the policy requires {count} {role} in {locality}, but has {total} {role} in all: the minimum \
+                     must be at least 1 and at most the total"
+                ));
+            }
+        }
+        match self.survive {
+            Some(goal) if self.replicas < 3 => {
+                Err(format!("surviving the loss of a {goal} takes at least 3 replicas, not {}", self.replicas))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the minimums, the total number and the name of each role of replica.
+    fn minimums(&self) -> [(&[Minimum], u8, &'static str); 2] {
+        [(&self.voters_in, self.replicas, "voters"), (&self.non_voters_in, self.non_voters, "non-voters")]
+    }
+}
+
+/// Checks that the best layout of `rules`, which were derived for `stores`, satisfies the policy.
+pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(), String> {
+    let policy = &rules.policy;
+    let admitted: Vec<_> = stores.iter().copied().filter(|store| policy.admits(&store.locality)).collect();
+    let needed = rules.voters() + rules.non_voters();
+    if admitted.len() < needed {
+        let (total, admitted) = (stores.len(), admitted.len());
+        return Err(if admitted == total {
+            format!("{needed} replicas need {needed} nodes, but the cluster has {total}")
+        } else {
+            format!("{needed} replicas need {needed} nodes, but the allowed localities have {admitted} of the {total}")
+        });
+    }
+    for (minimums, _, role) in policy.minimums() {
+        for Minimum { locality, count } in minimums {
+            let nodes = count_in(&admitted, locality);
+            if nodes < usize::from(*count) {
+                return Err(format!("{count} {role} must be in {locality}, which has {nodes} allowed nodes"));
+            }
+        }
+    }
+    if let Some(pin) = rules.pins().iter().find(|pin| count_in(&admitted, pin) == 0) {
+        return Err(format!("leaders are pinned to {pin}, which has no allowed node"));
+    }
+    if let Some(goal) = policy.survive {
+        let domains = count_domains(&admitted, goal);
+        let needed = rules.voters().div_ceil((rules.voters().saturating_sub(1) / 2).max(1));
+        if domains < needed {
+            return Err(format!(
+                "{} voters survive the loss of a {goal} only if they span {needed} {goal}s, but the allowed nodes \
+                 span {domains}",
+                rules.voters()
+            ));
+        }
+    }
+    let (voters, non_voters) = (pick(stores, &rules.best_voters), pick(stores, &rules.best_non_voters));
+    if let Some(goal) = policy.survive.filter(|goal| survives(&voters) < Some(*goal)) {
+        return Err(format!(
+            "the loss of one {goal} would cost the quorum, because too many of the {} voters would have to be in it",
+            rules.voters()
+        ));
+    }
+    if rules.best_fit.violates_policy() || rules.non_voter_fit(&voters, &non_voters).violations > 0 {
+        return Err(format!(
+            "the minimums per locality and the pinned leaders cannot all be met with {} voters and {} non-voters",
+            rules.voters(),
+            rules.non_voters()
+        ));
+    }
+    Ok(())
+}
+
+fn warnings(rules: &Rules, stores: &[&Location]) -> Vec<String> {
+    let (policy, replicas) = (&rules.policy, rules.voters());
+    let mut warnings = Vec::new();
+    if replicas.is_multiple_of(2) {
+        warnings.push(format!(
+            "{replicas} replicas tolerate no more failures than {}, and commits wait for more of them: use an odd number",
+            replicas - 1
+        ));
+    }
+    if replicas == 1 {
+        warnings.push("with 1 replica, the loss of a node loses data".to_owned());
+    }
+    let could_survive = replicas >= 3 && count_domains(stores, FailureDomain::Datacenter) >= 3;
+    if could_survive && survives(&pick(stores, &rules.best_voters)) < Some(FailureDomain::Datacenter) {
+        warnings.push("with this policy, the loss of one datacenter can cost the quorum".to_owned());
+    }
+    let unused = policy.allow.iter().chain(&policy.deny).filter(|selector| count_in(stores, selector) == 0);
+    warnings.extend(unused.map(|selector| format!("no node is in {selector}: check the spelling")));
+    warnings
+}
+
+/// Returns the policy of the ranges that hold addressing records and cluster metadata.
+///
+/// Every request depends on these ranges, so they get five replicas, or as many as the default policy if that is more.
+/// They get fewer if the nodes are too few, or so unevenly distributed that fewer replicas survive a larger failure.
+pub(crate) fn system_policy(default: &Policy, stores: &[&Location]) -> Policy {
+    let with = |replicas| Policy { replicas, ..Policy::default() };
+    let counts = (3..=default.replicas.max(5)).step_by(2).filter(|count| usize::from(*count) <= stores.len());
+    let survived = |count: &u8| (survives(&pick(stores, &Rules::new(with(*count), stores).best_voters)), *count);
+    with(counts.max_by_key(survived).unwrap_or(default.replicas.min(3)))
+}
+
+/// Checks that the `leaving` stores can be decommissioned without weakening any policy, assuming that the stores that
+/// are already being decommissioned leave too.
+///
+/// # Errors
+/// Returns the reason if a policy would become impossible, or its ranges would survive a smaller failure than now.
+pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), String> {
+    // Count the leaving stores as present even if they are already marked, so that a repeated check gives one result.
+    let mut members = config.members.clone();
+    for member in members.iter_mut().filter(|member| leaving.contains(&member.store)) {
+        member.membership = Membership::Active;
+    }
+    let (before, after) = (locate_staying(&members, &[]), locate_staying(&members, leaving));
+    let (before, after): (Vec<_>, Vec<_>) = (before.iter().collect(), after.iter().collect());
+    let default = &config.policies.default;
+    let mut policies = vec![("the default policy".to_owned(), default.clone(), default.clone())];
+    for entry in config.policies.spans() {
+        policies.push((format!("the policy of {}", entry.span), entry.policy.clone(), entry.policy.clone()));
+    }
+    policies.push(("the system ranges".to_owned(), system_policy(default, &before), system_policy(default, &after)));
+    for (name, policy_before, policy_after) in policies {
+        let (now, then) = (Rules::new(policy_before, &before), Rules::new(policy_after, &after));
+        // A policy that is impossible already does not prevent the departure of a node that it does not depend on.
+        let is_worse = check_satisfiable(&now, &before).is_ok()
+            || then.best_voters.len() < now.best_voters.len()
+            || then.best_fit.violations() > now.best_fit.violations();
+        if is_worse && let Err(reason) = check_satisfiable(&then, &after) {
+            return Err(format!("{name} would become impossible: {reason}"));
+        }
+        if let Some(kind) = survives(&pick(&before, &now.best_voters))
+            && survives(&pick(&after, &then.best_voters)) < Some(kind)
+        {
+            return Err(format!("{name} would no longer survive the loss of a {kind}"));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the locations of the members that stay in the cluster, apart from `except`.
+fn locate_staying(members: &[Member], except: &[StoreId]) -> Vec<Location> {
+    let mut domains = Domains::default();
+    let staying = members.iter().filter(|member| member.membership.stays() && !except.contains(&member.store));
+    staying.map(|member| domains.locate(&member.locality)).collect()
+}
+
+fn pick<'a>(stores: &[&'a Location], positions: &[usize]) -> Vec<&'a Location> {
+    positions.iter().map(|at| stores[*at]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NINE: [&str; 9] = ["dc=a", "dc=a", "dc=a", "dc=b", "dc=b", "dc=b", "dc=c", "dc=c", "dc=c"];
+
+    fn members(localities: &[&str]) -> Vec<Member> {
+        let member = |(locality, id): (&&str, u64)| Member {
+            store: StoreId(id),
+            locality: locality.parse().unwrap(),
+            membership: Membership::Active,
+        };
+        localities.iter().zip(1..).map(member).collect()
+    }
+
+    fn at(locality: &str) -> Locality {
+        locality.parse().unwrap()
+    }
+
+    fn minimum(locality: &str, count: u8) -> Minimum {
+        Minimum { locality: at(locality), count }
+    }
+
+    #[test]
+    fn impossible_policies_are_rejected_with_the_reason() {
+        let default = Policy::default;
+        let datacenter = Some(FailureDomain::Datacenter);
+        let cases = [
+            (Policy { replicas: 0, ..default() }, "choose 1 to 9"),
+            (Policy { replicas: 9, non_voters: 1, ..default() }, "10 replicas need 10 nodes"),
+            (Policy { replicas: 5, allow: vec![at("dc=a")], ..default() }, "have 3 of the 9"),
+            (Policy { replicas: 5, voters_in: vec![minimum("dc=a", 4)], ..default() }, "which has 3 allowed nodes"),
+            (Policy { non_voters_in: vec![minimum("dc=a", 1)], ..default() }, "has 0 non-voters in all"),
+            (Policy { voters_in: vec![minimum("dc=a", 2), minimum("dc=b", 2)], ..default() }, "cannot all be met"),
+            (Policy { survive: Some(FailureDomain::Region), ..default() }, "span 3 regions"),
+            (Policy { survive: datacenter, deny: vec![at("dc=c")], ..default() }, "the allowed nodes span 2"),
+            (Policy { survive: datacenter, replicas: 4, ..default() }, "span 4 datacenters"),
+            (Policy { survive: datacenter, voters_in: vec![minimum("dc=a", 2)], ..default() }, "cost the quorum"),
+            (Policy { survive: datacenter, replicas: 2, ..default() }, "at least 3 replicas"),
+            (Policy { leaders: LeaderPolicy::Pinned(vec![at("dc=d")]), ..default() }, "pinned to dc=d"),
+            (Policy { deny: vec![at("")], ..default() }, "a locality is empty"),
+        ];
+        for (policy, expected) in cases {
+            let error = policy.check(&members(&NINE)).unwrap_err().to_string();
+            assert!(error.contains(expected), "{policy:?}: {error}");
+        }
+    }
+
+    #[test]
+    fn unwise_policies_get_warnings() {
+        let warnings = |policy: Policy| policy.check(&members(&NINE)).unwrap().join("\n");
+        assert_eq!(warnings(Policy::default()), "");
+        assert!(warnings(Policy { replicas: 4, ..Policy::default() }).contains("use an odd number"));
+        assert!(warnings(Policy { allow: vec![at("dc=a")], ..Policy::default() }).contains("one datacenter"));
+        assert!(warnings(Policy { deny: vec![at("dc=z")], ..Policy::default() }).contains("no node is in dc=z"));
+    }
+
+    #[test]
+    fn voters_leave_room_for_a_required_non_voter() {
+        let policy = Policy { non_voters: 1, non_voters_in: vec![minimum("dc=c", 1)], ..Policy::default() };
+        assert!(policy.check(&members(&["dc=c", "dc=a", "dc=a", "dc=b"])).is_ok());
+    }
+
+    #[test]
+    fn system_ranges_get_five_replicas_unless_three_survive_more() {
+        let replicas = |localities: &[&str]| {
+            let locations = locate_staying(&members(localities), &[]);
+            system_policy(&Policy::default(), &locations.iter().collect::<Vec<_>>()).replicas
+        };
+        assert_eq!(replicas(&[""]), 3);
+        assert_eq!(replicas(&[""; 4]), 3);
+        assert_eq!(replicas(&[""; 5]), 5);
+        assert_eq!(replicas(&NINE), 5);
+        assert_eq!(replicas(&["dc=a", "dc=a", "dc=a", "dc=b", "dc=c"]), 3, "five would have a majority in dc=a");
+    }
+
+    #[test]
+    fn decommission_must_not_lower_fault_tolerance() {
+        let check = |localities: &[&str], leaving: &[u64]| {
+            let config = Config { members: members(localities), ..Config::default() };
+            check_decommission(&config, &leaving.iter().copied().map(StoreId).collect::<Vec<_>>())
+        };
+        assert_eq!(check(&NINE, &[1, 2]), Ok(()));
+        assert_eq!(check(&[""; 5], &[5]), Ok(()));
+        assert!(check(&NINE, &[1, 2, 3]).unwrap_err().contains("no longer survive the loss of a datacenter"));
+        assert!(check(&[""; 3], &[3]).unwrap_err().contains("3 replicas need 3 nodes"));
+        let mut config = Config { members: members(&[""; 4]), ..Config::default() };
+        config.members[0].membership = Membership::Decommissioning { forced: false };
+        assert_eq!(check_decommission(&config, &[StoreId(1)]), Ok(()));
+        assert!(check_decommission(&config, &[StoreId(2)]).is_err(), "another node is leaving already");
+    }
+}

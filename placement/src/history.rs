@@ -1,0 +1,85 @@
+//! What the driver has done recently, which keeps it from repeating or undoing its own work.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_types::StoreId;
+
+use crate::view::Slot;
+
+/// For how long a transferred leader is not moved again because of load.
+const LEADER_COOLDOWN: Duration = Duration::from_secs(60);
+/// The pause after the first failed operator of a range. It doubles with each further failure.
+const BACKOFF_FIRST: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// For how long failures, leader transfers and notices about a range are remembered.
+const MEMORY: Duration = Duration::from_secs(3600);
+
+/// Recent operators by range. A new driver starts without a history, which can cost a few moves but never safety.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// Until when balancing must not move a range's replica to or from a store.
+    replica_cooldowns: BTreeMap<(Slot, StoreId), Duration>,
+    /// When each range's leader was last transferred.
+    transfers: BTreeMap<Slot, Duration>,
+    /// The number of consecutive failed operators, and the time of the last one.
+    failures: BTreeMap<Slot, (u32, Duration)>,
+    /// When a range was last reported as unsplittable.
+    notices: BTreeMap<Slot, Duration>,
+}
+
+impl History {
+    pub(crate) fn record_replica_move(&mut self, slot: Slot, store: StoreId, until: Duration) {
+        self.replica_cooldowns.insert((slot, store), until);
+    }
+
+    pub(crate) fn replica_is_cooling(&self, slot: Slot, store: StoreId, now: Duration) -> bool {
+        self.replica_cooldowns.get(&(slot, store)).is_some_and(|until| now < *until)
+    }
+
+    pub(crate) fn record_transfer(&mut self, slot: Slot, now: Duration) {
+        self.transfers.insert(slot, now);
+    }
+
+    /// Returns when the range's leader was last transferred, if that was recent.
+    pub(crate) fn last_transfer(&self, slot: Slot) -> Option<Duration> {
+        self.transfers.get(&slot).copied()
+    }
+
+    pub(crate) fn leader_is_cooling(&self, slot: Slot, now: Duration) -> bool {
+        self.last_transfer(slot).is_some_and(|at| now - at < LEADER_COOLDOWN)
+    }
+
+    pub(crate) fn record_outcome(&mut self, slot: Slot, succeeded: bool, now: Duration) {
+        if succeeded {
+            self.failures.remove(&slot);
+        } else {
+            self.failures.insert(slot, (self.failures(slot) + 1, now));
+        }
+    }
+
+    /// Returns the number of consecutive failed operators of the range.
+    pub(crate) fn failures(&self, slot: Slot) -> u32 {
+        self.failures.get(&slot).map_or(0, |(count, _)| *count)
+    }
+
+    pub(crate) fn is_backing_off(&self, slot: Slot, now: Duration) -> bool {
+        let pause = |count: u32| BACKOFF_MAX.min(BACKOFF_FIRST * (1 << (count - 1).min(16)));
+        self.failures.get(&slot).is_some_and(|(count, at)| now - *at < pause(*count))
+    }
+
+    /// Returns whether a notice about the range is due, and if so, records that it was given.
+    pub(crate) fn take_notice(&mut self, slot: Slot, now: Duration) -> bool {
+        let is_due = !self.notices.contains_key(&slot);
+        self.notices.entry(slot).or_insert(now);
+        is_due
+    }
+
+    /// Forgets entries that no longer have an effect.
+    pub(crate) fn prune(&mut self, now: Duration) {
+        self.replica_cooldowns.retain(|_, until| now < *until);
+        self.transfers.retain(|_, at| now - *at < MEMORY);
+        self.failures.retain(|_, (_, at)| now - *at < MEMORY);
+        self.notices.retain(|_, at| now - *at < MEMORY);
+    }
+}

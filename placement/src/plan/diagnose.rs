@@ -1,0 +1,93 @@
+//! Compares a range with its policy, without searching for a remedy.
+
+use flotilla_types::{SplitAdvice, StoreId};
+use smallvec::SmallVec;
+
+use super::leader;
+use crate::layout::Rules;
+use crate::view::{Range, View};
+use crate::{Reason, StoreState};
+
+/// The conditions of a range that are counted for status output and metrics.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Problems {
+    pub(crate) unavailable: bool,
+    pub(crate) under_replicated: bool,
+    pub(crate) over_replicated: bool,
+    pub(crate) violating: bool,
+}
+
+/// The result of [`diagnose`].
+pub(crate) struct Diagnosis {
+    pub(crate) problems: Problems,
+    /// At most one need each for the replicas, the leader and the span. They are independent, so that a range whose
+    /// replicas cannot be repaired is still split.
+    pub(crate) needs: SmallVec<[Reason; 3]>,
+}
+
+/// Finds the problems of a range, and the kinds of operator that it needs.
+pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
+    let rules = view.rules(range);
+    let (voters, learners) = (range.voters(), range.learners());
+    let (voter_locations, learner_locations) = (view.locate(&voters), view.locate(&learners));
+    let fit = rules.fit(&voter_locations);
+    let working = |stores: &[StoreId]| {
+        stores.iter().filter(|store| view.is_live(**store) && !range.is_unhealthy_on(**store)).count()
+    };
+    let non_voters_violate =
+        rules.non_voters() > 0 && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;
+    let problems = Problems {
+        unavailable: !view.has_quorum(range),
+        under_replicated: working(&voters) < rules.voters() || working(&learners) < rules.non_voters(),
+        over_replicated: voters.len() > rules.voters(),
+        violating: fit.violates_policy() || non_voters_violate || leader::violates_pins(view, range),
+    };
+    if range.has_operator() {
+        return Diagnosis { problems, needs: SmallVec::new() };
+    }
+    let mut needs: SmallVec<_> = urgent_need(view, range, rules, &voters).into_iter().collect();
+    if view.policies.boundary_in(&range.descriptor.span).is_some() {
+        // Neither policy applies to the whole range, so there is no point in conforming to one before the split.
+        needs.push(Reason::SplitAtPolicy);
+        return Diagnosis { problems, needs };
+    }
+    if needs.is_empty() {
+        let is_stuck = |learner: &StoreId| view.stores.get(*learner).state == StoreState::Full;
+        needs.extend(match () {
+            () if voters.len() < rules.voters() || learners.len() < rules.non_voters() => Some(Reason::UnderReplicated),
+            () if fit.violates_policy() || non_voters_violate => Some(Reason::Policy),
+            () if problems.over_replicated => Some(Reason::OverReplicated),
+            () if learners.len() > rules.non_voters() => Some(Reason::FinishChange),
+            () if range.details().initializing.iter().any(is_stuck) => Some(Reason::FinishChange),
+            () if fit > rules.best_fit && voters.len() == rules.best_voters.len() => Some(Reason::Diversity),
+            () => None,
+        });
+    }
+    needs.extend(leader::need(view, range));
+    needs.extend(match range.details().split {
+        Some(SplitAdvice::Size(_)) => Some(Reason::SplitBySize),
+        Some(SplitAdvice::Load(_)) => Some(Reason::SplitByLoad),
+        _ => None,
+    });
+    Diagnosis { problems, needs }
+}
+
+/// Returns the most urgent need that arises from a failed or leaving replica, or from an unfinished change.
+fn urgent_need(view: &View, range: &Range, rules: &Rules, voters: &[StoreId]) -> Option<Reason> {
+    if range.descriptor.is_joint() {
+        return Some(Reason::FinishChange);
+    }
+    if range.stores().any(|store| range.is_unhealthy_on(store)) {
+        return Some(Reason::UnhealthyReplica);
+    }
+    let is_gone = |store: StoreId| view.stores.get(store).is_leaving() && !view.is_live(store);
+    let live = voters.iter().filter(|store| view.is_live(**store)).count();
+    let is_at_risk = live.saturating_sub(1) * 2 <= voters.len();
+    if is_at_risk && (voters.iter().any(|store| is_gone(*store)) || (voters.len() == 2 && rules.voters() > 2)) {
+        return Some(Reason::QuorumAtRisk);
+    }
+    if range.stores().any(is_gone) {
+        return Some(Reason::DeadStore);
+    }
+    range.stores().any(|store| view.stores.get(store).is_leaving()).then_some(Reason::Decommission)
+}

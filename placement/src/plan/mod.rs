@@ -1,0 +1,134 @@
+//! Finds what is wrong with a single range, and plans the operator that corrects it.
+//!
+//! [`diagnose`] is cheap, and runs whenever a range or a store changes. Planning searches the stores, and runs only for
+//! as many ranges as the budgets allow. All functions here are pure: they read a [`Context`] and return a [`Plan`].
+
+mod diagnose;
+mod leader;
+mod replicas;
+mod scatter;
+mod snapshots;
+mod split;
+
+use std::time::Duration;
+
+use flotilla_types::{ConfTarget, Key, StoreId, stable_hash};
+
+pub(crate) use self::diagnose::{Problems, diagnose};
+pub(crate) use self::leader::{may_move_leader, successors_with};
+pub(crate) use self::replicas::{fit_after_swap, swapped};
+pub(crate) use self::scatter::Scatter;
+pub(crate) use self::snapshots::{Priority, can_receive, can_send};
+use crate::history::History;
+use crate::view::{Range, Slot, View};
+use crate::{Reason, Settings};
+
+/// Everything on which a decision may depend.
+#[derive(Clone, Copy)]
+pub(crate) struct Context<'a> {
+    pub(crate) view: &'a View,
+    pub(crate) history: &'a History,
+    pub(crate) settings: &'a Settings,
+    pub(crate) now: Duration,
+    /// Breaks ties and selects samples. It differs from round to round.
+    pub(crate) seed: u64,
+}
+
+impl Context<'_> {
+    /// Returns a number that orders otherwise equal stores differently for each range.
+    pub(crate) fn tiebreak(&self, slot: Slot, store: StoreId) -> u64 {
+        stable_hash(stable_hash(self.seed, slot.0.into()), store.0)
+    }
+
+    /// Returns whether the range is in such good order that it may be changed for the sake of balance.
+    pub(crate) fn is_at_rest(&self, slot: Slot, range: &Range) -> bool {
+        let details = range.details();
+        details.intent.is_none()
+            && details.initializing.is_empty()
+            && details.unhealthy.is_empty()
+            && !range.descriptor.is_joint()
+            && self.view.live_leader(range).is_some()
+            && !self.history.is_backing_off(slot, self.now)
+    }
+}
+
+/// An operator that has not been started yet.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Plan {
+    pub(crate) slot: Slot,
+    pub(crate) reason: Reason,
+    pub(crate) steps: Vec<Step>,
+}
+
+/// One step of an operator. It may take several commands, and is complete when the view shows its result.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Step {
+    /// Bring the replicas to this target. The range adds learners, waits for them to catch up, and exchanges voters in
+    /// a joint configuration. It transfers leadership away from a replica before removing it.
+    ChangeReplicas(ConfTarget),
+    TransferLeader(StoreId),
+    Split(Key),
+    SetSuccessors(Vec<StoreId>),
+}
+
+/// Why a range that needs an operator does not get one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Obstacle {
+    /// Planning has not reached the range yet.
+    Queued,
+    SnapshotBudget,
+    Backoff,
+    LearnerGrace,
+    NoQuorum,
+    NoStore,
+    VoterUnreachable,
+    WouldWeaken,
+    NoLeaderCandidate,
+    SplitWouldNotHelp,
+}
+
+impl Obstacle {
+    /// Returns whether the obstacle passes by itself, so that the range is planned again in every round. Otherwise the
+    /// range waits until it or a store changes.
+    pub(crate) const fn is_temporary(self) -> bool {
+        matches!(self, Self::Queued | Self::SnapshotBudget | Self::Backoff | Self::LearnerGrace)
+    }
+
+    pub(crate) const fn describe(self) -> &'static str {
+        match self {
+            Self::Queued => "waiting for other operators",
+            Self::SnapshotBudget => "waiting for other snapshots to finish",
+            Self::Backoff => "waiting to retry after a failed operator",
+            Self::LearnerGrace => "waiting in case a manual replica change continues",
+            Self::NoQuorum => "the range has no quorum",
+            Self::NoStore => "no other node can take a replica",
+            Self::VoterUnreachable => "a voter is unreachable",
+            Self::WouldWeaken => "every replacement would lower fault tolerance or violate the policy",
+            Self::NoLeaderCandidate => "no other voter can take over as leader",
+            Self::SplitWouldNotHelp => "a split would not move load to another node",
+        }
+    }
+}
+
+/// Plans the operator for a need that [`diagnose`] has found.
+pub(crate) fn plan(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Plan, Obstacle> {
+    let range = cx.view.range(slot);
+    check_operable(cx, slot)?;
+    let steps = match reason {
+        Reason::MisplacedLeader | Reason::FollowLoad => vec![Step::TransferLeader(leader::relocate(cx, slot, reason)?)],
+        Reason::Succession => vec![Step::SetSuccessors(successors_with(cx.view, range, None))],
+        Reason::SplitAtPolicy | Reason::SplitBySize | Reason::SplitByLoad => split::steps(cx, range, reason)?,
+        _ => vec![Step::ChangeReplicas(replicas::repair(cx, slot, reason)?)],
+    };
+    Ok(Plan { slot, reason, steps })
+}
+
+fn check_operable(cx: &Context<'_>, slot: Slot) -> Result<(), Obstacle> {
+    if !cx.view.has_quorum(cx.view.range(slot)) {
+        return Err(Obstacle::NoQuorum);
+    }
+    if cx.history.is_backing_off(slot, cx.now) {
+        return Err(Obstacle::Backoff);
+    }
+    Ok(())
+}

@@ -1,0 +1,275 @@
+//! Chooses the next replica set of a range that has failed replicas or does not conform to its policy.
+//!
+//! One operator makes one improvement, and the range is then diagnosed again. An operator exchanges one voter, adds or
+//! removes voters so that their number stays odd, or changes the non-voters. A voter on a failed store keeps its place
+//! until a replacement exists, because the store may return.
+
+use std::time::Duration;
+
+use flotilla_types::{ConfTarget, StoreId};
+
+use super::snapshots::{Priority, can_receive, can_send};
+use super::{Context, Obstacle};
+use crate::layout::{Fit, NonVoterFit, Rules};
+use crate::topology::survives;
+use crate::view::{Range, Slot, Store, StoreList, View};
+use crate::{Membership, Reason, StoreState};
+
+/// For how long a learner that no policy requires is left alone after it has caught up, and while it has not. It may
+/// belong to a replica change that an administrator is running.
+const LEARNER_GRACE: Duration = Duration::from_secs(30);
+const INITIALIZING_LEARNER_GRACE: Duration = Duration::from_secs(600);
+
+/// Returns the replica set that the range should have next.
+pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<ConfTarget, Obstacle> {
+    let range = cx.view.range(slot);
+    let (voters, learners) = (range.voters(), range.learners());
+    if range.descriptor.is_joint() {
+        let others = range.stores().filter(|store| !voters.contains(store));
+        return Ok(ConfTarget { learners: others.collect(), voters: voters.into_iter().collect() });
+    }
+    if range.stores().any(|store| range.is_unhealthy_on(store)) {
+        // An unhealthy replica does not help the quorum, so nothing is lost by removing it first. Its store is then a
+        // candidate for the replacement, and may be the only one.
+        let healthy = |stores: StoreList| stores.into_iter().filter(|store| !range.is_unhealthy_on(*store)).collect();
+        return Ok(ConfTarget { voters: healthy(voters), learners: healthy(learners) });
+    }
+    let priority = match reason {
+        Reason::QuorumAtRisk => Priority::Urgent,
+        Reason::Diversity => Priority::Balance,
+        _ => Priority::Repair,
+    };
+    let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority };
+    let obstacle = match planner.next_voters(&voters) {
+        Ok(voters) => {
+            let learners = planner.learners_to_keep(&voters, planner.rules.non_voters());
+            return Ok(target(voters, learners));
+        }
+        Err(obstacle) if obstacle.is_temporary() => return Err(obstacle),
+        Err(obstacle) => obstacle,
+    };
+    match planner.next_learners(&voters, &learners) {
+        Ok(learners) => Ok(target(voters, learners)),
+        Err(other) => Err(if other.is_temporary() { other } else { obstacle }),
+    }
+}
+
+/// Returns the range's replica set with the replica on `from` moved to `to`.
+pub(crate) fn swapped(range: &Range, from: StoreId, to: StoreId) -> ConfTarget {
+    target(replaced(&range.voters(), from, to), replaced(&range.learners(), from, to))
+}
+
+/// Returns the fit that the range would have if its replica on `from` were on `to`.
+pub(crate) fn fit_after_swap(view: &View, range: &Range, from: StoreId, to: StoreId) -> (Fit, NonVoterFit) {
+    let (voters, learners) = (replaced(&range.voters(), from, to), replaced(&range.learners(), from, to));
+    let (rules, voters) = (view.rules(range), view.locate(&voters));
+    (rules.fit(&voters), rules.non_voter_fit(&voters, &view.locate(&learners)))
+}
+
+fn target(voters: StoreList, learners: StoreList) -> ConfTarget {
+    ConfTarget { voters: voters.into_iter().collect(), learners: learners.into_iter().collect() }
+}
+
+fn replaced(stores: &[StoreId], from: StoreId, to: StoreId) -> StoreList {
+    stores.iter().map(|store| if *store == from { to } else { *store }).collect()
+}
+
+fn without(stores: &[StoreId], removed: StoreId) -> StoreList {
+    stores.iter().copied().filter(|store| *store != removed).collect()
+}
+
+fn with(stores: &[StoreId], added: StoreId) -> StoreList {
+    stores.iter().copied().chain([added]).collect()
+}
+
+struct Planner<'a> {
+    cx: &'a Context<'a>,
+    view: &'a View,
+    slot: Slot,
+    range: &'a Range,
+    rules: &'a Rules,
+    priority: Priority,
+}
+
+impl Planner<'_> {
+    fn store(&self, store: StoreId) -> &Store {
+        self.view.stores.get(store)
+    }
+
+    fn fit(&self, voters: &[StoreId]) -> Fit {
+        self.rules.fit(&self.view.locate(voters))
+    }
+
+    fn non_voter_fit(&self, voters: &[StoreId], learners: &[StoreId]) -> NonVoterFit {
+        self.rules.non_voter_fit(&self.view.locate(voters), &self.view.locate(learners))
+    }
+
+    /// Returns how full the store would be with one more replica, on a scale that only serves to compare stores.
+    fn fullness(&self, store: StoreId) -> u64 {
+        // Positive floats are ordered like their bits.
+        ((self.view.tallies.get(store).replicas(None) + 1.0) / self.store(store).replica_weight()).to_bits()
+    }
+
+    fn next_voters(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
+        if voters.len() > self.rules.voters() {
+            return Ok(self.shrink(voters));
+        }
+        let leaving = voters.iter().copied().filter(|store| self.store(*store).is_leaving());
+        if let Some(leaving) = leaving.min_by_key(|store| self.view.is_live(*store)) {
+            return self.replace(voters, leaving);
+        }
+        if voters.len() < self.rules.voters() {
+            match self.grow(voters) {
+                Err(obstacle) if !obstacle.is_temporary() => {}
+                result => return result,
+            }
+        }
+        self.improve(voters)
+    }
+
+    /// Removes all surplus voters at once, so that their number is never even in between.
+    fn shrink(&self, voters: &[StoreId]) -> StoreList {
+        let mut voters = StoreList::from_slice(voters);
+        while voters.len() > self.rules.voters() {
+            let worst = voters.iter().copied().min_by_key(|store| {
+                let is_current = !self.range.details().lagging.contains(store);
+                let is_sound = (self.view.is_live(*store), !self.store(*store).is_leaving());
+                let is_leader = self.range.leader == Some(*store);
+                (is_sound, self.fit(&without(&voters, *store)), is_current, is_leader, !self.fullness(*store))
+            });
+            voters.retain(|store| Some(*store) != worst);
+        }
+        voters
+    }
+
+    /// Adds one voter to an even number or to reach the policy's number, and otherwise two.
+    fn grow(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
+        let mut next = StoreList::from_slice(voters);
+        loop {
+            let added = &next[voters.len()..];
+            let store = self.choose(&next, added, |store| self.fit(&with(&next, store)))?;
+            next.push(store);
+            if next.len() == self.rules.voters() || next.len() % 2 == 1 {
+                return Ok(next);
+            }
+        }
+    }
+
+    fn replace(&self, voters: &[StoreId], leaving: StoreId) -> Result<StoreList, Obstacle> {
+        let store = self.store(leaving);
+        let is_forced = matches!(store.membership, Membership::Decommissioning { forced: true } | Membership::Removed);
+        match self.choose(voters, &[], |store| self.fit(&replaced(voters, leaving, store))) {
+            Ok(replacement) => {
+                let next = replaced(voters, leaving, replacement);
+                let is_weaker = survives(&self.view.locate(&next)) < survives(&self.view.locate(voters))
+                    || self.fit(&next).violations() > self.fit(voters).violations();
+                // Any live replica is better than one that is unreachable.
+                if is_weaker && store.state.is_live() && !is_forced { Err(Obstacle::WouldWeaken) } else { Ok(next) }
+            }
+            Err(Obstacle::NoStore) if is_forced && voters.len() > 1 => {
+                let next = without(voters, leaving);
+                let live = next.iter().filter(|store| self.view.is_live(**store)).count();
+                if live * 2 > next.len() { Ok(next) } else { Err(Obstacle::VoterUnreachable) }
+            }
+            Err(obstacle) => Err(obstacle),
+        }
+    }
+
+    /// Exchanges the one voter that improves the fit most.
+    fn improve(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
+        let best_without = |leaving: StoreId| {
+            self.candidates(voters).map(|store| self.fit(&replaced(voters, leaving, store.id))).min()
+        };
+        let options = voters.iter().filter_map(|leaving| {
+            Some((best_without(*leaving)?, self.range.leader == Some(*leaving), !self.fullness(*leaving), *leaving))
+        });
+        let Some((.., leaving)) = options.min().filter(|(fit, ..)| *fit < self.fit(voters)) else {
+            return Err(Obstacle::NoStore);
+        };
+        if voters.iter().any(|store| !self.view.is_live(*store)) {
+            return Err(Obstacle::VoterUnreachable);
+        }
+        let store = self.choose(voters, &[], |store| self.fit(&replaced(voters, leaving, store)))?;
+        Ok(replaced(voters, leaving, store))
+    }
+
+    /// Returns at most `limit` of the learners that are of use and that `voters` does not promote.
+    fn learners_to_keep(&self, voters: &[StoreId], limit: usize) -> StoreList {
+        let initializing = &self.range.details().initializing;
+        let mut learners = self.range.learners();
+        learners.retain(|learner| {
+            let store = self.store(*learner);
+            let is_stuck = store.state == StoreState::Full && initializing.contains(learner);
+            let is_admitted = self.rules.policy.admits(&store.location.locality);
+            !voters.contains(learner) && !store.is_leaving() && !is_stuck && is_admitted
+        });
+        while learners.len() > limit {
+            let worst = learners.iter().copied().min_by_key(|learner| {
+                (self.non_voter_fit(voters, &without(&learners, *learner)).violations, !initializing.contains(learner))
+            });
+            learners.retain(|learner| Some(*learner) != worst);
+        }
+        learners
+    }
+
+    fn next_learners(&self, voters: &[StoreId], learners: &[StoreId]) -> Result<StoreList, Obstacle> {
+        let wanted = self.rules.non_voters();
+        let useful = self.learners_to_keep(voters, usize::MAX);
+        if useful.len() < learners.len() {
+            return Ok(useful);
+        }
+        if learners.len() > wanted {
+            let details = self.range.details();
+            let grace = if details.initializing.is_empty() { LEARNER_GRACE } else { INITIALIZING_LEARNER_GRACE };
+            let is_recent = details.learners_changed_at.is_some_and(|at| self.cx.now - at < grace);
+            return if is_recent { Err(Obstacle::LearnerGrace) } else { Ok(self.learners_to_keep(voters, wanted)) };
+        }
+        let current = self.non_voter_fit(voters, learners);
+        if learners.len() == wanted && current.violations == 0 {
+            return Err(Obstacle::NoStore);
+        }
+        let kept = self.learners_to_keep(voters, wanted.saturating_sub(1));
+        let holders: StoreList = self.range.stores().collect();
+        let next = with(&kept, self.choose(&holders, &[], |store| self.non_voter_fit(voters, &with(&kept, store)))?);
+        let helps = next.len() > learners.len() || self.non_voter_fit(voters, &next).violations < current.violations;
+        if helps { Ok(next) } else { Err(Obstacle::NoStore) }
+    }
+
+    /// Returns the stores that can take a replica of the range, other than those in `excluded`.
+    fn candidates(&self, excluded: &[StoreId]) -> impl Iterator<Item = &Store> + Clone {
+        self.view.stores.iter().filter(move |store| {
+            // A slow replica is better than none.
+            let is_usable = match self.priority {
+                Priority::Balance => store.takes_its_share(),
+                Priority::Repair | Priority::Urgent => matches!(store.state, StoreState::Up | StoreState::Slow),
+            };
+            is_usable && !excluded.contains(&store.id) && self.rules.policy.admits(&store.location.locality)
+        })
+    }
+
+    /// Chooses the store for one more replica: the one with the lowest rating, and among those the least full. `added`
+    /// are the stores that this operator has chosen already.
+    fn choose<R: Ord>(
+        &self,
+        excluded: &[StoreId],
+        added: &[StoreId],
+        rate: impl Fn(StoreId) -> R,
+    ) -> Result<StoreId, Obstacle> {
+        let candidates = self.candidates(excluded);
+        let best = candidates.clone().map(|store| rate(store.id)).min().ok_or(Obstacle::NoStore)?;
+        let receivers: StoreList = added.iter().copied().filter(|store| !self.range.is_on(*store)).collect();
+        let may_send = can_send(self.cx, self.range, receivers.len() + 1, self.priority);
+        let affordable = candidates.filter(|store| {
+            self.range.is_on(store.id)
+                || (may_send && can_receive(self.cx, self.range, store.id, &receivers, self.priority))
+        });
+        // An existing learner needs no snapshot. If it keeps failing to catch up, every other attempt avoids it.
+        let prefers_learner = self.cx.history.failures(self.slot).is_multiple_of(2);
+        let ranked = affordable.map(|store| {
+            let preference = (self.range.is_on(store.id) != prefers_learner, !store.takes_its_share());
+            (rate(store.id), preference, self.fullness(store.id), self.cx.tiebreak(self.slot, store.id), store.id)
+        });
+        let choice = ranked.min().filter(|(rating, ..)| *rating == best || self.priority == Priority::Urgent);
+        choice.map(|(.., store)| store).ok_or(Obstacle::SnapshotBudget)
+    }
+}

@@ -1,0 +1,207 @@
+//! The driver's view of the cluster: stores, ranges, policies, and sums over the ranges of each store.
+//!
+//! The view is built from reports and may be out of date. That is safe, because a range rejects a split or a replica
+//! change that is based on an old descriptor. Ranges change only through [`View::update`], which keeps the sums in step
+//! and remembers the range for the next round.
+
+mod policies;
+mod range;
+mod stores;
+mod tallies;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use flotilla_types::{RangeDescriptor, RangeId, RangeLoad, RangeReport, StoreId};
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+
+use self::policies::Policies;
+pub(crate) use self::range::{Intent, PolicyId, Range, Slot, StoreList};
+pub(crate) use self::stores::{FailoverUnit, Store, Stores};
+use self::tallies::Listing;
+pub(crate) use self::tallies::{Counters, RangeSet, Tallies, failover_target};
+use crate::layout::Rules;
+use crate::topology::Location;
+use crate::{Member, PolicySet};
+
+/// The locations of a short list of stores.
+pub(crate) type Locations<'a> = SmallVec<[&'a Location; 5]>;
+
+/// Everything that the driver knows about the cluster.
+#[derive(Debug)]
+pub(crate) struct View {
+    pub(crate) stores: Stores,
+    pub(crate) policies: Policies,
+    pub(crate) tallies: Tallies,
+    ranges: Vec<Range>,
+    slots: FxHashMap<RangeId, Slot>,
+    /// The ranges that changed since they were last examined.
+    changed: BTreeSet<Slot>,
+}
+
+impl Default for View {
+    fn default() -> Self {
+        Self {
+            stores: Stores::default(),
+            policies: Policies::new(PolicySet::default(), &[]),
+            tallies: Tallies::default(),
+            ranges: Vec::new(),
+            slots: FxHashMap::default(),
+            changed: BTreeSet::new(),
+        }
+    }
+}
+
+impl View {
+    pub(crate) fn range(&self, slot: Slot) -> &Range {
+        &self.ranges[slot.0 as usize]
+    }
+
+    pub(crate) fn ranges(&self) -> &[Range] {
+        &self.ranges
+    }
+
+    pub(crate) fn slot(&self, range: RangeId) -> Option<Slot> {
+        self.slots.get(&range).copied()
+    }
+
+    pub(crate) fn rules(&self, range: &Range) -> &Rules {
+        self.policies.get(range.policy)
+    }
+
+    pub(crate) fn locate<'a>(&self, stores: impl IntoIterator<Item = &'a StoreId>) -> Locations<'_> {
+        stores.into_iter().map(|store| &self.stores.get(*store).location).collect()
+    }
+
+    pub(crate) fn is_live(&self, store: StoreId) -> bool {
+        self.stores.get(store).state.is_live()
+    }
+
+    /// Returns the range's leader, unless it is unknown or its store has failed.
+    pub(crate) fn live_leader(&self, range: &Range) -> Option<StoreId> {
+        range.leader.filter(|leader| self.is_live(*leader))
+    }
+
+    /// Returns whether the range's healthy replicas on live stores are a quorum.
+    pub(crate) fn has_quorum(&self, range: &Range) -> bool {
+        range.descriptor.is_quorum(|replica| self.is_live(replica.store) && !range.is_unhealthy_on(replica.store))
+    }
+
+    /// Iterates over the ranges in `set` that have the given policy, or over all of them. `random` selects the first.
+    pub(crate) fn sample<'a>(
+        &'a self,
+        set: &'a RangeSet,
+        policy: Option<PolicyId>,
+        random: u64,
+    ) -> impl Iterator<Item = (Slot, &'a Range)> {
+        let pivot = Slot((random % self.ranges.len().max(1) as u64) as u32);
+        let pivot_policy = self.ranges.get(pivot.0 as usize).map_or(PolicyId::DEFAULT, |range| range.policy);
+        set.cycle(policy, (pivot_policy, pivot)).map(|slot| (slot, self.range(slot)))
+    }
+
+    /// Returns a range that changed since it was last returned.
+    pub(crate) fn pop_changed(&mut self) -> Option<Slot> {
+        self.changed.pop_first()
+    }
+
+    pub(crate) fn has_changes(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// Changes a range.
+    pub(crate) fn update(&mut self, slot: Slot, change: impl FnOnce(&mut Range)) {
+        let range = &mut self.ranges[slot.0 as usize];
+        let before = Listing::of(range);
+        self.tallies.count(&self.stores, range, -1);
+        change(range);
+        self.tallies.count(&self.stores, range, 1);
+        let after = Listing::of(range);
+        if before != after {
+            self.tallies.unlist(slot, &before);
+            self.tallies.list(slot, &after);
+        }
+        self.changed.insert(slot);
+    }
+
+    /// Adds a range, or adopts its descriptor if it is newer than the known one.
+    pub(crate) fn learn(&mut self, descriptor: RangeDescriptor, now: Duration) -> Slot {
+        if let Some(slot) = self.slot(descriptor.range) {
+            if descriptor.generation > self.range(slot).descriptor.generation {
+                self.update(slot, |range| range.learn(descriptor, now));
+            }
+            return slot;
+        }
+        let (slot, policy) = (Slot(self.ranges.len() as u32), self.policies.at(&descriptor.span.start));
+        self.slots.insert(descriptor.range, slot);
+        let range = Range::new(descriptor, policy, now);
+        self.tallies.count(&self.stores, &range, 1);
+        self.tallies.list(slot, &Listing::of(&range));
+        self.ranges.push(range);
+        self.changed.insert(slot);
+        slot
+    }
+
+    /// Records a split. Until the halves report, each is assumed to have the leader and half of the size and load.
+    pub(crate) fn learn_split(&mut self, left: RangeDescriptor, right: RangeDescriptor, now: Duration) {
+        let parent = self.slot(left.range).filter(|slot| self.range(*slot).descriptor.generation < left.generation);
+        let is_new = self.slot(right.range).is_none();
+        let (_, child) = (self.learn(left, now), self.learn(right, now));
+        let Some(parent) = parent else { return };
+        self.update(parent, |range| {
+            range.size_bytes /= 2;
+            range.load =
+                RangeLoad { requests: range.load.requests / 2.0, written_bytes: range.load.written_bytes / 2.0 };
+        });
+        if is_new {
+            let Range { leader, size_bytes, load, ref successors, .. } = *self.range(parent);
+            let successors = successors.clone();
+            self.update(child, |range| {
+                (range.size_bytes, range.load, range.successors) = (size_bytes, load, successors);
+                range.leader = leader.filter(|leader| range.is_on(*leader));
+            });
+        }
+    }
+
+    pub(crate) fn apply_report(&mut self, store: StoreId, report: RangeReport, now: Duration) -> Slot {
+        let slot = self.slot(report.descriptor.range).unwrap_or_else(|| self.learn(report.descriptor.clone(), now));
+        self.update(slot, |range| range.apply_report(store, report, now));
+        slot
+    }
+
+    /// Applies new members and policies. Takes time in proportion to the number of ranges if the policies changed, or
+    /// the location of a store that has replicas.
+    pub(crate) fn configure(&mut self, members: &[Member], policies: PolicySet) {
+        let moved = self.stores.set_members(members);
+        let is_used = |store: &StoreId| {
+            let tally = self.tallies.get(*store);
+            tally.actual.replicas > 0 || tally.planned.replicas > 0
+        };
+        let mut recount = moved.iter().any(is_used);
+        if policies == *self.policies.set() {
+            self.resolve_policies();
+        } else {
+            self.policies = Policies::new(policies, &usable_locations(&self.stores));
+            for range in &mut self.ranges {
+                let policy = self.policies.at(&range.descriptor.span.start);
+                recount |= std::mem::replace(&mut range.policy, policy) != policy;
+            }
+        }
+        if recount {
+            self.tallies = Tallies::default();
+            for (range, slot) in self.ranges.iter().zip(0..) {
+                self.tallies.count(&self.stores, range, 1);
+                self.tallies.list(Slot(slot), &Listing::of(range));
+            }
+        }
+    }
+
+    /// Derives the rules of the policies again, after the set of usable stores may have changed.
+    pub(crate) fn resolve_policies(&mut self) {
+        self.policies.resolve(&usable_locations(&self.stores));
+    }
+}
+
+fn usable_locations(stores: &Stores) -> Vec<&Location> {
+    stores.iter().filter(|store| !store.is_leaving()).map(|store| &store.location).collect()
+}

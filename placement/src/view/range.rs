@@ -1,0 +1,236 @@
+//! What the driver knows about one range.
+
+use std::time::Duration;
+
+use flotilla_types::{
+    ConfTarget, RangeDescriptor, RangeLoad, RangeReport, ReplicaId, ReplicaKind, SplitAdvice, StoreId, Term,
+};
+use smallvec::SmallVec;
+
+/// A short list of stores, such as the voters of a range.
+pub(crate) type StoreList = SmallVec<[StoreId; 5]>;
+
+/// The position of a range in the view. Ranges are never removed, so it does not change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+pub(crate) struct Slot(pub(crate) u32);
+
+/// The position of a policy in the view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct PolicyId(pub(crate) u32);
+
+impl PolicyId {
+    pub(crate) const SYSTEM: Self = Self(0);
+    pub(crate) const DEFAULT: Self = Self(1);
+
+    pub(crate) fn belongs_to_span(self) -> bool {
+        self > Self::DEFAULT
+    }
+}
+
+/// The newest known state of a range.
+#[derive(Debug)]
+pub(crate) struct Range {
+    pub(crate) descriptor: RangeDescriptor,
+    pub(crate) policy: PolicyId,
+    /// The last known leader. Its store may have failed since.
+    pub(crate) leader: Option<StoreId>,
+    term: Term,
+    pub(crate) size_bytes: u64,
+    pub(crate) load: RangeLoad,
+    pub(crate) successors: SmallVec<[StoreId; 2]>,
+    /// Absent while it would be empty, which keeps a million idle ranges small.
+    details: Option<Box<Details>>,
+}
+
+/// The state that only busy, changing or unhealthy ranges have.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Details {
+    /// Requests per second by the store of the gateway.
+    pub(crate) gateways: Vec<(StoreId, f32)>,
+    pub(crate) lagging: Vec<StoreId>,
+    /// The learners that have not yet been seen to catch up. Each is presumed to be receiving a snapshot.
+    pub(crate) initializing: Vec<StoreId>,
+    /// When the descriptor last changed or a learner last caught up. Set only while the range has learners.
+    pub(crate) learners_changed_at: Option<Duration>,
+    /// The replicas that some store reports as quarantined or diverged.
+    pub(crate) unhealthy: Vec<ReplicaId>,
+    pub(crate) split: Option<SplitAdvice>,
+    /// Set while an operator is running.
+    pub(crate) intent: Option<Intent>,
+}
+
+static NO_DETAILS: Details = Details::EMPTY;
+
+impl Details {
+    const EMPTY: Self = Self {
+        gateways: Vec::new(),
+        lagging: Vec::new(),
+        initializing: Vec::new(),
+        learners_changed_at: None,
+        unhealthy: Vec::new(),
+        split: None,
+        intent: None,
+    };
+}
+
+/// What a running operator will have changed when it is done.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub(crate) struct Intent {
+    pub(crate) replicas: Option<ConfTarget>,
+    pub(crate) leader: Option<StoreId>,
+    pub(crate) successors: Option<Vec<StoreId>>,
+}
+
+impl Range {
+    pub(super) fn new(mut descriptor: RangeDescriptor, policy: PolicyId, now: Duration) -> Self {
+        detach_keys(&mut descriptor);
+        let mut range = Self {
+            descriptor,
+            policy,
+            leader: None,
+            term: Term(0),
+            size_bytes: 0,
+            load: RangeLoad::default(),
+            successors: SmallVec::new(),
+            details: None,
+        };
+        range.track_learners(&[], now);
+        range
+    }
+
+    pub(crate) fn details(&self) -> &Details {
+        self.details.as_deref().unwrap_or(&NO_DETAILS)
+    }
+
+    pub(crate) fn edit_details(&mut self, edit: impl FnOnce(&mut Details)) {
+        let mut details = self.details.take().map_or(Details::EMPTY, |details| *details);
+        edit(&mut details);
+        self.details = (details != NO_DETAILS).then(|| Box::new(details));
+    }
+
+    /// Returns the stores of all replicas.
+    pub(crate) fn stores(&self) -> impl Iterator<Item = StoreId> {
+        self.descriptor.replicas.iter().map(|replica| replica.store)
+    }
+
+    /// Returns the stores of the voters, in the incoming configuration if the range is in a joint one.
+    pub(crate) fn voters(&self) -> StoreList {
+        self.descriptor.voters_incoming().map(|voter| voter.store).collect()
+    }
+
+    pub(crate) fn learners(&self) -> StoreList {
+        let learners = self.descriptor.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Learner);
+        learners.map(|learner| learner.store).collect()
+    }
+
+    pub(crate) fn is_on(&self, store: StoreId) -> bool {
+        self.descriptor.on_store(store).is_some()
+    }
+
+    pub(crate) fn is_unhealthy_on(&self, store: StoreId) -> bool {
+        let unhealthy = &self.details().unhealthy;
+        !unhealthy.is_empty() && self.descriptor.on_store(store).is_some_and(|found| unhealthy.contains(&found.replica))
+    }
+
+    pub(crate) fn has_operator(&self) -> bool {
+        self.details().intent.is_some()
+    }
+
+    /// Returns whether the range has exactly the replicas of `target`.
+    pub(crate) fn has_replicas(&self, target: &ConfTarget) -> bool {
+        let same = |a: &[StoreId], b: &[StoreId]| a.len() == b.len() && a.iter().all(|store| b.contains(store));
+        !self.descriptor.is_joint() && same(&self.voters(), &target.voters) && same(&self.learners(), &target.learners)
+    }
+
+    /// Returns the leader that the range will have when its operator is done.
+    pub(crate) fn planned_leader(&self) -> Option<StoreId> {
+        let Some(intent) = &self.details().intent else { return self.leader };
+        match (intent.leader, &intent.replicas) {
+            (Some(leader), _) => Some(leader),
+            // A leader that is being removed hands over to its first successor that stays.
+            (None, Some(target)) if self.leader.is_some_and(|leader| !target.voters.contains(&leader)) => {
+                let order = self.descriptor.election_order(&self.successors);
+                order.iter().chain(&target.voters).copied().find(|store| target.voters.contains(store))
+            }
+            (None, _) => self.leader,
+        }
+    }
+
+    /// Returns the bytes per second that the leader sends to the other replicas.
+    pub(crate) fn outgoing_bytes(&self) -> f64 {
+        f64::from(self.load.written_bytes) * (self.descriptor.replicas.len() - 1) as f64
+    }
+
+    /// Adopts `descriptor` if it is newer.
+    pub(super) fn learn(&mut self, mut descriptor: RangeDescriptor, now: Duration) {
+        if descriptor.generation <= self.descriptor.generation {
+            return;
+        }
+        if descriptor.span == self.descriptor.span {
+            descriptor.span = self.descriptor.span.clone();
+        } else {
+            detach_keys(&mut descriptor);
+            self.edit_details(|details| details.split = None);
+        }
+        let before: StoreList = self.stores().collect();
+        self.leader = self.planned_leader().filter(|_| self.is_losing_leader(&descriptor)).or(self.leader);
+        self.descriptor = descriptor;
+        self.leader = self.leader.filter(|leader| self.is_on(*leader));
+        self.track_learners(&before, now);
+    }
+
+    /// Returns whether the leader is no longer a voter in `next`, so that another replica must lead by now.
+    fn is_losing_leader(&self, next: &RangeDescriptor) -> bool {
+        self.leader.is_some_and(|leader| next.voters_incoming().all(|voter| voter.store != leader))
+    }
+
+    fn track_learners(&mut self, known_stores: &[StoreId], now: Duration) {
+        let learners = self.learners();
+        self.edit_details(|details| {
+            details.initializing.retain(|store| learners.contains(store));
+            details.initializing.extend(learners.iter().filter(|store| !known_stores.contains(store)));
+            details.learners_changed_at = (!learners.is_empty()).then_some(now);
+        });
+    }
+
+    /// Applies a report from `store`, unless it is older than what is known.
+    pub(super) fn apply_report(&mut self, store: StoreId, report: RangeReport, now: Duration) {
+        let generation = report.descriptor.generation;
+        self.learn(report.descriptor, now);
+        if (report.term < self.term && self.leader != Some(store)) || !self.is_on(store) {
+            return;
+        }
+        (self.leader, self.term) = (Some(store), report.term);
+        if generation < self.descriptor.generation {
+            return;
+        }
+        self.size_bytes = report.size_bytes.unwrap_or(self.size_bytes);
+        self.load = report.load.unwrap_or(self.load);
+        self.successors = report.successors.into_iter().collect();
+        self.edit_details(|details| {
+            if report.load.is_some() {
+                details.gateways = report.gateways;
+            }
+            if details.initializing.iter().any(|learner| !report.lagging.contains(learner)) {
+                details.initializing.retain(|learner| report.lagging.contains(learner));
+                details.learners_changed_at = Some(now);
+            }
+            details.lagging = report.lagging;
+            details.split = report.split;
+        });
+    }
+
+    /// Records a completed leadership transfer. Reports of the previous leader that are still in flight have a lower
+    /// term, and do not reverse it.
+    pub(crate) fn transferred_to(&mut self, store: StoreId) {
+        if self.leader != Some(store) && self.is_on(store) {
+            (self.leader, self.term) = (Some(store), self.term.next());
+        }
+    }
+}
+
+/// Copies the keys, which may be slices of a large network message.
+fn detach_keys(descriptor: &mut RangeDescriptor) {
+    descriptor.span.start = descriptor.span.start.detached();
+    descriptor.span.end = descriptor.span.end.detached();
+}
