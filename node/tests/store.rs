@@ -18,7 +18,9 @@ use flotilla_storage::engine::{Engine as _, Reader as _, WriteBatch};
 use flotilla_storage::keys;
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::rocks::RocksEngine;
-use flotilla_types::{ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, StoreId};
+use flotilla_types::{
+    ClusterId, KeySpan, Protections, RangeError, RangeId, RangeSettings, ReplicaId, ReportCursor, SplitAdvice, StoreId,
+};
 
 use crate::world::{self, Cluster, config, put, start, store_dir};
 
@@ -41,6 +43,44 @@ async fn acknowledged_writes_survive_restarts() {
         world::close(store).await;
         let after = handle.request(world::get_request("k1")).await;
         assert!(matches!(after, Err(RangeError::StoreNotServing { .. })), "a handle may outlive its store: {after:?}");
+    }
+}
+
+#[tokio::test]
+async fn store_reports_split_keys_and_gateways_before_and_after_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(store_dir(dir.path(), CLUSTER, &[1], 1));
+    let mut cursor = ReportCursor::default();
+    // In the first run all data is in memtables, and in the second all of it is in SSTs.
+    for writes in [70, 0] {
+        let (store, handle) = start(dir.path()).await;
+        for number in 0..writes {
+            world::write(&handle, put(&format!("k{number:02}"), &"v".repeat(4096))).await;
+        }
+        handle.apply_settings(RangeSettings { range_max_bytes: 256 << 10, ..RangeSettings::DEFAULT });
+        let poll = async {
+            loop {
+                let _ = handle.request_from(StoreId(9), world::get_request("k00")).await;
+                let changes = handle.range_changes(cursor).await.unwrap();
+                cursor = changes.cursor;
+                let mut reports = changes.ranges.into_iter().filter(|report| report.split.is_some());
+                if let Some(report) = reports.find(|report| report.gateways.iter().any(|from| from.0 == StoreId(9))) {
+                    return report;
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        let report = tokio::time::timeout(Duration::from_secs(60), poll).await.unwrap();
+        assert_eq!(report.split, Some(SplitAdvice::Size(vec![flotilla_types::keys::user(b"k35")])));
+        assert!((280 << 10..300 << 10).contains(&report.size_bytes.unwrap()), "{report:?}");
+        assert_eq!(handle.inspect_range(world::USER).await.unwrap().size_bytes, report.size_bytes);
+
+        let health = handle.health();
+        assert!(health.cpus > 0 && (1..=health.capacity_bytes).contains(&health.available_bytes), "{health:?}");
+        assert!(health.log_sync > Duration::ZERO && !health.declines_leadership, "{health:?}");
+        handle.drain(Duration::ZERO).await;
+        assert!(handle.health().declines_leadership);
+        world::close(store).await;
     }
 }
 

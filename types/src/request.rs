@@ -471,8 +471,8 @@ fn covering_span<'a>(keys: impl Iterator<Item = &'a Key> + Clone) -> Option<KeyS
 }
 
 impl RangeRequest {
-    /// Estimates the memory that the request occupies, in bytes. Keys are small and limited at admission, so only values
-    /// are measured.
+    /// Estimates the memory that the request occupies, in bytes. Keys are small and limited at admission, so only
+    /// values are measured.
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         let values = match &self.command {

@@ -706,8 +706,8 @@ impl RaftStore {
     }
 
     /// Answers a poll of the placement driver: returns one page of the ranges that this store leads and that changed
-    /// after `cursor`. `mono` is the monotonic time. The call wakes no range, and its cost does not depend on the number
-    /// of idle ranges.
+    /// after `cursor`. `mono` is the monotonic time. The call wakes no range, and its cost does not depend on the
+    /// number of idle ranges.
     pub fn range_changes(&mut self, cursor: ReportCursor, mono: Duration) -> RangeChanges {
         self.reporter.update_if_due(&mut self.replicas, mono);
         RangeChanges { unhealthy: self.unhealthy_replicas(), ..self.reporter.changes(cursor, &self.replicas) }

@@ -34,8 +34,8 @@ pub struct RangeStatus {
     pub asleep: bool,
     /// Reads at or below this timestamp are rejected. Zero if the threshold has never been raised.
     pub gc_threshold: Timestamp,
-    /// The estimated size of the range's MVCC versions before compression, in bytes. Only a leader measures it, so it is
-    /// `None` on a replica that has not led since the last restart, split or snapshot.
+    /// The estimated size of the range's MVCC versions before compression, in bytes. Only a leader measures it, so it
+    /// is `None` on a replica that has not led since the last restart, split or snapshot.
     pub size_bytes: Option<u64>,
     /// The applied successor list. See [`RangeDescriptor::election_order`].
     pub successors: Vec<StoreId>,
