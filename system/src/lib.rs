@@ -6,6 +6,9 @@
 //! - [`events`] is the event log.
 //! - [`jobs`] runs long operations that survive the failure of a node.
 //! - [`nodes`] stores the lifecycle stage of each node.
+//! - [`policies`] stores the placement policies.
+//! - [`placement`] runs the placement driver and executes its actions.
+//! - [`RangeIds`] allocates range IDs.
 //!
 //! # Invariants
 //!
@@ -21,7 +24,11 @@ mod error;
 pub mod events;
 pub mod jobs;
 pub mod nodes;
+pub mod placement;
+pub mod policies;
+mod range_ids;
 pub mod records;
 pub mod settings;
 
 pub use error::SystemError;
+pub use range_ids::RangeIds;

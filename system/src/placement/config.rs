@@ -1,0 +1,32 @@
+//! Reads the driver's configuration from the system keyspace.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_placement::{Config, Member, Membership};
+use flotilla_types::{Locality, StoreId};
+
+use super::Host;
+use crate::{SystemError, nodes, policies, settings};
+
+/// Reads the members, the policies and the settings. They are independent, so they need not come from one snapshot.
+pub(super) async fn read(host: &dyn Host, router: &Router, deadline: Duration) -> Result<Config, SystemError> {
+    let members = members(host, router, deadline).await?;
+    let policies = policies::read(router, deadline).await?;
+    Ok(Config { members, policies, settings: settings::read(router, deadline).await?.placement() })
+}
+
+/// Reads the members, ordered by store id.
+pub(super) async fn members(host: &dyn Host, router: &Router, deadline: Duration) -> Result<Vec<Member>, SystemError> {
+    let memberships = nodes::read(router, deadline).await?;
+    // The host may have forgotten a removed store, while descriptors still name it.
+    let removed = memberships.iter().filter(|(_, membership)| **membership == Membership::Removed);
+    let mut localities: BTreeMap<StoreId, Locality> = removed.map(|(store, _)| (*store, Locality::default())).collect();
+    localities.extend(host.members());
+    let member = |(store, locality)| {
+        let membership = memberships.get(&store).copied().unwrap_or_default();
+        Member { store, locality, membership }
+    };
+    Ok(localities.into_iter().map(member).collect())
+}

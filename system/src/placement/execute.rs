@@ -1,0 +1,113 @@
+//! Executes the driver's requests. Each function returns the one event that responds to its request.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_kv::{KvError, Router};
+use flotilla_placement::{Command, CommandError, Event, OperatorId};
+use flotilla_types::{Admin, Key, KeySpan, RangeDescriptor, RangeId, ReportCursor, StoreId};
+
+use super::{Host, until};
+use crate::RangeIds;
+
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// A command is one Raft proposal. It does not wait for a snapshot: the range responds at once that it must be retried.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for reading all addressing records.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the driver's requests need. Cloning is cheap.
+#[derive(Clone)]
+pub(super) struct Executor {
+    pub(super) host: Arc<dyn Host>,
+    pub(super) router: Router,
+    pub(super) ids: Arc<RangeIds>,
+}
+
+impl Executor {
+    pub(super) fn now(&self) -> Duration {
+        self.router.clock().mono()
+    }
+
+    pub(super) async fn read_descriptors(self) -> Event {
+        let read = self.router.ranges(&KeySpan::ALL, self.now() + SCAN_TIMEOUT).await;
+        Event::Descriptors(read.inspect_err(|error| tracing::info!(%error, "cannot list the ranges")).ok())
+    }
+
+    pub(super) async fn poll(self, store: StoreId, cursor: ReportCursor) -> Event {
+        let response = until(&self.router, self.now() + POLL_TIMEOUT, self.host.poll(store, cursor)).await;
+        match response.unwrap_or_else(|| Err(format!("no response within {POLL_TIMEOUT:?}"))) {
+            Ok(report) => {
+                self.learn_root(report.changes.ranges.iter().map(|range| &range.descriptor));
+                Event::Report(Box::new(report))
+            }
+            Err(error) => {
+                tracing::debug!(%store, error, "cannot poll store");
+                Event::PollFailed(store)
+            }
+        }
+    }
+
+    pub(super) async fn send(self, operator: OperatorId, range: RangeId, start: Key, command: Command) -> Event {
+        let deadline = self.now() + COMMAND_TIMEOUT;
+        let result = match self.admin(command, deadline).await {
+            Ok(admin) => self.router.send_admin(range, &start, admin, deadline).await.map_err(command_error),
+            Err(error) => Err(CommandError::Retry(format!("cannot allocate a range id: {error}"))),
+        };
+        match &result {
+            Ok(descriptors) => self.learn_root(descriptors),
+            Err(CommandError::Stale(current)) => self.learn_root([&**current]),
+            Err(error) => tracing::debug!(%range, ?error, "placement command did not succeed"),
+        }
+        Event::Response { operator, result }
+    }
+
+    /// Converts a command. Every attempt of a split gets a new id, because an earlier attempt may have used its own.
+    async fn admin(&self, command: Command, deadline: Duration) -> Result<Admin, KvError> {
+        Ok(match command {
+            Command::ChangeReplicas { generation, target } => Admin::ChangeReplicas { generation, target },
+            Command::TransferLeader(to) => Admin::TransferLeader { to },
+            Command::SetSuccessors(stores) => Admin::SetSuccessors { stores },
+            Command::Split { generation, key } => {
+                let next = until(&self.router, deadline, self.ids.next(&self.router, deadline)).await;
+                let timed_out = || KvError::DeadlineExceeded { message: "the system range is slow".to_owned() };
+                Admin::Split { generation, key, right: next.ok_or_else(timed_out)?? }
+            }
+        })
+    }
+
+    fn learn_root<'a>(&self, descriptors: impl IntoIterator<Item = &'a RangeDescriptor>) {
+        if let Some(root) = descriptors.into_iter().find(|descriptor| descriptor.range == RangeId::META1) {
+            self.host.learn_root(root.clone());
+        }
+    }
+}
+
+/// Tells the driver how to proceed after a failed command. Repeating a command is always safe, so an error that is not
+/// known to be permanent is retried until the operator times out.
+fn command_error(error: KvError) -> CommandError {
+    match error {
+        KvError::GenerationMismatch { current } => CommandError::Stale(current),
+        KvError::Invalid { .. } | KvError::Diverged { .. } | KvError::NoSuchRange { .. } => {
+            CommandError::Rejected(error.to_string())
+        }
+        // The name of the queue says what the range waits for, and appears in `flotilla placement status`.
+        KvError::Overloaded { queue, .. } => CommandError::Retry(queue.into_owned()),
+        _ => CommandError::Retry(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_permanent_errors_reject_a_command() {
+        let is_retried = |error| matches!(command_error(error), CommandError::Retry(_));
+        assert!(is_retried(KvError::Ambiguous { message: String::new() }), "the command may have been applied");
+        assert!(is_retried(KvError::Unavailable { range: None, message: String::new() }));
+        assert!(is_retried(KvError::Overloaded { queue: "q".into(), retry_after: Duration::ZERO }));
+        assert!(!is_retried(KvError::Invalid { message: String::new() }));
+        assert!(!is_retried(KvError::Diverged { range: RangeId(7) }));
+    }
+}

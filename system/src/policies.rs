@@ -1,0 +1,158 @@
+//! Stores the cluster's placement policies.
+//!
+//! All policies are one record, because their spans must be checked against each other and the driver reads them
+//! together. A policy is checked against the members when it is set. If the cluster changes later so that a policy can
+//! no longer be satisfied, the policy stays, and the driver reports it.
+
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_placement::{Member, Policy, PolicyError, PolicySet};
+use flotilla_types::{Key, KeySpan};
+use thiserror::Error;
+
+use crate::events::{Event, EventLog};
+use crate::{SystemError, records};
+
+/// Maximum size of the record, which the driver reads every few seconds. Enough for about 2,000 typical policies.
+const RECORD_BYTES_MAX: usize = 512 << 10;
+
+/// A policy was not set.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SetError {
+    /// The policy or its span is not acceptable. The caller must change it, or change the cluster first.
+    #[error("the policy was rejected: {0}")]
+    Rejected(#[from] PolicyError),
+    /// The record could not be read or written.
+    #[error(transparent)]
+    Record(#[from] SystemError),
+}
+
+fn key() -> Key {
+    records::key("policies", &[])
+}
+
+/// Reads all policies. This writes nothing and does not wake the system range.
+///
+/// # Errors
+/// Fails if the system range is unavailable or the record is corrupt.
+pub async fn read(router: &Router, deadline: Duration) -> Result<PolicySet, SystemError> {
+    Ok(records::get(router, &key(), deadline).await?.unwrap_or_default())
+}
+
+/// Sets the policy of `span`, or the default policy if that is `None`, to the result of applying `change` to the policy
+/// that applies to the span now. Returns the new policy, and warnings about it.
+///
+/// The result is a copy: later changes of an enclosing policy do not affect it. `change` may be called several times.
+///
+/// # Errors
+/// See [`SetError`]. The call can be repeated after an ambiguous error.
+pub async fn set(
+    router: &Router,
+    events: &EventLog,
+    members: &[Member],
+    span: Option<&KeySpan>,
+    change: impl Fn(&mut Policy) + Sync,
+    deadline: Duration,
+) -> Result<(Policy, Vec<String>), SetError> {
+    let change = &change;
+    let outcome = records::transact(router, deadline, |txn| async move {
+        let before: PolicySet = txn.get_for_update(&key()).await?.unwrap_or_default();
+        let mut after = before.clone();
+        let outcome = apply(&mut after, members, span, change);
+        if let Ok((policy, _)) = &outcome
+            && after != before
+        {
+            txn.put(&key(), &after).await?;
+            let subject = span.map_or_else(|| "the default policy".to_owned(), |span| format!("the policy of {span}"));
+            let json = records::encode(policy)?;
+            let message = format!("{subject} was set to {}", String::from_utf8_lossy(&json));
+            events.append(&txn, Event::new("policy.set", message)).await?;
+        }
+        Ok(outcome)
+    });
+    Ok(outcome.await??)
+}
+
+/// Changes one policy in `set`, as described at [`set`]. After an error, `set` must be discarded.
+fn apply(
+    set: &mut PolicySet,
+    members: &[Member],
+    span: Option<&KeySpan>,
+    change: impl Fn(&mut Policy),
+) -> Result<(Policy, Vec<String>), PolicyError> {
+    // A span precedes the spans that it contains, so the last match is the innermost.
+    let enclosing = span.and_then(|span| set.spans().iter().rfind(|entry| entry.span.covers(span)));
+    let mut policy = enclosing.map_or(&set.default, |entry| &entry.policy).clone();
+    change(&mut policy);
+    let warnings = policy.check(members)?;
+    match span {
+        Some(span) => set.set(span.clone(), policy.clone())?,
+        None => set.default = policy.clone(),
+    }
+    let bytes = records::encode(set).map_err(|error| PolicyError(error.to_string()))?.len();
+    if bytes > RECORD_BYTES_MAX {
+        return Err(PolicyError(format!(
+            "all policies together would take {bytes} bytes, and the limit is {RECORD_BYTES_MAX}: remove some first"
+        )));
+    }
+    Ok((policy, warnings))
+}
+
+/// Removes the policy of exactly this span, and returns whether there was one.
+///
+/// # Errors
+/// Fails if the system range is unavailable or the record is corrupt.
+pub async fn remove(
+    router: &Router,
+    events: &EventLog,
+    span: &KeySpan,
+    deadline: Duration,
+) -> Result<bool, SystemError> {
+    records::transact(router, deadline, |txn| async move {
+        let mut set: PolicySet = txn.get_for_update(&key()).await?.unwrap_or_default();
+        let removed = set.remove(span);
+        if removed {
+            txn.put(&key(), &set).await?;
+            events.append(&txn, Event::new("policy.removed", format!("the policy of {span} was removed"))).await?;
+        }
+        Ok(removed)
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_placement::Membership;
+    use flotilla_types::{Locality, StoreId, keys};
+
+    use super::*;
+
+    fn members(count: u64) -> Vec<Member> {
+        let member = |n| Member { store: StoreId(n), locality: Locality::default(), membership: Membership::Active };
+        (1..=count).map(member).collect()
+    }
+
+    fn prefix(prefix: &[u8]) -> KeySpan {
+        KeySpan { start: keys::user(prefix), end: keys::user(prefix).prefix_end() }
+    }
+
+    #[test]
+    fn a_change_starts_from_the_innermost_enclosing_policy() {
+        let (mut set, members) = (PolicySet::default(), members(7));
+        apply(&mut set, &members, Some(&prefix(b"a")), |policy| policy.replicas = 5).unwrap();
+        apply(&mut set, &members, Some(&prefix(b"ab")), |policy| policy.non_voters = 1).unwrap();
+        let mut current = |span: &[u8]| {
+            let (policy, _) = apply(&mut set, &members, Some(&prefix(span)), |_| {}).unwrap();
+            (policy.replicas, policy.non_voters)
+        };
+        assert_eq!([current(b"abc"), current(b"ac"), current(b"b")], [(5, 1), (5, 0), (3, 0)]);
+    }
+
+    #[test]
+    fn the_record_cannot_grow_without_bound() {
+        let huge = prefix(&vec![b'x'; RECORD_BYTES_MAX / 4]);
+        let rejected = apply(&mut PolicySet::default(), &members(3), Some(&huge), |_| {}).unwrap_err();
+        assert!(rejected.0.contains("remove some first"), "{rejected}");
+    }
+}
