@@ -21,7 +21,6 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 
 use super::Cluster;
-use super::range_worker::RangeWorker;
 use crate::store::StoreHandle;
 
 /// Timeout of one range's check. Stores can hash a few hundred MiB in this time.
@@ -45,8 +44,6 @@ pub(super) struct ConsistencyChecker {
     pub(super) cluster: Arc<Cluster>,
     pub(super) router: Router,
     pub(super) store: StoreHandle,
-    /// Used to wake the placement driver, which runs on the same node.
-    pub(super) range_worker: Arc<RangeWorker>,
     /// Interval between checks of each range, or zero for no checks. `run` keeps it equal to the cluster setting.
     pub(super) interval: Duration,
 }
@@ -275,7 +272,6 @@ impl ConsistencyChecker {
                 tracing::warn!(store = %replica.store, reason, "cannot quarantine replica; the next check will retry");
             }
         }
-        self.range_worker.placement_changed.notify_one();
     }
 
     /// Reports to every store of `range` whether its replicas have diverged, meaning that no majority agrees.

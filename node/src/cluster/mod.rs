@@ -3,15 +3,13 @@
 //! - `joining` bootstraps a cluster or joins one.
 //! - `registry` is the authoritative list of nodes, a single record in the system range. Each node caches it in its
 //!   peer directory, and rereads it periodically and when an unknown node connects.
-//! - `ids` allocates range IDs.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
 //! - `protections` polls the protected timestamps.
-//! - `driver` (replica placement) and `consistency` (replica checksums) are active only on the node that leads the
+//! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
 //!   system range.
 
 mod consistency;
 mod driver;
-mod ids;
 mod joining;
 mod protections;
 mod range_worker;
@@ -24,18 +22,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
-use flotilla_placement::CheckerConfig;
 use flotilla_proto::internal as wire;
 use flotilla_range::check::ChunkedHash;
+use flotilla_system::RangeIds;
 use flotilla_system::events::Event;
 use flotilla_system::jobs::{JobRunner, RunnerConfig};
+use flotilla_system::placement::{PlacementHandle, Runner};
 use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
+use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use self::consistency::ConsistencyChecker;
-use self::driver::Driver;
-use self::ids::RangeIds;
+use self::driver::NodeHost;
 use self::joining::rediscover_peers;
 pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 pub use self::range_worker::RangeWorker;
@@ -63,7 +62,8 @@ pub struct Cluster {
     store: StoreHandle,
     system: System,
     /// Allocator of range IDs.
-    ids: RangeIds,
+    ids: Arc<RangeIds>,
+    placement: PlacementHandle,
     /// Whether this node has recorded its current addresses in the registry since it started.
     registered: AtomicBool,
 }
@@ -71,8 +71,6 @@ pub struct Cluster {
 /// Settings of the cluster's background tasks.
 #[derive(Debug, Clone)]
 pub struct ClusterConfig {
-    /// Replication goals of the placement driver.
-    pub checker: CheckerConfig,
     /// Interval at which leaders check for MVCC garbage.
     pub gc_interval: Duration,
     /// Peer addresses from `--join`, used to find the cluster again if no known peer is reachable.
@@ -97,6 +95,9 @@ impl Cluster {
         let Contact { client_address, version, .. } = &local.contact;
         let message = format!("node {} started at {client_address}, version {version}", local.store.0);
         system.events.record(Event::new("node.started", message).with_store(local.store));
+        let (host, ids) = (Arc::new(NodeHost::new(store.clone(), Arc::clone(peers))), Arc::new(RangeIds::default()));
+        let (runner, placement) =
+            Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
         let cluster = Arc::new(Self {
             id: identity.cluster,
             local,
@@ -104,7 +105,8 @@ impl Cluster {
             peers: Arc::clone(peers),
             store: store.clone(),
             system: system.clone(),
-            ids: RangeIds::default(),
+            ids,
+            placement,
             registered: AtomicBool::new(false),
         });
         peers.set_join_handler(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
@@ -113,20 +115,11 @@ impl Cluster {
         tasks.spawn(Arc::clone(&cluster).follow_registry());
         tasks.spawn(rediscover_peers(Arc::clone(&cluster), config.join));
         tasks.spawn(protections::poll(router.clone(), store.clone(), config.gc_interval));
-        let driver = Driver {
-            router: router.clone(),
-            store: store.clone(),
-            peers: Arc::clone(peers),
-            range_worker: Arc::clone(range_worker),
-            config: config.checker,
-            settings: system.settings(),
-        };
-        tasks.spawn(driver.run());
+        tasks.spawn(driver::run(runner, cluster.placement.clone(), Arc::clone(range_worker)));
         let checker = ConsistencyChecker {
             cluster: Arc::clone(&cluster),
             router: router.clone(),
             store: store.clone(),
-            range_worker: Arc::clone(range_worker),
             interval: Duration::ZERO,
         };
         tasks.spawn(checker.run());
@@ -139,6 +132,20 @@ impl Cluster {
     #[must_use]
     pub const fn system(&self) -> &System {
         &self.system
+    }
+
+    /// Returns the handle of this node's placement runner.
+    #[must_use]
+    pub const fn placement(&self) -> &PlacementHandle {
+        &self.placement
+    }
+
+    /// Opens a gRPC connection to the peer port of the node that hosts `store`.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable.
+    pub async fn connect(&self, store: StoreId) -> Result<Channel, Status> {
+        self.peers.channel(store).await
     }
 
     /// Returns all known nodes, each with whether it is reachable from this one.

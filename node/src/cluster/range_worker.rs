@@ -38,8 +38,8 @@ pub struct RangeWorker {
     /// Queue of pushes. `push_receiver` holds the other end until `run_pushes` takes it.
     pushes: mpsc::Sender<Push>,
     push_receiver: Mutex<Option<mpsc::Receiver<Push>>>,
-    /// Wakes the placement driver when a descriptor changed, this store became a leader, or a replica was quarantined.
-    pub(super) placement_changed: Notify,
+    /// Notified when this store publishes the system range's descriptor, as it does on becoming that range's leader.
+    pub(super) system_range_published: Notify,
     directory: Arc<Directory>,
 }
 
@@ -64,7 +64,7 @@ impl RangeWorker {
             work_added: Notify::new(),
             pushes,
             push_receiver: Mutex::new(Some(push_receiver)),
-            placement_changed: Notify::new(),
+            system_range_published: Notify::new(),
             directory,
         })
     }
@@ -128,7 +128,6 @@ impl RangeWorker {
                 self.pending().descriptors.entry(descriptor.range).or_insert(descriptor);
             }
         }
-        self.placement_changed.notify_one();
         failed
     }
 
@@ -151,8 +150,10 @@ impl RangeWorker {
 impl RangeTasks for RangeWorker {
     fn publish_descriptor(&self, descriptor: RangeDescriptor) {
         if descriptor.range == RangeId::META1 {
-            self.directory.learn_root(descriptor);
-            return self.placement_changed.notify_one();
+            return self.directory.learn_root(descriptor);
+        }
+        if descriptor.range == RangeId::SYSTEM {
+            self.system_range_published.notify_one();
         }
         self.pending().descriptors.insert(descriptor.range, descriptor);
         self.work_added.notify_one();
@@ -174,6 +175,5 @@ impl RangeTasks for RangeWorker {
         metrics::counter!("flotilla_replicas_quarantined_total").increment(1);
         self.pending().quarantined.insert(range, reason.to_owned());
         self.work_added.notify_one();
-        self.placement_changed.notify_one();
     }
 }

@@ -12,7 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::service::InterceptorLayer;
+use tonic::service::{InterceptorLayer, Routes};
 use tonic::transport::{Error, Server};
 
 use super::raft::server;
@@ -23,10 +23,11 @@ use super::{Peers, connection, handshake};
 const GRPC_QUEUE_MAX: usize = 16;
 
 /// Serves other nodes until the future is dropped. Established Raft connections stay open until [`Peers::close`].
+/// `forwarded` holds the public services to which other nodes forward requests.
 ///
 /// # Errors
 /// The gRPC server failed.
-pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), Error> {
+pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener, forwarded: Routes) -> Result<(), Error> {
     let bytes_max = peers.message_bytes_max;
     let service = PeerServer::new(PeerService::new(Arc::clone(&peers)))
         .max_decoding_message_size(bytes_max)
@@ -38,7 +39,7 @@ pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener) -> Result<(), E
         .http2_keepalive_timeout(Some(Duration::from_secs(3)))
         .initial_stream_window_size(connection::STREAM_WINDOW)
         .initial_connection_window_size(32 << 20)
-        .add_service(service);
+        .add_routes(forwarded.add_service(service));
     let (grpc, incoming) = mpsc::channel(GRPC_QUEUE_MAX);
     let accept = async {
         loop {

@@ -225,6 +225,29 @@ impl Peers {
         }
     }
 
+    /// Opens a new gRPC connection to the peer port of `peer`, for the services other than `Peer` that it offers.
+    ///
+    /// # Errors
+    /// The peer is unreachable.
+    pub async fn channel(&self, peer: StoreId) -> Result<tonic::transport::Channel, Status> {
+        // These services have no handshake. The heartbeat connection shows that the address still belongs to `peer`.
+        if !self.is_up(peer) {
+            return Err(Status::unavailable("not connected"));
+        }
+        connection::channel(self, peer).await
+    }
+
+    /// Opens a new gRPC connection to `peer`, for a caller that sends it many RPCs.
+    ///
+    /// # Errors
+    /// The peer is unreachable.
+    pub async fn client(
+        &self,
+        peer: StoreId,
+    ) -> Result<wire::peer_client::PeerClient<tonic::transport::Channel>, Status> {
+        connection::client(self, peer).await
+    }
+
     /// Runs `rpc` against `peer` on a new gRPC connection.
     ///
     /// # Errors
@@ -238,7 +261,7 @@ impl Peers {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let response = async { rpc(connection::client(self, peer).await?).await };
+        let response = async { rpc(self.client(peer).await?).await };
         tokio::time::timeout(timeout, response)
             .await
             .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("{peer} did not respond within {timeout:?}"))))

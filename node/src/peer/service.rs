@@ -8,8 +8,9 @@ use std::time::Duration;
 use flotilla_proto::internal::{self as wire, peer_server::Peer, snapshot_part::Part};
 use flotilla_range::liveness::{HeartbeatResponse, LivenessMessage};
 use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
+use flotilla_range::raft::Support as _;
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, StoreId, Timestamp};
+use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, ReportCursor, StoreId, StoreReport, Timestamp};
 use futures::{Stream, StreamExt, stream};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -189,25 +190,13 @@ impl Peer for PeerService {
         Ok(Response::new(wire::CountsResponse { replicas, leaders }))
     }
 
-    async fn unhealthy_replicas(
-        &self,
-        _: Request<wire::UnhealthyReplicasRequest>,
-    ) -> Result<Response<wire::UnhealthyReplicasResponse>, Status> {
-        let store = self.peers.serving_store()?;
-        let (mut found, changes) = store.unhealthy_replicas().await;
-        // The rest are reported once these have been replaced.
-        found.truncate(PAGE_SIZE);
-        let replicas = found.into_iter();
-        let replicas =
-            replicas.map(|(range, replica)| wire::UnhealthyReplica { range_id: range.0, replica_id: replica.0 });
-        let root = self.peers.local_root().await.as_ref().map(Into::into);
-        Ok(Response::new(wire::UnhealthyReplicasResponse {
-            replicas: replicas.collect(),
-            changes,
-            disk_full: store.is_disk_full(),
-            root,
-            reached: self.peers.reachable().into_iter().chain([store.store()]).map(|store| store.0).collect(),
-        }))
+    async fn report(&self, request: Request<wire::ReportRequest>) -> Result<Response<wire::StoreReport>, Status> {
+        let wire::ReportRequest { cluster_id, store_id, cursor } = request.into_inner();
+        let identity = self.peers.serving_store()?.identity();
+        if cluster_id != identity.cluster.0[..] || store_id != identity.store.0 {
+            return Err(Status::failed_precondition("the address now belongs to another node"));
+        }
+        Ok(Response::new(self.peers.report(cursor.unwrap_or_default().into()).await?.into()))
     }
 }
 
@@ -289,6 +278,22 @@ impl Peers {
         caller
     }
 
+    /// Returns this store's report for the placement driver, with the ranges that changed after `cursor`.
+    ///
+    /// # Errors
+    /// Fails if the store is not running, or too many queries are queued.
+    pub async fn report(&self, cursor: ReportCursor) -> Result<StoreReport, Status> {
+        let store = self.serving_store()?;
+        let changes = store.range_changes(cursor).await;
+        let changes = changes.ok_or_else(|| Status::unavailable("the store has stopped or is overloaded"))?;
+        let (mut peers, support) = (self.statuses(), store.support());
+        // A store that this one supports may hold leases, so it is alive even if the connection to it is down.
+        for peer in peers.iter_mut().filter(|peer| support.given(peer.store).is_some_and(|given| given.active)) {
+            peer.unreachable_for = None;
+        }
+        Ok(StoreReport { store: store.store(), health: store.health(), peers, changes })
+    }
+
     /// Returns the node's store, or `Unavailable` if it has not been attached yet.
     pub(super) fn serving_store(&self) -> Result<StoreHandle, Status> {
         self.store().ok_or_else(|| Status::unavailable("this node is not serving yet; retry later"))
@@ -345,7 +350,7 @@ mod tests {
         caller.directory.learn(vec![LocalNode::local(2, listener.local_addr().unwrap().port()).member()]);
         assert!(caller.local_node.set(LocalNode::local(1, 1)).is_ok());
         callee.directory.learn(vec![LocalNode::local(1, 1).member()]);
-        tokio::spawn(crate::peer::serve(Arc::clone(&callee), listener));
+        tokio::spawn(crate::peer::serve(Arc::clone(&callee), listener, tonic::service::Routes::default()));
         let root = || {
             let rpc =
                 |mut client: wire::peer_client::PeerClient<_>| async move { client.root(wire::RootRequest {}).await };

@@ -4,10 +4,13 @@
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
 use futures::future::BoxFuture;
 use thiserror::Error;
+use tonic::Status;
+use tonic::transport::Channel;
 
 use crate::system::System;
 
@@ -32,6 +35,10 @@ pub trait NodeContext: Send + Sync + 'static {
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>>;
     /// Returns the client address of `node`, or `None` if this node does not know it.
     fn client_address(&self, node: NodeId) -> Option<String>;
+    /// Returns the handle of this node's placement runner, or `None` if the store is not open yet.
+    fn placement(&self) -> Option<PlacementHandle>;
+    /// Opens a gRPC connection to the peer port of `node`.
+    fn connect(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, Status>>;
     /// Allocates an unused range ID.
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>>;
     /// Fetches the status of all replicas on `node`.

@@ -1,4 +1,4 @@
-//! The public gRPC services of a node: `Kv`, `Admin` and `System` of `flotilla.v1`, health checking and reflection.
+//! The public gRPC services of a node: those of the package `flotilla.v1`, health checking and reflection.
 //!
 //! ```text
 //!   HTTP/2 ──► route ───► admit ───────► handle ──────────► KV router ──► response, or error status
@@ -10,14 +10,17 @@
 //! reason (docs/reference/errors.md).
 //!
 //! Key-value operations have one implementation (operations.rs), which serves both unary RPCs and `Kv.Stream`
-//! (stream.rs). Interactive transactions are in txn.rs.
+//! (stream.rs). Interactive transactions are in txn.rs. Requests for the placement driver are forwarded to its node
+//! (driver.rs).
 
 mod admin;
 mod admission;
 mod context;
 mod convert;
+mod driver;
 mod kv;
 mod operations;
+mod placement;
 mod protect;
 mod router;
 mod serve;
@@ -31,6 +34,7 @@ use std::time::Duration;
 
 use flotilla_proto::v1::admin_server::{self, AdminServer};
 use flotilla_proto::v1::kv_server::{self, KvServer};
+use flotilla_proto::v1::placement_server::PlacementServer;
 use flotilla_proto::v1::system_server::{self, SystemServer};
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
@@ -43,7 +47,9 @@ pub use serve::serve;
 
 use admin::AdminService;
 use admission::Admission;
+use driver::DriverRouter;
 use kv::KvService;
+use placement::PlacementService;
 use system::SystemService;
 
 /// HTTP/2 ping interval. A vanished client is detected within `KEEPALIVE + KEEPALIVE_TIMEOUT`. That is no later than a
@@ -67,7 +73,17 @@ pub enum ServeError {
 /// Handle for setting the status that the gRPC health service reports.
 pub type Health = tonic_health::server::HealthReporter;
 
-/// Builds the gRPC services and returns them with their health handle. Cancelling `stop` ends the long-lived streams.
+/// The gRPC services of a node.
+pub struct Services {
+    /// The services of the client port.
+    pub clients: GrpcRouter,
+    /// The services for the peer port, which handle the requests that other nodes forward to the placement driver.
+    pub forwarded: Routes,
+    /// Sets the status that the health service reports.
+    pub health: Health,
+}
+
+/// Builds the gRPC services. Cancelling `stop` ends the long-lived streams.
 ///
 /// # Errors
 /// Fails if the reflection descriptors are invalid.
@@ -75,11 +91,16 @@ pub async fn services(
     context: Arc<dyn NodeContext>,
     config: AdmissionConfig,
     stop: CancellationToken,
-) -> Result<(GrpcRouter, Health), ServeError> {
+) -> Result<Services, ServeError> {
     let max = config.limits.message_bytes();
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
+    let placement = |forwards| {
+        let driver = DriverRouter { admission: admission.clone(), forwards };
+        PlacementServer::new(PlacementService { driver }).max_decoding_message_size(max).max_encoding_message_size(max)
+    };
+    let (placement, forwarded) = (placement(true), Routes::new(placement(false)));
     let admin = AdminServer::new(AdminService { admission });
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_not_serving::<KvServer<KvService>>().await;
@@ -95,10 +116,11 @@ pub async fn services(
     let kv = kv.max_decoding_message_size(max).max_encoding_message_size(max);
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
         .add_service(system)
+        .add_service(placement)
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok((GrpcRouter { kv, others }, reporter))
+    Ok(Services { clients: GrpcRouter { kv, others }, forwarded, health: reporter })
 }
 
 /// Sets the health status of the `Kv` service and of the server as a whole.

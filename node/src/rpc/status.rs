@@ -56,9 +56,23 @@ pub(crate) fn internal(text: &str) -> Status {
     error_status(Reason::Internal, text)
 }
 
+/// Builds the status of an attempt that will be retried. It is not counted as an error returned to a client.
+pub(crate) fn attempt_status(reason: Reason, text: &str) -> Status {
+    with_details(reason, text, None, HashMap::new())
+}
+
 fn build(reason: Reason, text: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
-    let text = shortened(text);
     metrics::counter!("flotilla_request_errors_total", "reason" => reason.as_str()).increment(1);
+    with_details(reason, text, retry_after, metadata)
+}
+
+fn with_details(
+    reason: Reason,
+    text: &str,
+    retry_after: Option<Duration>,
+    metadata: HashMap<String, String>,
+) -> Status {
+    let text = shortened(text);
     let mut details = ErrorDetails::new();
     details.set_error_info(reason.as_str(), DOMAIN, metadata);
     if let Some(retry_after) = retry_after {

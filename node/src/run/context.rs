@@ -7,10 +7,13 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use flotilla_kv::{KvError, Router};
+use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
 use futures::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::transport::Channel;
 
 use super::member::Member;
 use crate::clock::{NodeClock, ticks};
@@ -165,6 +168,17 @@ impl NodeContext for NodeState {
 
     fn client_address(&self, node: NodeId) -> Option<String> {
         self.components.load().as_ref()?.cluster.client_address(node.into())
+    }
+
+    fn placement(&self) -> Option<PlacementHandle> {
+        self.components.load().as_ref().map(|components| components.cluster.placement().clone())
+    }
+
+    fn connect(&self, node: NodeId) -> BoxFuture<'static, Result<Channel, Status>> {
+        let components = self.components.load_full();
+        Box::pin(async move {
+            components.ok_or_else(|| Status::unavailable(NOT_INITIALIZED))?.cluster.connect(node.into()).await
+        })
     }
 
     fn next_range_id(&self, deadline: Duration) -> BoxFuture<'static, Result<RangeId, KvError>> {

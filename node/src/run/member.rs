@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Clock, Router, RouterConfig, Tasks, Transport};
-use flotilla_placement::CheckerConfig;
 use flotilla_storage::rocks::RocksOptions;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Key, StoreId};
@@ -98,8 +97,7 @@ impl Member {
         let background = Arc::new(BackgroundTasks::default());
         let router =
             Router::new(transport, Arc::clone(clock) as Arc<dyn Clock>, Arc::clone(&background) as _, router_config);
-        let checker = CheckerConfig { seed: rand::random(), ..CheckerConfig::default() };
-        let cluster_config = ClusterConfig { checker, gc_interval: config.gc.interval, join: config.join.clone() };
+        let cluster_config = ClusterConfig { gc_interval: config.gc.interval, join: config.join.clone() };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let stop_saver = CancellationToken::new();
         let saver = spawn_saver(Arc::clone(directory), stop_saver.clone())?;

@@ -176,14 +176,15 @@ impl Node {
 
         let stop_services = CancellationToken::new();
         let rpc_context = Arc::clone(&context) as Arc<dyn rpc::NodeContext>;
-        let (routes, health) = rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
+        let rpc::Services { clients: routes, forwarded, health } =
+            rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
         let mut services = vec![
             tokio::spawn(rpc::serve(
                 move |request| routes.dispatch(request),
                 client_listener,
                 stop_services.clone().cancelled_owned(),
             )),
-            spawn_server("peers", serve_peers(Arc::clone(&peers), peer_listener, stop_services.clone())),
+            spawn_server("peers", serve_peers(Arc::clone(&peers), peer_listener, forwarded, stop_services.clone())),
             tokio::spawn(report_health(Arc::clone(&context), health, stop_services.clone())),
         ];
         if let Some(http_listener) = http_listener {
@@ -454,10 +455,11 @@ fn spawn_server<E: std::fmt::Display + Send>(
 async fn serve_peers(
     peers: Arc<Peers>,
     listener: TcpListener,
+    forwarded: tonic::service::Routes,
     stop: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
     tokio::select! {
-        served = peer::serve(peers, listener) => served,
+        served = peer::serve(peers, listener, forwarded) => served,
         () = stop.cancelled() => Ok(()),
     }
 }

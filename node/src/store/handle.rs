@@ -233,14 +233,6 @@ impl StoreHandle {
         counts.await.unwrap_or_default()
     }
 
-    /// Returns the replicas that this store knows to need replacement although their stores are live, and the number of
-    /// descriptor changes on this store since it started.
-    pub async fn unhealthy_replicas(&self) -> (Vec<(RangeId, ReplicaId)>, u64) {
-        let (sender, result) = oneshot::channel();
-        self.shared.mailbox.query(Query::UnhealthyReplicas(sender));
-        result.await.unwrap_or_default()
-    }
-
     /// Waits for this store's hash of `range` for a consistency check. Returns `None` if the hash is not ready by
     /// `deadline`, which is a monotonic time.
     pub async fn hash(&self, range: RangeId, check: CheckId, deadline: Duration) -> Option<Arc<ChunkedHash>> {

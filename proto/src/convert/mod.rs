@@ -8,6 +8,7 @@
 mod descriptor;
 mod error;
 mod reply;
+mod report;
 mod request;
 #[cfg(test)]
 mod tests;

@@ -737,13 +737,6 @@ impl RaftStore {
         self.sleep.asleep_count()
     }
 
-    /// Returns how many descriptor changes the store's replicas have applied since it started. The placement driver can
-    /// skip a rescan while this number is unchanged.
-    #[must_use]
-    pub const fn descriptor_changes(&self) -> u64 {
-        self.replicas.descriptor_changes()
-    }
-
     /// Returns the locks that this store's leaders found in their latest scans. A range with locks never sleeps, so
     /// only awake leaders count.
     #[must_use]

@@ -45,7 +45,6 @@ pub(super) struct ReplicaTable {
     /// The replicas that were quarantined, or that found a follower to have diverged.
     suspects: BTreeSet<RangeId>,
     peers: Peers,
-    descriptor_changes: u64,
 }
 
 impl ReplicaTable {
@@ -60,7 +59,6 @@ impl ReplicaTable {
             leaders: RangeSet::default(),
             suspects: BTreeSet::new(),
             peers: Peers::new(store),
-            descriptor_changes: 0,
         }
     }
 
@@ -181,12 +179,7 @@ impl ReplicaTable {
     #[must_use]
     pub(super) fn descriptor_changed(&mut self, range: RangeId, before: &[ReplicaDescriptor]) -> Option<Effect> {
         let replica = self.initialized.get(&range)?;
-        self.descriptor_changes += 1;
         self.peers.update(before, &replica.descriptor().replicas)
-    }
-
-    pub(super) const fn descriptor_changes(&self) -> u64 {
-        self.descriptor_changes
     }
 
     pub(super) fn peer_stores(&self) -> BTreeSet<StoreId> {

@@ -277,9 +277,6 @@ impl RaftStoreLoop {
             Query::Counts(sender) => {
                 let _ = sender.send((self.raftstore.replica_count() as u64, self.raftstore.leader_count() as u64));
             }
-            Query::UnhealthyReplicas(sender) => {
-                drop(sender.send((self.raftstore.unhealthy_replicas(), self.raftstore.descriptor_changes())))
-            }
             Query::RangeChanges(cursor, sender) => {
                 drop(sender.send(self.raftstore.range_changes(cursor, self.clock.mono())))
             }

@@ -17,7 +17,7 @@ use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RangeStatus;
 use flotilla_types::{
     Protections, PushResult, RangeChanges, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    RangeSettings, ReplicaId, ReportCursor, StoreId,
+    RangeSettings, ReportCursor, StoreId,
 };
 use tokio::sync::oneshot;
 
@@ -50,8 +50,6 @@ pub(crate) enum Query {
     One(RangeId, oneshot::Sender<Option<RangeStatus>>),
     /// Returns the number of replicas and the number of leaders.
     Counts(oneshot::Sender<(u64, u64)>),
-    /// Returns the replicas that need replacement, and the number of descriptor changes.
-    UnhealthyReplicas(oneshot::Sender<(Vec<(RangeId, ReplicaId)>, u64)>),
     RangeChanges(ReportCursor, oneshot::Sender<RangeChanges>),
     /// Transfers all leaderships, and responds when none that can be transferred is left.
     Drain(oneshot::Sender<()>),

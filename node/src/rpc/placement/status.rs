@@ -1,0 +1,82 @@
+//! Converts the driver's status and its hot ranges to messages.
+
+use flotilla_placement::{HotRange, RangeCounts, Status, Totals};
+use flotilla_proto::v1::{self, SplitFinding};
+use flotilla_types::{Key, NodeId, SplitAdvice, milliseconds};
+
+pub(super) fn response(driver: NodeId, status: Status) -> v1::PlacementStatusResponse {
+    let RangeCounts { total, unavailable, under_replicated, over_replicated, violating } = status.ranges;
+    let datacenters = status.datacenters.into_iter().map(|datacenter| v1::DatacenterPlacement {
+        datacenter: datacenter.datacenter.to_string(),
+        nodes: datacenter.stores,
+        nodes_live: datacenter.stores_live,
+        totals: Some(totals(datacenter.totals)),
+    });
+    let nodes = status.stores.into_iter().map(|store| v1::NodePlacement {
+        node_id: store.store.0,
+        locality: store.locality.to_string(),
+        state: store.state.to_string(),
+        totals: Some(totals(store.totals)),
+        capacity_bytes: store.health.capacity_bytes,
+        available_bytes: store.health.available_bytes,
+    });
+    let operators = status.operators.into_iter().map(|operator| v1::Operator {
+        range_id: operator.range.0,
+        reason: operator.reason.to_string(),
+        description: operator.description,
+        age_ms: milliseconds(operator.age),
+        waiting_for: operator.waiting_for,
+    });
+    let blocked = status.blocked.into_iter().map(|blocked| v1::BlockedRanges {
+        reason: blocked.reason.to_string(),
+        cause: blocked.cause.to_owned(),
+        ranges: blocked.ranges,
+        examples: blocked.examples.iter().map(|range| range.0).collect(),
+    });
+    let unsatisfiable = status.unsatisfiable.into_iter();
+    v1::PlacementStatusResponse {
+        driver_node_id: driver.0,
+        ready: status.ready,
+        settled: status.settled,
+        ranges: Some(v1::RangeCounts { total, unavailable, under_replicated, over_replicated, violating }),
+        datacenters: datacenters.collect(),
+        nodes: nodes.collect(),
+        operators: operators.collect(),
+        blocked: blocked.collect(),
+        unsatisfiable: unsatisfiable
+            .map(|policy| v1::UnsatisfiablePolicy { span: policy.span.map(Into::into), reason: policy.reason })
+            .collect(),
+    }
+}
+
+const fn totals(totals: Totals) -> v1::PlacementTotals {
+    v1::PlacementTotals {
+        replicas: totals.replicas,
+        bytes: totals.bytes,
+        leaders: totals.leaders,
+        requests_per_second: totals.requests,
+        outgoing_bytes_per_second: totals.outgoing_bytes,
+    }
+}
+
+pub(super) fn hot_range(range: HotRange) -> v1::HotRange {
+    let (split, key) = match range.split {
+        None => (SplitFinding::Unspecified, None),
+        Some(SplitAdvice::Size(keys)) => (SplitFinding::Size, keys.into_iter().next()),
+        Some(SplitAdvice::Load(key)) => (SplitFinding::Load, Some(key)),
+        Some(SplitAdvice::LargeKey(key)) => (SplitFinding::LargeKey, Some(key)),
+        Some(SplitAdvice::HotKey(key)) => (SplitFinding::HotKey, Some(key)),
+        Some(SplitAdvice::Sequential(key)) => (SplitFinding::Sequential, Some(key)),
+        Some(SplitAdvice::WideRequests) => (SplitFinding::WideRequests, None),
+    };
+    v1::HotRange {
+        range_id: range.range.0,
+        span: Some(range.span.into()),
+        leader: range.leader.map(|store| store.0),
+        bytes: range.size_bytes,
+        requests_per_second: range.load.requests.into(),
+        written_bytes_per_second: range.load.written_bytes.into(),
+        split: split.into(),
+        key: key.map(Key::into_bytes),
+    }
+}
