@@ -7,6 +7,7 @@
 
 mod api;
 mod binary;
+mod bulk_load;
 mod cluster;
 mod protect;
 mod rejections;
