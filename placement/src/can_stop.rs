@@ -8,7 +8,7 @@ use std::fmt;
 
 use flotilla_types::{RangeId, StoreId};
 
-use crate::{ClusterSnapshot, Membership, RangeSnapshot, StoreSnapshot};
+use crate::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 
 /// A range that would have no quorum if certain nodes were stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,11 +81,14 @@ pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec
 }
 
 /// Returns the ranges with a voter on `store` whose leadership no other node could take, because all other voters are
-/// down or not active.
+/// down or not active. `is_active` decides the latter, because the snapshot may predate a change of membership.
 #[must_use]
-pub fn ranges_without_other_leader(snapshot: &ClusterSnapshot, store: StoreId) -> Vec<RangeId> {
-    let others =
-        stores(snapshot, |other| other.store != store && is_up(other) && other.membership == Membership::Active);
+pub fn ranges_without_other_leader(
+    snapshot: &ClusterSnapshot,
+    store: StoreId,
+    is_active: impl Fn(StoreId) -> bool,
+) -> Vec<RangeId> {
+    let others = stores(snapshot, |other| other.store != store && is_up(other) && is_active(other.store));
     let stuck = |range: &&RangeSnapshot| {
         voters(range).any(|voter| voter == store)
             && !range.descriptor.voters_incoming().any(|voter| others.contains(&voter.store))
@@ -127,9 +130,9 @@ mod tests {
     };
 
     use super::*;
-    use crate::StoreState;
+    use crate::{Membership, StoreState};
 
-    /// Returns five healthy stores and one range, which has the given replicas on stores 1, 2, ... and is led by store 1.
+    /// Returns five healthy stores and one range, which has the given replicas on stores 1, 2, ... Store 1 leads.
     fn cluster(kinds: &[ReplicaKind]) -> ClusterSnapshot {
         let store = |id| StoreSnapshot {
             store: StoreId(id),
@@ -214,11 +217,11 @@ mod tests {
     #[test]
     fn leaders_move_only_to_voters_that_are_up_and_active() {
         let mut snapshot = cluster(&[Voter, Voter, Voter, Learner]);
-        snapshot.stores[1].membership = Membership::Draining;
-        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1)), []);
+        let is_active = |store| store != StoreId(2);
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1), is_active), []);
         snapshot.stores[2].state = StoreState::Suspect;
-        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1)), [RangeId(7)]);
-        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(5)), []);
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(1), is_active), [RangeId(7)]);
+        assert_eq!(ranges_without_other_leader(&snapshot, StoreId(5), is_active), []);
     }
 
     #[test]

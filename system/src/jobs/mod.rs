@@ -31,3 +31,4 @@ pub use self::context::{JobContext, JobKind, JobUpdate};
 pub use self::job::{Control, Job, JobId, JobState, Lease, NewJob, Progress};
 pub use self::runner::{JobRunner, RunnerConfig};
 pub use self::store::Jobs;
+pub(crate) use self::store::unfinished_job;

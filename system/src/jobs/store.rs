@@ -116,7 +116,7 @@ impl Jobs {
     /// Returns `JobNotFound` if there is no such job.
     pub async fn get(&self, id: JobId, deadline: Duration) -> Result<Job, SystemError> {
         // Read in the direction in which records move, so that a job that finishes meanwhile is not missed.
-        match records::get(&self.router, &id.key(UNFINISHED), deadline).await? {
+        match unfinished_job(&self.router, id, deadline).await? {
             Some(job) => Ok(job),
             None => {
                 records::get(&self.router, &id.key(FINISHED), deadline).await?.ok_or(SystemError::JobNotFound(id.0))
@@ -247,4 +247,9 @@ impl Jobs {
         let event = Event::new(format!("job.{verb}"), format!("job {} ({}) {verb}{error}", job.id, job.description));
         self.events.append(txn, Event { job: Some(job.id.0), ..event }).await
     }
+}
+
+/// Reads a job, unless it has finished or does not exist.
+pub(crate) async fn unfinished_job(router: &Router, id: JobId, deadline: Duration) -> Result<Option<Job>, SystemError> {
+    records::get(router, &id.key(UNFINISHED), deadline).await
 }

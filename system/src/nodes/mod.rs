@@ -1,18 +1,34 @@
-//! The lifecycle of nodes: draining, decommissioning and removal.
+//! The lifecycle of nodes: draining, decommissioning and removal (docs/design/cluster.md).
+//!
+//! ```text
+//!            drain                decommission                   no replica is left
+//!  active ──────────► draining ───────────────► decommissioning ────────────────────► removed
+//!    ▲ │                 │                        ▲     │
+//!    │ └─────────────────┼────────────────────────┘     │
+//!    └───────────────────┴──────────────────────────────┘
+//!      recommission, a cancelled job, or the restart of a draining node
+//! ```
+//!
+//! This module only decides each node's [`Membership`](flotilla_placement::Membership). The placement driver
+//! [reads](read) it and moves the leaders and replicas. A job per node follows the driver's progress, and removes a
+//! decommissioning node once it is empty.
+//!
+//! # Guarantees
+//!
+//! - The memberships of all nodes are one record, which every transition locks. A safety check therefore sees the
+//!   effects of all earlier transitions, and of two concurrent requests that exclude each other, one is refused.
+//! - A transition, the creation or cancellation of its job, and its event are one transaction. Repeating a request has
+//!   no further effect.
+//! - At least one node is active or draining. Removal is final.
+//! - A node is either removed or recommissioned, never both: the removal is the last transaction of its job, and fails
+//!   if the job was cancelled.
 
-use std::collections::BTreeMap;
-use std::time::Duration;
+mod jobs;
+mod progress;
+mod record;
+mod transitions;
 
-use flotilla_kv::{KvError, Router};
-use flotilla_placement::Membership;
-use flotilla_types::{StoreId, keys};
-
-/// Reads the membership of all nodes that are not active. A node without an entry is active.
-///
-/// # Errors
-/// Fails if the system range is unavailable or the record is corrupt.
-pub async fn read(router: &Router, deadline: Duration) -> Result<BTreeMap<StoreId, Membership>, KvError> {
-    let Some(row) = router.get(keys::system("lifecycle"), deadline).await?.row else { return Ok(BTreeMap::new()) };
-    serde_json::from_slice(&row.value)
-        .map_err(|error| KvError::Invalid { message: format!("the node lifecycle record is corrupt: {error}") })
-}
+pub use self::jobs::register_jobs;
+pub use self::progress::{DriverProgress, Remaining};
+pub use self::record::{Memberships, read};
+pub use self::transitions::{Check, NodeChange, Nodes, check_known};
