@@ -12,6 +12,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/v1/admin.proto",
                 "proto/flotilla/v1/system.proto",
                 "proto/flotilla/v1/placement.proto",
+                "proto/flotilla/v1/nodes.proto",
             ],
             &["proto"],
         )?;

@@ -297,7 +297,7 @@ async fn discover_nodes(pool: Arc<Pool>, options: Options) {
     let (timeout, attempt_timeout) = (options.discovery_interval, options.attempt_timeout);
     let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
     loop {
-        let response = call(&pool, &options, policy, v1::NodesRequest {}, |channel, request| async move {
+        let response = call(&pool, &options, policy, v1::NodesRequest::default(), |channel, request| async move {
             admin_client(channel, bytes_max).nodes(request).await
         });
         if let Ok(Completed { response, .. }) = response.await {

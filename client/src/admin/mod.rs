@@ -3,6 +3,7 @@
 //! Requests that change a range have no request id, so they are not retried after an ambiguous result. The caller
 //! receives `Error::Ambiguous` and has to inspect the range.
 
+mod nodes;
 mod system;
 
 use std::time::Duration;
@@ -63,17 +64,6 @@ impl Client {
     pub async fn status(&self) -> Result<v1::StatusResponse, Error> {
         self.admin(RetrySafety::Idempotent, v1::StatusRequest {}, |mut admin, r| async move { admin.status(r).await })
             .await
-    }
-
-    /// Lists the nodes of the cluster.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn nodes(&self) -> Result<Vec<v1::Node>, Error> {
-        let request = v1::NodesRequest {};
-        let response =
-            self.admin(RetrySafety::Idempotent, request, |mut admin, r| async move { admin.nodes(r).await }).await?;
-        Ok(response.nodes)
     }
 
     /// Lists up to `ranges_max` ranges (0 for all) that overlap `span`, in key order. The span consists of logical

@@ -1,4 +1,4 @@
-//! The commands `flotilla init`, `status`, `node`, `range` and `debug`.
+//! The commands `flotilla init`, `status`, `range` and `debug`.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use flotilla_proto::v1;
 use flotilla_types::{ClusterId, Key, KeySpan, keys};
 use serde_json::{Value, json};
 
-use super::args::{DebugCommand, Encoding, NodeCommand, RangeCommand};
+use super::args::{DebugCommand, Encoding, RangeCommand};
 use super::failure::{Failure, Outcome};
 use super::output::{Output, counted};
 use super::placement::ranges;
@@ -51,26 +51,6 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         ),
     })?;
     Ok(Outcome::Done)
-}
-
-pub(crate) async fn node(client: &Client, command: &NodeCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let NodeCommand::Ls = command;
-    let nodes: Vec<Value> = client.nodes().await?.iter().map(node_object).collect();
-    let columns = ["node", "address", "locality", "live", "version", "replicas", "leaders"];
-    output.list(&columns, &nodes, |node| columns.iter().map(|column| cell(&node[*column])).collect())?;
-    Ok(Outcome::Done)
-}
-
-fn node_object(node: &v1::Node) -> Value {
-    json!({
-        "node": node.node_id,
-        "address": node.address,
-        "locality": node.locality,
-        "live": node.live,
-        "version": node.version,
-        "replicas": node.replicas,
-        "leaders": node.leaders,
-    })
 }
 
 pub(crate) async fn range(

@@ -10,6 +10,7 @@ mod export;
 mod failure;
 mod import;
 mod kv;
+mod node;
 mod output;
 mod placement;
 mod progress;
@@ -26,7 +27,7 @@ pub use args::{Command, Common};
 pub use failure::{Failure, Outcome};
 
 use crate::{Client, Options};
-use args::{Kv, KvCommand};
+use args::{Kv, KvCommand, Node, NodeCommand};
 use output::{Output, print_stderr};
 
 /// Timeout for reaching the first node. It is short so that a wrong address is reported quickly.
@@ -62,16 +63,20 @@ pub async fn run(command: Command) -> ExitCode {
 /// Returns a [`Failure`] if the command failed or its result is incomplete.
 pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Outcome, Failure> {
     let common = command.common().clone();
-    // Node discovery pays off only for commands that send many requests.
-    let discover_nodes =
-        matches!(&command, Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. }));
+    // Node discovery pays off only for commands that send many requests. A decommission needs it, because it may remove
+    // the node that --host names.
+    let discover_nodes = matches!(
+        &command,
+        Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
+            | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
+    );
     let timeout = CONNECT_TIMEOUT.min(common.timeout);
     let options = Options { timeout, discover_nodes, ..Options::default() };
     let client = Client::connect_with(common.host, options).await?.with_timeout(common.timeout);
     let mut output = Output { to, json: common.json };
     let outcome = match command {
         Command::Kv(kv) => kv::run(&client, kv, &mut output).await,
-        Command::Node(node) => cluster::node(&client, &node.command, &mut output).await,
+        Command::Node(node) => node::run(&client, node.command, &mut output).await,
         Command::Range(range) => cluster::range(&client, range.encoding, range.command, &mut output).await,
         Command::Placement(placement) => placement::run(&client, placement.command, &mut output).await,
         Command::Policy(policy) => placement::policy::run(&client, policy.encoding, policy.command, &mut output).await,

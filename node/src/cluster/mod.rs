@@ -27,6 +27,7 @@ use flotilla_range::check::ChunkedHash;
 use flotilla_system::RangeIds;
 use flotilla_system::events::Event;
 use flotilla_system::jobs::{JobRunner, RunnerConfig};
+use flotilla_system::nodes::{self, DriverProgress};
 use flotilla_system::placement::{PlacementHandle, Runner};
 use flotilla_types::{CheckId, ClusterId, RangeId, ReplicaId, StoreId, StoreUuid};
 use tokio::task::JoinSet;
@@ -43,7 +44,7 @@ use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
 use crate::peer::{JoinHandler, Peers, check_offset, malformed, rejection};
 use crate::store::StoreHandle;
-use crate::system::System;
+use crate::system::{NodeLifecycle, System};
 
 /// Interval at which the registry is reread if nothing else triggers a refresh.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -64,6 +65,7 @@ pub struct Cluster {
     /// Allocator of range IDs.
     ids: Arc<RangeIds>,
     placement: PlacementHandle,
+    lifecycle: Arc<NodeLifecycle>,
     /// Whether this node has recorded its current addresses in the registry since it started.
     registered: AtomicBool,
 }
@@ -98,6 +100,7 @@ impl Cluster {
         let (host, ids) = (Arc::new(NodeHost::new(store.clone(), Arc::clone(peers))), Arc::new(RangeIds::default()));
         let (runner, placement) =
             Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
+        let lifecycle = NodeLifecycle::new(&system, &placement, peers, store);
         let cluster = Arc::new(Self {
             id: identity.cluster,
             local,
@@ -107,6 +110,7 @@ impl Cluster {
             system: system.clone(),
             ids,
             placement,
+            lifecycle: Arc::clone(&lifecycle),
             registered: AtomicBool::new(false),
         });
         peers.set_join_handler(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
@@ -123,7 +127,9 @@ impl Cluster {
             interval: Duration::ZERO,
         };
         tasks.spawn(checker.run());
-        let job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
+        tasks.spawn(Arc::clone(&lifecycle).run());
+        let mut job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
+        nodes::register_jobs(&mut job_runner, &(lifecycle as Arc<dyn DriverProgress>));
         system.run_jobs(job_runner, &mut tasks);
         (cluster, tasks)
     }
@@ -140,6 +146,12 @@ impl Cluster {
         &self.placement
     }
 
+    /// Returns this node's access to the memberships of all nodes.
+    #[must_use]
+    pub const fn lifecycle(&self) -> &Arc<NodeLifecycle> {
+        &self.lifecycle
+    }
+
     /// Opens a gRPC connection to the peer port of the node that hosts `store`.
     ///
     /// # Errors
@@ -148,11 +160,12 @@ impl Cluster {
         self.peers.channel(store).await
     }
 
-    /// Returns all known nodes, each with whether it is reachable from this one.
+    /// Returns all known nodes in order of id, including the removed ones, each with whether it is reachable from this
+    /// one.
     #[must_use]
     pub fn nodes(&self) -> Vec<(Member, bool)> {
         let live = |member: &Member| member.store == self.local.store || self.peers.is_up(member.store);
-        self.peers.directory.members().into_iter().map(|member| (member.clone(), live(&member))).collect()
+        self.peers.directory.all_members().into_iter().map(|member| (member.clone(), live(&member))).collect()
     }
 
     /// Returns the client address of the node that hosts `store`, if known.
@@ -341,7 +354,7 @@ impl JoinHandler for Cluster {
             cluster_id: self.id.0.to_vec().into(),
             store_id: store.0,
             members: registry.members.iter().map(Into::into).collect(),
-            removed: self.peers.directory.removed_members().iter().map(|member| member.store.0).collect(),
+            removed: self.peers.directory.removed().iter().map(|store| store.0).collect(),
         })
     }
 }

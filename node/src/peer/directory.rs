@@ -126,13 +126,6 @@ struct State {
     root: Option<RangeDescriptor>,
 }
 
-impl State {
-    fn members(&self, removed: bool) -> Vec<Member> {
-        let all = self.members.values().map(|known| &known.member);
-        all.filter(|member| self.removed.contains(&member.store) == removed).cloned().collect()
-    }
-}
-
 #[derive(Serialize, Deserialize)]
 struct File {
     version: u32,
@@ -308,13 +301,21 @@ impl Directory {
     /// Returns the current members, ordered by store id.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        self.state().members(false)
+        let state = self.state();
+        let all = state.members.values().map(|known| &known.member);
+        all.filter(|member| !state.removed.contains(&member.store)).cloned().collect()
     }
 
-    /// Returns the former members that were removed from the cluster, ordered by store id.
+    /// Returns the current and the removed members, ordered by store id.
     #[must_use]
-    pub fn removed_members(&self) -> Vec<Member> {
-        self.state().members(true)
+    pub fn all_members(&self) -> Vec<Member> {
+        self.state().members.values().map(|known| known.member.clone()).collect()
+    }
+
+    /// Returns the stores that are known to have been removed from the cluster.
+    #[must_use]
+    pub fn removed(&self) -> BTreeSet<StoreId> {
+        self.state().removed.clone()
     }
 
     /// Returns the stores that have sent a valid handshake to this process.
@@ -560,7 +561,7 @@ mod tests {
         assert_eq!(directory.record_handshake(member(2, 2), 1, 10, LogSeq(0)), Err(removed.into()));
         assert_eq!(directory.check_not_removed(StoreUuid([2; 16])), Err(removed));
         assert_eq!(directory.check_not_removed(StoreUuid([1; 16])), Ok(()));
-        assert_eq!((directory.members(), directory.removed_members()), (vec![member(1, 1)], vec![member(2, 2)]));
+        assert_eq!((directory.members(), directory.all_members().len()), (vec![member(1, 1)], 2));
         assert_eq!(directory.contact(StoreId(2)), None);
     }
 
@@ -578,6 +579,6 @@ mod tests {
     fn file_of_an_earlier_version_has_no_removed_stores() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), br#"{"version":1,"root":null,"nodes":[]}"#).unwrap();
-        assert_eq!(Directory::open(dir.path()).unwrap().removed_members(), []);
+        assert!(Directory::open(dir.path()).unwrap().removed().is_empty());
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::Router;
+use flotilla_placement::Membership;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::{self, admin_server::Admin};
 use flotilla_system::settings::Assignment;
@@ -33,6 +34,9 @@ const TRANSACTIONS_MAX: usize = 10_000;
 const STREAM_BUFFER: usize = 2;
 /// Maximum wait for another node's statistics. They are omitted if the node does not respond in time.
 const STATS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum wait for the current memberships in a list of nodes. It is short, because the list is needed most while the
+/// system range is unavailable.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout of `ChangeReplicas` if the client sets no deadline. The usual default is too short to copy a range.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -70,7 +74,8 @@ impl Admin for AdminService {
         if let Some(router) = context.router() {
             // Report this node's own status even if the other nodes cannot be listed.
             let timeout = self.admission.timeout(request.metadata()).min(STATS_TIMEOUT);
-            if let Ok(nodes) = context.nodes(router.clock().mono() + timeout).await {
+            if let Ok(mut nodes) = context.nodes(router.clock().mono() + timeout).await {
+                nodes.retain(|node| node.membership != Membership::Removed);
                 response.nodes = nodes.len() as u64;
                 response.nodes_live = nodes.iter().filter(|node| node.live).count() as u64;
             }
@@ -80,7 +85,12 @@ impl Admin for AdminService {
 
     async fn nodes(&self, request: Request<v1::NodesRequest>) -> RpcResult<v1::NodesResponse> {
         let admitted = self.admission.admit(Method::Admin, request.metadata())?;
-        let nodes = self.admission.context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        if let Some(lifecycle) = self.admission.context.lifecycle() {
+            // After a failure, the list shows the memberships that were read last.
+            let _ = lifecycle.refresh(admitted.deadline.min(admitted.router.clock().mono() + MEMBERSHIP_TIMEOUT)).await;
+        }
+        let mut nodes = self.admission.context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        nodes.retain(|node| request.get_ref().include_removed || node.membership != Membership::Removed);
         Ok(Response::new(v1::NodesResponse { nodes: nodes.into_iter().map(convert::node).collect() }))
     }
 
@@ -150,6 +160,7 @@ impl Admin for AdminService {
         self.check_target(&target)?;
         let range = admitted.router.range(RangeId(request.range_id), admitted.deadline).await;
         let range = range.map_err(|error| kv_status(&error))?;
+        self.check_not_leaving(&range, &target)?;
         let changed = admitted.router.change_replicas(&range.span.start, target, admitted.deadline).await;
         let changed = changed.map_err(|error| kv_status(&error))?;
         Ok(Response::new(v1::ChangeReplicasResponse { descriptor: Some((&changed).into()) }))
@@ -219,6 +230,19 @@ impl Admin for AdminService {
 }
 
 impl AdminService {
+    /// Checks that `target` adds no replica to a decommissioning node, which may be removed at any moment.
+    fn check_not_leaving(&self, range: &RangeDescriptor, target: &ConfTarget) -> Result<(), Status> {
+        let Some(lifecycle) = self.admission.context.lifecycle() else { return Ok(()) };
+        let mut added = target.voters.iter().chain(&target.learners).filter(|store| range.on_store(**store).is_none());
+        match added.find(|store| !lifecycle.membership(**store).stays()) {
+            Some(store) => Err(error_status(
+                Reason::WrongState,
+                &format!("node {} is being decommissioned and cannot receive replicas; recommission it first", store.0),
+            )),
+            None => Ok(()),
+        }
+    }
+
     /// Checks that `target` has at least one voter, and names only known stores, each once. Uses the local peer
     /// directory instead of contacting nodes, because one of them may hang.
     fn check_target(&self, target: &ConfTarget) -> Result<(), Status> {

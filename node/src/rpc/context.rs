@@ -1,9 +1,11 @@
 //! The interface through which the gRPC services reach the rest of the node. `run` implements it, so that `rpc` does
 //! not depend on the store or on cluster membership.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_kv::{KvError, Router};
+use flotilla_placement::Membership;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, Locality, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
@@ -12,7 +14,7 @@ use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::system::System;
+use crate::system::{NodeLifecycle, System};
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
 /// clock.
@@ -23,7 +25,10 @@ pub trait NodeContext: Send + Sync + 'static {
     fn router(&self) -> Option<Router>;
     /// Returns the settings, events and jobs, or `None` if the store is not open yet.
     fn system(&self) -> Option<System>;
-    /// Returns the reason why the node is not serving, or `None` if it is.
+    /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
+    fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
+    /// Returns the reason why clients should not use the node, or `None` if they should. A draining or decommissioning
+    /// node has a reason, but still serves requests.
     fn not_serving(&self) -> Option<String>;
     /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;
@@ -31,7 +36,7 @@ pub trait NodeContext: Send + Sync + 'static {
     fn timestamp(&self) -> Option<Timestamp>;
     /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
     fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>>;
-    /// Lists the nodes of the cluster, including this one.
+    /// Lists the nodes of the cluster, including this one and those that were removed.
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>>;
     /// Returns the client address of `node`, or `None` if this node does not know it.
     fn client_address(&self, node: NodeId) -> Option<String>;
@@ -76,6 +81,8 @@ pub struct NodeView {
     pub locality: Locality,
     /// Whether the node is this one, or is reachable from it.
     pub live: bool,
+    /// The stage of the node's lifecycle.
+    pub membership: Membership,
     /// Software version of the node, if known.
     pub version: Option<String>,
     /// Number of replicas and of leaders on the node, if it responded.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_kv::{LockWait, OpenTxn};
+use flotilla_placement::Membership;
 use flotilla_proto::v1;
 use flotilla_types::{Key, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
 
@@ -13,9 +14,19 @@ pub(crate) fn node(node: NodeView) -> v1::Node {
         address: node.address,
         locality: node.locality.to_string(),
         live: node.live,
+        membership: membership(node.membership).into(),
         version: node.version,
         replicas: node.counts.map(|(replicas, _)| replicas),
         leaders: node.counts.map(|(_, leaders)| leaders),
+    }
+}
+
+pub(crate) const fn membership(membership: Membership) -> v1::Membership {
+    match membership {
+        Membership::Active => v1::Membership::Active,
+        Membership::Draining => v1::Membership::Draining,
+        Membership::Decommissioning { .. } => v1::Membership::Decommissioning,
+        Membership::Removed => v1::Membership::Removed,
     }
 }
 

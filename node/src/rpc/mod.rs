@@ -19,6 +19,7 @@ mod context;
 mod convert;
 mod driver;
 mod kv;
+mod nodes;
 mod operations;
 mod placement;
 mod protect;
@@ -34,6 +35,7 @@ use std::time::Duration;
 
 use flotilla_proto::v1::admin_server::{self, AdminServer};
 use flotilla_proto::v1::kv_server::{self, KvServer};
+use flotilla_proto::v1::nodes_server::NodesServer;
 use flotilla_proto::v1::placement_server::PlacementServer;
 use flotilla_proto::v1::system_server::{self, SystemServer};
 use thiserror::Error;
@@ -49,6 +51,7 @@ use admin::AdminService;
 use admission::Admission;
 use driver::DriverRouter;
 use kv::KvService;
+use nodes::NodesService;
 use placement::PlacementService;
 use system::SystemService;
 
@@ -96,11 +99,14 @@ pub async fn services(
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
+    let driver = |forwards| DriverRouter { admission: admission.clone(), forwards };
+    let nodes = |forwards| NodesServer::new(NodesService { driver: driver(forwards) });
     let placement = |forwards| {
-        let driver = DriverRouter { admission: admission.clone(), forwards };
+        let driver = driver(forwards);
         PlacementServer::new(PlacementService { driver }).max_decoding_message_size(max).max_encoding_message_size(max)
     };
-    let (placement, forwarded) = (placement(true), Routes::new(placement(false)));
+    let forwarded = Routes::new(placement(false)).add_service(nodes(false));
+    let (placement, nodes) = (placement(true), nodes(true));
     let admin = AdminServer::new(AdminService { admission });
     let (reporter, health) = tonic_health::server::health_reporter();
     reporter.set_not_serving::<KvServer<KvService>>().await;
@@ -117,6 +123,7 @@ pub async fn services(
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
         .add_service(system)
         .add_service(placement)
+        .add_service(nodes)
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use flotilla_kv::{KvError, Router};
+use flotilla_placement::Membership;
 use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
@@ -20,7 +21,7 @@ use crate::clock::{NodeClock, ticks};
 use crate::cluster::{Cluster, InitHandler, InitRejected};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
-use crate::system::System;
+use crate::system::{NodeLifecycle, System};
 
 /// Interval at which the status of the gRPC health service is updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -103,6 +104,10 @@ impl NodeContext for NodeState {
         self.components.load().as_ref().map(|components| components.cluster.system().clone())
     }
 
+    fn lifecycle(&self) -> Option<Arc<NodeLifecycle>> {
+        self.components.load().as_ref().map(|components| Arc::clone(components.cluster.lifecycle()))
+    }
+
     fn not_serving(&self) -> Option<String> {
         if self.stopping.load(Ordering::Acquire) {
             return Some("node is shutting down".to_owned());
@@ -111,13 +116,21 @@ impl NodeContext for NodeState {
             let advice = "run `flotilla init` once on one node of a new cluster, or start this node with --join";
             return Some(format!("{NOT_INITIALIZED}: {advice}"));
         }
-        if self.components.load().is_none() {
+        let Some(components) = self.components.load_full() else {
             return Some("store is still opening; retry shortly".to_owned());
-        }
+        };
         if !self.clock.is_trusted() {
             return Some("clock cannot be trusted until it agrees with a majority of the nodes".to_owned());
         }
-        self.clock.now().err().map(|error| format!("cannot read the clock: {error}"))
+        if let Err(error) = self.clock.now() {
+            return Some(format!("cannot read the clock: {error}"));
+        }
+        match components.cluster.lifecycle().membership(components.store.store()) {
+            Membership::Active => None,
+            Membership::Draining => Some("node is draining".to_owned()),
+            Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
+            Membership::Removed => Some("node was removed from the cluster".to_owned()),
+        }
     }
 
     fn counts(&self) -> BoxFuture<'static, (u64, u64)> {
@@ -157,6 +170,7 @@ impl NodeContext for NodeState {
                         address: member.contact.client_address,
                         locality: member.contact.locality,
                         live,
+                        membership: components.cluster.lifecycle().membership(member.store),
                         version: Some(member.contact.version),
                         counts,
                     }

@@ -2,6 +2,7 @@
 
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
+mod node;
 mod placement;
 mod system;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_types::{RequestId, Timestamp};
 
+pub(super) use self::node::*;
 pub(super) use self::placement::*;
 pub(super) use self::system::*;
 
@@ -19,7 +21,7 @@ pub(super) use self::system::*;
 pub enum Command {
     /// Read, write, import and export keys.
     Kv(Kv),
-    /// Inspect the cluster's nodes.
+    /// List, drain and decommission nodes.
     Node(Node),
     /// List, split and move ranges.
     Range(Range),
@@ -201,22 +203,6 @@ pub struct Export {
     /// Export the data as of this timestamp. Default: now.
     #[arg(long, value_name = "TIMESTAMP")]
     pub at: Option<Timestamp>,
-}
-
-/// The arguments of `flotilla node`.
-#[derive(Debug, Clone, Args)]
-pub struct Node {
-    #[command(flatten)]
-    pub common: Common,
-    #[command(subcommand)]
-    pub command: NodeCommand,
-}
-
-/// The subcommands of `flotilla node`.
-#[derive(Debug, Clone, Subcommand)]
-pub enum NodeCommand {
-    /// List the nodes with their liveness and replica counts.
-    Ls,
 }
 
 /// The arguments of `flotilla range`.

@@ -2,6 +2,10 @@
 //!
 //! Every node polls the settings, writes its own events and runs jobs. The leader of the system range also deletes old
 //! events and finished jobs. None of this writes, or wakes a range, while the cluster is idle.
+//!
+//! [`NodeLifecycle`] does the same for draining, decommissioning and removal.
+
+mod lifecycle;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,6 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::lifecycle::NodeLifecycle;
 use crate::lock::lock;
 use crate::store::StoreHandle;
 

@@ -1,0 +1,195 @@
+//! This node's part in the lifecycle of nodes, whose rules are in [`flotilla_system::nodes`].
+//!
+//! Every node polls the memberships, and acts on them locally: it records removed stores in the peer directory, which
+//! cuts them off, and it adopts jobs only while it is active itself. After a restart it ends its own drain.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_placement::{ClusterSnapshot, Membership, StoreState};
+use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_proto::v1::{self, nodes_client::NodesClient};
+use flotilla_system::SystemError;
+use flotilla_system::jobs::Jobs;
+use flotilla_system::nodes::{DriverProgress, Memberships, Nodes, Remaining};
+use flotilla_system::placement::PlacementHandle;
+use flotilla_types::{StoreId, keys};
+use futures::future::BoxFuture;
+use futures::{StreamExt as _, stream};
+
+use super::System;
+use crate::clock::ticks;
+use crate::lock::lock;
+use crate::peer::Peers;
+use crate::store::StoreHandle;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A store that takes longer than this to respond to a probe counts as down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_CONCURRENCY: usize = 128;
+
+/// Follows the memberships of all nodes, and connects the lifecycle's requests and jobs to the rest of this node.
+pub struct NodeLifecycle {
+    nodes: Nodes,
+    router: Router,
+    jobs: Jobs,
+    placement: PlacementHandle,
+    peers: Arc<Peers>,
+    store: StoreHandle,
+    /// The newest memberships that this process has read.
+    known: Mutex<Memberships>,
+}
+
+impl NodeLifecycle {
+    pub(crate) fn new(
+        system: &System,
+        placement: &PlacementHandle,
+        peers: &Arc<Peers>,
+        store: &StoreHandle,
+    ) -> Arc<Self> {
+        let System { router, jobs, events, .. } = system.clone();
+        Arc::new(Self {
+            nodes: Nodes::new(router.clone(), jobs.clone(), events),
+            router,
+            jobs,
+            placement: placement.clone(),
+            peers: Arc::clone(peers),
+            store: store.clone(),
+            known: Mutex::default(),
+        })
+    }
+
+    /// Returns the handle for changing memberships.
+    #[must_use]
+    pub const fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    /// Returns the membership of `store` as of the last read, which is normally at most two seconds old.
+    #[must_use]
+    pub fn membership(&self, store: StoreId) -> Membership {
+        if self.peers.directory.is_removed(store) { Membership::Removed } else { lock(&self.known).of(store) }
+    }
+
+    /// Returns the highest boot count that this node has seen for `store`.
+    #[must_use]
+    pub fn boot(&self, store: StoreId) -> u32 {
+        if store == self.store.store() { self.store.boot() } else { self.peers.directory.boot(store) }
+    }
+
+    /// Reads the memberships and acts on them.
+    ///
+    /// # Errors
+    /// Fails if the system range is unavailable or the record is corrupt.
+    pub async fn refresh(&self, deadline: Duration) -> Result<(), SystemError> {
+        let read = Memberships::read(&self.router, deadline).await?;
+        let mut known = lock(&self.known);
+        // Concurrent reads may complete out of order.
+        if read.is_newer_than(&known) {
+            *known = read;
+            self.peers.directory.learn_removed(known.removed());
+            self.jobs.set_adopting(known.of(self.store.store()) == Membership::Active);
+            self.placement.wake();
+        }
+        Ok(())
+    }
+
+    /// Marks the stores of `snapshot` that do not respond right now as suspect. The driver notices a failure only after
+    /// several seconds, which is too late for deciding whether another node can be stopped.
+    pub async fn probe_stores(&self, snapshot: &mut ClusterSnapshot) {
+        let live: Vec<_> =
+            snapshot.stores.iter().filter(|store| store.state.is_live()).map(|store| store.store).collect();
+        let probes = stream::iter(live).map(|store| async move { (!self.responds(store).await).then_some(store) });
+        let down: BTreeSet<_> =
+            probes.buffer_unordered(PROBE_CONCURRENCY).filter_map(std::future::ready).collect().await;
+        for store in snapshot.stores.iter_mut().filter(|store| down.contains(&store.store)) {
+            store.state = StoreState::Suspect;
+        }
+    }
+
+    /// Returns whether the raftstore of `store` responds. The heartbeat connection must be up as well: it is not while
+    /// the store is starting or its log disk is stalled, and it proves that the address still belongs to the store.
+    async fn responds(&self, store: StoreId) -> bool {
+        if store == self.store.store() {
+            return tokio::time::timeout(PROBE_TIMEOUT, self.store.counts()).await.is_ok();
+        }
+        let counts = |mut client: PeerClient<_>| async move { client.counts(wire::CountsRequest {}).await };
+        self.peers.is_up(store) && self.peers.call(store, PROBE_TIMEOUT, counts).await.is_ok()
+    }
+
+    /// Polls the memberships until the task is aborted.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut interval = ticks(POLL_INTERVAL);
+        loop {
+            interval.tick().await;
+            match self.poll().await {
+                Ok(()) => self.update_gauges(),
+                Err(error) if error.is_transient() => tracing::debug!(%error, "cannot read the memberships; retrying"),
+                Err(error) => tracing::error!(%error, "cannot read the memberships"),
+            }
+        }
+    }
+
+    async fn poll(&self) -> Result<(), SystemError> {
+        let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
+        self.refresh(deadline).await?;
+        let (store, boot) = (self.store.store(), self.store.boot());
+        if lock(&self.known).was_drained_before(store, boot) {
+            self.nodes.end_drain_after_restart(store, boot, deadline).await?;
+            self.refresh(deadline).await?;
+        }
+        Ok(())
+    }
+
+    fn update_gauges(&self) {
+        let (mut active, mut draining, mut decommissioning) = (0_u32, 0, 0);
+        for member in self.peers.directory.members() {
+            match self.membership(member.store) {
+                Membership::Active => active += 1,
+                Membership::Draining => draining += 1,
+                Membership::Decommissioning { .. } => decommissioning += 1,
+                Membership::Removed => {}
+            }
+        }
+        for (membership, count) in [("active", active), ("draining", draining), ("decommissioning", decommissioning)] {
+            metrics::gauge!("flotilla_nodes", "membership" => membership).set(count);
+        }
+    }
+
+    async fn ask_driver(&self, store: StoreId, deadline: Duration) -> Result<Remaining, String> {
+        // The poll keeps the cached leader of the system range current.
+        let (_, driver) = self.router.cached_leader(&keys::SYSTEM).ok_or("its node is unknown")?;
+        if driver == self.store.store() {
+            let status = self.placement.status(deadline).await.map_err(|error| error.to_string())?;
+            return Remaining::on(&status, store).ok_or_else(|| "it has not heard from all nodes yet".to_owned());
+        }
+        let call = async {
+            let request = v1::RemainingRequest { node_id: store.0 };
+            NodesClient::new(self.peers.channel(driver).await?).remaining(request).await
+        };
+        let response = tokio::time::timeout(deadline.saturating_sub(self.router.clock().mono()), call).await;
+        let response = response.map_err(|_| format!("node {} does not respond", driver.0))?;
+        let response = response.map_err(|status| format!("node {} did not report ({:?})", driver.0, status.code()))?;
+        Ok(remaining_from_wire(response.into_inner()))
+    }
+}
+
+impl DriverProgress for NodeLifecycle {
+    fn remaining(&self, store: StoreId, deadline: Duration) -> BoxFuture<'_, Result<Remaining, String>> {
+        Box::pin(self.ask_driver(store, deadline))
+    }
+}
+
+fn remaining_from_wire(response: v1::RemainingResponse) -> Remaining {
+    let membership = match response.membership() {
+        v1::Membership::Unspecified | v1::Membership::Active => Membership::Active,
+        v1::Membership::Draining => Membership::Draining,
+        // The jobs do not depend on whether the decommission is forced.
+        v1::Membership::Decommissioning => Membership::Decommissioning { forced: false },
+        v1::Membership::Removed => Membership::Removed,
+    };
+    Remaining { membership, replicas: response.replicas, leaders: response.leaders, blocked: response.blocked }
+}
