@@ -1,13 +1,14 @@
 //! The lifecycle of nodes: draining, decommissioning and removal (docs/design/cluster.md).
 //!
 //! ```text
-//!            drain                decommission                   no replica is left
-//!  active ──────────► draining ───────────────► decommissioning ────────────────────► removed
-//!    ▲ │                 │                        ▲     │
-//!    │ └─────────────────┼────────────────────────┘     │
-//!    └───────────────────┴──────────────────────────────┘
-//!      recommission, a cancelled job, or the restart of a draining node
+//!  active ◄──► draining
+//!    ▲            │
+//!    │            ▼
+//!    └───► decommissioning ───► removed
 //! ```
+//!
+//! A node returns to active when it is recommissioned or its job is cancelled, and a draining node also when it
+//! restarts.
 //!
 //! This module only decides each node's [`Membership`](flotilla_placement::Membership). The placement driver
 //! [reads](read) it and moves the leaders and replicas. A job per node follows the driver's progress, and removes a

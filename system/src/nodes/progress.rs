@@ -33,7 +33,7 @@ pub struct Remaining {
 }
 
 impl Remaining {
-    /// Extracts the figures of `store`. Returns `None` if the driver's view is incomplete or does not include the store.
+    /// Extracts the figures of `store`. Returns `None` if the driver's view is incomplete or lacks the store.
     #[must_use]
     pub fn on(status: &Status, store: StoreId) -> Option<Self> {
         let found = status.stores.iter().find(|found| found.store == store).filter(|_| status.ready)?;
