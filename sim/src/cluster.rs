@@ -1,14 +1,19 @@
 //! A simulated cluster for scripted tests, which inject specific faults and assert specific outcomes.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router, TxnConfig};
+use flotilla_placement::{ClusterSnapshot, Status};
+use flotilla_system::settings::Assignment;
 use flotilla_types::{Key, RangeError, RangeId, StoreId, Write, WriteResult};
 
+use crate::checks::recovery;
 use crate::runtime::disk::Disk;
 use crate::runtime::time::lock;
+use crate::setup::Setup;
 use crate::world::World;
 
 /// The result of a client call and its completion time.
@@ -37,7 +42,8 @@ impl<T> Pending<T> {
     }
 }
 
-/// A simulated cluster with no workload, no placement driver and no random faults.
+/// A simulated cluster with no workload and no random faults. Its ranges change only on request, unless it was started
+/// [with a placement driver](Cluster::with_driver).
 ///
 /// Stores are identified by their number, starting at 1. Virtual time advances only inside methods that run the
 /// simulation or wait for a result. Invariants are checked throughout, so a test should assert at its end that
@@ -53,13 +59,13 @@ impl Cluster {
     /// Each node enables a random subset of the commit optimisations.
     #[must_use]
     pub fn new(seed: u64, stores: u64) -> Self {
-        Self::warmed_up(World::new(seed, stores, 3))
+        Self::warmed_up(World::new(seed, &Setup::without_driver(stores)))
     }
 
     /// Starts a cluster like [`Cluster::new`], in which every node uses the given transaction configuration.
     #[must_use]
     pub fn with_txn_config(seed: u64, stores: u64, txn: TxnConfig) -> Self {
-        let mut world = World::new(seed, stores, 3);
+        let mut world = World::new(seed, &Setup::without_driver(stores));
         world.hosts.values_mut().for_each(|host| host.txn = Some(txn));
         Self::warmed_up(world)
     }
@@ -70,13 +76,28 @@ impl Cluster {
     /// of a request measures its number of round trips.
     #[must_use]
     pub fn over_datacenters(seed: u64, stores: u64, one_way: Duration) -> Self {
-        let mut world = World::new(seed, stores, 3);
+        let mut world = World::new(seed, &Setup::without_driver(stores));
         world.network.fixed = Some(one_way);
         for host in world.hosts.values_mut() {
             host.disk.sync_max = Disk::SYNC_MIN;
             host.txn = Some(TxnConfig::default());
         }
         Self::warmed_up(world)
+    }
+
+    /// Starts a cluster that runs the placement driver, with the given cluster settings as (name, value).
+    ///
+    /// The stores are assigned in turn to `dc=east`, `dc=central` and `dc=west`, and a message between datacenters takes
+    /// `one_way` longer than within one. Ranges split at a sixteenth of `range.max_size`.
+    ///
+    /// # Panics
+    /// Panics if a setting is invalid.
+    #[must_use]
+    pub fn with_driver(seed: u64, stores: u64, one_way: Duration, settings: &[(&str, &str)]) -> Self {
+        let settings = settings.iter().map(|(name, value)| Assignment::set(name, value).expect("a valid setting"));
+        let setup = Setup { stores, wan: Some(one_way), settings: Some(settings.collect()) };
+        // The driver allocates range ids from the bottom.
+        Self { next_range: 1 << 32, ..Self::warmed_up(World::new(seed, &setup)) }
     }
 
     fn warmed_up(world: World) -> Self {
@@ -129,6 +150,22 @@ impl Cluster {
             status.iter().any(|status| status.leads && status.descriptor.span.contains(key))
         };
         self.world.up().into_iter().rev().find(leads).map(|store| store.0)
+    }
+
+    /// Returns a running store that considers itself the leader, for each range that has one.
+    #[must_use]
+    pub fn leaders(&self) -> BTreeMap<RangeId, u64> {
+        recovery::leaders(&self.world).into_iter().map(|(range, store)| (range, store.0)).collect()
+    }
+
+    /// Returns the status and the view of the placement driver, or `None` if none responds.
+    pub fn placement(&mut self) -> Option<(Status, ClusterSnapshot)> {
+        let driver = self.world.driver()?;
+        let handle = self.world.services(driver)?.placement.clone();
+        let done = self.call(driver.0, Duration::from_secs(5), move |_, deadline| async move {
+            Ok(handle.query(deadline, |driver, now| (driver.status(now), driver.snapshot())).await.ok())
+        });
+        done?.result.ok()?
     }
 
     /// Transfers the leadership of the range containing `key` to store `to`. Returns whether the transfer succeeded.

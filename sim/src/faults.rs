@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use flotilla_range::event::Event;
-use flotilla_types::{Reply, StoreId, TxnOpResult};
+use flotilla_types::{Locality, Reply, StoreId, TxnOpResult};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::runtime::time::lock;
+use crate::setup::datacenter;
 use crate::world::World;
 
 /// A fault that the simulator can inject.
@@ -15,6 +16,8 @@ use crate::world::World;
 pub(crate) enum Fault {
     /// The machines crash, lose their unsynced data, and restart when the fault ends.
     Crash(Vec<StoreId>),
+    /// All machines of a datacenter crash, and restart when the fault ends.
+    DatacenterCrash(Locality),
     /// These stores are partitioned from all others in both directions.
     Partition(Vec<StoreId>),
     /// Messages from the first store to the second are dropped.
@@ -77,6 +80,8 @@ impl CrashTrigger {
 pub(crate) struct Profile {
     /// Whether clock skew may exceed the configured maximum offset.
     pub(crate) excessive_skew: bool,
+    /// Whether the stores are in datacenters.
+    pub(crate) datacenters: bool,
     /// Whether one store loses synced data during the run.
     pub(crate) damage: bool,
     /// Base probability that a transactional request is duplicated or delayed.
@@ -86,10 +91,11 @@ pub(crate) struct Profile {
 }
 
 impl Profile {
-    pub(crate) fn draw(random: &mut ChaCha8Rng) -> Self {
+    pub(crate) fn draw(random: &mut ChaCha8Rng, datacenters: bool) -> Self {
         let interval = Duration::from_millis(random.random_range(700..5000));
         let duplicate_rate = [0.0, 0.02, 0.1, 0.3][random.random_range(0..4)];
-        Self { excessive_skew: random.random_bool(0.25), damage: random.random_bool(0.3), duplicate_rate, interval }
+        let (excessive_skew, damage) = (random.random_bool(0.25), random.random_bool(0.3));
+        Self { excessive_skew, datacenters, damage, duplicate_rate, interval }
     }
 }
 
@@ -102,6 +108,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
     let duration = Duration::from_millis(random.random_range(100..7000));
     let target = random_store(random, stores);
     let fault = match random.random_range(0..100) {
+        0..4 if profile.datacenters => Fault::DatacenterCrash(datacenter(random.random_range(0..3))),
         0..10 => Fault::Crash(vec![target]),
         10..22 => {
             let step = [Step::Written, Step::Staged, Step::Ended][random.random_range(0..3)];
@@ -134,7 +141,13 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, profile: Profile, stores: &[StoreId]
         91..94 => Fault::PinnedLog(target),
         _ => Fault::BadNetwork,
     };
-    (fault, duration)
+    // Some faults last long enough for the placement driver to declare a store dead or slow.
+    let may_last = match &fault {
+        Fault::Crash(stores) => stores.len() == 1,
+        Fault::DatacenterCrash(_) | Fault::SlowDisk(_) | Fault::FullDisk(_) => true,
+        _ => false,
+    };
+    (fault, if may_last && random.random_bool(0.3) { duration * 4 } else { duration })
 }
 
 /// Chooses a fault that destroys synced data, and its duration. A run injects at most one, because two damaged stores
@@ -158,6 +171,15 @@ impl World {
                 for store in stores {
                     self.crash(*store);
                     self.restart(*store, duration);
+                }
+            }
+            Fault::DatacenterCrash(locality) => {
+                self.trace.count("crashes of a datacenter");
+                for store in all {
+                    if self.hosts[&store].locality == *locality {
+                        self.crash(store);
+                        self.restart(store, duration);
+                    }
                 }
             }
             Fault::Partition(left) => {
@@ -242,7 +264,11 @@ impl World {
                 self.restart(*store, Duration::from_millis(500));
             }
             Fault::CrashTrigger(_) => self.crash_trigger = None,
-            Fault::Crash(_) | Fault::Pause(_) | Fault::Stall(_) | Fault::DamagedEntry(_) => {}
+            Fault::Crash(_)
+            | Fault::DatacenterCrash(_)
+            | Fault::Pause(_)
+            | Fault::Stall(_)
+            | Fault::DamagedEntry(_) => {}
         }
     }
 

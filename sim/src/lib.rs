@@ -1,8 +1,8 @@
 //! Deterministic simulation testing: a whole Flotilla cluster in one thread, in virtual time, with injected network,
 //! disk and clock faults (docs/design/simulation.md).
 //!
-//! The simulator runs the production `RaftStore`, `Liveness`, `Router` and placement checker unchanged. It replaces
-//! only the node's I/O layer: threads, sockets, disks and clocks.
+//! The simulator runs the production `RaftStore`, `Liveness`, `Router`, placement driver and system services unchanged.
+//! It replaces only the node's I/O layer: threads, sockets, disks and clocks.
 //!
 //! There are two entry points:
 //!
@@ -14,9 +14,11 @@
 //!   run          schedules everything that happens in one seed
 //!    ├► workload   random clients: key-value operations and transactions
 //!    ├► faults     crashes, partitions, clock skew, disk faults
-//!    ├► driver     the placement driver
+//!    ├► admin      the administrator: policies, settings, adding and removing nodes
 //!    ├► checks     linearizability, invariants, state after healing
 //!    └► world      the event queue, which connects the nodes
+//!        ├► setup    the initial stores, localities and settings
+//!        ├► services the placement driver, jobs and settings of one node
 //!        ├► node     one store's I/O layer around RaftStore and Liveness
 //!        └► runtime  virtual time, async executor, network, disk
 //! ```
@@ -29,14 +31,16 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+mod admin;
 mod checks;
 mod clock_monitor;
 mod cluster;
-mod driver;
 mod faults;
 mod node;
 mod run;
 mod runtime;
+mod services;
+mod setup;
 mod trace;
 mod workload;
 mod world;

@@ -1,7 +1,8 @@
 //! `flotilla-sim` runs a range of simulation seeds in parallel.
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
-//! ...` line. The exit status is nonzero if any seed failed. The library crate documents the simulator itself.
+//! ...` line. The exit status is nonzero if any seed failed, or if many seeds together never made the placement driver
+//! do one of the things that it exists for. The library crate documents the simulator itself.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -36,6 +37,16 @@ struct Args {
     trace: bool,
 }
 
+/// The driver's counters, as (key in the result line, name). None may be zero after `COVERAGE_SEEDS` full-length seeds.
+const DRIVER_COUNTERS: [(&str, &str); 5] = [
+    ("automatic_splits", "driver splits"),
+    ("replica_moves", "driver replica changes"),
+    ("leader_transfers", "driver leader transfers"),
+    ("successor_changes", "driver successor changes"),
+    ("driver_failovers", "driver failovers"),
+];
+const COVERAGE_SEEDS: u64 = 20;
+
 #[derive(Default)]
 struct Totals {
     failed: u64,
@@ -44,6 +55,7 @@ struct Totals {
     committed: u64,
     virtual_time: Duration,
     counts: BTreeMap<&'static str, u64>,
+    operators: BTreeMap<&'static str, u64>,
 }
 
 #[allow(clippy::print_stdout, reason = "the result is for standard output")]
@@ -67,7 +79,8 @@ fn main() -> ExitCode {
                     if seed >= args.first + args.seeds {
                         return;
                     }
-                    let report = run(seed, options);
+                    let panicked = |_| Report { seed, failures: vec!["panicked".to_owned()], ..Report::default() };
+                    let report = std::panic::catch_unwind(|| run(seed, options)).unwrap_or_else(panicked);
                     add_report(&totals, &report, args.seconds);
                 }
             });
@@ -77,14 +90,26 @@ fn main() -> ExitCode {
     for (name, count) in &totals.counts {
         println!("{count:>12}  {name}");
     }
+    for (reason, count) in &totals.operators {
+        println!("{count:>12}  operators: {reason}");
+    }
+    let (mut driver, mut is_covered) = (String::new(), true);
+    for (key, name) in DRIVER_COUNTERS {
+        let count = totals.counts.get(name).copied().unwrap_or(0);
+        driver += &format!(" {key}={count}");
+        if count == 0 && args.seeds >= COVERAGE_SEEDS && args.seconds >= 60 {
+            println!("FAILED: no {name} in {} seeds, so they say nothing about that code", args.seeds);
+            is_covered = false;
+        }
+    }
     let (failed, operations, time) = (totals.failed, totals.operations, totals.virtual_time.as_secs());
     let (transactions, committed) = (totals.transactions, totals.committed);
     println!(
         "result seeds={} failed={failed} operations={operations} virtual_seconds={time} transactions={transactions} \
-         committed={committed}",
+         committed={committed}{driver}",
         args.seeds
     );
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    if failed == 0 && is_covered { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 /// Adds a seed's report to the totals. If the seed failed, prints its failures immediately.
@@ -97,6 +122,9 @@ fn add_report(totals: &Mutex<Totals>, report: &Report, seconds: u64) {
     totals.virtual_time += report.virtual_time;
     for (name, count) in &report.counts {
         *totals.counts.entry(name).or_default() += count;
+    }
+    for (reason, count) in &report.operators {
+        *totals.operators.entry(reason).or_default() += count;
     }
     if report.failures.is_empty() {
         return;

@@ -28,8 +28,8 @@ use flotilla_storage::keys;
 use flotilla_storage::log::{LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory_log::MemoryLog;
 use flotilla_types::{
-    CheckId, Key, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings, ReplicaHash,
-    StoreId, Timestamp,
+    CheckId, Key, Locality, LogIndex, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeSettings,
+    ReplicaHash, StoreHealth, StoreId, Timestamp,
 };
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -39,6 +39,7 @@ use crate::runtime::disk::{Disk, Submitter};
 use crate::runtime::network::Packet;
 use crate::runtime::time::{NodeClock, Time, WallClock, lock};
 use crate::runtime::transport::{Outbox, SimTransport};
+use crate::services::Services;
 
 /// Store liveness timing. Shorter than the production defaults, so that more leases expire in a run.
 pub(crate) const LIVENESS: LivenessConfig =
@@ -47,6 +48,8 @@ pub(crate) const LIVENESS: LivenessConfig =
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of steps in one iteration. A raftstore that needs more is considered to be livelocked.
 const STEPS_MAX: usize = 10_000;
+/// The size that every store reports for its disk.
+const CAPACITY_BYTES: u64 = 1 << 40;
 
 /// An action that a host needs the world to perform.
 #[derive(Debug)]
@@ -103,7 +106,7 @@ pub(crate) enum Work {
 /// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that old
 /// versions are removed during the run, often while clients still try to read them.
 const fn gc_config(seed: u64) -> GcConfig {
-    // The number of stores is `3 + seed % 3`. Dividing first makes the TTL independent of it.
+    // The number of stores depends on `seed % 3`. Dividing first makes the TTL independent of it.
     let ttl = match seed / 3 % 3 {
         0 => GcConfig::TTL,
         1 => Duration::from_secs(8),
@@ -111,6 +114,12 @@ const fn gc_config(seed: u64) -> GcConfig {
     };
     let min_tombstones = if seed.is_multiple_of(2) { 3 } else { u64::MAX };
     GcConfig { ttl, interval: Duration::from_millis(500 + seed % 7 * 500), min_garbage_bytes: 1, min_tombstones }
+}
+
+/// Returns the event that applies `settings` to a store. The GC TTL is the seed's, because the cluster setting cannot
+/// be shorter than a run.
+pub(crate) const fn settings_event(seed: u64, settings: RangeSettings) -> Event {
+    Event::Settings(RangeSettings { gc_ttl: gc_config(seed).ttl, ..settings })
 }
 
 /// Gives the raftstore read access to the in-memory Raft log.
@@ -128,6 +137,8 @@ pub(crate) struct Node {
     pub(crate) liveness: Liveness,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) router: Router,
+    /// `None` in a cluster without a placement driver.
+    pub(crate) services: Option<Services>,
     /// Events queued for the raftstore's next step.
     pub(crate) events: Vec<Event>,
     pub(crate) hashes: BTreeMap<(RangeId, CheckId), ReplicaHash>,
@@ -153,6 +164,9 @@ pub(crate) struct Node {
 /// A simulated machine: its disk, its wall clock, its injected faults, and the node process if it is running.
 pub(crate) struct Host {
     pub(crate) store: StoreId,
+    pub(crate) locality: Locality,
+    /// Whether the node runs the placement driver and the other system services.
+    pub(crate) runs_services: bool,
     pub(crate) disk: Disk,
     pub(crate) wall: Arc<Mutex<WallClock>>,
     pub(crate) node: Option<Node>,
@@ -162,8 +176,8 @@ pub(crate) struct Host {
     pub(crate) is_full: bool,
     /// Whether the log reports that every range keeps old log files from being deleted, which forces log truncation.
     pub(crate) is_pinned: bool,
-    /// Time of the most recent crash.
-    pub(crate) down_since: Duration,
+    /// Whether the node has learned of its removal from the cluster, and so never starts again.
+    pub(crate) is_removed: bool,
     /// If set, the reason that the store must never start again under this id.
     pub(crate) fenced: Option<String>,
     /// The router's transaction configuration. If `None`, each start chooses one at random.
@@ -184,24 +198,33 @@ impl Env<'_> {
 }
 
 impl Host {
-    pub(crate) fn new(store: StoreId) -> Self {
+    pub(crate) fn new(store: StoreId, locality: Locality, runs_services: bool) -> Self {
         let wall = Arc::new(Mutex::new(WallClock::default()));
         Self {
             store,
+            locality,
+            runs_services,
             disk: Disk::new(),
             wall,
             node: None,
             paused_until: Duration::ZERO,
             is_full: false,
             is_pinned: false,
-            down_since: Duration::ZERO,
+            is_removed: false,
             fenced: None,
             txn: None,
         }
     }
 
-    pub(crate) const fn id(host: &Self) -> StoreId {
-        host.store
+    pub(crate) fn health(&self) -> StoreHealth {
+        StoreHealth {
+            cpus: 4,
+            capacity_bytes: CAPACITY_BYTES,
+            available_bytes: if self.is_full { 0 } else { CAPACITY_BYTES },
+            disk_full: self.is_full,
+            log_sync: self.disk.sync_mean,
+            declines_leadership: self.node.as_ref().is_some_and(|node| node.clock.is_suspended()),
+        }
     }
 
     /// Reads the HLC upper bound that the store has persisted. The wall clock must reach it before the store starts
@@ -261,7 +284,9 @@ impl Host {
             liveness,
             clock,
             router,
-            events: vec![Event::Settings(RangeSettings { gc_ttl: gc_config(seed).ttl, ..RangeSettings::DEFAULT })],
+            services: None,
+            // The services read the settings from the system range.
+            events: if self.runs_services { Vec::new() } else { vec![settings_event(seed, RangeSettings::DEFAULT)] },
             hashes: BTreeMap::new(),
             unpublished: Arc::default(),
             clock_monitor,

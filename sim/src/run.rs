@@ -1,7 +1,7 @@
 //! Runs one seed.
 //!
 //! A run has three phases. First, clients execute random operations and transactions while faults are injected and
-//! ranges are split and moved. Second, all faults are healed and the cluster must recover. Third, the histories that
+//! the placement driver and an administrator split and move ranges. Second, all faults are healed and the cluster must recover. Third, the histories that
 //! the clients recorded are checked. The simulation stops at the first failure.
 
 use std::collections::BTreeMap;
@@ -9,14 +9,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use flotilla_check::{Operation, Outcome};
-use flotilla_types::{Isolation, Key, RangeId, StoreId, nanoseconds};
+use flotilla_types::{Isolation, Key, StoreId, nanoseconds};
 use rand::Rng;
 
+use crate::admin::Administrator;
 use crate::checks::history::{History, Observation};
-use crate::checks::recovery;
-use crate::driver::Driver;
+use crate::checks::{placement, recovery};
 use crate::faults::{self, Fault, Profile};
 use crate::runtime::time::lock;
+use crate::setup::Setup;
 use crate::workload::kv::{
     Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
     SCAN_TOO_OLD, draw, key, perform, possible_writes,
@@ -59,6 +60,8 @@ pub struct Report {
     pub virtual_time: Duration,
     /// Number of occurrences of each fault and each rare code path, by name.
     pub counts: BTreeMap<&'static str, u64>,
+    /// Number of operators that the placement driver completed, by reason. Successor changes are not included.
+    pub operators: BTreeMap<&'static str, u64>,
     /// Hash of the trace. The same seed and options always give the same hash.
     pub trace_hash: u64,
     /// The last lines of the trace.
@@ -80,8 +83,8 @@ enum Plan {
     Fault,
     /// Injects a fault that destroys synced data.
     Damage,
-    /// Runs one pass of the placement driver.
-    Placement,
+    /// Lets the administrator act.
+    Administer,
     EndFault(Fault),
     /// Starts a random split, leadership transfer or membership change.
     Change,
@@ -120,9 +123,7 @@ pub(crate) struct Run {
     ops_started: u64,
     /// Planned duration of the workload.
     seconds: u64,
-    driver: Driver,
-    /// Range id of the right-hand side of the most recent split.
-    next_range: u64,
+    administrator: Administrator,
     /// Once set, no new faults are injected.
     faults_stopped: bool,
     /// Start and end of a period in which the key-value clients are idle, so that ranges fall asleep (quiesce).
@@ -153,10 +154,11 @@ pub fn run(seed: u64, options: Options) -> Report {
 
 impl Run {
     fn new(seed: u64, options: Options) -> Self {
-        let stores = 3 + seed % 3;
-        let mut world = World::new(seed, stores, 3);
+        let setup = Setup::draw(seed);
+        let mut world = World::new(seed, &setup);
         world.trace.verbose = options.trace;
-        let profile = Profile::draw(&mut world.random);
+        let profile = Profile::draw(&mut world.random, setup.wan.is_some());
+        let administrator = Administrator::new(&mut world.random, profile.damage);
         world.duplicate_rate = profile.duplicate_rate;
         let idle_begins = Duration::from_millis(world.random.random_range(10_000..40_000));
         let idle_ms = if world.random.random_bool(0.5) { world.random.random_range(6_000..14_000) } else { 0 };
@@ -176,8 +178,7 @@ impl Run {
             operations: 0,
             ops_started: 0,
             seconds: options.seconds,
-            driver: Driver::default(),
-            next_range: 100,
+            administrator,
             faults_stopped: false,
             idle_period,
             ending: false,
@@ -191,7 +192,7 @@ impl Run {
         run.plan(Duration::from_secs(2), Plan::Resolve);
         run.plan(Duration::from_secs(4), Plan::Fault);
         run.plan(Duration::from_millis(900), Plan::Change);
-        run.plan(Duration::from_secs(2), Plan::Placement);
+        run.plan(Duration::from_secs(2), Plan::Administer);
         if profile.damage {
             let when = run.world.random.random_range(5_000..40_000);
             run.plan(Duration::from_millis(when), Plan::Damage);
@@ -230,9 +231,9 @@ impl Run {
             Plan::EndFault(fault) => {
                 self.world.revert(&fault);
             }
-            Plan::Placement => {
-                self.driver.run_pass(&mut self.world);
-                self.plan(Duration::from_secs(1), Plan::Placement);
+            Plan::Administer => {
+                self.administrator.act(&mut self.world, self.ending);
+                self.plan(Duration::from_secs(1), Plan::Administer);
             }
             Plan::Resolve => {
                 self.resolve_transactions();
@@ -478,26 +479,25 @@ impl Run {
         } else {
             drawn
         };
-        let Some(node) = self.world.node(gateway) else { return };
-        let router = node.router.clone();
+        let Some(services) = self.world.services(gateway) else { return };
+        let (router, ids) = (services.router.clone(), Arc::clone(&services.ids));
         let deadline = self.world.now() + Duration::from_secs(20);
-        let all: Vec<_> =
-            self.world.hosts.values().filter(|host| host.fenced.is_none()).map(|host| host.store).collect();
+        let members = self.world.hosts.values().filter(|host| host.fenced.is_none() && !host.is_removed);
+        let all: Vec<_> = members.map(|host| host.store).collect();
         let changes = Arc::clone(&self.world.changes);
         match kind {
             0 => {
-                self.next_range += 1;
-                let right = RangeId(self.next_range);
                 self.world.executor.spawn(gateway, async move {
-                    let (done, description) = (router.split(&at, right, deadline).await, at.to_string());
-                    lock(&changes).push(("splits", description, done.map(drop)));
+                    let split = async { router.split(&at, ids.next(&router, deadline).await?, deadline).await };
+                    let done = split.await.map(drop).map_err(|error| error.to_string());
+                    lock(&changes).push((["splits", "splits failed"], format!("split at {at}"), done));
                 });
             }
             1 => {
                 let to = all[self.world.random.random_range(0..all.len())];
                 self.world.executor.spawn(gateway, async move {
-                    let (done, description) = (router.transfer(&at, to, deadline).await, format!("{at} to {to}"));
-                    lock(&changes).push(("transfers", description, done));
+                    let done = router.transfer(&at, to, deadline).await.map_err(|error| error.to_string());
+                    lock(&changes).push((["transfers", "transfers failed"], format!("transfer {at} to {to}"), done));
                 });
             }
             _ => {
@@ -508,9 +508,10 @@ impl Run {
                 let target =
                     flotilla_types::ConfTarget { voters: voters.into_iter().collect(), learners: Default::default() };
                 self.world.executor.spawn(gateway, async move {
-                    let description = format!("{at} to {:?}", target.voters);
+                    let description = format!("move {at} to {:?}", target.voters);
                     let done = router.change_replicas(&at, target, deadline).await;
-                    lock(&changes).push(("membership changes", description, done.map(drop)));
+                    let done = done.map(drop).map_err(|error| error.to_string());
+                    lock(&changes).push((["membership changes", "membership changes failed"], description, done));
                 });
             }
         }
@@ -560,18 +561,20 @@ impl Run {
             trace_hash: self.world.trace.hash(),
             tail: self.world.trace.tail(),
             counts: std::mem::take(&mut self.world.trace.counts),
+            operators: std::mem::take(&mut self.world.trace.operators),
             history: self.history,
         }
     }
 
     /// Heals all faults and checks that the cluster recovers: every range has a leader, every key is readable, no locks
-    /// remain, replicas are identical, and the meta records are correct.
+    /// remain, placement settles, replicas are identical, and the meta records are correct.
     fn verify(&mut self) {
         self.world.heal();
         self.fail_orphaned_operations();
         recovery::leaders_elected(self);
         self.read_everything();
         recovery::no_lock_left(self);
+        placement::driver_settles(self);
         recovery::replicas_equal(self);
         recovery::records_cover_all(self);
     }
@@ -579,7 +582,8 @@ impl Run {
     /// Reads every key once more and adds the reads to the history, so that lost writes are detected.
     fn read_everything(&mut self) {
         for n in 0..KEYS {
-            let Some(gateway) = self.world.up().first().copied() else { return };
+            let stays = |store: &StoreId| self.administrator.leaving != Some(*store);
+            let Some(gateway) = self.world.up().into_iter().find(stays) else { return };
             let Some(node) = self.world.node(gateway) else { return };
             let (began, op) = (self.world.now(), Op::Get(key(n)));
             let boot = self.world.hosts.get(&gateway).map_or(0, |host| host.disk.boot);

@@ -15,6 +15,8 @@ pub(crate) struct Trace {
     tail: VecDeque<String>,
     /// Number of occurrences of each fault and each rare code path, by name.
     pub(crate) counts: BTreeMap<&'static str, u64>,
+    /// Number of operators that the placement driver completed, by reason.
+    pub(crate) operators: BTreeMap<&'static str, u64>,
     /// Whether to print every line to standard error as it is recorded.
     pub(crate) verbose: bool,
 }

@@ -17,7 +17,8 @@ fn sample_seeds_pass_and_cover_main_faults() {
         assert!(report.operations >= 500, "seed {seed}: only {} operations completed", report.operations);
         assert!(report.transactions.1 >= 200, "seed {seed}: only {:?} transactions committed", report.transactions);
         assert!(report.counts.get("splits").is_some_and(|count| *count >= 3), "seed {seed}: {:?}", report.counts);
-        report.counts.into_iter().for_each(|(name, count)| *counts.entry(name).or_default() += count);
+        let all = report.counts.into_iter().chain(report.operators);
+        all.for_each(|(name, count)| *counts.entry(name).or_default() += count);
         operations += report.operations;
     }
     let general_faults =
@@ -36,7 +37,17 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "historical scans below the GC threshold",
         "historical scans matched beyond the TTL",
     ];
-    for name in ["versions garbage-collected"].into_iter().chain(historical_scans) {
+    let placement = [
+        "crashes of a datacenter",
+        "driver failovers",
+        "driver successor changes",
+        "policy changes",
+        "split-by-size",
+        "leader-balance",
+        "replica-balance",
+        "quorum-at-risk",
+    ];
+    for name in ["versions garbage-collected"].into_iter().chain(historical_scans).chain(placement) {
         assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name} in {operations} operations: {counts:?}");
     }
 }

@@ -3,4 +3,5 @@
 
 pub(crate) mod history;
 pub(crate) mod invariants;
+pub(crate) mod placement;
 pub(crate) mod recovery;

@@ -23,7 +23,7 @@ const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).sat
 const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(60);
 
 /// Returns the newest descriptor of every range that has a replica on a running store.
-fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
+pub(super) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     let mut newest: BTreeMap<RangeId, RangeDescriptor> = BTreeMap::new();
     for status in world.hosts.values().filter_map(|host| host.node.as_ref()).flat_map(|node| node.raftstore.status()) {
         let descriptor = status.descriptor;
@@ -35,7 +35,8 @@ fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
     newest
 }
 
-fn leaders(world: &World) -> BTreeMap<RangeId, StoreId> {
+/// Returns a running store that considers itself the leader, for each range that has one.
+pub(crate) fn leaders(world: &World) -> BTreeMap<RangeId, StoreId> {
     let nodes = world.hosts.iter().filter_map(|(store, host)| Some((store, host.node.as_ref()?)));
     let leading = nodes.flat_map(|(store, node)| node.raftstore.status().into_iter().map(|status| (*store, status)));
     leading.filter(|(_, status)| status.leads).map(|(store, status)| (status.descriptor.range, store)).collect()
@@ -148,15 +149,25 @@ pub(crate) fn records_cover_all(run: &mut Run) {
 fn read_records(run: &mut Run) -> Option<Vec<RangeDescriptor>> {
     let gateway = run.world.up().first().copied()?;
     let router = run.world.node(gateway)?.router.clone();
-    let (deadline, slot) = (run.world.now() + Duration::from_secs(10), Arc::new(Mutex::new(None)));
+    let deadline = run.world.now() + Duration::from_secs(10);
+    call(run, gateway, Duration::from_secs(11), async move { router.ranges(&KeySpan::ALL, deadline).await })?.ok()
+}
+
+/// Runs `task` on a store, and the simulation until it has finished. Returns `None` if `time` passes first.
+pub(super) fn call<T: Send + 'static>(
+    run: &mut Run,
+    store: StoreId,
+    time: Duration,
+    task: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
+    let slot = Arc::new(Mutex::new(None));
     let task_slot = Arc::clone(&slot);
-    run.world.executor.spawn(gateway, async move {
-        let found = router.ranges(&KeySpan::ALL, deadline).await;
-        *lock(&task_slot) = Some(found);
+    run.world.executor.spawn(store, async move {
+        let result = task.await;
+        *lock(&task_slot) = Some(result);
     });
-    within(run, Duration::from_secs(11), |_| lock(&slot).is_some());
-    let records = lock(&slot).take();
-    records.and_then(Result::ok)
+    within(run, time, |_| lock(&slot).is_some());
+    lock(&slot).take()
 }
 
 fn find_mismatch(records: &[RangeDescriptor], descriptors: &BTreeMap<RangeId, RangeDescriptor>) -> Option<String> {

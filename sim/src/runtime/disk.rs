@@ -43,6 +43,8 @@ pub(crate) struct Disk {
     pub(crate) stalled_until: Duration,
     /// Upper bound on the latency of an fsync.
     pub(crate) sync_max: Duration,
+    /// Moving average of the latency of recent fsyncs.
+    pub(crate) sync_mean: Duration,
     /// Sequence number of the last synced batch. Models the `log.mark` file, which detects a lost log tail
     /// (docs/design/durability.md, "Log").
     pub(crate) last_synced: LogSeq,
@@ -66,6 +68,7 @@ impl Disk {
             writing: None,
             stalled_until: Duration::ZERO,
             sync_max: Self::SYNC_MAX,
+            sync_mean: Duration::ZERO,
             last_synced: LogSeq(0),
             saved: None,
             boot: 0,
@@ -99,7 +102,9 @@ impl Disk {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let (shortest, longest) = (micros(Self::SYNC_MIN), micros(self.sync_max));
         let took = random.random_range(shortest..longest.max(shortest + 1));
-        Some((time + Duration::from_micros(took)).max(self.stalled_until))
+        let done = (time + Duration::from_micros(took)).max(self.stalled_until);
+        self.sync_mean = (self.sync_mean * 3 + (done - time)) / 4;
+        Some(done)
     }
 
     /// Completes the current fsync. Returns the submitters to notify and, if more writes were queued, the completion

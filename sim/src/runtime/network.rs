@@ -33,7 +33,7 @@ pub(crate) enum Packet {
 impl Packet {
     /// Returns whether the network may duplicate this message. Snapshots, requests and responses travel on streams,
     /// which deliver at most once.
-    const fn may_duplicate(&self) -> bool {
+    pub(crate) const fn may_duplicate(&self) -> bool {
         matches!(self, Self::Range(_) | Self::Liveness(_))
     }
 }
@@ -71,7 +71,13 @@ impl Default for Network {
 
 impl Network {
     /// Decides whether and when a message arrives. A store's messages to itself always arrive.
-    pub(crate) fn delivery(&self, from: StoreId, to: StoreId, packet: &Packet, random: &mut ChaCha8Rng) -> Delivery {
+    pub(crate) fn delivery(
+        &self,
+        from: StoreId,
+        to: StoreId,
+        may_duplicate: bool,
+        random: &mut ChaCha8Rng,
+    ) -> Delivery {
         if from == to {
             return Delivery::Arrives(Duration::from_micros(random.random_range(5..50)), None);
         }
@@ -79,7 +85,7 @@ impl Network {
             return Delivery::Lost;
         }
         let first = self.delay(random);
-        let duplicated = packet.may_duplicate() && self.duplication > 0.0 && random.random_bool(self.duplication);
+        let duplicated = may_duplicate && self.duplication > 0.0 && random.random_bool(self.duplication);
         Delivery::Arrives(first, duplicated.then(|| self.delay(random) * 3))
     }
 

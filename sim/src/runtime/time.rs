@@ -154,6 +154,10 @@ impl NodeClock {
         lock(&self.hlc).raise_bound(bound);
     }
 
+    pub(crate) fn is_suspended(&self) -> bool {
+        *lock(&self.suspended)
+    }
+
     pub(crate) fn suspend(&self, suspended: bool) {
         *lock(&self.suspended) = suspended;
     }
@@ -161,7 +165,7 @@ impl NodeClock {
 
 impl Clock for NodeClock {
     fn now(&self) -> Result<Timestamp, ClockError> {
-        if *lock(&self.suspended) {
+        if self.is_suspended() {
             let mut hlc = lock(&self.hlc);
             let reading = hlc.peek(self.physical());
             return Err(ClockError::BeyondBound { reading, bound: hlc.bound() });

@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use flotilla_kv::{SendError, Tasks, Transport};
+use flotilla_placement::Notice;
 use flotilla_types::{
-    Generation, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest, StoreId,
+    Generation, Protections, PushResult, RangeDescriptor, RangeId, RangeReply, RangeRequest, RangeSettings, StoreId,
 };
 use futures::FutureExt;
 use futures::channel::oneshot;
 use futures::future::BoxFuture;
 
+use crate::runtime::control::{Call, Message, Responder};
 use crate::runtime::network::CallId;
 use crate::runtime::time::lock;
 
@@ -45,6 +47,25 @@ pub(crate) enum TaskOutput {
     Protections {
         gateway: StoreId,
         protections: Protections,
+    },
+    /// Delivers the cluster settings to the gateway's raftstore.
+    Settings {
+        gateway: StoreId,
+        settings: RangeSettings,
+    },
+    /// Traces something that the gateway's placement driver did.
+    Notice {
+        gateway: StoreId,
+        notice: Notice,
+    },
+    /// Stops the gateway, which has been removed from the cluster.
+    Removed {
+        gateway: StoreId,
+    },
+    Control {
+        from: StoreId,
+        to: StoreId,
+        message: Message,
     },
     Spawn {
         gateway: StoreId,
@@ -86,6 +107,18 @@ impl Outbox {
         let call = CallId(inner.next);
         inner.calls.insert(call, (gateway, sender));
         (call, receiver)
+    }
+
+    /// Sends a control RPC. The result never arrives if the network loses a message.
+    pub(crate) fn control<T: Send + 'static>(
+        &self,
+        from: StoreId,
+        to: StoreId,
+        call: impl FnOnce(Responder<T>) -> Call,
+    ) -> BoxFuture<'static, Result<T, String>> {
+        let (responder, result) = Responder::new();
+        self.push(TaskOutput::Control { from, to, message: Message::Call(call(responder)) });
+        result
     }
 
     /// Completes an RPC. Does nothing if the RPC is unknown or already complete.

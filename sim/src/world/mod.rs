@@ -9,20 +9,25 @@
 //! to the next, so idle periods cost nothing. The world also performs the node's background RPCs for the raftstore:
 //! descriptor lookups, transaction pushes, meta record updates and protected timestamp reads.
 
+mod control;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flotilla_kv::{KvError, SendError};
+use bytes::Bytes;
+use flotilla_kv::SendError;
 use flotilla_range::event::{CallerId, Event};
 use flotilla_range::liveness::LivenessEvent;
 use flotilla_range::message::SnapshotId;
 use flotilla_range::raftstore::boot::bootstrap;
 use flotilla_storage::engine::Engine;
 use flotilla_storage::log::{LogBatch, LogStore};
+use flotilla_storage::mvcc;
+use flotilla_system::settings::initial_records;
 use flotilla_types::{
-    Command, EndKind, EndTxn, Key, KeySpan, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    Read, ReadAt, RecordOp, Reply, StoreId, Timestamp, nanoseconds,
+    Command, EndKind, EndTxn, Key, KeySpan, Locality, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
+    RangeRequest, Read, ReadAt, RecordOp, Reply, StoreId, Term, Timestamp, nanoseconds,
 };
 use futures::channel::oneshot;
 use rand::{Rng, SeedableRng};
@@ -30,11 +35,14 @@ use rand_chacha::ChaCha8Rng;
 
 use crate::checks::invariants::Invariants;
 use crate::faults::CrashTrigger;
-use crate::node::{Env, Host, HostOutput, Node, Work};
+use crate::node::{Env, Host, HostOutput, Node, Work, settings_event};
+use crate::runtime::control::Message;
 use crate::runtime::executor::Executor;
 use crate::runtime::network::{CallId, Delivery, Network, Packet};
 use crate::runtime::time::{Time, lock};
 use crate::runtime::transport::{Outbox, TaskOutput};
+use crate::services::Directory;
+use crate::setup::Setup;
 use crate::trace::Trace;
 
 /// A store persists an upper bound on its HLC and cannot accept a timestamp above it until it has raised the bound. A
@@ -42,8 +50,10 @@ use crate::trace::Trace;
 const REDELIVERY_DELAY: Duration = Duration::from_millis(50);
 const REDELIVERIES_MAX: u32 = 20;
 
+/// The stores that hold the initial ranges.
+const BOOTSTRAP_STORES: [StoreId; 3] = [StoreId(1), StoreId(2), StoreId(3)];
+
 /// An entry in the event queue.
-#[derive(Debug)]
 enum SimEvent {
     /// Work that a host scheduled for itself, as (store, boot count, work). The boot count is the number of times that
     /// the store had started; the work is dropped if the store has crashed since.
@@ -59,6 +69,12 @@ enum SimEvent {
         redeliveries: u32,
         packet: Packet,
     },
+    /// A message of a control RPC reaches its destination.
+    Control {
+        from: StoreId,
+        to: StoreId,
+        message: Message,
+    },
     Start(StoreId),
     /// The first store learns that the second is unreachable.
     Unreachable(StoreId, StoreId),
@@ -71,9 +87,8 @@ enum SimEvent {
     Callback(u64),
 }
 
-/// Finished range changes, as (kind, description, result). The kind is "splits", "transfers", "membership changes"
-/// (requested by the workload) or "operators" (membership changes requested by the placement driver).
-pub(crate) type Changes = Arc<Mutex<Vec<(&'static str, String, Result<(), KvError>)>>>;
+/// Finished administrative requests, as (names of the counters for success and failure, description, result).
+pub(crate) type Changes = Arc<Mutex<Vec<([&'static str; 2], String, Result<(), String>)>>>;
 
 /// All state of a simulated cluster.
 pub(crate) struct World {
@@ -82,6 +97,8 @@ pub(crate) struct World {
     pub(crate) random: ChaCha8Rng,
     pub(crate) hosts: BTreeMap<StoreId, Host>,
     pub(crate) network: Network,
+    /// The additional delay of a message between two datacenters, if the stores have localities.
+    pub(crate) wan: Option<Duration>,
     /// Base probability that a transactional request is duplicated or delayed (see `send_request`).
     pub(crate) duplicate_rate: f64,
     pub(crate) crash_trigger: Option<CrashTrigger>,
@@ -93,13 +110,16 @@ pub(crate) struct World {
     /// Stores on which a log entry was corrupted on purpose. Any of their replicas may be quarantined, because
     /// corruption in one range's log also affects the ranges split from it.
     pub(crate) damaged: BTreeSet<StoreId>,
-    /// Quarantined replicas, which the placement driver must replace.
-    pub(crate) quarantined: Arc<Mutex<BTreeSet<(StoreId, RangeId)>>>,
-    /// Finished range changes that have not been counted yet.
+    /// Finished administrative requests that have not been counted yet.
     pub(crate) changes: Changes,
     /// Correctness violations found so far, oldest first.
     pub(crate) failures: Vec<String>,
     outbox: Outbox,
+    directory: Directory,
+    /// Whether nodes run the placement driver and the other system services.
+    has_driver: bool,
+    /// The highest term of the system range in which a driver has started.
+    driver_term: Option<Term>,
     queue: BTreeMap<(Duration, u64), SimEvent>,
     /// Counter for caller ids and for ordering events that have the same time.
     next_seq: u64,
@@ -113,14 +133,15 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// Creates stores 1 to `stores` and bootstraps the initial ranges on stores 1 to `replicas`.
-    pub(crate) fn new(seed: u64, stores: u64, replicas: u64) -> Self {
+    /// Creates the stores of `setup` and bootstraps the initial ranges.
+    pub(crate) fn new(seed: u64, setup: &Setup) -> Self {
         let mut world = Self {
             seed,
             time: Arc::new(Time::default()),
             random: ChaCha8Rng::seed_from_u64(seed),
             hosts: BTreeMap::new(),
             network: Network::default(),
+            wan: setup.wan,
             duplicate_rate: 0.0,
             crash_trigger: None,
             commits_to_reject: 0,
@@ -128,29 +149,35 @@ impl World {
             trace: Trace::default(),
             invariants: Invariants::default(),
             damaged: BTreeSet::new(),
-            quarantined: Arc::default(),
             changes: Arc::default(),
             failures: Vec::new(),
             outbox: Outbox::default(),
+            directory: Directory::default(),
+            has_driver: setup.settings.is_some(),
+            driver_term: None,
             queue: BTreeMap::new(),
             next_seq: 0,
             in_flight: BTreeMap::new(),
             due: Vec::new(),
             arrived: 0,
         };
-        let bootstrap_stores: Vec<_> = (1..=replicas).map(StoreId).collect();
-        for store in (1..=stores).map(StoreId) {
-            world.add_store(store, &bootstrap_stores);
+        let records = initial_records(setup.settings.as_deref().unwrap_or_default(), 0, BOOTSTRAP_STORES[0].into());
+        for store in (1..=setup.stores).map(StoreId) {
+            world.add_store(store, setup.locality(store), BOOTSTRAP_STORES.contains(&store).then_some(&records));
         }
         world
     }
 
-    /// Adds a machine and schedules its start. If the store is one of `bootstrap_stores`, it gets a replica of each
-    /// initial range. Otherwise its disk is empty.
-    pub(crate) fn add_store(&mut self, store: StoreId, bootstrap_stores: &[StoreId]) {
-        let mut host = Host::new(store);
-        if bootstrap_stores.contains(&store) {
-            let (batch, ops) = bootstrap(bootstrap_stores, store);
+    /// Adds a machine and schedules its start. With `system_records`, it gets a replica of each initial range, and
+    /// those records. Otherwise its disk is empty.
+    pub(crate) fn add_store(&mut self, store: StoreId, locality: Locality, system_records: Option<&[(Key, Bytes)]>) {
+        lock(&self.directory).insert(store, locality.clone());
+        let mut host = Host::new(store, locality, self.has_driver);
+        if let Some(records) = system_records {
+            let (mut batch, ops) = bootstrap(&BOOTSTRAP_STORES, store);
+            for (key, value) in records {
+                mvcc::write(&mut batch, key, Timestamp::from_wall(1), Some(value), None);
+            }
             let written = host.disk.engine.write(&batch).and_then(|()| host.disk.engine.flush());
             let logged = host.disk.log.write(&LogBatch { ops });
             if written.is_err() || logged.is_err() {
@@ -221,6 +248,7 @@ impl World {
             SimEvent::Arrival { from, to, sent, delay, redeliveries, packet } => {
                 self.arrive(from, to, sent, delay, redeliveries, packet);
             }
+            SimEvent::Control { from, to, message } => self.receive_control(from, to, message),
             SimEvent::Start(store) => self.start(store),
             SimEvent::Unreachable(store, peer) => self.send_event(store, Event::Unreachable(peer)),
             SimEvent::SnapshotSent(id, delivered) => self.send_event(id.from, Event::SnapshotSent { id, delivered }),
@@ -305,7 +333,7 @@ impl World {
     }
 
     fn send(&mut self, from: StoreId, to: StoreId, sent: Timestamp, packet: Packet) {
-        match self.network.delivery(from, to, &packet, &mut self.random) {
+        match self.delivery(from, to, packet.may_duplicate()) {
             Delivery::Arrives(delay, duplicate) => {
                 if let Some(delay) = duplicate {
                     self.trace.count("messages duplicated");
@@ -503,6 +531,12 @@ impl World {
                 TaskOutput::Protections { gateway, protections } => {
                     self.send_event(gateway, Event::Protections(protections));
                 }
+                TaskOutput::Settings { gateway, settings } => {
+                    self.send_event(gateway, settings_event(self.seed, settings));
+                }
+                TaskOutput::Notice { gateway, notice } => self.trace_notice(gateway, &notice),
+                TaskOutput::Removed { gateway } => self.exit_removed(gateway),
+                TaskOutput::Control { from, to, message } => self.send_control(from, to, message),
                 // Tasks spawned during a crash, for example by destructors, do not run.
                 TaskOutput::Spawn { gateway, .. } if self.node(gateway).is_none() => {}
                 TaskOutput::Spawn { gateway, task } => self.executor.spawn(gateway, task),
@@ -586,7 +620,6 @@ impl World {
             self.trace.count("crashes that lost log batches");
         }
         host.paused_until = Duration::ZERO;
-        host.down_since = self.time.now();
         self.executor.drop_tasks_of(store);
         self.outbox.forget(store);
         self.note(&format!("{store} crashes"));
@@ -616,7 +649,7 @@ impl World {
     fn start(&mut self, store: StoreId) {
         let (now, time, outbox, seed) = (self.now(), Arc::clone(&self.time), self.outbox.clone(), self.seed);
         let Some(host) = self.hosts.get_mut(&store) else { return };
-        if host.node.is_some() || host.fenced.is_some() {
+        if host.node.is_some() || host.fenced.is_some() || host.is_removed {
             return;
         }
         // The disk records the last synced sequence number separately from the log. A log that ends before it has lost
@@ -645,6 +678,7 @@ impl World {
             self.fail(format!("{store} cannot start: {message}"));
         }
         self.poll_protected_timestamps(store);
+        self.start_services(store);
     }
 
     /// Spawns the task that periodically reads the protected timestamps and passes them to the raftstore.
@@ -662,24 +696,12 @@ impl World {
         });
     }
 
-    /// Logs and counts the range changes that have finished since the last call.
+    /// Logs and counts the administrative requests that have finished since the last call.
     pub(crate) fn count_changes(&mut self) {
         let ended = std::mem::take(&mut *lock(&self.changes));
-        for (kind, target, result) in ended {
-            match &result {
-                Ok(()) => self.note(&format!("{kind} ({target}): done")),
-                Err(message) => self.note(&format!("{kind} ({target}): {message}")),
-            }
-            self.trace.count(match (kind, result) {
-                ("splits", Ok(())) => "splits",
-                ("splits", Err(_)) => "splits failed",
-                ("transfers", Ok(())) => "transfers",
-                ("transfers", Err(_)) => "transfers failed",
-                ("operators", Ok(())) => "operators",
-                ("operators", Err(_)) => "operators failed",
-                (_, Ok(())) => "membership changes",
-                (_, Err(_)) => "membership changes failed",
-            });
+        for ([succeeded, failed], description, result) in ended {
+            self.trace.count(if result.is_ok() { succeeded } else { failed });
+            self.note(&format!("{description}: {}", result.err().as_deref().unwrap_or("done")));
         }
     }
 
@@ -690,7 +712,6 @@ impl World {
         if !self.damaged.contains(&store) {
             self.fail(format!("{range} is quarantined on {store} without an injected corruption: {message}"));
         }
-        lock(&self.quarantined).insert((store, range));
     }
 
     /// Looks up the current descriptor for `key` on behalf of a replica that may have been removed from its range.
@@ -720,6 +741,9 @@ impl World {
     fn publish_descriptor(&mut self, store: StoreId, descriptor: RangeDescriptor) {
         let Some(node) = self.hosts.get(&store).and_then(|host| host.node.as_ref()) else { return };
         let range = descriptor.range;
+        if let Some(services) = node.services.as_ref().filter(|_| range == RangeId::SYSTEM) {
+            services.placement.wake();
+        }
         let mut unpublished = lock(&node.unpublished);
         if unpublished.get(&range).is_some_and(|known| known.generation > descriptor.generation) {
             return;

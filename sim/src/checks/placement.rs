@@ -1,0 +1,160 @@
+//! Checks that the placement driver finishes its work after all faults are healed.
+//!
+//! The driver's own status is not trusted. Its view and the policies are also compared with the descriptors and the
+//! leaders that the stores really have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::time::Duration;
+
+use flotilla_placement::{ClusterSnapshot, Config, LeaderPolicy, Membership, Policy, Status};
+use flotilla_system::jobs::{Job, JobState};
+use flotilla_types::{Locality, RangeDescriptor, StoreId, keys};
+
+use super::recovery::{call, leaders, ranges};
+use crate::run::Run;
+use crate::services::Services;
+use crate::world::World;
+
+/// The driver waits up to a minute after a failed operator, another before it trusts a store that was slow, and 30 s
+/// before it removes a learner that it did not add.
+const SETTLED_WITHIN: Duration = Duration::from_secs(240);
+
+/// What the driver's node says about the cluster.
+struct Observed {
+    config: Config,
+    status: Status,
+    view: ClusterSnapshot,
+    jobs: Vec<Job>,
+}
+
+/// Checks that the driver settles with a correct view, that all ranges conform to their policies, and that all drains
+/// and decommissions end.
+pub(crate) fn driver_settles(run: &mut Run) {
+    let began = run.world.now();
+    while run.world.failures.is_empty() {
+        let problem = match observe(run).and_then(|observed| check(&run.world, &observed).map(|()| observed)) {
+            Ok(observed) => return count_jobs(&mut run.world, &observed.jobs),
+            Err(problem) => problem,
+        };
+        if run.world.now() > began + SETTLED_WITHIN {
+            return run.world.fail(format!("placement has not settled after {SETTLED_WITHIN:?}: {problem}"));
+        }
+        if run.world.trace.verbose {
+            eprintln!("not settled: {problem}");
+        }
+        run.run_until(run.world.now() + Duration::from_secs(1));
+    }
+}
+
+fn observe(run: &mut Run) -> Result<Observed, String> {
+    async fn read(services: Services) -> Result<Observed, Box<dyn Error + Send + Sync>> {
+        let (placement, deadline) = (&services.placement, services.deadline());
+        let (config, jobs) = (placement.config(deadline).await?, services.jobs.list(1000, deadline).await?);
+        let (status, view) = placement.query(deadline, |driver, now| (driver.status(now), driver.snapshot())).await?;
+        Ok(Observed { config, status, view, jobs })
+    }
+    let driver = run.world.driver().ok_or("the system range has no leader")?;
+    let services = run.world.services(driver).ok_or("the nodes run no driver")?.clone();
+    let observed = call(run, driver, Duration::from_secs(6), read(services)).ok_or("the driver does not respond")?;
+    observed.map_err(|error| error.to_string())
+}
+
+fn ensure(holds: bool, problem: impl FnOnce() -> String) -> Result<(), String> {
+    if holds { Ok(()) } else { Err(problem()) }
+}
+
+fn check(world: &World, Observed { config, status, view, jobs }: &Observed) -> Result<(), String> {
+    let Status { ranges: counts, operators, blocked, .. } = status;
+    let summary = || format!("{counts:?}, running {operators:?}, blocked {blocked:?}");
+    ensure(status.ready && status.settled && counts.unavailable == 0, || format!("the driver is busy: {}", summary()))?;
+
+    let (ranges, leaders) = (ranges(world), leaders(world));
+    ensure(view.ranges.len() == ranges.len(), || format!("the driver knows {} ranges", view.ranges.len()))?;
+    for seen in &view.ranges {
+        let actual = (ranges.get(&seen.descriptor.range), leaders.get(&seen.descriptor.range).copied());
+        ensure(actual == (Some(&seen.descriptor), seen.leader), || {
+            format!("the driver sees {seen:?}, not {actual:?}")
+        })?;
+    }
+
+    // A policy can become impossible when a store is lost. It may then also block a decommission.
+    let is_possible = |policy: &Policy| policy.check(&config.members).is_ok();
+    let spans = config.policies.spans();
+    let all_possible = is_possible(&config.policies.default) && spans.iter().all(|entry| is_possible(&entry.policy));
+    let failed = jobs.iter().find(|job| job.error.is_some() || (all_possible && !job.state.is_finished()));
+    ensure(failed.is_none(), || format!("a job has failed or is unfinished: {failed:?}; {}", summary()))?;
+    for member in &config.members {
+        let is_settled = match member.membership {
+            Membership::Active => world.node(member.store).is_some(),
+            Membership::Draining => false,
+            Membership::Decommissioning { .. } => !all_possible,
+            Membership::Removed => ranges.values().all(|range| range.on_store(member.store).is_none()),
+        };
+        ensure(is_settled, || format!("{member:?} is down, is being emptied, or was removed with a replica"))?;
+    }
+    let problems = counts.under_replicated + counts.over_replicated + counts.violating;
+    ensure(!all_possible || problems == 0, || format!("the driver has given up: {}", summary()))?;
+
+    let active = config.members.iter().filter(|member| member.membership == Membership::Active);
+    let active: BTreeMap<_, _> = active.map(|member| (member.store, &member.locality)).collect();
+    for range in ranges.values() {
+        let overlapping = || spans.iter().filter(|entry| entry.span.overlaps(&range.span));
+        ensure(overlapping().all(|entry| entry.span.covers(&range.span)), || format!("{range:?} has two policies"))?;
+        ensure(!range.is_joint(), || format!("{range:?} is in a joint configuration"))?;
+        // System ranges have five replicas if that lets them survive as much as three do.
+        let system = Policy { replicas: if range.replicas.len() == 5 { 5 } else { 3 }, ..Policy::default() };
+        let policy = match overlapping().next_back() {
+            _ if range.span.start < keys::SQL => &system,
+            Some(innermost) => &innermost.policy,
+            None => &config.policies.default,
+        };
+        if is_possible(policy) {
+            let result = conforms(range, leaders.get(&range.range), policy, &active);
+            result.map_err(|problem| format!("{problem}: {range:?} under {policy:?}; {}", summary()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks a range against a policy that the `active` stores can satisfy.
+fn conforms(
+    range: &RangeDescriptor,
+    leader: Option<&StoreId>,
+    policy: &Policy,
+    active: &BTreeMap<StoreId, &Locality>,
+) -> Result<(), &'static str> {
+    let require = |holds: bool, problem| if holds { Ok(()) } else { Err(problem) };
+    let (mut voters, mut learners) = (Vec::new(), 0);
+    for replica in &range.replicas {
+        let locality = *active.get(&replica.store).ok_or("a replica is on a store that is not active")?;
+        require(policy.admits(locality), "a replica is in a forbidden locality")?;
+        if replica.kind.votes_incoming() {
+            voters.push(locality);
+        } else {
+            learners += 1;
+        }
+    }
+    require(voters.len() == usize::from(policy.replicas), "wrong number of voters")?;
+    require(learners == policy.non_voters, "wrong number of learners")?;
+    for minimum in &policy.voters_in {
+        let found = voters.iter().filter(|voter| voter.matches(&minimum.locality)).count();
+        require(found >= usize::from(minimum.count), "too few voters in a locality")?;
+    }
+    let available: BTreeSet<_> = active.values().copied().filter(|locality| policy.admits(locality)).collect();
+    let is_spread = available.iter().all(|datacenter| voters.contains(datacenter));
+    require(is_spread || !policy.voters_in.is_empty(), "a datacenter has no voter")?;
+    if let LeaderPolicy::Pinned(pins) = &policy.leaders
+        && let Some(pin) = pins.iter().find(|pin| available.iter().any(|locality| locality.matches(pin)))
+    {
+        let locality = leader.and_then(|leader| active.get(leader));
+        require(locality.is_some_and(|locality| locality.matches(pin)), "the leader is not where it is pinned")?;
+    }
+    Ok(())
+}
+
+fn count_jobs(world: &mut World, jobs: &[Job]) {
+    for job in jobs.iter().filter(|job| job.state == JobState::Succeeded) {
+        world.trace.count(if job.kind == "drain" { "drains completed" } else { "decommissions completed" });
+    }
+}

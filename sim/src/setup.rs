@@ -1,0 +1,73 @@
+//! The initial shape of a simulated cluster: its stores, their localities, and its cluster settings.
+
+use std::time::Duration;
+
+use flotilla_system::settings::Assignment;
+use flotilla_types::{Locality, StoreId, Tier};
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+/// The names of the datacenters of a cluster that has any. Stores are assigned to them in turn.
+const DATACENTERS: [&str; 3] = ["east", "central", "west"];
+
+/// The settings that a seed varies, each with equally likely values. They are chosen so that stores die, and ranges
+/// split and move, within a minute.
+const SETTINGS: [(&str, &[&str]); 8] = [
+    ("placement.balance_leaders", &["true", "true", "true", "true", "false"]),
+    ("placement.balance_replicas", &["true", "true", "true", "true", "false"]),
+    ("placement.dead_after", &["5s", "5s", "10s"]),
+    ("placement.move_cooldown", &["0s", "10s"]),
+    ("placement.snapshots_received_max", &["1", "2"]),
+    ("placement.snapshots_sent_max", &["1", "4"]),
+    ("range.load_split_threshold", &["0", "4", "4", "10"]),
+    ("range.max_size", &["64KiB", "128KiB", "256KiB", "256MiB"]),
+];
+
+/// What a cluster starts with. The initial ranges are always on the first three stores.
+#[derive(Debug, Clone)]
+pub(crate) struct Setup {
+    pub(crate) stores: u64,
+    /// If set, the stores are in three datacenters, and a message between two of them takes this much longer.
+    pub(crate) wan: Option<Duration>,
+    /// The initial cluster settings. If `None`, the nodes run no placement driver and no other system service.
+    pub(crate) settings: Option<Vec<Assignment>>,
+}
+
+impl Setup {
+    /// Returns a cluster without localities, whose ranges change only on request.
+    pub(crate) const fn without_driver(stores: u64) -> Self {
+        Self { stores, wan: None, settings: None }
+    }
+
+    /// Returns the cluster of a seed: three to five stores without localities, or three to six in datacenters.
+    pub(crate) fn draw(seed: u64) -> Self {
+        // The complement keeps these choices independent of the world's first ones.
+        let random = &mut ChaCha8Rng::seed_from_u64(!seed);
+        let wan = random.random_bool(0.5).then(|| Duration::from_millis(random.random_range(0..8)));
+        let stores = 3 + seed % 3 + u64::from(wan.is_some() && random.random_bool(0.5));
+        let settings = SETTINGS.map(|setting| draw_value(random, setting));
+        Self { stores, wan, settings: Some(settings.into()) }
+    }
+
+    pub(crate) fn locality(&self, store: StoreId) -> Locality {
+        self.wan.map_or_else(Locality::default, |_| datacenter(store.0 - 1))
+    }
+}
+
+/// Returns the locality of the `n`th datacenter, wrapping around after the last.
+pub(crate) fn datacenter(n: u64) -> Locality {
+    let name = DATACENTERS[n as usize % DATACENTERS.len()];
+    Locality { tiers: vec![Tier { name: "dc".to_owned(), value: name.to_owned() }] }
+}
+
+/// Chooses a new value for a random setting.
+pub(crate) fn draw_setting(random: &mut ChaCha8Rng) -> Assignment {
+    let setting = SETTINGS[random.random_range(0..SETTINGS.len())];
+    draw_value(random, setting)
+}
+
+fn draw_value(random: &mut ChaCha8Rng, (name, values): (&str, &[&str])) -> Assignment {
+    let value = values.choose(random).expect("every setting has a value");
+    Assignment::set(name, value).expect("the simulator's settings are valid")
+}
