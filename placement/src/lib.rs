@@ -29,7 +29,6 @@
 
 mod balance;
 mod can_stop;
-mod checker;
 mod config;
 mod driver;
 mod feasibility;
@@ -41,14 +40,10 @@ mod policy;
 mod protocol;
 mod snapshot;
 mod status;
-#[cfg(test)]
-mod tests;
 mod topology;
-mod unhealthy;
 mod view;
 
 pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_leader, ranges_without_quorum};
-pub use checker::{CheckerConfig, ClusterView, Operator, RangeView, StoreView, Urgency, check};
 pub use config::{Config, Member, Membership, Settings, StoreState};
 pub use driver::Driver;
 pub use feasibility::check_decommission;
@@ -58,4 +53,3 @@ pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 pub use status::{
     Blocked, DatacenterStatus, HotRange, OperatorStatus, RangeCounts, Status, StoreStatus, Totals, UnsatisfiablePolicy,
 };
-pub use unhealthy::without_unhealthy;
