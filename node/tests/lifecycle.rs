@@ -309,7 +309,8 @@ async fn dead_node_is_removed_and_its_store_cannot_return() {
 async fn drained_node_can_be_restarted_but_no_second_one() {
     let mut cluster = Cluster::of_three().await;
     let (client, host) = (cluster.client().await, cluster.running[&1].client_address());
-    client.transfer_leader(5, 3).await.unwrap();
+    // The driver does not know of this leader yet when the drain begins.
+    eventually("a leader on node 3", async || client.transfer_leader(5, 3).await.ok()).await;
     let (code, text) = flotilla(host, "node drain 3").await;
     assert!(code == 0 && text.contains("succeeded"), "{text}");
     let third = client.nodes().await.unwrap().remove(2);

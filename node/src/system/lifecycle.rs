@@ -102,7 +102,7 @@ impl NodeLifecycle {
     pub async fn probe_stores(&self, snapshot: &mut ClusterSnapshot) {
         let live: Vec<_> =
             snapshot.stores.iter().filter(|store| store.state.is_live()).map(|store| store.store).collect();
-        let probes = stream::iter(live).map(|store| async move { (!self.responds(store).await).then_some(store) });
+        let probes = stream::iter(live).map(|store| async move { self.probe(store).await.is_none().then_some(store) });
         let down: BTreeSet<_> =
             probes.buffer_unordered(PROBE_CONCURRENCY).filter_map(std::future::ready).collect().await;
         for store in snapshot.stores.iter_mut().filter(|store| down.contains(&store.store)) {
@@ -110,14 +110,18 @@ impl NodeLifecycle {
         }
     }
 
-    /// Returns whether the raftstore of `store` responds. The heartbeat connection must be up as well: it is not while
-    /// the store is starting or its log disk is stalled, and it proves that the address still belongs to the store.
-    async fn responds(&self, store: StoreId) -> bool {
+    /// Asks the raftstore of `store` how many ranges it leads, and returns `None` if it is down. The heartbeat
+    /// connection must be up as well: it is not while the store is starting or its log disk is stalled, and it proves
+    /// that the address still belongs to the store.
+    async fn probe(&self, store: StoreId) -> Option<u64> {
         if store == self.store.store() {
-            return tokio::time::timeout(PROBE_TIMEOUT, self.store.counts()).await.is_ok();
+            return tokio::time::timeout(PROBE_TIMEOUT, self.store.counts()).await.ok().map(|(_, leaders)| leaders);
+        }
+        if !self.peers.is_up(store) {
+            return None;
         }
         let counts = |mut client: PeerClient<_>| async move { client.counts(wire::CountsRequest {}).await };
-        self.peers.is_up(store) && self.peers.call(store, PROBE_TIMEOUT, counts).await.is_ok()
+        Some(self.peers.call(store, PROBE_TIMEOUT, counts).await.ok()?.into_inner().leaders)
     }
 
     /// Polls the memberships until the task is aborted.
@@ -179,7 +183,14 @@ impl NodeLifecycle {
 
 impl DriverProgress for NodeLifecycle {
     fn remaining(&self, store: StoreId, deadline: Duration) -> BoxFuture<'_, Result<Remaining, String>> {
-        Box::pin(self.ask_driver(store, deadline))
+        Box::pin(async move {
+            let mut remaining = self.ask_driver(store, deadline).await?;
+            // The driver learns of an election or a manual transfer only with the store's next report.
+            if remaining.membership == Membership::Draining && remaining.leaders == 0 {
+                remaining.leaders = self.probe(store).await.unwrap_or(0);
+            }
+            Ok(remaining)
+        })
     }
 }
 

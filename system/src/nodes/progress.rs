@@ -15,6 +15,7 @@ const EXAMPLES_MAX: usize = 5;
 /// The way to the placement driver, which may run on another node.
 pub trait DriverProgress: Send + Sync + 'static {
     /// Returns the result of [`Remaining::on`] for the driver's current status, or the reason why there is none.
+    /// The number of leaders may be raised to what the store itself reports.
     fn remaining(&self, store: StoreId, deadline: Duration) -> BoxFuture<'_, Result<Remaining, String>>;
 }
 
