@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_range::event::Event;
 use flotilla_range::liveness::LivenessConfig;
-use flotilla_types::{StoreId, WriteResult};
+use flotilla_types::{Command, RangeId, Read, ReadAt, StoreId, WriteResult, keys};
 
 use crate::world::{USER, World, get, put, text};
 
@@ -66,6 +66,21 @@ fn leased_read_wakes_no_replica_but_write_does() {
     assert!(asleep(&world) < sleeping);
     world.run_until("all ranges sleep again", World::all_asleep);
     assert_eq!(text(world.get("k")), Some("2".to_owned()));
+}
+
+#[test]
+fn system_range_falls_asleep_while_it_is_polled() {
+    let mut world = World::new();
+    world.run_until("the system range has a leader", |world| world.leader(RangeId::SYSTEM).is_some());
+    let leader = world.leader(RangeId::SYSTEM).unwrap();
+    let is_asleep = |world: &World| world.nodes[&leader].raftstore.status_of(RangeId::SYSTEM).unwrap().asleep;
+    assert!(!is_asleep(&world));
+    for _ in 0..60 {
+        let read = Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: keys::system("polled") } };
+        world.request_to(leader, RangeId::SYSTEM, read).unwrap();
+        world.run_for(Duration::from_millis(500));
+    }
+    assert!(is_asleep(&world));
 }
 
 #[test]

@@ -40,8 +40,8 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::LogPos;
 use flotilla_types::{
-    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeError, RangeReply, ReplicaId,
-    StoreId, Term, Timestamp, TxnOp,
+    Admin, Command as RangeCommand, KeySpan, LogIndex, Protections, PushResult, RangeError, RangeId, RangeReply,
+    ReplicaId, StoreId, Term, Timestamp, TxnOp,
 };
 
 use self::abandoned_locks::AbandonedLocks;
@@ -625,11 +625,11 @@ impl Leader {
     /// Returns whether nothing is in flight. A range with replicated locks is not idle, because the leader must clean
     /// up abandoned ones.
     fn is_idle(&self, core: &ReplicaCore) -> bool {
-        self.sequencer.is_empty()
-            && self.proposals.is_empty()
-            && self.admin.is_idle()
-            && !core.has_commit_waits()
-            && core.has_no_replicated_locks()
+        self.sequencer.is_empty() && self.is_idle_except_for_queued_requests(core)
+    }
+
+    fn is_idle_except_for_queued_requests(&self, core: &ReplicaCore) -> bool {
+        self.proposals.is_empty() && self.admin.is_idle() && !core.has_commit_waits() && core.has_no_replicated_locks()
     }
 
     /// Offers sleep to the followers if the range has been idle for `idle_after`, and withdraws the offer otherwise.
@@ -640,7 +640,11 @@ impl Leader {
         idle_after: Duration,
         sending_snapshot: bool,
     ) {
-        let idle_time = self.sleep.idle_time(core.group.last().index, !self.is_idle(core), ctx.mono);
+        // Every node polls the system range, which would never sleep if reads counted as activity. In other ranges they
+        // do count, because follower reads need the closed timestamp of an awake range.
+        let is_only_polled = core.state.descriptor.range == RangeId::SYSTEM && self.sequencer.has_only_reads();
+        let is_idle = (is_only_polled || self.sequencer.is_empty()) && self.is_idle_except_for_queued_requests(core);
+        let idle_time = self.sleep.idle_time(core.group.last().index, !is_idle, ctx.mono);
         let offer = idle_time >= idle_after && !sending_snapshot;
         self.sleep.set_offered(offer && sleep::is_ready_to_sleep(&core.group, &core.state.descriptor, ctx));
     }

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use flotilla_types::{Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, TxnOp, Write};
+use flotilla_types::{Command, Command as RangeCommand, EndTxn, Key, KeySpan, RecordOp, ResolveTarget, TxnOp, Write};
 
 use super::lock_waits::LockWaits;
 use super::read_waits::ReadWaits;
@@ -138,6 +138,14 @@ impl Sequencer {
 
     pub(super) fn is_empty(&self) -> bool {
         self.latched.is_empty() && self.read_waits.is_empty() && self.lock_waits.is_empty()
+    }
+
+    /// Returns whether all requests, if any, are non-transactional reads that wait for nothing but their evaluation.
+    pub(super) fn has_only_reads(&self) -> bool {
+        let is_read = |command: &Command| matches!(command, Command::Read { .. });
+        self.latched.values().all(|pending| is_read(&pending.request.command))
+            && self.read_waits.is_empty()
+            && self.lock_waits.is_empty()
     }
 
     pub(super) fn has_work(&self) -> bool {
