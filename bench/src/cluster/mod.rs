@@ -1,8 +1,10 @@
 //! Starts, loads and stops the three-node clusters that scenarios run on this machine.
 //!
 //! [`with_temp_dir`] provides the directory for the stores. [`Servers`] owns the node processes and kills them when it
-//! is dropped. [`proxy`] adds latency or partitions between the nodes.
+//! is dropped. [`proxy`] adds latency or partitions between the nodes. The placement driver places the
+//! leaders, as directed by the policies of [`leaders`].
 
+mod leaders;
 mod proxy;
 mod servers;
 
@@ -11,8 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use flotilla_client::Client;
-use flotilla_client::messages::{Range, ReplicaKind};
-use flotilla_types::{Key, KeySpan, keys};
+use flotilla_types::{Key, keys};
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -25,13 +26,18 @@ use crate::target::Target;
 use crate::workload::keys::{ValueGenerator, key};
 use crate::workload::load::{NumberedRows, load_rows};
 
+pub(crate) use leaders::{pin_leaders, pinned_node, wait_until_settled};
 use proxy::process_at;
 pub(crate) use proxy::{Link, Mesh, Proxies};
 pub(crate) use servers::{Ports, Servers, free_ports};
 
 /// Default value size in bytes.
 pub(crate) const VALUE_SIZE: u32 = 256;
-/// Maximum number of concurrent splits or leadership transfers.
+/// The cluster settings of every scenario. Ranges do not split by themselves, because results depend on their number.
+/// The higher operator rate shortens the setup of thousands of ranges.
+const SETTINGS: [(&str, &str); 3] =
+    [("range.load_split_threshold", "0"), ("range.max_size", "8GiB"), ("placement.operators_per_second", "1000")];
+/// Maximum number of concurrent splits.
 const ADMIN_CONCURRENCY: usize = 24;
 /// Maximum number of attempts per split.
 const SPLIT_ATTEMPTS: u32 = 50;
@@ -73,7 +79,7 @@ impl LocalArgs {
         program.map_err(|error| ServerError::System("locate the flotilla binary (set --flotilla)".to_owned(), error))
     }
 
-    /// Starts three nodes with the extra command-line `options` and waits until every range is fully replicated.
+    /// Starts three nodes with the extra command-line `options` and waits until the placement driver has settled.
     pub(crate) async fn start(&self, name: &'static str, dir: &Path, options: &[&str]) -> Result<Servers, BenchError> {
         let ports = free_ports()?;
         let peers = ports.iter().map(|node| node.peer.clone()).collect();
@@ -119,8 +125,10 @@ impl LocalArgs {
         let all = peers.join(",");
         let nodes = ports.iter().zip(&peers).enumerate().map(|(n, (node, peer))| {
             let store = dir.join(format!("{name}-{}", n + 1)).display().to_string();
+            let locality = leaders::locality(n);
             let own = ["start", "--insecure", "--store", &store, "--listen", &node.client, "--http", &node.http];
-            let peers = ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all];
+            let peers =
+                ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all, "--locality", &locality];
             // The nodes share one disk, and three default reserves would take too much of it.
             let words = own.iter().chain(&peers).chain(&["--disk-reserve", "256MiB"]).chain(options);
             (node.clone(), words.map(|word| (*word).to_owned()).collect())
@@ -134,14 +142,10 @@ impl LocalArgs {
                 })
                 .await?;
         }
-        Client::connect([&ports[0].client]).await?.init().await?;
+        eprintln!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
+        Client::connect([&ports[0].client]).await?.init_with(&SETTINGS).await?;
         wait_until_joined(&mut servers).await?;
-        let client = Client::open(&servers.args()).await?;
-        let replicated = || async {
-            let ranges = client.ranges(&KeySpan::ALL, 0).await;
-            ranges.is_ok_and(|ranges| ranges.iter().all(|range| voters(range).len() == ports.len()))
-        };
-        servers.wait_until("every range is fully replicated", replicated).await?;
+        leaders::spread_leaders(&mut servers).await?;
         Ok(servers)
     }
 }
@@ -151,7 +155,7 @@ pub(crate) fn values() -> Arc<ValueGenerator> {
     Arc::new(ValueGenerator::new(VALUE_SIZE, &mut StdRng::seed_from_u64(1)))
 }
 
-/// Splits a new cluster into `ranges` ranges, loads `keys` keys and spreads the leaders evenly.
+/// Splits a new cluster into `ranges` ranges, loads `keys` keys and waits until the leaders are spread.
 pub(crate) async fn fill(
     servers: &mut Servers,
     values: &Arc<ValueGenerator>,
@@ -161,7 +165,7 @@ pub(crate) async fn fill(
     let client = Client::open(&servers.args()).await?;
     split_evenly(&client, keys, 1, ranges).await?;
     load_rows(&client, Arc::new(NumberedRows(Arc::clone(values))), keys).await?;
-    spread_leaders(servers).await
+    wait_until_settled(servers).await
 }
 
 /// Waits until all running nodes are live members of the cluster.
@@ -171,29 +175,6 @@ pub(crate) async fn wait_until_joined(servers: &mut Servers) -> Result<(), Bench
     let all_live =
         || async { client.nodes().await.is_ok_and(|nodes| nodes.iter().filter(|n| n.live).count() == args.host.len()) };
     Ok(servers.wait_until("all nodes are live members", all_live).await?)
-}
-
-/// Assigns range leadership to the stores round-robin and waits until the transfers are complete.
-///
-/// Flotilla does not rebalance leaders, and a store that stalls can lose leadership, so scenarios call this again
-/// between measurements.
-pub(crate) async fn spread_leaders(servers: &mut Servers) -> Result<(), BenchError> {
-    let client = Client::open(&servers.args()).await?;
-    let balanced = || async {
-        let Ok(ranges) = client.ranges(&keys::user_span(), 0).await else { return false };
-        let misplaced = ranges.iter().enumerate().filter_map(|(index, range)| {
-            let wanted = assigned_leader(index, range)?;
-            (range.leaseholder != Some(wanted)).then_some((range.descriptor.as_ref()?.range_id, wanted))
-        });
-        let misplaced: Vec<(u64, u64)> = misplaced.collect();
-        // Ignore errors: the next poll retries any transfer that failed.
-        let move_all = stream::iter(&misplaced).for_each_concurrent(ADMIN_CONCURRENCY, async |(range, to)| {
-            let _ = client.transfer_leader(*range, *to).await;
-        });
-        move_all.await;
-        misplaced.is_empty()
-    };
-    Ok(servers.wait_until("leaders are spread evenly", balanced).await?)
 }
 
 /// Waits until the processes are idle, so that background work from earlier writes does not distort the next
@@ -213,12 +194,6 @@ pub(crate) async fn wait_until_idle(pids: &[u32]) -> Result<(), BenchError> {
     }
     eprintln!("warning: the nodes are still busy after {IDLE_TIMEOUT:?}; measuring anyway");
     Ok(())
-}
-
-/// Returns the store that [`spread_leaders`] chooses to lead `range`, which is the user range at position `index`.
-pub(crate) fn assigned_leader(index: usize, range: &Range) -> Option<u64> {
-    let voters = voters(range);
-    voters.get(index % voters.len().max(1)).copied()
 }
 
 /// Splits the keys `0..key_count` from `from` equal ranges into `into` equal ranges, a multiple of `from`.
@@ -245,13 +220,4 @@ pub(crate) async fn split_at(client: &Client, at: &Key) -> Result<(), BenchError
     }
     client.split(at).await?;
     Ok(())
-}
-
-/// Returns the store ids of a range's voters in ascending order.
-fn voters(range: &Range) -> Vec<u64> {
-    let replicas = range.descriptor.iter().flat_map(|descriptor| &descriptor.replicas);
-    let mut stores: Vec<u64> =
-        replicas.filter(|replica| replica.kind() == ReplicaKind::Voter).map(|replica| replica.store_id).collect();
-    stores.sort_unstable();
-    stores
 }

@@ -18,7 +18,7 @@ use crate::error::ServerError;
 /// Timeout of one operation, including retries.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of nodes per cluster.
-const NODES: usize = 3;
+pub(super) const NODES: usize = 3;
 /// Timeout for each setup step, generous enough for a slow machine.
 const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,7 +2,8 @@
 //! or partitioned, or after a leadership transfer.
 //!
 //! One client per range writes continuously through an unaffected node. The result for a range is the longest gap
-//! between two successful writes.
+//! between two successful writes. Each node is pinned as the leader of a third of the ranges, so the placement driver
+//! brings the leaders back after every fault. After a transfer it does so at once, so the gap may be either move's.
 
 use std::io::Write;
 use std::path::Path;
@@ -110,8 +111,9 @@ impl TestCluster {
     async fn start(args: &Args, dir: &Path, settings: Settings) -> Result<Self, BenchError> {
         eprintln!("starting a cluster with {} settings", settings.name());
         let mesh = Mesh::new(3, |_, _| Duration::ZERO);
-        let (servers, proxies) = args.local.start_proxied(settings.name(), dir, settings.options(), &mesh).await?;
+        let (mut servers, proxies) = args.local.start_proxied(settings.name(), dir, settings.options(), &mesh).await?;
         cluster::split_evenly(&Client::open(&servers.args()).await?, args.ranges, 1, args.ranges).await?;
+        cluster::pin_leaders(&mut servers, args.ranges, args.ranges).await?;
         Ok(Self { servers, mesh, _proxies: proxies })
     }
 
@@ -119,7 +121,7 @@ impl TestCluster {
         let (mut gaps, mut others) = (Vec::new(), 0);
         for run in 0..args.runs {
             cluster::wait_until_joined(&mut self.servers).await?;
-            cluster::spread_leaders(&mut self.servers).await?;
+            cluster::wait_until_settled(&mut self.servers).await?;
             let node = run as usize % self.servers.args().host.len();
             let all = self.inject(args, node, fault).await?;
             let worst = all.iter().filter(|(led, _)| *led).map(|(_, gap)| *gap).max().unwrap_or_default();
@@ -144,8 +146,7 @@ impl TestCluster {
         let store = |address: &String| nodes.iter().find(|node| node.address == *address).map(|node| node.node_id);
         let affected_store = store(&cluster.host[node]);
         let ranges = client.ranges(&keys::user_span(), 0).await?;
-        let led: Vec<bool> =
-            (0..).zip(&ranges).map(|(index, range)| cluster::assigned_leader(index, range) == affected_store).collect();
+        let led: Vec<bool> = (0..args.ranges).map(|range| cluster::pinned_node(range, args.ranges) == node).collect();
         let mut others = Vec::new();
         for address in cluster.host.iter().filter(|address| **address != cluster.host[node]) {
             others.push(Client::open_one(address, &cluster).await?);

@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_client::Client;
-use flotilla_types::keys;
 use rand::Rng;
 
 use crate::args::Geo as Args;
@@ -87,28 +86,15 @@ async fn cells(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
     let (mut servers, mut proxies) = args.timed.local.start_proxied("flotilla", dir, &[], &mesh).await?;
     let (values, regions) = (cluster::values(), REGIONS.len() as u64);
     cluster::fill(&mut servers, &values, KEYS * regions, regions).await?;
-    let client = Client::open(&servers.args()).await?;
-    let leaders = leaders(&client, &servers).await?;
+    // There is one range per region, and the node of that region leads it.
+    cluster::pin_leaders(&mut servers, KEYS * regions, regions).await?;
     let mut cells = Vec::new();
     for (region, address) in servers.args().host.into_iter().enumerate() {
         let local_link = Link::new(Duration::from_secs_f64(LOCAL_ROUND_TRIP / 1e3));
         let address = proxies.start_proxy(address, move |_| Some(Arc::clone(&local_link))).await?;
-        cells.extend(from_region(args, &mut servers, &values, region, &address, &leaders).await?);
+        cells.extend(from_region(args, &mut servers, &values, region, &address).await?);
     }
     Ok(cells)
-}
-
-/// Returns each range's index and the region to which `spread_leaders` assigns its leader. The current leaseholder is
-/// not used, because it can be missing from the listing when a node responds slowly.
-async fn leaders(client: &Client, servers: &Servers) -> Result<Vec<(usize, usize)>, BenchError> {
-    let (nodes, hosts) = (client.nodes().await?, servers.args().host);
-    let region = |(index, range)| {
-        let store = cluster::assigned_leader(index, range)?;
-        let node = nodes.iter().find(|node| node.node_id == store)?;
-        Some((index, hosts.iter().position(|host| *host == node.address)?))
-    };
-    let ranges = client.ranges(&keys::user_span(), 0).await?;
-    Ok(ranges.iter().enumerate().filter_map(region).collect())
 }
 
 async fn from_region(
@@ -117,21 +103,19 @@ async fn from_region(
     values: &Arc<ValueGenerator>,
     region: usize,
     address: &str,
-    leaders: &[(usize, usize)],
 ) -> Result<Vec<Cell>, BenchError> {
     let run = args.timed.once(servers.args(), region as u64);
     let client = Client::open_one(address, &run.cluster).await?;
     let mut cells = Vec::new();
-    for (range, leader) in leaders.iter().copied() {
+    for (leader, leader_region) in REGIONS.iter().enumerate() {
         // A node that stalled during the previous measurement may have lost leadership.
-        cluster::spread_leaders(servers).await?;
-        eprintln!("measuring clients in {}, leader in {}", REGIONS[region], REGIONS[leader]);
-        let work = OneRange { first: range as u64 * KEYS, values: Arc::clone(values) };
+        cluster::wait_until_settled(servers).await?;
+        eprintln!("measuring clients in {}, leader in {leader_region}", REGIONS[region]);
+        let work = OneRange { first: leader as u64 * KEYS, values: Arc::clone(values) };
         let measured = measure(&client, work, &run, Load { clients: args.clients, rate: None }).await?.0;
         servers.check_alive()?;
         cells.push(Cell { client: region, leader, run: Run::new(&measured, None) });
     }
-    cells.sort_by_key(|cell| cell.leader);
     Ok(cells)
 }
 

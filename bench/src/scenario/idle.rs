@@ -99,13 +99,13 @@ async fn measure(args: &Args, dir: &Path, states: &mut Vec<Usage>) -> Result<(),
     } else {
         1
     };
-    split_and_spread(&mut servers, &client, (1, first)).await?;
+    split_and_settle(&mut servers, &client, (1, first)).await?;
     // Apply some load first, so that buffers that a node allocates once are part of the baseline.
     write(&client, first, WAKE_CONCURRENCY as u64).await?;
     let baseline = settled_memory(&mut servers, first, args.settle).await?;
     let mut current = first;
     for ranges in args.ranges.0.iter().copied() {
-        split_and_spread(&mut servers, &client, (current, ranges)).await?;
+        split_and_settle(&mut servers, &client, (current, ranges)).await?;
         current = ranges;
         let grown = settled_memory(&mut servers, ranges, args.settle).await? - baseline;
         let kib_per_replica = (ranges > first).then(|| grown / 1024.0 / (ranges - first) as f64);
@@ -134,17 +134,18 @@ async fn measure(args: &Args, dir: &Path, states: &mut Vec<Usage>) -> Result<(),
         states.push(observe(&servers, ranges, "a node is dead", tokio::time::sleep(args.duration)).await?);
         servers.start_node(0)?;
         cluster::wait_until_joined(&mut servers).await?;
+        cluster::wait_until_settled(&mut servers).await?;
         // Once the ranges are asleep again, the restarted node has caught up.
         wait_until_asleep(&mut servers, ranges).await?;
     }
     Ok(())
 }
 
-/// Splits `from` ranges into `into` ranges and spreads their leaders.
-async fn split_and_spread(servers: &mut Servers, client: &Client, (from, into): (u64, u64)) -> Result<(), BenchError> {
+/// Splits `from` ranges into `into` ranges and waits until the placement driver has spread their leaders.
+async fn split_and_settle(servers: &mut Servers, client: &Client, (from, into): (u64, u64)) -> Result<(), BenchError> {
     eprintln!("splitting {from} ranges into {into}");
     cluster::split_evenly(client, KEY_SPACE, from, into).await?;
-    cluster::spread_leaders(servers).await
+    cluster::wait_until_settled(servers).await
 }
 
 /// Waits until the ranges are asleep and the nodes have settled. Returns the mean memory per node, in bytes.

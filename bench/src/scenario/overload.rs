@@ -46,7 +46,7 @@ async fn puts(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchError> {
     let (mut series, values) = (Vec::new(), cluster::values());
     for (name, unary, initial_rate) in TRANSPORTS {
         eprintln!("measuring puts over {name}");
-        cluster::spread_leaders(&mut servers).await?;
+        cluster::wait_until_settled(&mut servers).await?;
         let cluster = ClusterArgs { unary, no_wait: true, ..servers.args() };
         let client = Client::open(&cluster).await?;
         let run = RunArgs {

@@ -131,7 +131,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Vec<Cell>, BenchError> {
     let nodes: Vec<u32> = clusters.iter().flat_map(|cluster| cluster.servers.args().server_pids).collect();
     for round in 1..=args.rounds {
         for cluster in &mut clusters {
-            cluster::spread_leaders(&mut cluster.servers).await?;
+            cluster::wait_until_settled(&mut cluster.servers).await?;
         }
         let loads = Transport::BOTH.into_iter().zip([args.clients, args.in_flight]);
         for (transport, clients) in loads.filter(|(transport, _)| transport.is_measured_in(round)) {

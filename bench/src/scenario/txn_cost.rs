@@ -58,7 +58,7 @@ pub(crate) async fn run(args: &Args) -> Result<bool, BenchError> {
 async fn measure(args: &Args, dir: &Path) -> Result<Vec<Series>, BenchError> {
     let mut servers = args.timed.local.start("flotilla", dir, &[]).await?;
     txn::split(&Client::open(&servers.args()).await?, RANGES).await?;
-    cluster::spread_leaders(&mut servers).await?;
+    cluster::wait_until_settled(&mut servers).await?;
     let mut series = Vec::new();
     for (case, seed) in CASES.iter().zip(1..) {
         eprintln!("measuring {}", case.name);

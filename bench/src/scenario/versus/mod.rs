@@ -72,8 +72,8 @@ fn print_plan(args: &Versus) {
     );
 }
 
-/// Starts and loads a Flotilla cluster. All settings are defaults, except for the log writer's priority and the disk
-/// reserve.
+/// Starts and loads a Flotilla cluster. All settings are defaults, except for the log writer's priority and those
+/// that [`cluster`] gives every scenario.
 async fn start(side: Side, args: &Versus, values: &Arc<ValueGenerator>, dir: &Path) -> Result<Servers, BenchError> {
     let log_priority = if side == Side::Raised { "raised" } else { "normal" };
     let mut cluster = args.timed.local.start(side.name(), dir, &["--raft-log-priority", log_priority]).await?;
@@ -115,8 +115,8 @@ impl Clusters {
     async fn rounds(&mut self, args: &Versus) -> Result<Vec<Measurement>, BenchError> {
         let (mut measurements, mut seed) = (Vec::new(), args.seed);
         for round in 0..args.rounds {
-            cluster::spread_leaders(&mut self.flotilla).await?;
-            cluster::spread_leaders(&mut self.raised).await?;
+            cluster::wait_until_settled(&mut self.flotilla).await?;
+            cluster::wait_until_settled(&mut self.raised).await?;
             self.wait_until_idle().await?;
             // Measure the unary and streaming variants back to back for each client count.
             let cells = Operation::ALL.chunks(2).flat_map(|both| {

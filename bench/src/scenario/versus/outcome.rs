@@ -106,8 +106,8 @@ impl<'a> Settings<'a> {
         let fsyncs_per_second = median(puts.filter_map(|m| m.run.fsyncs_per_second).collect()).unwrap_or_default();
         let (version, settings) = match side {
             Side::Etcd => (etcd, "defaults, with --quota-backend-bytes 8 GiB"),
-            Side::Flotilla => (flotilla, "defaults, with --disk-reserve 256MiB"),
-            Side::Raised => (flotilla, "defaults, with --raft-log-priority raised and --disk-reserve 256MiB"),
+            Side::Flotilla => (flotilla, "defaults, with automatic splits off and --disk-reserve 256MiB"),
+            Side::Raised => (flotilla, "the same as flotilla, with --raft-log-priority raised"),
         };
         Self { side, version, settings, fsyncs_per_second, syncs: fsyncs_per_second > 0.0 }
     }
