@@ -5,15 +5,15 @@ export CARGO_TARGET_DIR ?= $(HOME)/.cache/flotilla/target
 export CC := ccache cc
 export CXX := ccache c++
 
-NODES ?= 3
+NODES ?= 6
 SEEDS ?= 1000
 
-.PHONY: help demo test lint build dist sim e2e bench instruction-count packages
+.PHONY: help demo test lint build dist sim e2e e2e-placement bench instruction-count packages
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
 
-  demo               Start a local cluster, kill a node under load, and verify every write.  NODES=3
+  demo               Start a cluster in three datacenters, kill one under load, and verify every write.  NODES=6
   test               Run all tests and a short end-to-end run.
   lint               Check formatting, clippy and the dependency rules.
   build              Build bin/flotilla and bin/flotilla-bench.
@@ -21,12 +21,14 @@ Usage: make TARGET [VARIABLE=value ...]
   sim                Run the deterministic simulator.  SEEDS=1000
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
+  e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
+                     processes. Takes about five minutes.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|txn-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, test, sim and e2e end with a line `result key=value ...` and exit with a nonzero status on failure.
+demo, test, sim and the e2e targets end with a line `result key=value ...`, and exit with a nonzero status on failure.
 endef
 
 help:
@@ -68,6 +70,9 @@ else
 	@scripts/e2e/run bank
 	@scripts/e2e/run histories
 endif
+
+e2e-placement: build
+	@scripts/e2e/run placement $(ARGS)
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)

@@ -23,10 +23,10 @@ import time
 import grpc
 
 import flotilla_grpc
-from bank import RETRYABLE_READ, StepFailed, Txn, spread_leaders
+from bank import RETRYABLE_READ, StepFailed, Txn
 from cluster import Cluster, Failed, run_script, wait_for
 from flotilla_grpc import reason
-from load import RequestIds, attempt, is_replicated, ranges, split, store_id, wait_for_value
+from load import RequestIds, attempt, is_replicated, place_leaders, ranges, split, wait_for_value
 
 # The abandoned transaction's value, and the first byte of the writers' values. Both values are about 100 bytes long.
 UNCOMMITTED, WRITTEN = b"-" * 100, b"+"
@@ -213,16 +213,6 @@ def owning_ranges(node, prefix):
     return [entry for entry in ranges(node) if entry.descriptor.start < end and start < entry.descriptor.end]
 
 
-def move_leaders(nodes, stores, select_ranges):
-    """Transfers the leaders of the selected ranges to `stores`. Returns whether all of them are there now."""
-    found = select_ranges(nodes[0])
-    for number, entry in enumerate(found):
-        if entry.leaseholder not in stores:
-            to = stores[number % len(stores)]
-            attempt(lambda: nodes[0].admin.TransferLeader(timeout=5, range_id=entry.descriptor.range_id, to_store=to))
-    return bool(found) and all(entry.leaseholder in stores for entry in select_ranges(nodes[0]))
-
-
 def count_pairs(node, prefix):
     """Counts the stored key-value pairs, including locks, in the ranges that overlap `prefix`."""
     total = 0
@@ -256,20 +246,9 @@ def prepare(nodes, prefix, arguments):
 def abandon(cluster, nodes, prefix, victim, arguments, rng):
     """Locks the keys through the first node, kills `victim`, and measures the effect on other clients."""
     split_keys = prepare(nodes, prefix, arguments)
-    stores = [store_id(node) for node in nodes]
-    leading = stores[:1] if arguments.leading else stores[1:]
-    if victim == "gateway" and arguments.leading:
-        wait_for(
-            "leaders to move to the gateway",
-            lambda: move_leaders(nodes, leading, lambda node: owning_ranges(node, prefix)),
-            120,
-            0.5,
-        )
-    elif victim == "gateway":
-        # Move all leaders off the gateway, so that killing it affects only the transaction.
-        wait_for("leaders to leave the gateway", lambda: move_leaders(nodes, leading, ranges), 120, 0.5)
-    else:
-        wait_for_value("leaders on all nodes", lambda: attempt(lambda: spread_leaders(nodes, split_keys) or True))
+    # Unless --leading is given, the gateway leads none of the keys, so that killing it causes no election for them.
+    pinned = cluster.nodes[0 if arguments.leading else 1].locality if victim == "gateway" else None
+    place_leaders(nodes[0], split_keys[0], prefix + b"0", pinned)
     before = count_pairs(nodes[1], prefix)
     with LockHolder(nodes[0].address, prefix, arguments.keys) as client:
         seconds, handle = client.wait_until_locked()
@@ -284,9 +263,6 @@ def abandon(cluster, nodes, prefix, victim, arguments, rng):
         )
         if locked < len(sample):
             raise Failed("not all sampled keys are locked before the kill")
-        if victim == "gateway" and not arguments.leading:
-            # Leaders may have moved back while the keys were being written.
-            wait_for("leaders to leave the gateway", lambda: move_leaders(nodes[1:], leading, ranges), 60, 0.1)
         observer = Observer(prefix, arguments.keys, nodes[1:] if victim == "gateway" else nodes, before)
         if victim == "gateway":
             cluster.nodes[0].kill()

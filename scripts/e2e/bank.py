@@ -27,10 +27,10 @@ from load import (
     attempt,
     is_replicated,
     kill_leader,
+    place_leaders,
     processes_by_store,
     ranges,
     split,
-    wait_for_value,
 )
 
 ACCOUNT, ACCOUNTS_END, TRANSFER = b"account/", b"account0", b"transfer/"
@@ -406,8 +406,11 @@ def audit(bank, nodes, rng, pause):
         bank.stop.wait(pause)
 
 
-def spread_leaders(nodes, keys):
-    """Spreads the leaders for `keys` over the stores, round-robin. A failed transfer is only logged."""
+def inject_transfers(nodes, keys):
+    """Transfers the leaders for `keys` under running transactions, as a fault. A failed transfer is only logged.
+
+    The placement driver would cause few transfers here, because it pauses balancing after every kill.
+    """
     stores = sorted(entry.node_id for entry in nodes[0].admin.Nodes().nodes)
     owned = [entry.descriptor for entry in ranges(nodes[0])]
     for number, key in enumerate(map(flotilla_grpc.logical, keys)):
@@ -440,7 +443,7 @@ def inject_faults(bank, cluster, nodes, samples, kills, rng):
         if number % 3 == 2:
             split_key = rng.choice((account(rng.randrange(bank.accounts)), TRANSFER + b"%x" % rng.randrange(1, 256)))
             attempt(lambda: nodes[0].admin.Split(timeout=5, key=flotilla_grpc.logical(split_key)))
-            attempt(lambda: spread_leaders(nodes, samples))
+            attempt(lambda: inject_transfers(nodes, samples))
 
 
 def lock_all(bank, node):
@@ -532,7 +535,7 @@ def run(arguments, stores):
         split(nodes, split_keys + more)
         wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(split_keys + more) + 5), 120, 0.5)
         open_accounts(bank, nodes[0])
-        wait_for_value("leaders on all nodes", lambda: attempt(lambda: spread_leaders(nodes, samples) or True))
+        place_leaders(nodes[0], samples[0], TRANSFER)
         bank.begin()
         jobs = [(work, arguments.pause)] * arguments.workers + [(audit, arguments.pause)] * 2
         threads = [

@@ -1,9 +1,11 @@
-"""Runs a three-node cluster as child processes on this machine, using the settings in deploy/three-nodes."""
+"""Runs a cluster as child processes on this machine. By default, it has the three nodes of deploy/three-nodes."""
 
 import json
 import os
 import pathlib
+import random
 import signal
+import socket
 import subprocess
 import sys
 import tempfile
@@ -56,12 +58,47 @@ def settings(number):
     return {name.strip(): value.strip().strip('"') for name, value in pairs}
 
 
+def free_addresses(count):
+    """Returns `count` local addresses that nothing listens on.
+
+    The ports are below Linux's ephemeral range, so that no outgoing connection takes one while its node is down.
+    """
+    found = []
+    for port in random.sample(range(10_000, 26_000), 1000):
+        with socket.socket() as probe:
+            try:
+                probe.bind(("127.0.0.1", port))
+            except OSError:
+                continue
+        found.append(f"127.0.0.1:{port}")
+        if len(found) == count:
+            return found
+    raise Failed(f"found only {len(found)} of {count} free ports")
+
+
+def layout(localities):
+    """Returns the variables of one node per locality, on free ports. All nodes join through the first three."""
+    addresses = free_addresses(3 * len(localities))
+    clients, peers, https = addresses[0::3], addresses[1::3], addresses[2::3]
+    return [
+        {
+            "FLOTILLA_LISTEN": client,
+            "FLOTILLA_PEER_LISTEN": peer,
+            "FLOTILLA_HTTP": http,
+            "FLOTILLA_JOIN": ",".join(peers[:3]),
+            "FLOTILLA_LOCALITY": locality,
+            "FLOTILLA_CACHE": "32MiB",
+        }
+        for locality, client, peer, http in zip(localities, clients, peers, https)
+    ]
+
+
 class Process:
     """One node, run as a child process. Signals are only ever sent to this child."""
 
-    def __init__(self, number, stores, extra=()):
+    def __init__(self, number, variables, stores, extra=()):
         self.number = number
-        self.settings = settings(number)
+        self.settings = variables
         self.store = pathlib.Path(stores) / f"node{number}"
         self.log = pathlib.Path(stores) / f"node{number}.log"
         self.extra = list(extra)
@@ -74,6 +111,10 @@ class Process:
     @property
     def http(self):
         return self.settings["FLOTILLA_HTTP"]
+
+    @property
+    def locality(self):
+        return self.settings["FLOTILLA_LOCALITY"]
 
     def start(self):
         environment = dict(os.environ, **self.settings, FLOTILLA_STORE=str(self.store))
@@ -118,11 +159,16 @@ class Process:
 
 
 class Cluster:
-    """A context manager that starts three nodes, initializes the cluster, and stops the nodes on exit."""
+    """A context manager that starts the nodes, initializes the cluster, and stops the nodes on exit.
 
-    def __init__(self, stores, extra=()):
+    `variables` has one entry per node, as `layout` returns them. `cluster_settings` are NAME=VALUE pairs for `init`.
+    """
+
+    def __init__(self, stores, extra=(), variables=None, cluster_settings=()):
         pathlib.Path(stores).mkdir(parents=True, exist_ok=True)
-        self.nodes = [Process(number, stores, extra) for number in (1, 2, 3)]
+        self.stores, self.extra, self.cluster_settings = stores, extra, cluster_settings
+        variables = variables or [settings(number) for number in (1, 2, 3)]
+        self.nodes = [Process(number, own, stores, extra) for number, own in enumerate(variables, 1)]
 
     def __enter__(self):
         try:
@@ -136,6 +182,14 @@ class Cluster:
             raise
         return self
 
+    def add(self, variables):
+        """Starts one more node, waits until it serves, and returns it."""
+        node = Process(len(self.nodes) + 1, variables, self.stores, self.extra)
+        self.nodes.append(node)
+        node.start()
+        wait_for(f"node {node.number} to serve", node.is_serving, seconds=90)
+        return node
+
     def crash(self, node):
         """Crashes a node. Subclasses override this to inject other kinds of failure."""
         node.kill()
@@ -148,7 +202,11 @@ class Cluster:
         for node in self.nodes:
             # Raises if the node has exited. Otherwise `init` would keep waiting for that node.
             node.is_serving()
-        done = self.cli("init", "--host", self.nodes[0].listen, check=False)
+        options = [f"--set={setting}" for setting in self.cluster_settings]
+        done = self.cli("init", "--host", self.nodes[0].listen, *options, check=False)
+        # An error that names a setting would only repeat.
+        if any(setting.split("=")[0] in done.stderr for setting in self.cluster_settings):
+            raise Failed(f"cannot initialize the cluster: {done.stderr}")
         return done.returncode == 0
 
     def __exit__(self, *_):

@@ -17,10 +17,10 @@ import time
 import grpc
 
 import flotilla_grpc
-from bank import RESTART_REASONS, StepFailed, Txn, spread_leaders
+from bank import RESTART_REASONS, StepFailed, Txn
 from cluster import Cluster, Failed, run_script, wait_for
 from flotilla_grpc import StreamEnded, reason
-from load import RETRYABLE, RequestIds, attempt, is_replicated, split, wait_for_value
+from load import RETRYABLE, RequestIds, attempt, is_replicated, place_leaders, split
 
 # A wait above this limit fails the run, even on a slow machine.
 MAX_WAIT_SECONDS = 15
@@ -223,7 +223,7 @@ def run(arguments, stores):
         keys = [COUNTER] + [cycle_key(number) for number in range(5)]
         split(nodes, keys)
         wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(keys) + 5), 120, 0.5)
-        wait_for_value("leaders on all nodes", lambda: attempt(lambda: spread_leaders(nodes, keys) or True))
+        place_leaders(nodes[0], min(keys), max(keys) + b"~")
         # Warm up each node's range cache, so that lookups do not count towards the measured waits.
         for node in nodes:
             for key in keys:

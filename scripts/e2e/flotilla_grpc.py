@@ -92,6 +92,7 @@ class Node:
         self.channel = grpc.insecure_channel(address, options=OPTIONS)
         self.kv = Service(self.channel, pool, "flotilla.v1.Kv")
         self.admin = Service(self.channel, pool, "flotilla.v1.Admin")
+        self.placement = Service(self.channel, pool, "flotilla.v1.Placement")
 
 
 def load_descriptors(address):
@@ -100,7 +101,7 @@ def load_descriptors(address):
         database = ProtoReflectionDescriptorDatabase(channel)
         pool = descriptor_pool.DescriptorPool(database)
         # The pool loads descriptors lazily, so resolve all of them before the channel closes.
-        for service in ("flotilla.v1.Kv", "flotilla.v1.Admin"):
+        for service in ("flotilla.v1.Kv", "flotilla.v1.Admin", "flotilla.v1.Placement"):
             for method in pool.FindServiceByName(service).methods:
                 message_factory.GetMessageClass(method.input_type)
                 message_factory.GetMessageClass(method.output_type)

@@ -15,7 +15,7 @@ import sys
 import threading
 
 import flotilla_grpc
-from bank import spread_leaders
+from bank import inject_transfers
 from cluster import ROOT, Cluster, Failed, run_script, wait_for
 from load import attempt, is_replicated, kill_leader, processes_by_store, split
 
@@ -49,7 +49,7 @@ def inject_faults(cluster, nodes, kills, rng, stop, counts):
         # progress between kills.
         stop.wait(rng.uniform(1, 4))
         rng.shuffle(samples)
-        attempt(lambda: spread_leaders(nodes, samples))
+        attempt(lambda: inject_transfers(nodes, samples))
         stop.wait(rng.uniform(1, 4))
 
 

@@ -19,10 +19,11 @@ import flotilla_grpc
 from bank import Txn
 from cluster import Cluster, Failed, run_script, wait_for
 from delay import Delay
-from load import RETRYABLE, RequestIds, attempt, is_replicated, ranges, split, store_id, verify
+from load import RETRYABLE, RequestIds, is_replicated, place_leaders, split, verify
 
 # Start keys of six ranges. Single-range operations use the first; multi-range operations use the other five.
 RANGES = [b"a", b"b", b"c", b"d", b"e", b"f"]
+END = b"g"
 # Percentage of operations that may fail, which allows for an occasional leader change.
 MAX_FAILED_PERCENT = 2
 
@@ -42,20 +43,6 @@ class DelayedCluster(Cluster):
     def __exit__(self, *_):
         super().__exit__()
         self.delay.stop()
-
-
-def move_all_leaders(node, store):
-    """Transfers the leadership of every range to `store` and returns the elapsed seconds."""
-
-    def all_moved():
-        found = ranges(node)
-        elsewhere = [entry for entry in found if not entry.HasField("leaseholder") or entry.leaseholder != store]
-        for entry in elsewhere:
-            # A newly elected leader may reject the transfer. The next poll retries it.
-            attempt(lambda: node.admin.TransferLeader(range_id=entry.descriptor.range_id, to_store=store))
-        return found and not elsewhere
-
-    return wait_for("one store to lead all ranges", all_moved, seconds=60, pause=0.5)
 
 
 class Client:
@@ -144,7 +131,7 @@ def operations(client):
     }
 
 
-def measure(node, store, rounds, records):
+def measure(node, rounds, records):
     """Returns the latency number of samples per operation, in seconds.
 
     The operations are interleaved, so that noise on a shared machine affects all of them equally.
@@ -153,7 +140,6 @@ def measure(node, store, rounds, records):
     seconds, failed = collections.defaultdict(list), collections.Counter()
     for number in range(-5, rounds):
         if number % 50 == 0:
-            move_all_leaders(node, store)
             print(f"round {number} of {rounds}", flush=True)
         for name, (_, prepare) in operations(client).items():
             try:
@@ -194,13 +180,9 @@ def run(arguments, stores):
         nodes = flotilla_grpc.connect(cluster.addresses)
         split(nodes, RANGES)
         wait_for("three voters for every range", lambda: is_replicated(nodes[0], len(RANGES) + 5), 120, 0.5)
-        store = store_id(nodes[arguments.leader - 1])
-        elapsed = move_all_leaders(nodes[0], store)
-        print(
-            f"node {arguments.leader} leads all ranges after {elapsed:.1f} s; one-way delay {arguments.delay} ms",
-            flush=True,
-        )
-        seconds = measure(nodes[0], store, arguments.rounds, records)
+        place_leaders(nodes[0], RANGES[0], END, cluster.nodes[arguments.leader - 1].locality)
+        print(f"node {arguments.leader} leads all six ranges; one-way delay {arguments.delay} ms", flush=True)
+        seconds = measure(nodes[0], arguments.rounds, records)
         intact, _ = verify(nodes, records, set(records))
     names = {name: title for name, (title, _) in operations(Client(nodes[0])).items()}
     medians = print_table(seconds, names)

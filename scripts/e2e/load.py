@@ -191,6 +191,28 @@ def is_replicated(node, count):
     return len(found) >= count and all(len(v) == 3 for v in voters)
 
 
+def place_leaders(node, start, end, pinned=None):
+    """Gives the keys from `start` to `end` a policy, and waits until the placement driver has carried it out.
+
+    The leaders go to the node with the locality `pinned`. Without that, they are spread evenly over the nodes.
+    """
+    span = {"start": flotilla_grpc.logical(start), "end": flotilla_grpc.logical(end)}
+    leaders = {"mode": "LEADER_MODE_PINNED", "pinned": [pinned]} if pinned else {"mode": "LEADER_MODE_SPREAD"}
+    request = {"span": span, "policy": {"leaders": leaders}, "fields": ["leaders"]}
+    wait_for("the policy to be stored", lambda: attempt(lambda: node.placement.SetPolicy(**request)))
+    wait_for("the placement driver to place the leaders", lambda: is_settled(node), 120, 0.5)
+
+
+def is_settled(node):
+    """Returns whether all nodes are live, the driver has nothing to do, and its view of the leaders is up to date."""
+    status = attempt(node.placement.Status)
+    if not status or not status.settled or status.ranges.violating:
+        return False
+    known = collections.Counter({entry.node_id: entry.totals.leaders for entry in status.nodes})
+    all_live = all(datacenter.nodes_live == datacenter.nodes for datacenter in status.datacenters)
+    return all_live and known == collections.Counter(entry.leaseholder for entry in ranges(node))
+
+
 def leader_of(nodes, key):
     """Returns the store id of the leaseholder for `key`, or None if no node reports one."""
     logical = flotilla_grpc.logical(key)
@@ -228,7 +250,7 @@ def kill_leaders(cluster, nodes, keys, kills, pacer, progress, stop):
         summary = kill_leader(cluster, nodes, processes, keys[number % len(keys)], rng, stop)
         pacer.killed()
         print(f"kill {number + 1} of {kills}: {summary}", flush=True)
-        # Give the restarted node time to acquire leaderships before the next kill.
+        # Give the restarted node time to catch up before the next kill.
         stop.wait(rng.uniform(0.5, 3.0))
 
 
