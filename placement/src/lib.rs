@@ -12,7 +12,7 @@
 //! | `plan` | what a single range needs: repairs, conformance to its policy, splits |
 //! | `balance` | what the stores need: even shares of leaders, load, successors and replicas |
 //! | `policy`, `layout`, `feasibility` | policies, how well a layout fits one, and whether any layout can |
-//! | `can_stop`, `whatif` | predictions from a [`ClusterSnapshot`] |
+//! | `can_stop`, [`whatif`] | predictions from a [`ClusterSnapshot`] |
 //! | [`model`] | an in-memory cluster for the planner and for scenario tests |
 //!
 //! # Invariants
@@ -42,6 +42,7 @@ mod snapshot;
 mod status;
 mod topology;
 mod view;
+pub mod whatif;
 
 pub use can_stop::{MissingVoter, RangeAtRisk, can_stop, ranges_without_other_leader, ranges_without_quorum};
 pub use config::{Config, Member, Membership, Settings, StoreState};
