@@ -1,4 +1,4 @@
-//! Placement: the state of the placement driver, scattering, and policies. Spans consist of logical keys.
+//! Placement: the state of the placement driver, scattering, policies and predictions. Spans consist of logical keys.
 //!
 //! Methods that need the driver fail with `DRIVER_UNAVAILABLE` if none responds within the client's timeout.
 
@@ -77,5 +77,13 @@ impl Client {
     pub async fn policies(&self) -> Result<Vec<v1::SpanPolicy>, Error> {
         let request = v1::PoliciesRequest {};
         Ok(self.placement(Idempotent, request, |mut stub, r| async move { stub.policies(r).await }).await?.policies)
+    }
+
+    /// Predicts how the loss of nodes, localities or links would affect quorums, leaders, traffic and commit latency.
+    ///
+    /// # Errors
+    /// `INVALID` if a loss is malformed or matches no node. See also [`Error`].
+    pub async fn what_if(&self, request: v1::WhatIfRequest) -> Result<v1::WhatIfResponse, Error> {
+        self.placement(Idempotent, request, |mut stub, r| async move { stub.what_if(r).await }).await
     }
 }

@@ -29,6 +29,7 @@ use flotilla_node::config::{LogFormat, NodeConfig, SchedPolicy, StartArgs};
 use flotilla_node::demo::{self, DemoArgs};
 use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
+use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Node, NodeError, Progress};
 use flotilla_storage::scheduling;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -99,7 +100,7 @@ fn main() -> ExitCode {
             Err(error) => fail(&error.to_string(), 1),
         },
         Command::Completion { shell } => print_completion(shell),
-        Command::Client(command) => runtime.block_on(flotilla_client::cli::run(command)),
+        Command::Client(command) => runtime.block_on(flotilla_client::cli::run(command, plan_topology)),
     };
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     status

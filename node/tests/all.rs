@@ -17,4 +17,5 @@ mod streams;
 mod system;
 mod test_node;
 mod txns;
+mod whatif;
 mod world;

@@ -25,23 +25,30 @@ use std::time::Duration;
 
 pub use args::{Command, Common};
 pub use failure::{Failure, Outcome};
+pub use placement::whatif::{PlannedLayout, Planner};
 
 use crate::{Client, Options};
-use args::{Kv, KvCommand, Node, NodeCommand};
+use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand};
 use output::{Output, print_stderr};
 
 /// Timeout for reaching the first node. It is short so that a wrong address is reported quickly.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Runs a command, prints its result or error, and returns the exit status.
+/// Runs a command, prints its result or error, and returns the exit status. `planner` serves `placement plan`.
 ///
 /// | status | meaning |
 /// |---|---|
 /// | 0 | success |
 /// | 1 | a negative or incomplete result: key not found, comparison failed, replicas differ, output truncated |
 /// | 2 | invalid usage, or the command failed |
-pub async fn run(command: Command) -> ExitCode {
-    let outcome = execute(command, &mut std::io::stdout()).await;
+pub async fn run(command: Command, planner: Planner) -> ExitCode {
+    let to = &mut std::io::stdout();
+    let outcome = match command {
+        Command::Placement(Placement { common, command: PlacementCommand::Plan { topology, losses } }) => {
+            placement::whatif::plan(planner, &topology, &losses.lose, &mut Output { to, json: common.json })
+        }
+        command => execute(command, to).await,
+    };
     match outcome {
         Ok(Outcome::Done) => ExitCode::SUCCESS,
         Ok(Outcome::Negative) => ExitCode::FAILURE,
@@ -57,7 +64,7 @@ pub async fn run(command: Command) -> ExitCode {
     }
 }
 
-/// Runs a command and writes its result to `to`.
+/// Runs a command against a cluster, and writes its result to `to`.
 ///
 /// # Errors
 /// Returns a [`Failure`] if the command failed or its result is incomplete.

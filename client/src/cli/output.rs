@@ -77,8 +77,10 @@ pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns whether a cell is an integer, a [`size`], or the placeholder for a missing value.
+/// Returns whether a cell is an integer, a percentage, a [`size`], milliseconds, or the placeholder for a missing value.
 fn is_numeric(cell: &str) -> bool {
-    let is_size = |(number, unit): (&str, &str)| number.parse::<f64>().is_ok() && unit.ends_with('B');
-    cell == "-" || cell.bytes().all(|byte| byte.is_ascii_digit()) || cell.split_once(' ').is_some_and(is_size)
+    let has_unit =
+        |(number, unit): (&str, &str)| number.parse::<f64>().is_ok() && (unit.ends_with('B') || unit == "ms");
+    let is_integer = cell.trim_end_matches('%').bytes().all(|byte| byte.is_ascii_digit());
+    cell == "-" || is_integer || cell.split_once(' ').is_some_and(has_unit)
 }

@@ -44,6 +44,7 @@ use tonic::service::Routes;
 
 pub use admission::AdmissionConfig;
 pub use context::{InitError, NodeContext, NodeView, ReplicaView};
+pub use placement::whatif::plan_topology;
 pub use router::GrpcRouter;
 pub use serve::serve;
 

@@ -25,7 +25,7 @@ pub enum Command {
     Node(Node),
     /// List, split and move ranges.
     Range(Range),
-    /// Inspect the placement of replicas and leaders.
+    /// Inspect the placement of replicas and leaders, and predict the effect of failures.
     Placement(Placement),
     /// Choose how many replicas keys have, and where their replicas and leaders are.
     Policy(Policy),

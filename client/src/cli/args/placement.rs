@@ -1,5 +1,8 @@
 //! The arguments of `flotilla placement` and `flotilla policy`.
 
+use std::path::PathBuf;
+
+use bytesize::ByteSize;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use flotilla_proto::v1::ReplicaMinimum;
 
@@ -23,6 +26,34 @@ pub enum PlacementCommand {
         #[arg(long)]
         wait: bool,
     },
+    /// Predict how a failure would affect quorums, leaders, traffic and commit latency. Changes nothing.
+    ///
+    /// Without --lose, describes the present state.
+    Whatif {
+        #[command(flatten)]
+        losses: Losses,
+        /// Capacity of each link between two datacenters, in bytes per second and direction (for example 100MiB).
+        #[arg(long, value_name = "SIZE")]
+        link_capacity: Option<ByteSize>,
+    },
+    /// Compare layouts of a cluster that does not exist yet. Needs no running node.
+    ///
+    /// Without --lose, predicts the normal state and the loss of each datacenter and region.
+    Plan {
+        /// A TOML file with the sites, round trips, workload and layouts, like deploy/topologies/five-replicas.toml.
+        topology: PathBuf,
+        #[command(flatten)]
+        losses: Losses,
+    },
+}
+
+/// The option that selects the failures of a prediction.
+#[derive(Debug, Clone, Args)]
+pub struct Losses {
+    /// What fails: a node (node=3), a locality (dc=east, region=eu, dc=east,rack=r1) or a link (link:dc=east/dc=west).
+    /// Repeat the option for failures that happen together.
+    #[arg(long, value_name = "LOSS")]
+    pub lose: Vec<String>,
 }
 
 /// The arguments of `flotilla policy`.

@@ -4,6 +4,7 @@ pub(super) mod policy;
 pub(super) mod ranges;
 mod split_keys;
 mod status;
+pub(super) mod whatif;
 
 use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan};
@@ -20,6 +21,10 @@ pub(crate) async fn run(
 ) -> Result<Outcome, Failure> {
     match command {
         PlacementCommand::Status { wait } => status::run(client, wait, output).await,
+        PlacementCommand::Whatif { losses, link_capacity } => {
+            whatif::run(client, losses.lose, link_capacity, output).await
+        }
+        PlacementCommand::Plan { .. } => Err(Failure::Usage("only the flotilla binary can run the planner".to_owned())),
     }
 }
 
@@ -35,4 +40,8 @@ fn policy_span(span: Option<&v1::KeySpan>) -> String {
 /// Rounds a rate for output.
 fn whole(rate: f64) -> u64 {
     rate.round() as u64
+}
+
+fn or_dash(text: &str) -> String {
+    if text.is_empty() { "-" } else { text }.to_owned()
 }

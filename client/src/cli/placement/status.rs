@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use flotilla_proto::v1;
 use serde_json::{Value, json};
 
-use super::{policy_span, whole};
+use super::{or_dash, policy_span, whole};
 use crate::Client;
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::{Output, counted, size, table_text};
@@ -178,10 +178,6 @@ fn totals_cells(totals: Option<v1::PlacementTotals>) -> Vec<String> {
         whole(totals.requests_per_second).to_string(),
         size(whole(totals.outgoing_bytes_per_second)),
     ]
-}
-
-fn or_dash(text: &str) -> String {
-    if text.is_empty() { "-" } else { text }.to_owned()
 }
 
 #[cfg(test)]

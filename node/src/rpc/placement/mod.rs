@@ -1,7 +1,9 @@
-//! The `flotilla.v1.Placement` service: the status of the placement driver, hot ranges, scattering and policies.
+//! The `flotilla.v1.Placement` service: the status of the placement driver, hot ranges, scattering, policies and
+//! predictions.
 
 mod policy;
 mod status;
+pub(super) mod whatif;
 
 use flotilla_placement::Policy;
 use flotilla_proto::reason::Reason;
@@ -108,6 +110,11 @@ impl Placement for PlacementService {
             Ok(v1::PoliciesResponse { policies: policies.collect() })
         };
         self.driver.run(request, local, |channel, r| async move { self.client(channel).policies(r).await }).await
+    }
+
+    async fn what_if(&self, request: Request<v1::WhatIfRequest>) -> RpcResult<v1::WhatIfResponse> {
+        let remote = |channel, r| async move { self.client(channel).what_if(r).await };
+        self.driver.run(request, whatif::predict, remote).await
     }
 }
 

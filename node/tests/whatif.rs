@@ -1,0 +1,88 @@
+//! Tests of predictions: `Placement.WhatIf` on a running cluster, and the planner in the binary.
+
+use std::process::{Command, Output};
+
+use flotilla_client::Reason;
+use flotilla_node::config::NodeConfig;
+use flotilla_node::run::Node;
+use flotilla_proto::v1;
+use serde_json::Value;
+
+use crate::test_node::{eventually, single_node_client, wait_for_membership};
+
+const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml");
+
+fn lose(losses: &[&str]) -> v1::WhatIfRequest {
+    v1::WhatIfRequest { losses: losses.iter().map(ToString::to_string).collect(), ..Default::default() }
+}
+
+fn plan(arguments: &[&str]) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_flotilla")).args(["placement", "plan"]).args(arguments).output().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_node_predicts_the_loss_of_datacenters() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes: Vec<Node> = Vec::new();
+    for datacenter in ["a", "b", "c"] {
+        let mut config = NodeConfig::local(dir.path().join(datacenter));
+        config.locality = format!("dc={datacenter}").parse().unwrap();
+        config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
+        let node = Node::start(config, None).await.unwrap();
+        if nodes.is_empty() {
+            node.init().await.unwrap();
+        }
+        wait_for_membership(&node).await;
+        nodes.push(node);
+    }
+    // At least two of the nodes must forward the request to the driver.
+    for node in &nodes {
+        let client = single_node_client(node).await;
+        let (ranges, after) = eventually("three replicas of every range, and measured round trips", || async {
+            let prediction = client.what_if(lose(&["dc=a"])).await.ok()?;
+            let after = prediction.after?;
+            let complete = prediction.before?.ranges_at_risk == 0 && after.latency?.mean_ms.is_some();
+            (complete && after.ranges_unavailable == 0).then_some((prediction.ranges, after))
+        })
+        .await;
+        let leaders: Vec<_> = after.datacenters.iter().map(|dc| dc.leaders.unwrap().count).collect();
+        assert_eq!((leaders[0], leaders[1] + leaders[2], after.ranges_at_risk), (0, ranges, ranges));
+
+        let both = client.what_if(lose(&["dc=a", "node=2"])).await.unwrap();
+        assert_eq!(both.after.unwrap().ranges_unavailable, both.ranges);
+
+        let error = client.what_if(lose(&["dc=x"])).await.unwrap_err();
+        assert_eq!(error.reason(), Some(Reason::Invalid));
+        assert!(error.to_string().contains("the localities are dc=a; dc=b; dc=c"), "{error}");
+        let negative = v1::WhatIfRequest { link_capacity_bytes_per_second: Some(-1.0), ..lose(&[]) };
+        assert_eq!(client.what_if(negative).await.unwrap_err().reason(), Some(Reason::Invalid));
+    }
+    for node in nodes {
+        node.stop().await.unwrap();
+    }
+}
+
+#[test]
+fn planner_prints_one_json_document_per_layout_without_a_cluster() {
+    let output = plan(&[EXAMPLE, "--lose", "dc=iowa", "--json"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let text = String::from_utf8(output.stdout).unwrap();
+    let layouts: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let [_, central] = &layouts[..] else { panic!("{text}") };
+    assert_eq!(central["layout"], "central-leaders");
+    assert!(central["warnings"][0].as_str().unwrap().contains("needs 40.0 MiB/s and has 25.0 MiB/s"), "{text}");
+    let datacenters = central["predictions"][0]["after"]["datacenters"].as_array().unwrap();
+    let oklahoma = datacenters.iter().find(|dc| dc["datacenter"] == "region=us-central,dc=oklahoma").unwrap();
+    assert_eq!(oklahoma["leaders"], 300);
+}
+
+#[test]
+fn planner_reports_bad_input_with_status_2() {
+    for (arguments, expected) in
+        [(&["missing.toml"][..], "cannot read missing.toml"), (&[EXAMPLE, "--lose", "iowa"], "'iowa' is not a loss")]
+    {
+        let output = plan(arguments);
+        let text = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.code() == Some(2) && text.contains(expected), "{text}");
+    }
+}
