@@ -24,7 +24,7 @@ use crate::test_node::{single_node_client, wait_for_membership};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
+pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
     let start = Instant::now();
     loop {
         if let Some(found) = poll().await {
