@@ -77,7 +77,7 @@ pub(crate) fn table_text(header: &[&str], rows: impl Iterator<Item = Vec<String>
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns whether a cell is an integer, a percentage, a [`size`], milliseconds, or the placeholder for a missing value.
+/// Returns whether a cell is an integer, a percentage, a [`size`], milliseconds, or the dash for a missing value.
 fn is_numeric(cell: &str) -> bool {
     let has_unit =
         |(number, unit): (&str, &str)| number.parse::<f64>().is_ok() && (unit.ends_with('B') || unit == "ms");
