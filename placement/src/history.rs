@@ -20,8 +20,8 @@ const MEMORY: Duration = Duration::from_secs(3600);
 pub(crate) struct History {
     /// Until when balancing must not move a range's replica to or from a store.
     replica_cooldowns: BTreeMap<(Slot, StoreId), Duration>,
-    /// When each range's leader was last transferred.
-    transfers: BTreeMap<Slot, Duration>,
+    /// When each range's leader was last transferred, and from which store.
+    transfers: BTreeMap<Slot, (Duration, StoreId)>,
     /// The number of consecutive failed operators, and the time of the last one.
     failures: BTreeMap<Slot, (u32, Duration)>,
     /// When a range was last reported as unsplittable.
@@ -37,17 +37,18 @@ impl History {
         self.replica_cooldowns.get(&(slot, store)).is_some_and(|until| now < *until)
     }
 
-    pub(crate) fn record_transfer(&mut self, slot: Slot, now: Duration) {
-        self.transfers.insert(slot, now);
+    pub(crate) fn record_transfer(&mut self, slot: Slot, from: StoreId, now: Duration) {
+        self.transfers.insert(slot, (now, from));
     }
 
-    /// Returns when the range's leader was last transferred, if that was recent.
-    pub(crate) fn last_transfer(&self, slot: Slot) -> Option<Duration> {
-        self.transfers.get(&slot).copied()
+    /// Returns a key that orders possible transfers: last those that would undo the previous one, and first those of
+    /// leaders that have been in place the longest.
+    pub(crate) fn reluctance(&self, slot: Slot, to: StoreId) -> Option<(bool, Duration)> {
+        self.transfers.get(&slot).map(|(at, from)| (*from == to, *at))
     }
 
     pub(crate) fn leader_is_cooling(&self, slot: Slot, now: Duration) -> bool {
-        self.last_transfer(slot).is_some_and(|at| now - at < LEADER_COOLDOWN)
+        self.transfers.get(&slot).is_some_and(|(at, _)| now - *at < LEADER_COOLDOWN)
     }
 
     pub(crate) fn record_outcome(&mut self, slot: Slot, succeeded: bool, now: Duration) {
@@ -78,7 +79,7 @@ impl History {
     /// Forgets entries that no longer have an effect.
     pub(crate) fn prune(&mut self, now: Duration) {
         self.replica_cooldowns.retain(|_, until| now < *until);
-        self.transfers.retain(|_, at| now - *at < MEMORY);
+        self.transfers.retain(|_, (at, _)| now - *at < MEMORY);
         self.failures.retain(|_, (_, at)| now - *at < MEMORY);
         self.notices.retain(|_, at| now - *at < MEMORY);
     }

@@ -86,6 +86,8 @@ pub struct Store {
     pub down_since: Option<Duration>,
     /// The ranges that changed since the store's last report.
     changed: BTreeSet<RangeId>,
+    /// Range reports that are being held back, each with the time at which it is released.
+    delayed: VecDeque<(Duration, RangeReport)>,
 }
 
 /// A driver, and the stores and ranges that it manages.
@@ -93,6 +95,8 @@ pub struct Store {
 pub struct Cluster {
     /// The rate at which a snapshot is sent.
     pub snapshot_bytes_per_second: u64,
+    /// How old a change to a range is by the time that it is reported.
+    pub report_delay: Duration,
     driver: Driver,
     config: Config,
     stores: BTreeMap<StoreId, Store>,
@@ -110,6 +114,7 @@ impl Cluster {
     pub fn new(seed: u64) -> Self {
         Self {
             snapshot_bytes_per_second: 64 << 20,
+            report_delay: Duration::ZERO,
             driver: Driver::new(seed, Duration::ZERO),
             config: Config::default(),
             stores: BTreeMap::new(),
@@ -161,7 +166,8 @@ impl Cluster {
     /// Adds an empty store, and returns its id.
     pub fn add_store(&mut self, locality: Locality, health: StoreHealth) -> StoreId {
         let store = StoreId(self.stores.len() as u64 + 1);
-        self.stores.insert(store, Store { health, down_since: None, changed: BTreeSet::new() });
+        self.stores
+            .insert(store, Store { health, down_since: None, changed: BTreeSet::new(), delayed: VecDeque::new() });
         self.configure(|config| config.members.push(Member { store, locality, membership: Membership::Active }));
         store
     }
@@ -307,8 +313,11 @@ impl Cluster {
         let unhealthy: Vec<_> = unhealthy.collect();
         // The list of unhealthy replicas must be complete in every report.
         store.changed.extend(unhealthy.iter().map(|(range, _)| *range));
+        store.delayed.extend(led.map(|range| (self.now + self.report_delay, range.report())));
+        let due = store.delayed.partition_point(|(release_at, _)| *release_at <= self.now);
+        let ranges = store.delayed.drain(..due).map(|(_, report)| report).collect();
         let cursor = ReportCursor { run: 1, sequence: cursor.sequence + 1 };
-        let changes = RangeChanges { cursor, more: false, ranges: led.map(Range::report).collect(), unhealthy };
+        let changes = RangeChanges { cursor, more: false, ranges, unhealthy };
         Event::Report(Box::new(StoreReport { store: id, health: store.health, peers, changes }))
     }
 

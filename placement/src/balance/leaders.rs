@@ -122,9 +122,8 @@ impl<'a> Search<'a> {
                     && self.span_permits(range.policy, from, to)
                 {
                     let datacenter = self.shares.across_datacenters(from, to).map_or(0.0, |(_, to)| to.surplus());
-                    // Among equals, move the leader that has been in place the longest.
                     let rank =
-                        (datacenter, self.shares.in_datacenter(to).surplus(), self.cx.history.last_transfer(slot));
+                        (datacenter, self.shares.in_datacenter(to).surplus(), self.cx.history.reluctance(slot, to));
                     options.push((rank, slot, to));
                 }
             }
@@ -139,25 +138,26 @@ impl<'a> Search<'a> {
         let mut second_legs = self.sample(&view.tallies.get(to).held, to);
         second_legs
             .retain(|(_, range)| may_move_leader(view, range, to) && self.loads.permit(Loads::of(range), from, to));
-        second_legs.sort_by_key(|(slot, _)| history.last_transfer(*slot));
-        let mut first_legs = self.sample(&view.tallies.get(from).led, from);
-        first_legs.sort_by_key(|(slot, _)| history.last_transfer(*slot));
+        let first_legs = self.sample(&view.tallies.get(from).led, from);
+        let mut pairs = Vec::new();
         for (second_slot, second) in second_legs {
             let Some(relay) = second.leader.filter(|leader| *leader != from) else { continue };
-            let first = first_legs.iter().find(|(_, first)| {
+            let matching = first_legs.iter().filter(|(_, first)| {
                 first.policy == second.policy
                     && first.is_on(relay)
                     && may_move_leader(view, first, relay)
                     && self.loads.permit(Loads::difference(first, second), from, relay)
                     && self.loads.permit(Loads::difference(second, first), relay, to)
             });
-            if let Some((first_slot, _)) = first
+            if let Some((reluctance, first_slot)) =
+                matching.map(|(slot, _)| (history.reluctance(*slot, relay), *slot)).min()
                 && self.span_permits(second.policy, from, to)
             {
-                return Some(vec![transfer(*first_slot, relay), transfer(second_slot, to)]);
+                pairs.push((reluctance.max(history.reluctance(second_slot, to)), first_slot, relay, second_slot));
             }
         }
-        None
+        let (_, first, relay, second) = pairs.into_iter().min()?;
+        Some(vec![transfer(first, relay), transfer(second, to)])
     }
 
     /// Returns whether a move for overall balance leaves the range's own policy balanced. Otherwise all leaders of one

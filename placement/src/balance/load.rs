@@ -81,6 +81,11 @@ impl Loads {
         &self.shares[metric as usize]
     }
 
+    /// Returns the mean load of a range.
+    pub(super) fn mean(&self, metric: Metric) -> f64 {
+        self.shares(metric).total() / self.ranges
+    }
+
     pub(super) fn level(&self, metric: Metric, scope: Scope) -> Level {
         match scope {
             Scope::Datacenter(datacenter) => self.shares(metric).of_datacenter(datacenter),
@@ -96,15 +101,24 @@ impl Loads {
     /// Returns whether load may move from one store to another: for every metric, the receiving store and datacenter
     /// stay comfortable, or at least end up well below the giving ones.
     pub(super) fn permit(&self, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
+        self.permit_within(Metric::comfort, amounts, from, to)
+    }
+
+    /// Like [`permit`](Self::permit), but for a move that relieves an overload. It only must not create another.
+    pub(super) fn permit_relief(&self, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
+        self.permit_within(Metric::overload, amounts, from, to)
+    }
+
+    fn permit_within(&self, band: fn(Metric, Scope) -> Band, amounts: Amounts, from: StoreId, to: StoreId) -> bool {
         Metric::ALL.into_iter().zip(amounts).all(|(metric, amount)| {
             let shares = self.shares(metric);
             let permits = |from: Scope, to: Scope| {
                 from == to
-                    || !metric.comfort(to).is_above(self.level(metric, to).plus(amount))
+                    || !band(metric, to).is_above(self.level(metric, to).plus(amount))
                     || self.relieves(metric, amount, from, to)
             };
             let datacenter = |store| Scope::Datacenter(shares.datacenter_of(store).unwrap_or_default());
-            amount <= NEGLIGIBLE * shares.total() / self.ranges
+            amount <= NEGLIGIBLE * self.mean(metric)
                 || (permits(Scope::Store(from), Scope::Store(to)) && permits(datacenter(from), datacenter(to)))
         })
     }

@@ -23,7 +23,7 @@ mod replicas;
 mod shares;
 mod succession;
 
-use flotilla_types::StoreId;
+use flotilla_types::{SplitAdvice, StoreId};
 
 use self::load::{Loads, Metric, Overloads, Scope};
 use self::replicas::Quantity;
@@ -107,11 +107,15 @@ fn balances_on_its_own(view: &View, policy: PolicyId) -> bool {
     policy.belongs_to_span() && view.policies.get(policy).policy.leaders != LeaderPolicy::FollowLoad
 }
 
-/// Returns whether a replica of the range may move for balance: all its replicas are there, live and caught up.
+/// Returns whether a replica of the range may move for balance: its replicas are complete, live and caught up, and it
+/// is not about to split. The snapshot of an oversized range would hold up its split.
 fn may_move_replicas(cx: &Context<'_>, slot: Slot, range: &Range) -> bool {
     let rules = cx.view.rules(range);
     cx.is_at_rest(slot, range)
         && range.details().lagging.is_empty()
+        && !range.details().is_unmeasured
+        && !matches!(range.details().split, Some(SplitAdvice::Size(_)))
+        && range.voters().len() >= rules.voters().min(3)
         && range.descriptor.replicas.len() <= rules.voters() + rules.non_voters()
         && range.stores().all(|store| cx.view.is_live(store))
 }

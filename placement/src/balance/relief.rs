@@ -9,7 +9,7 @@ use flotilla_types::{StoreId, stable_hash};
 use super::leaders::transfer;
 use super::load::{Loads, Metric, Scope};
 use crate::Reason;
-use crate::plan::{Context, Plan, Priority, Step, can_receive, can_send, fit_after_swap, may_move_leader, swapped};
+use crate::plan::{Budget, Context, Plan, Priority, Step, fit_after_swap, may_move_leader, swapped};
 use crate::view::{Range, Slot};
 
 /// The number of stores of an overloaded datacenter that give up leaders.
@@ -54,7 +54,9 @@ impl Relief<'_> {
     /// Returns the store's movable ranges that carry a fair part of its load, busiest first.
     fn busy_ranges(&self) -> Vec<Slot> {
         let (cx, tally) = (self.cx, self.cx.view.tallies.get(self.from));
-        let mean = self.loads.level(self.metric, Scope::Store(self.from)).value / tally.leaders(None).max(1.0);
+        let on_store = self.loads.level(self.metric, Scope::Store(self.from)).value / tally.leaders(None).max(1.0);
+        // A range that the count balancer considers negligible would simply be moved back by it.
+        let mean = on_store.max(self.loads.mean(self.metric));
         let ranges = cx.view.sample(&tally.led, None, stable_hash(cx.seed, self.from.0)).take(RANGES_EXAMINED);
         let busy = ranges.filter(|(slot, range)| {
             self.amount(range) > mean / 2.0
@@ -74,7 +76,7 @@ impl Relief<'_> {
         };
         let helps = may_move_leader(self.cx.view, range, to)
             && self.loads.relieves(self.metric, self.amount(range), self.scope, receiver)
-            && self.loads.permit(Loads::of(range), self.from, to);
+            && self.loads.permit_relief(Loads::of(range), self.from, to);
         helps.then(|| self.loads.level(self.metric, Scope::Store(to)).plus(self.amount(range)).ratio())
     }
 
@@ -106,10 +108,11 @@ impl Relief<'_> {
         voters.sort_by_key(|voter| *voter == self.from);
         let options = view.stores.iter().map(|store| store.id).filter(|to| !range.is_on(*to)).filter_map(|to| {
             let received = self.outcome(range, to)?;
-            let is_free = !cx.history.replica_is_cooling(slot, to, cx.now)
-                && can_send(cx, range, 1, Priority::Balance)
-                && can_receive(cx, range, to, &[], Priority::Balance);
-            let replaced = voters.iter().find(|voter| is_free && fit_after_swap(view, range, **voter, to) <= fit)?;
+            let replaced = voters.iter().find(|voter| {
+                !cx.history.replica_is_cooling(slot, to, cx.now)
+                    && fit_after_swap(view, range, **voter, to) <= fit
+                    && Budget::new(cx, range, Some(**voter), Priority::Balance).admits(to, &[])
+            })?;
             Some((received, *replaced, to))
         });
         let (_, replaced, to) = options.min_by(|a, b| a.0.total_cmp(&b.0))?;

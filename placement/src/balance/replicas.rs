@@ -10,7 +10,7 @@ use flotilla_types::{RangeId, StoreId, stable_hash};
 
 use super::level::{Band, Level, Pool};
 use crate::Reason;
-use crate::plan::{Context, Plan, Priority, Step, can_receive, can_send, fit_after_swap, swapped};
+use crate::plan::{Budget, Context, Plan, Priority, Step, fit_after_swap, swapped};
 use crate::topology::Domain;
 use crate::view::{PolicyId, Range, Slot, Store, View};
 
@@ -66,7 +66,7 @@ pub(super) fn find(cx: &Context<'_>, quantity: Quantity) -> Option<Plan> {
             quantity.of_range(range) > 0.0
                 && !hosts_driver
                 && super::may_move_replicas(cx, *slot, range)
-                && can_send(cx, range, 1, Priority::Balance)
+                && Budget::new(cx, range, Some(from.id), Priority::Balance).can_send(1)
                 && !cx.history.replica_is_cooling(*slot, from.id, cx.now)
         });
         let mut movable: Vec<_> = movable.collect();
@@ -120,14 +120,14 @@ fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> O
         Quantity::Count(None) => [Some(Quantity::Bytes), span_count],
     };
     let guards: Vec<_> = more_important.into_iter().flatten().map(|other| (other, levels(other))).collect();
-    let level = levels(quantity);
+    let (level, budget) = (levels(quantity), Budget::new(cx, range, Some(from.id), Priority::Balance));
     let receivers = peers.iter().filter(|to| {
         level(from).surplus() > 0.0
             && level(to).surplus() < 0.0
             && quantity.band().calls_for(level(from), level(to), quantity.of_range(range))
             && !range.is_on(to.id)
             && !cx.history.replica_is_cooling(slot, to.id, cx.now)
-            && can_receive(cx, range, to.id, &[], Priority::Balance)
+            && budget.admits(to.id, &[])
             && guards.iter().all(|(other, level)| {
                 let amount = other.of_range(range);
                 amount == 0.0 || other.band().permits(level(from), level(to), amount)

@@ -11,13 +11,13 @@ use flotilla_types::{ConfTarget, Key, StoreId};
 
 use crate::plan::{Plan, Step};
 use crate::view::{Intent, Range, Slot, StoreList, View};
-use crate::{Command, NoticeKind, OperatorStatus, Reason, StoreState};
+use crate::{Command, NoticeKind, OperatorStatus, Reason};
 
 /// The time allowed for a step that sends no snapshot.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// A replica change is allowed this long, plus the time to send the range at `SNAPSHOT_BYTES_PER_SECOND`.
 const REPLICA_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-const SNAPSHOT_BYTES_PER_SECOND: u64 = 1 << 20;
+const SNAPSHOT_BYTES_PER_SECOND: u64 = 2 << 20;
 /// The pause before a command that made no progress is repeated. It doubles each time.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_secs(1);
@@ -41,6 +41,8 @@ pub(super) struct Operator {
     pub(super) notice: NoticeKind,
     /// The stores on which the operator adds or removes a replica.
     pub(super) affected_stores: StoreList,
+    /// The store from which the operator transfers the leader, if it does.
+    pub(super) transfers_from: Option<StoreId>,
     steps: VecDeque<Step>,
     /// The voters and the end key on which the plan is based.
     base_voters: StoreList,
@@ -83,6 +85,7 @@ impl Operator {
             description: describe(range, &plan.steps),
             notice,
             affected_stores: added.into_iter().chain(removed).collect(),
+            transfers_from: intent.leader.and(range.leader),
             steps: plan.steps.into(),
             base_voters: range.voters(),
             base_end: range.descriptor.span.end.clone(),
@@ -184,7 +187,7 @@ impl Operator {
     fn is_still_safe(&self, target: &ConfTarget, view: &View, range: &Range) -> bool {
         let can_join = |store: &StoreId| {
             let store = view.stores.get(*store);
-            store.state.is_live() && !store.is_leaving() && store.state != StoreState::Full
+            store.accepts_snapshots() && !store.is_leaving()
         };
         let voters = range.voters();
         let promoted = target.voters.iter().filter(|store| !voters.contains(store));

@@ -119,8 +119,8 @@ impl Operators {
                 }
                 Progress::Succeeded => {
                     history.record_outcome(slot, true, now);
-                    if range.details().intent.as_ref().is_some_and(|intent| intent.leader.is_some()) {
-                        history.record_transfer(slot, now);
+                    if let Some(from) = operator.transfers_from {
+                        history.record_transfer(slot, from, now);
                     }
                     for store in operator.affected_stores.iter().filter(|_| operator.reason > Reason::Diversity) {
                         history.record_replica_move(slot, *store, now + settings.move_cooldown);

@@ -4,9 +4,9 @@ use flotilla_types::{SplitAdvice, StoreId};
 use smallvec::SmallVec;
 
 use super::leader;
+use crate::Reason;
 use crate::layout::Rules;
 use crate::view::{Range, View};
-use crate::{Reason, StoreState};
 
 /// The conditions of a range that are counted for status output and metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -52,7 +52,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
         return Diagnosis { problems, needs };
     }
     if needs.is_empty() {
-        let is_stuck = |learner: &StoreId| view.stores.get(*learner).state == StoreState::Full;
+        let is_stuck = |learner: &StoreId| !view.stores.get(*learner).accepts_snapshots();
         needs.extend(match () {
             () if voters.len() < rules.voters() || learners.len() < rules.non_voters() => Some(Reason::UnderReplicated),
             () if fit.violates_policy() || non_voters_violate => Some(Reason::Policy),

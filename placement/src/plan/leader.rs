@@ -2,6 +2,7 @@
 
 use flotilla_types::{RangeId, ReplicaKind, StoreId};
 
+use super::snapshots::can_take_over;
 use super::{Context, Obstacle};
 use crate::view::{Range, Slot, Store, View};
 use crate::{LeaderPolicy, Reason, StoreState};
@@ -113,6 +114,10 @@ pub(super) fn relocate(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<S
         better_voters(view, range, leader).collect::<Vec<_>>()
     };
     candidates.retain(|store| *store != leader && is_ready(range, *store));
+    if candidates.is_empty() {
+        return Err(Obstacle::NoLeaderCandidate);
+    }
+    candidates.retain(|store| can_take_over(cx, range, *store));
     let rank = |candidate: &StoreId| {
         let store = view.stores.get(*candidate);
         let neighbours = view.stores.iter().filter(|other| other.location.datacenter == store.location.datacenter);
@@ -122,7 +127,7 @@ pub(super) fn relocate(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<S
         let figures = [cost(view, range, store.id), in_datacenter, on_store].map(f64::to_bits);
         (!is_suitable(view, range, store), figures, cx.tiebreak(slot, store.id))
     };
-    candidates.into_iter().min_by_key(rank).ok_or(Obstacle::NoLeaderCandidate)
+    candidates.into_iter().min_by_key(rank).ok_or(Obstacle::SnapshotBudget)
 }
 
 /// Returns the leaders per unit of weight that the stores would have together with one more leader.

@@ -18,7 +18,7 @@ pub(crate) use self::diagnose::{Problems, diagnose};
 pub(crate) use self::leader::{may_move_leader, successors_with};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;
-pub(crate) use self::snapshots::{Priority, can_receive, can_send};
+pub(crate) use self::snapshots::{Budget, Priority};
 use crate::history::History;
 use crate::view::{Range, Slot, View};
 use crate::{Reason, Settings};

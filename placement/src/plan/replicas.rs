@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use flotilla_types::{ConfTarget, StoreId};
 
-use super::snapshots::{Priority, can_receive, can_send};
+use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle};
 use crate::layout::{Fit, NonVoterFit, Rules};
 use crate::topology::survives;
@@ -34,11 +34,7 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
         let healthy = |stores: StoreList| stores.into_iter().filter(|store| !range.is_unhealthy_on(*store)).collect();
         return Ok(ConfTarget { voters: healthy(voters), learners: healthy(learners) });
     }
-    let priority = match reason {
-        Reason::QuorumAtRisk => Priority::Urgent,
-        Reason::Diversity => Priority::Balance,
-        _ => Priority::Repair,
-    };
+    let priority = if reason == Reason::Diversity { Priority::Balance } else { Priority::Repair };
     let planner = Planner { cx, view: cx.view, slot, range, rules: cx.view.rules(range), priority };
     let obstacle = match planner.next_voters(&voters) {
         Ok(voters) => {
@@ -147,7 +143,7 @@ impl Planner<'_> {
         let mut next = StoreList::from_slice(voters);
         loop {
             let added = &next[voters.len()..];
-            let store = self.choose(&next, added, |store| self.fit(&with(&next, store)))?;
+            let store = self.choose(&next, added, None, |store| self.fit(&with(&next, store)))?;
             next.push(store);
             if next.len() == self.rules.voters() || next.len() % 2 == 1 {
                 return Ok(next);
@@ -158,7 +154,7 @@ impl Planner<'_> {
     fn replace(&self, voters: &[StoreId], leaving: StoreId) -> Result<StoreList, Obstacle> {
         let store = self.store(leaving);
         let is_forced = matches!(store.membership, Membership::Decommissioning { forced: true } | Membership::Removed);
-        match self.choose(voters, &[], |store| self.fit(&replaced(voters, leaving, store))) {
+        match self.choose(voters, &[], Some(leaving), |store| self.fit(&replaced(voters, leaving, store))) {
             Ok(replacement) => {
                 let next = replaced(voters, leaving, replacement);
                 let is_weaker = survives(&self.view.locate(&next)) < survives(&self.view.locate(voters))
@@ -189,7 +185,7 @@ impl Planner<'_> {
         if voters.iter().any(|store| !self.view.is_live(*store)) {
             return Err(Obstacle::VoterUnreachable);
         }
-        let store = self.choose(voters, &[], |store| self.fit(&replaced(voters, leaving, store)))?;
+        let store = self.choose(voters, &[], Some(leaving), |store| self.fit(&replaced(voters, leaving, store)))?;
         Ok(replaced(voters, leaving, store))
     }
 
@@ -199,7 +195,7 @@ impl Planner<'_> {
         let mut learners = self.range.learners();
         learners.retain(|learner| {
             let store = self.store(*learner);
-            let is_stuck = store.state == StoreState::Full && initializing.contains(learner);
+            let is_stuck = !store.accepts_snapshots() && initializing.contains(learner);
             let is_admitted = self.rules.policy.admits(&store.location.locality);
             !voters.contains(learner) && !store.is_leaving() && !is_stuck && is_admitted
         });
@@ -230,7 +226,8 @@ impl Planner<'_> {
         }
         let kept = self.learners_to_keep(voters, wanted.saturating_sub(1));
         let holders: StoreList = self.range.stores().collect();
-        let next = with(&kept, self.choose(&holders, &[], |store| self.non_voter_fit(voters, &with(&kept, store)))?);
+        let next =
+            with(&kept, self.choose(&holders, &[], None, |store| self.non_voter_fit(voters, &with(&kept, store)))?);
         let helps = next.len() > learners.len() || self.non_voter_fit(voters, &next).violations < current.violations;
         if helps { Ok(next) } else { Err(Obstacle::NoStore) }
     }
@@ -241,35 +238,35 @@ impl Planner<'_> {
             // A slow replica is better than none.
             let is_usable = match self.priority {
                 Priority::Balance => store.takes_its_share(),
-                Priority::Repair | Priority::Urgent => matches!(store.state, StoreState::Up | StoreState::Slow),
+                Priority::Repair => matches!(store.state, StoreState::Up | StoreState::Slow),
             };
             is_usable && !excluded.contains(&store.id) && self.rules.policy.admits(&store.location.locality)
         })
     }
 
     /// Chooses the store for one more replica: the one with the lowest rating, and among those the least full. `added`
-    /// are the stores that this operator has chosen already.
+    /// are the stores that this operator has chosen already, and `leaving` is the voter that it replaces.
     fn choose<R: Ord>(
         &self,
         excluded: &[StoreId],
         added: &[StoreId],
+        leaving: Option<StoreId>,
         rate: impl Fn(StoreId) -> R,
     ) -> Result<StoreId, Obstacle> {
-        let candidates = self.candidates(excluded);
+        // An existing learner needs no snapshot. But if it fails to catch up, every other repair tries another store.
+        let avoids_learners = self.priority == Priority::Repair
+            && !self.cx.history.failures(self.slot).is_multiple_of(2)
+            && self.candidates(excluded).any(|store| !self.range.is_on(store.id));
+        let candidates = self.candidates(excluded).filter(|store| !(avoids_learners && self.range.is_on(store.id)));
         let best = candidates.clone().map(|store| rate(store.id)).min().ok_or(Obstacle::NoStore)?;
         let receivers: StoreList = added.iter().copied().filter(|store| !self.range.is_on(*store)).collect();
-        let may_send = can_send(self.cx, self.range, receivers.len() + 1, self.priority);
-        let affordable = candidates.filter(|store| {
-            self.range.is_on(store.id)
-                || (may_send && can_receive(self.cx, self.range, store.id, &receivers, self.priority))
+        let budget = Budget::new(self.cx, self.range, leaving, self.priority);
+        let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));
+        // Waiting for budget beats settling for a worse store, from which the replica would have to move again.
+        let choice = affordable.filter(|store| rate(store.id) == best).min_by_key(|store| {
+            let preference = (!self.range.is_on(store.id), !store.takes_its_share());
+            (preference, self.fullness(store.id), self.cx.tiebreak(self.slot, store.id))
         });
-        // An existing learner needs no snapshot. If it keeps failing to catch up, every other attempt avoids it.
-        let prefers_learner = self.cx.history.failures(self.slot).is_multiple_of(2);
-        let ranked = affordable.map(|store| {
-            let preference = (self.range.is_on(store.id) != prefers_learner, !store.takes_its_share());
-            (rate(store.id), preference, self.fullness(store.id), self.cx.tiebreak(self.slot, store.id), store.id)
-        });
-        let choice = ranked.min().filter(|(rating, ..)| *rating == best || self.priority == Priority::Urgent);
-        choice.map(|(.., store)| store).ok_or(Obstacle::SnapshotBudget)
+        choice.map(|store| store.id).ok_or(Obstacle::SnapshotBudget)
     }
 }

@@ -9,7 +9,7 @@ use flotilla_types::StoreId;
 
 use super::leader::may_move_leader;
 use super::replicas::{fit_after_swap, swapped};
-use super::snapshots::{Priority, can_receive, can_send};
+use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle, Plan, Step, check_operable};
 use crate::Reason;
 use crate::view::{Counters, Range, Slot, StoreList};
@@ -105,8 +105,7 @@ impl Destination {
                 && fit_after_swap(view, range, *from, *to).0 <= fit_after_swap(view, range, *from, *from).0
         };
         if let Some((from, to)) = self.moves.iter().filter(|_| is_sound).find(is_due) {
-            let has_budget =
-                can_send(cx, range, 1, Priority::Balance) && can_receive(cx, range, *to, &[], Priority::Balance);
+            let has_budget = Budget::new(cx, range, Some(*from), Priority::Balance).admits(*to, &[]);
             let step = Step::ChangeReplicas(swapped(range, *from, *to));
             return Some(if has_budget { Ok(step) } else { Err(Obstacle::SnapshotBudget) });
         }

@@ -3,16 +3,14 @@
 use flotilla_types::StoreId;
 
 use super::Context;
-use crate::view::Range;
+use crate::view::{Range, StoreList};
 
-/// How much of the budgets an operator may use, and how long it may wait for the best store.
+/// How much of the budgets an operator may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Priority {
-    /// Takes any store that has budget left.
-    Urgent,
-    /// Waits for a store that fits best.
+    /// Uses all of them.
     Repair,
-    /// Also leaves one snapshot of each budget unused, so that a repair never has to wait for it.
+    /// Leaves one snapshot of each budget unused, so that a repair never has to wait for it.
     Balance,
 }
 
@@ -22,29 +20,47 @@ impl Priority {
     }
 }
 
-/// Returns whether the range's leader may start `count` more snapshots.
-pub(crate) fn can_send(cx: &Context<'_>, range: &Range, count: usize, priority: Priority) -> bool {
-    let sending = range.leader.map_or(0, |leader| cx.view.tallies.get(leader).snapshots_sent);
-    fits(sending, count, priority.share_of(cx.settings.snapshots_sent_max))
+/// The budgets that apply to the snapshots of one operator.
+pub(crate) struct Budget<'a> {
+    cx: &'a Context<'a>,
+    priority: Priority,
+    senders: StoreList,
 }
 
-/// Returns whether `store` may receive a snapshot of the range, in addition to those that the same operator sends to
-/// `others`.
-pub(crate) fn can_receive(
-    cx: &Context<'_>,
-    range: &Range,
-    store: StoreId,
-    others: &[StoreId],
-    priority: Priority,
-) -> bool {
-    let datacenter = |store: StoreId| cx.view.stores.get(store).location.datacenter;
-    let link = range.leader.map(|leader| (datacenter(leader), datacenter(store))).filter(|(from, to)| from != to);
-    let link_has_room = link.is_none_or(|link| {
-        let count = 1 + others.iter().filter(|other| datacenter(**other) == link.1).count();
-        fits(cx.view.tallies.snapshots.get(link), count, priority.share_of(cx.settings.snapshots_per_link_max))
-    });
-    let receiving = cx.view.tallies.get(store).snapshots_received;
-    link_has_room && fits(receiving, 1, priority.share_of(cx.settings.snapshots_received_max))
+impl<'a> Budget<'a> {
+    /// `leaving` is the replica that the operator removes, if any.
+    pub(crate) fn new(cx: &'a Context<'a>, range: &Range, leaving: Option<StoreId>, priority: Priority) -> Self {
+        Self { cx, priority, senders: range.snapshot_senders(|store| Some(store) != leaving) }
+    }
+
+    /// Returns whether the range may start `count` more snapshots.
+    pub(crate) fn can_send(&self, count: usize) -> bool {
+        let budget = self.priority.share_of(self.cx.settings.snapshots_sent_max);
+        self.senders.iter().all(|sender| fits(self.cx.view.tallies.get(*sender).snapshots_sent, count, budget))
+    }
+
+    /// Returns whether the range may send a snapshot to `store`, in addition to those that it sends to `others`.
+    pub(crate) fn admits(&self, store: StoreId, others: &[StoreId]) -> bool {
+        let (view, settings) = (self.cx.view, self.cx.settings);
+        let datacenter = |store: &StoreId| view.stores.get(*store).location.datacenter;
+        let to = datacenter(&store);
+        let on_link = 1 + others.iter().filter(|other| datacenter(other) == to).count();
+        let mut links = self.senders.iter().map(datacenter).filter(|from| *from != to).map(|from| (from, to));
+        let link_budget = self.priority.share_of(settings.snapshots_per_link_max);
+        self.can_send(others.len() + 1)
+            && fits(
+                view.tallies.get(store).snapshots_received,
+                1,
+                self.priority.share_of(settings.snapshots_received_max),
+            )
+            && links.all(|link| fits(view.tallies.snapshots.get(link), on_link, link_budget))
+    }
+}
+
+/// Returns whether `store` may become the leader of the range, and thereby the sender of its snapshots in flight.
+pub(super) fn can_take_over(cx: &Context<'_>, range: &Range, store: StoreId) -> bool {
+    let count = range.details().initializing.len();
+    count == 0 || fits(cx.view.tallies.get(store).snapshots_sent, count, cx.settings.snapshots_sent_max.into())
 }
 
 /// Voters are added in pairs, so a budget of one admits a pair if nothing else is in flight.

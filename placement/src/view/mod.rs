@@ -159,6 +159,7 @@ impl View {
             self.update(child, |range| {
                 (range.size_bytes, range.load, range.successors) = (size_bytes, load, successors);
                 range.leader = leader.filter(|leader| range.is_on(*leader));
+                range.edit_details(|details| details.is_unmeasured = true);
             });
         }
     }

@@ -55,6 +55,8 @@ pub(crate) struct Details {
     /// The replicas that some store reports as quarantined or diverged.
     pub(crate) unhealthy: Vec<ReplicaId>,
     pub(crate) split: Option<SplitAdvice>,
+    /// Whether the range has split since its size was last reported.
+    pub(crate) is_unmeasured: bool,
     /// Set while an operator is running.
     pub(crate) intent: Option<Intent>,
 }
@@ -69,6 +71,7 @@ impl Details {
         learners_changed_at: None,
         unhealthy: Vec::new(),
         split: None,
+        is_unmeasured: false,
         intent: None,
     };
 }
@@ -156,6 +159,15 @@ impl Range {
         }
     }
 
+    /// Returns the stores that send the range's snapshots during a change that keeps the voters for which `stays` is
+    /// true. A leader that does not stay hands over to its successor without waiting for the snapshot.
+    pub(crate) fn snapshot_senders(&self, stays: impl Fn(StoreId) -> bool) -> StoreList {
+        let leaves = self.leader.filter(|leader| !stays(*leader));
+        let successor =
+            leaves.and_then(|_| self.descriptor.election_order(&self.successors).into_iter().find(|s| stays(*s)));
+        self.leader.into_iter().chain(successor).collect()
+    }
+
     /// Returns the bytes per second that the leader sends to the other replicas.
     pub(crate) fn outgoing_bytes(&self) -> f64 {
         f64::from(self.load.written_bytes) * (self.descriptor.replicas.len() - 1) as f64
@@ -170,7 +182,7 @@ impl Range {
             descriptor.span = self.descriptor.span.clone();
         } else {
             detach_keys(&mut descriptor);
-            self.edit_details(|details| details.split = None);
+            self.edit_details(|details| (details.split, details.is_unmeasured) = (None, true));
         }
         let before: StoreList = self.stores().collect();
         self.leader = self.planned_leader().filter(|_| self.is_losing_leader(&descriptor)).or(self.leader);
@@ -217,6 +229,7 @@ impl Range {
             }
             details.lagging = report.lagging;
             details.split = report.split;
+            details.is_unmeasured &= report.size_bytes.is_none();
         });
     }
 

@@ -48,6 +48,10 @@ impl Store {
         self.state == StoreState::Dead || !self.membership.stays()
     }
 
+    pub(crate) fn accepts_snapshots(&self) -> bool {
+        self.state.is_live() && !self.health.disk_full
+    }
+
     /// Returns whether the store may receive replicas and leaders for the sake of balance.
     pub(crate) fn takes_its_share(&self) -> bool {
         self.state == StoreState::Up && self.is_stable

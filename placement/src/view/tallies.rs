@@ -206,7 +206,9 @@ impl Tallies {
         }
         let added = planned.iter().filter(|store| !range.is_on(**store));
         for receiver in added.chain(&range.details().initializing) {
-            self.count_snapshot(stores, range.leader, *receiver, sign);
+            let mut senders = range.snapshot_senders(|store| planned.contains(&store));
+            senders.extend(intent.filter(|intent| intent.replicas.is_none()).and_then(|intent| intent.leader));
+            self.count_snapshot(stores, &senders, *receiver, sign);
         }
         let Some(leader) = range.planned_leader() else { return };
         let tally = self.edit(leader);
@@ -223,9 +225,9 @@ impl Tallies {
         }
     }
 
-    fn count_snapshot(&mut self, stores: &Stores, sender: Option<StoreId>, receiver: StoreId, sign: i64) {
+    fn count_snapshot(&mut self, stores: &Stores, senders: &[StoreId], receiver: StoreId, sign: i64) {
         self.edit(receiver).snapshots_received += sign;
-        if let Some(sender) = sender {
+        for sender in senders.iter().copied() {
             self.edit(sender).snapshots_sent += sign;
             let link = (stores.get(sender).location.datacenter, stores.get(receiver).location.datacenter);
             self.snapshots.add(link, sign);

@@ -1,0 +1,64 @@
+//! Draining and decommissioning stores.
+
+use std::time::Duration;
+
+use flotilla_placement::{Membership, Reason};
+use flotilla_types::StoreId;
+
+use crate::harness::{Scenario, assert_even, three_datacenters};
+
+const DECOMMISSIONING: Membership = Membership::Decommissioning { forced: false };
+const FORCED: Membership = Membership::Decommissioning { forced: true };
+
+#[test]
+fn draining_store_keeps_its_replicas_and_leads_nothing() {
+    let mut scenario = Scenario::balanced(&three_datacenters(3), 120);
+    scenario.set_membership(StoreId(1), Membership::Draining);
+    scenario.settle();
+    assert_eq!(scenario.leaders_on(StoreId(1)), 0.0);
+    assert_eq!(scenario.report("drain").replica_moves, 0);
+    scenario.set_membership(StoreId(1), Membership::Active);
+    scenario.settle();
+    assert_even(&scenario);
+}
+
+#[test]
+fn decommission_moves_only_the_replicas_of_that_store() {
+    let mut scenario = Scenario::balanced(&three_datacenters(3), 120);
+    let replicas = scenario.replicas_on(StoreId(1));
+    scenario.set_membership(StoreId(1), DECOMMISSIONING);
+    scenario.settle();
+    assert_eq!(scenario.replicas_on(StoreId(1)), 0.0);
+    let figures = scenario.report("decommission");
+    assert_eq!((figures.replica_moves as f64, figures.at_risk), (replicas, Duration::ZERO));
+}
+
+#[test]
+fn unreachable_store_is_decommissioned_without_waiting() {
+    let mut scenario = Scenario::balanced(&three_datacenters(3), 12);
+    scenario.set_up(&[StoreId(1)], false);
+    scenario.set_membership(StoreId(1), DECOMMISSIONING);
+    scenario.run(Duration::from_secs(30));
+    assert_eq!(scenario.replicas_on(StoreId(1)), 0.0);
+}
+
+#[test]
+fn decommission_that_lowers_fault_tolerance_needs_force() {
+    let cases: [(&[&str], &str, usize); 2] = [
+        (&["dc=a", "dc=b", "dc=c"], "no other node can take a replica", 2),
+        (&["dc=a", "dc=b", "dc=c", "dc=c"], "every replacement would lower fault tolerance or violate the policy", 3),
+    ];
+    for (localities, cause, voters_after) in cases {
+        let mut scenario = Scenario::balanced(localities, 12);
+        scenario.set_membership(StoreId(1), DECOMMISSIONING);
+        scenario.settle();
+        let blocked = &scenario.status().blocked[0];
+        assert_eq!((blocked.reason, blocked.cause, blocked.ranges), (Reason::Decommission, cause, 12));
+        assert_eq!((scenario.replicas_on(StoreId(1)), scenario.leaders_on(StoreId(1))), (12.0, 0.0));
+        scenario.may_weaken = true;
+        scenario.set_membership(StoreId(1), FORCED);
+        scenario.settle();
+        assert_eq!(scenario.replicas_on(StoreId(1)), 0.0);
+        assert!(scenario.ranges().all(|range| range.voters().count() == voters_after));
+    }
+}

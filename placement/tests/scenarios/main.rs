@@ -1,0 +1,15 @@
+//! Scenarios that run the driver against the in-memory cluster of `flotilla_placement::model`.
+//!
+//! The harness asserts the driver's invariants at every tick. Each scenario also prints its figures, which
+//! `cargo test --release -p flotilla-placement --test scenarios -- --nocapture` shows.
+
+#![allow(clippy::unwrap_used, clippy::print_stdout)]
+
+mod balance;
+mod failures;
+mod harness;
+mod lifecycle;
+mod load;
+mod policies;
+mod random;
+mod splits;
