@@ -2,9 +2,7 @@
 
 use std::fmt;
 
-use flotilla_types::{
-    ConfTarget, Generation, Key, KeySpan, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport,
-};
+use flotilla_types::{ConfTarget, Generation, Key, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport};
 
 use crate::Config;
 
@@ -26,9 +24,9 @@ pub enum Event {
         /// The resulting descriptors (both halves after a split), or the reason for the failure.
         result: Result<Vec<RangeDescriptor>, CommandError>,
     },
-    /// An administrator asked to spread the replicas and leaders of the ranges in this span over the cluster, usually
-    /// before a bulk load. The descriptors are the ranges of the span, which the driver may not know yet.
-    Scatter(KeySpan, Vec<RangeDescriptor>),
+    /// An administrator asked to spread the replicas and leaders of these ranges over the cluster, usually before a
+    /// bulk load. The driver need not know the ranges yet.
+    Scatter(Vec<RangeDescriptor>),
 }
 
 /// An action that the I/O layer executes for the driver. Every request must get exactly one response, within a few

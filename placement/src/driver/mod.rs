@@ -169,7 +169,7 @@ impl Driver {
             Event::Response { operator, result } => {
                 self.scheduler.operators.on_response(operator, result, &mut self.view, now);
             }
-            Event::Scatter(_, descriptors) => {
+            Event::Scatter(descriptors) => {
                 self.scheduler.scatter(descriptors, &mut self.view, &self.settings.unwrap_or_default(), now);
                 (self.is_settled, self.next_round) = (false, now);
             }

@@ -167,7 +167,12 @@ impl Poller {
                 polled.failing_since.get_or_insert(now);
                 continue;
             }
-            if polled.failing_since.take().is_some() && polled.last_seen.is_some() {
+            // A store that has only just joined may fail its first polls, which is no sign of trouble.
+            if polled
+                .failing_since
+                .take()
+                .is_some_and(|since| polled.last_seen.is_some() || now - since > SUSPECT_AFTER)
+            {
                 polled.recovered_at = Some(now);
             }
             polled.last_seen = polled.reported_at;

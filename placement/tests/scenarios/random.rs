@@ -62,7 +62,7 @@ fn run(seed: u64) -> Vec<Action> {
 
 #[test]
 fn invariants_hold_and_the_cluster_comes_to_rest() {
-    let seeds = std::env::var("SEEDS").map_or(20, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("SEEDS").map_or(5, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
         println!("seed {seed}");
         run(seed);

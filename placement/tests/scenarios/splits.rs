@@ -85,7 +85,7 @@ fn scatter_spreads_the_given_ranges() {
     scenario
         .cluster
         .configure(|config| (config.settings.balance_leaders, config.settings.balance_replicas) = (false, false));
-    scenario.cluster.send(Event::Scatter(KeySpan::ALL, descriptors.clone()));
+    scenario.cluster.send(Event::Scatter(descriptors.clone()));
     scenario.run(Duration::from_millis(100));
     assert!(scenario.cluster.driver().scattering(&KeySpan::ALL) > 0);
     scenario.settle();

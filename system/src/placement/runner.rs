@@ -242,8 +242,8 @@ impl Session {
             Request::Scatter(span, descriptors, query) => {
                 // A client that retries after a timeout joins the running scatter, instead of starting it over.
                 if self.scattered.as_ref() != Some(&span) || self.driver.scattering(&span) == 0 {
-                    self.scattered = Some(span.clone());
-                    self.events.push(Event::Scatter(span, descriptors));
+                    self.scattered = Some(span);
+                    self.events.push(Event::Scatter(descriptors));
                 }
                 self.queries.push(query);
             }
