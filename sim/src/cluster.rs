@@ -87,8 +87,8 @@ impl Cluster {
 
     /// Starts a cluster that runs the placement driver, with the given cluster settings as (name, value).
     ///
-    /// The stores are assigned in turn to `dc=east`, `dc=central` and `dc=west`, and a message between datacenters takes
-    /// `one_way` longer than within one. Ranges split at a sixteenth of `range.max_size`.
+    /// The stores are assigned in turn to `dc=east`, `dc=central` and `dc=west`, and a message between datacenters
+    /// takes `one_way` longer than within one. Ranges split at a sixteenth of `range.max_size`.
     ///
     /// # Panics
     /// Panics if a setting is invalid.

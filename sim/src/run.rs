@@ -1,8 +1,8 @@
 //! Runs one seed.
 //!
 //! A run has three phases. First, clients execute random operations and transactions while faults are injected and
-//! the placement driver and an administrator split and move ranges. Second, all faults are healed and the cluster must recover. Third, the histories that
-//! the clients recorded are checked. The simulation stops at the first failure.
+//! the placement driver and an administrator split and move ranges. Second, all faults are healed and the cluster must
+//! recover. Third, the histories that the clients recorded are checked. The simulation stops at the first failure.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
