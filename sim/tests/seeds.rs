@@ -56,7 +56,7 @@ fn sample_seeds_pass_and_cover_main_faults() {
 /// longer reproduce it, but they are cheap to run.
 #[test]
 fn regression_seeds_pass() {
-    for seed in [50, 73, 77, 79, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {
+    for seed in [50, 73, 77, 79, 191, 215, 848, 1259, 1309, 1313, 2252, 3240, 3259, 3519, 10_618] {
         let report = run(seed, MINUTE);
         assert!(report.failures.is_empty(), "seed {seed}: {:#?}\n{}", report.failures, report.tail.join("\n"));
     }

@@ -15,6 +15,8 @@ mod operator;
 mod operators;
 mod polling;
 mod scheduler;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_types::{ConfTarget, Key, StoreId};
+use flotilla_types::{ConfTarget, Key, StoreId, Term};
 
 use crate::plan::{Plan, Step};
 use crate::view::{Intent, Range, Slot, StoreList, View};
@@ -53,6 +53,8 @@ pub(super) struct Operator {
     replica_timeout: Duration,
     /// When to send the next command, or `None` while one is in flight.
     send_at: Option<Duration>,
+    /// The last term that the range had reported when the last command was sent.
+    pub(super) sent_in: Term,
     retry_pause: Duration,
     last_error: Option<String>,
     is_rejected: bool,
@@ -93,6 +95,7 @@ impl Operator {
             deadline: now,
             replica_timeout: (REPLICA_CHANGE_TIMEOUT + transfer_time) * (1 << (failures / 2).min(6)),
             send_at: Some(now),
+            sent_in: range.term,
             retry_pause: RETRY_FIRST,
             last_error: None,
             is_rejected: false,
@@ -149,7 +152,7 @@ impl Operator {
         if now < send_at {
             return Progress::Wait;
         }
-        self.send_at = None;
+        (self.send_at, self.sent_in) = (None, range.term);
         let generation = range.descriptor.generation;
         Progress::Send(match step.clone() {
             Step::ChangeReplicas(target) => Command::ChangeReplicas { generation, target },

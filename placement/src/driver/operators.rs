@@ -88,7 +88,9 @@ impl Operators {
             Err(descriptors) => descriptors.into_iter().for_each(|descriptor| _ = view.learn(descriptor, now)),
         }
         match operator.current_step() {
-            Some(Step::TransferLeader(store)) => view.update(operator.slot, |range| range.transferred_to(*store)),
+            Some(Step::TransferLeader(store)) => {
+                view.update(operator.slot, |range| range.transferred_to(*store, operator.sent_in));
+            }
             Some(Step::SetSuccessors(list)) => view.update(operator.slot, |range| range.successors = list[..].into()),
             _ if view.range(operator.slot).descriptor.generation == generation => {
                 return operator.on_setback(None, false, now);

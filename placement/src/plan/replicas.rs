@@ -4,6 +4,7 @@
 //! removes voters so that their number stays odd, or changes the non-voters. A voter on a failed store keeps its place
 //! until a replacement exists, because the store may return.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use flotilla_types::{ConfTarget, StoreId};
@@ -157,8 +158,10 @@ impl Planner<'_> {
         match self.choose(voters, &[], Some(leaving), |store| self.fit(&replaced(voters, leaving, store))) {
             Ok(replacement) => {
                 let next = replaced(voters, leaving, replacement);
-                let is_weaker = survives(&self.view.locate(&next)) < survives(&self.view.locate(voters))
-                    || self.fit(&next).violations() > self.fit(voters).violations();
+                // The policy comes first, because it may demand voters that share a failure domain.
+                let weakness =
+                    |voters: &[StoreId]| (self.fit(voters).violations(), Reverse(survives(&self.view.locate(voters))));
+                let is_weaker = weakness(&next) > weakness(voters);
                 // Any live replica is better than one that is unreachable.
                 if is_weaker && store.state.is_live() && !is_forced { Err(Obstacle::WouldWeaken) } else { Ok(next) }
             }

@@ -34,7 +34,7 @@ pub(crate) struct Range {
     pub(crate) policy: PolicyId,
     /// The last known leader. Its store may have failed since.
     pub(crate) leader: Option<StoreId>,
-    term: Term,
+    pub(crate) term: Term,
     pub(crate) size_bytes: u64,
     pub(crate) load: RangeLoad,
     pub(crate) successors: SmallVec<[StoreId; 2]>,
@@ -45,6 +45,8 @@ pub(crate) struct Range {
 /// The state that only busy, changing or unhealthy ranges have.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Details {
+    /// Whether the leader is known only from the response to a transfer. `Range::term` is then that of a predecessor.
+    is_leader_presumed: bool,
     /// Requests per second by the store of the gateway.
     pub(crate) gateways: Vec<(StoreId, f32)>,
     pub(crate) lagging: Vec<StoreId>,
@@ -65,6 +67,7 @@ static NO_DETAILS: Details = Details::EMPTY;
 
 impl Details {
     const EMPTY: Self = Self {
+        is_leader_presumed: false,
         gateways: Vec::new(),
         lagging: Vec::new(),
         initializing: Vec::new(),
@@ -209,8 +212,13 @@ impl Range {
     pub(super) fn apply_report(&mut self, store: StoreId, report: RangeReport, now: Duration) {
         let generation = report.descriptor.generation;
         self.learn(report.descriptor, now);
-        if (report.term < self.term && self.leader != Some(store)) || !self.is_on(store) {
+        let is_presumed = self.details().is_leader_presumed;
+        let is_outdated = report.term < self.term || (is_presumed && report.term == self.term);
+        if (is_outdated && self.leader != Some(store)) || !self.is_on(store) {
             return;
+        }
+        if is_presumed {
+            self.edit_details(|details| details.is_leader_presumed = false);
         }
         (self.leader, self.term) = (Some(store), report.term);
         if generation < self.descriptor.generation {
@@ -233,11 +241,15 @@ impl Range {
         });
     }
 
-    /// Records a completed leadership transfer. Reports of the previous leader that are still in flight have a lower
-    /// term, and do not reverse it.
-    pub(crate) fn transferred_to(&mut self, store: StoreId) {
-        if self.leader != Some(store) && self.is_on(store) {
-            (self.leader, self.term) = (Some(store), self.term.next());
+    /// Records the response to a leadership transfer that was sent while `term` was the last reported one. Reports of
+    /// that term that are still in flight do not reverse it.
+    ///
+    /// The response only says that the previous leader has stepped down, and another voter may win the election. A
+    /// later term that has already been reported therefore takes precedence: its leader will not report again.
+    pub(crate) fn transferred_to(&mut self, store: StoreId, term: Term) {
+        if self.term == term && self.leader != Some(store) && self.is_on(store) {
+            self.leader = Some(store);
+            self.edit_details(|details| details.is_leader_presumed = true);
         }
     }
 }
