@@ -10,6 +10,7 @@ mod binary;
 mod bulk_load;
 mod cluster;
 mod lifecycle;
+mod placement;
 mod protect;
 mod rejections;
 mod store;

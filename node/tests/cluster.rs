@@ -1,11 +1,10 @@
 //! Tests of multi-node clusters in one process, with real sockets and disks, accessed through the SDK.
 
 use std::collections::BTreeSet;
-use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_client::{Client, HistoricalRead, Reason, TxnOptions, Wait};
@@ -20,20 +19,7 @@ use flotilla_types::{KeySpan, keys};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::test_node::{single_node_client, wait_for_membership};
-
-const TIMEOUT: Duration = Duration::from_secs(120);
-
-pub(crate) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut poll: impl FnMut() -> F) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(found) = poll().await {
-            return found;
-        }
-        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
+use crate::test_node::{TIMEOUT, eventually, single_node_client, wait_for_membership};
 
 async fn node(dir: &Path, join: &[&Node]) -> Node {
     let mut config = NodeConfig::local(dir.to_owned());

@@ -250,7 +250,19 @@ async fn traffic_between_datacenters_is_measured() {
         .await;
     }
     assert!(!metrics.render().contains("from=\"dc=east\",to=\"dc=east\""), "a node sends nothing to itself");
+
+    // The placement driver's gauges describe the whole cluster, and return to zero when it stops.
+    let replicas = "flotilla_datacenter_replicas{datacenter=\"dc=west\"}";
+    let reaches = async |expected: f64| {
+        let value = find_sample(&metrics.render(), replicas)?;
+        if value == expected { Ok(()) } else { Err(format!("it is {value}")) }
+    };
+    eventually(replicas, || reaches(10.0)).await;
     for node in nodes {
         node.stop().await.unwrap();
     }
+    eventually(replicas, || reaches(0.0)).await;
+    assert!(
+        metrics.render().lines().any(|line| line.starts_with("flotilla_operators_total{") && line.contains("done"))
+    );
 }

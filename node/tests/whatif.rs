@@ -8,8 +8,7 @@ use flotilla_node::run::Node;
 use flotilla_proto::v1;
 use serde_json::Value;
 
-use crate::cluster::eventually;
-use crate::test_node::{single_node_client, wait_for_membership};
+use crate::test_node::{eventually, single_node_client, wait_for_membership};
 
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/topologies/five-replicas.toml");
 

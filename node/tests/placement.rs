@@ -1,0 +1,192 @@
+//! Tests of the placement driver on real nodes, through the command line.
+
+use std::collections::BTreeSet;
+
+use clap::Parser;
+use flotilla_client::cli::{Command, Failure, Outcome, execute};
+use flotilla_client::{Client, Reason, messages as v1};
+use flotilla_node::config::NodeConfig;
+use flotilla_node::run::Node;
+use flotilla_types::keys;
+use futures::future::join_all;
+use serde_json::{Value, json};
+
+use crate::test_node::{eventually, single_node_client, wait_for_membership};
+
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+/// Runs a command line against `node`, and returns its outcome and its output.
+async fn flotilla(node: &Node, line: &str) -> Result<(Outcome, String), Failure> {
+    let line = format!("flotilla {line} --timeout 2m --host {}", node.client_address());
+    let command = Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{error}")).command;
+    let mut output = Vec::new();
+    let outcome = execute(command, &mut output).await?;
+    Ok((outcome, String::from_utf8(output).unwrap()))
+}
+
+/// Nodes 1, 2, … in the datacenters `dc=1`, `dc=2`, …
+struct Cluster {
+    nodes: Vec<Node>,
+    _dir: tempfile::TempDir,
+}
+
+impl Cluster {
+    async fn start(count: usize, settings: &[(&str, &str)]) -> Self {
+        let (dir, mut nodes) = (tempfile::tempdir().unwrap(), Vec::<Node>::new());
+        for id in 1..=count {
+            let mut config = NodeConfig::local(dir.path().join(id.to_string()));
+            config.locality = format!("dc={id}").parse().unwrap();
+            config.join = nodes.iter().map(|node| node.peer_address().to_string()).collect();
+            let node = Node::start(config, None).await.unwrap();
+            if id == 1 {
+                node.init_with(settings).await.unwrap();
+            }
+            wait_for_membership(&node).await;
+            nodes.push(node);
+        }
+        let cluster = Self { nodes, _dir: dir };
+        let is_complete = |status: &Value| column(&status["nodes"], "state") == vec![json!("up"); count];
+        cluster.status_when("all nodes to be up", |status| is_complete(status) && status["settled"] == true).await;
+        cluster
+    }
+
+    /// Runs a command with `--json` through the last node.
+    async fn run(&self, command: &str) -> Result<(Outcome, Vec<Value>), Failure> {
+        let (outcome, text) = flotilla(self.nodes.last().unwrap(), &format!("{command} --json")).await?;
+        Ok((outcome, text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()))
+    }
+
+    async fn rows(&self, command: &str) -> Vec<Value> {
+        let (outcome, rows) = self.run(command).await.unwrap_or_else(|failure| panic!("{command}: {failure}"));
+        assert_eq!(outcome, Outcome::Done, "{command}");
+        rows
+    }
+
+    async fn status_when(&self, what: &str, condition: impl Fn(&Value) -> bool) -> Value {
+        let poll = || async { self.run("placement status").await.ok()?.1.pop().filter(&condition) };
+        eventually(what, poll).await
+    }
+
+    async fn client(&self) -> Client {
+        single_node_client(self.nodes.last().unwrap()).await
+    }
+
+    async fn stop(self) {
+        join_all(self.nodes.into_iter().map(Node::stop)).await.into_iter().for_each(Result::unwrap);
+    }
+}
+
+/// Returns one field of each object in an array.
+fn column(rows: &Value, field: &str) -> Vec<Value> {
+    rows.as_array().unwrap().iter().map(|row| row[field].clone()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_splits_and_leaders_spread_before_and_after_a_driver_failover() {
+    let mut cluster = Cluster::start(3, &[("range.max_size", "64KiB")]).await;
+    let client = cluster.client().await;
+    for n in 0..256 {
+        let value: Vec<u8> = (0..4096).map(|_| rand::random()).collect();
+        client.put(format!("k{n:03}"), value).await.unwrap();
+    }
+    let is_spread = |status: &Value| {
+        let total = status["ranges"]["total"].as_u64().unwrap();
+        let leaders = column(&status["datacenters"], "leaders");
+        total >= 16 && leaders.iter().all(|count| count.as_u64().unwrap().abs_diff(total / 3) <= 4)
+    };
+    cluster.status_when("1 MiB to split and its leaders to spread", is_spread).await;
+    let status = cluster.rows("placement status --wait").await.remove(0);
+    assert_eq!(status["ranges"]["under_replicated"], 0, "{status}");
+    assert!(!cluster.rows("events --kind range.split").await.is_empty());
+
+    // Two of the three nodes must forward the request.
+    for node in &cluster.nodes {
+        let (_, text) = flotilla(node, "placement status").await.unwrap();
+        assert!(text.starts_with("driver  node ") && text.contains("dc=3"), "{text}");
+    }
+
+    let driver = status["driver"].as_u64().unwrap();
+    cluster.nodes.remove(usize::try_from(driver).unwrap() - 1).stop().await.unwrap();
+    let sees_the_loss = |status: &Value| {
+        let ranges = &status["ranges"];
+        status["ready"] == true && ranges["under_replicated"] == ranges["total"]
+    };
+    let status = cluster.status_when("another driver to see the loss", sees_the_loss).await;
+    assert_ne!(status["driver"], driver);
+    assert_eq!(status["ranges"]["unavailable"], 0);
+    assert_eq!(cluster.rows("kv scan --limit 0").await.len(), 256);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn policies_are_checked_obeyed_and_reported() {
+    let mut cluster = Cluster::start(4, &[("placement.dead_after", "5s")]).await;
+    for impossible in ["--replicas 5", "--allow dc=1", "--voters-in dc=9:1"] {
+        let rejected = cluster.run(&format!("policy set --prefix eu/ {impossible}")).await;
+        let is_rejected = matches!(&rejected, Err(Failure::Cluster(e)) if e.reason() == Some(Reason::PolicyRejected));
+        assert!(is_rejected, "{impossible}: {rejected:?}");
+    }
+    assert_eq!(cluster.rows("policy ls").await.len(), 1, "only the default policy exists");
+
+    let span = flotilla_types::KeySpan::point(keys::user(b"even"));
+    let (client, even) = (cluster.client().await, v1::Policy { replicas: 4, ..v1::Policy::default() });
+    let warnings = client.set_policy(Some(&span), even, &["replicas"]).await.unwrap().warnings;
+    assert!(warnings.iter().any(|warning| warning.contains("odd number")), "{warnings:?}");
+    assert!(client.delete_policy(&span).await.unwrap());
+
+    cluster.rows("policy set --prefix eu/ --non-voters 1 --non-voters-in dc=1:1").await;
+    let set = cluster.rows("policy set --prefix eu/ --pin-leaders dc=4").await.remove(0);
+    assert_eq!((&set["non_voters"], &set["pin_leaders"]), (&json!(1), &json!(["dc=4"])), "omitted options are kept");
+    assert_eq!(cluster.rows("policy get eu/x").await, [set]);
+    assert_eq!(cluster.rows("policy get us/x").await[0]["span"], "default");
+    let is_obeyed = |range: &Value| {
+        let replicas: BTreeSet<_> = range["replicas"].as_array().unwrap().iter().filter_map(Value::as_str).collect();
+        (&range["start"], &range["end"], &range["leader"]) == (&json!("/user/eu/"), &json!("/user/eu0"), &json!(4))
+            && replicas == ["1 learner", "2", "3", "4"].into()
+    };
+    eventually("the policy to be obeyed", || async {
+        cluster.run("range ls").await.ok()?.1.into_iter().find(is_obeyed)
+    })
+    .await;
+
+    cluster.rows("placement status --wait").await;
+    cluster.nodes.remove(0).stop().await.unwrap();
+    let unsatisfiable =
+        || async { cluster.run("policy get eu/x").await.ok()?.1[0]["unsatisfiable"].as_str().map(drop) };
+    eventually("the policy to be reported as unsatisfiable", unsatisfiable).await;
+    cluster.rows("policy rm --prefix eu/").await;
+    assert_eq!(cluster.run("policy rm --prefix eu/").await.unwrap().0, Outcome::Negative);
+    assert_eq!(cluster.rows("placement status").await[0]["unsatisfiable"], json!([]));
+    cluster.stop().await;
+}
+
+/// Balancing is off, so only the scatter can move anything.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scatter_spreads_new_ranges_before_it_returns() {
+    let cluster =
+        Cluster::start(4, &[("placement.balance_leaders", "off"), ("placement.balance_replicas", "off")]).await;
+    assert!(matches!(cluster.run("range scatter").await, Err(Failure::Usage(_))), "a forgotten span selects nothing");
+    let ranges = Value::from(cluster.rows("range split --prefix t/ --count 16 --alphabet hex --scatter").await);
+    assert_eq!(column(&ranges, "start")[..3], [json!("/user/t/"), json!("/user/t/1"), json!("/user/t/2")]);
+    assert_eq!(column(&ranges, "start").len(), 16);
+    let leaders: BTreeSet<_> = column(&ranges, "leader").iter().filter_map(Value::as_u64).collect();
+    assert!(leaders.len() >= 3, "{ranges}");
+    let replicas = column(&ranges, "replicas");
+    for store in ["1", "2", "3", "4"] {
+        assert!(replicas.iter().any(|set| set.as_array().unwrap().contains(&json!(store))), "{store} in {ranges}");
+    }
+
+    let client = cluster.client().await;
+    let hottest = || async {
+        // The command itself reads the system range.
+        join_all((0..20).map(|_| client.get("t/5"))).await;
+        let first = cluster.run("range hot --limit 1").await.ok()?.1.pop()?;
+        (first["start"] == "/user/t/5").then_some(())
+    };
+    eventually("the range that is read to be the hottest", hottest).await;
+    cluster.stop().await;
+}
