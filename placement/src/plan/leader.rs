@@ -56,6 +56,16 @@ pub(crate) fn may_move_leader(view: &View, range: &Range, to: StoreId) -> bool {
         && cost(view, range, to) <= cost(view, range, leader) * COST_SLACK
 }
 
+/// Returns whether a scatter may choose `to` as the range's leader. The range may be too new to have reported its leader
+/// or to have caught up on all replicas, so neither is considered.
+pub(super) fn may_scatter_leader(view: &View, range: &Range, to: StoreId) -> bool {
+    let least_cost = range.voters().iter().map(|voter| cost(view, range, *voter)).fold(f64::INFINITY, f64::min);
+    range.descriptor.range != RangeId::SYSTEM
+        && !range.is_unhealthy_on(to)
+        && is_suitable(view, range, view.stores.get(to))
+        && cost(view, range, to) <= least_cost * COST_SLACK
+}
+
 /// Returns whether the range's leaders are pinned, and its leader is in none of the pinned localities.
 pub(super) fn violates_pins(view: &View, range: &Range) -> bool {
     let pins = view.rules(range).pins();

@@ -79,6 +79,7 @@ pub(crate) enum Obstacle {
     SnapshotBudget,
     Backoff,
     LearnerGrace,
+    LeaderUnknown,
     NoQuorum,
     NoStore,
     VoterUnreachable,
@@ -91,7 +92,7 @@ impl Obstacle {
     /// Returns whether the obstacle passes by itself, so that the range is planned again in every round. Otherwise the
     /// range waits until it or a store changes.
     pub(crate) const fn is_temporary(self) -> bool {
-        matches!(self, Self::Queued | Self::SnapshotBudget | Self::Backoff | Self::LearnerGrace)
+        matches!(self, Self::Queued | Self::SnapshotBudget | Self::Backoff | Self::LearnerGrace | Self::LeaderUnknown)
     }
 
     pub(crate) const fn describe(self) -> &'static str {
@@ -100,6 +101,7 @@ impl Obstacle {
             Self::SnapshotBudget => "waiting for other snapshots to finish",
             Self::Backoff => "waiting to retry after a failed operator",
             Self::LearnerGrace => "waiting in case a manual replica change continues",
+            Self::LeaderUnknown => "waiting for the range's leader to report",
             Self::NoQuorum => "the range has no quorum",
             Self::NoStore => "no other node can take a replica",
             Self::VoterUnreachable => "a voter is unreachable",

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use flotilla_types::StoreId;
 
-use super::leader::may_move_leader;
+use super::leader::may_scatter_leader;
 use super::replicas::{fit_after_swap, swapped};
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle, Plan, Step, check_operable};
@@ -68,7 +68,7 @@ impl Scatter {
                 moves.extend((voters[at] != from).then_some((from, voters[at])));
             }
             let datacenter = |store: StoreId| view.stores.get(store).location.datacenter;
-            let may_lead = |store: &StoreId| Some(*store) == range.leader || may_move_leader(view, range, *store);
+            let may_lead = |store: &StoreId| Some(*store) == range.leader || may_scatter_leader(view, range, *store);
             let leader = voters.into_iter().filter(may_lead).min_by_key(|store| {
                 (leaders.get(*store), datacenters.get(datacenter(*store)), cx.tiebreak(*slot, *store))
             });
@@ -97,6 +97,8 @@ impl Destination {
     /// Skips the moves that are done, and those that have become unsafe since they were chosen.
     fn next_step(&self, cx: &Context<'_>, range: &Range) -> Option<Result<Step, Obstacle>> {
         let (view, voters) = (cx.view, range.voters());
+        // Ranges that were just split by hand are known only from the request, until the next poll.
+        let Some(current) = range.leader else { return Some(Err(Obstacle::LeaderUnknown)) };
         let is_sound = !range.descriptor.is_joint() && voters.iter().all(|store| view.is_live(*store));
         let is_due = |(from, to): &&(StoreId, StoreId)| {
             voters.contains(from)
@@ -109,7 +111,8 @@ impl Destination {
             let step = Step::ChangeReplicas(swapped(range, *from, *to));
             return Some(if has_budget { Ok(step) } else { Err(Obstacle::SnapshotBudget) });
         }
-        let leader = self.leader.filter(|leader| range.is_on(*leader) && may_move_leader(view, range, *leader));
+        let leader =
+            self.leader.filter(|to| *to != current && voters.contains(to) && may_scatter_leader(view, range, *to));
         leader.map(|leader| Ok(Step::TransferLeader(leader)))
     }
 }
