@@ -56,8 +56,8 @@ pub(crate) fn may_move_leader(view: &View, range: &Range, to: StoreId) -> bool {
         && cost(view, range, to) <= cost(view, range, leader) * COST_SLACK
 }
 
-/// Returns whether a scatter may choose `to` as the range's leader. The range may be too new to have reported its leader
-/// or to have caught up on all replicas, so neither is considered.
+/// Returns whether a scatter may choose `to` as the range's leader. The range may be too new to have reported its
+/// leader or to have caught up on all replicas, so neither is considered.
 pub(super) fn may_scatter_leader(view: &View, range: &Range, to: StoreId) -> bool {
     let least_cost = range.voters().iter().map(|voter| cost(view, range, *voter)).fold(f64::INFINITY, f64::min);
     range.descriptor.range != RangeId::SYSTEM
