@@ -64,7 +64,7 @@ struct Cli {
 enum Command {
     /// Start a node.
     Start(Box<StartArgs>),
-    /// Run a cluster on this machine, kill one node under load, and verify that no acknowledged write is lost.
+    /// Run a cluster on this machine, kill a datacenter under load, and verify that no write is lost.
     Demo(DemoArgs),
     /// Measure single components of a node in isolation. Used by flotilla-bench.
     #[command(hide = true)]

@@ -76,9 +76,9 @@ fn completion_scripts_cover_subcommands_and_flags() {
     assert_fails(&flotilla(&["completion", "cmd"]), 2, "bash");
 }
 
-/// The demo is the shortest end-to-end test: it starts several processes, kills one, and verifies all writes.
+/// The demo is the shortest end-to-end test: it starts six processes, kills a datacenter, and verifies all writes.
 #[test]
-fn demo_loses_no_writes_and_prints_result_line() {
+fn demo_spreads_leaders_and_loses_no_writes() {
     // Retry if another process takes one of the ports that the demo picked.
     let run = |_| {
         let output = flotilla(&["demo"]);
@@ -97,4 +97,15 @@ fn demo_loses_no_writes_and_prints_result_line() {
     assert!(field("acknowledged") >= 1000 && field("verified") == field("acknowledged"), "{last}");
     assert_eq!(field("lost"), 0);
     assert!(field("longest_gap_ms") > 0);
+
+    // The last column of a datacenter's rows has its leaders before the loss, after it, and after the return.
+    let leaders = |datacenter: &str| -> Vec<u64> {
+        let rows = text.lines().filter(|line| line.trim_start().starts_with(datacenter));
+        rows.map(|row| row.split_whitespace().last().unwrap().parse().unwrap()).collect()
+    };
+    let [east, central, west] = ["dc=east", "dc=central", "dc=west"].map(leaders);
+    let are_even = |counts: &[u64]| counts.iter().all(|a| *a >= 8 && counts.iter().all(|b| a * 2 <= b * 3));
+    assert!(are_even(&[east[0], central[0], west[0]]), "{text}");
+    assert!(east[1] == 0 && are_even(&[central[1], west[1]]), "{text}");
+    assert!(are_even(&[east[2], central[2], west[2]]), "{text}");
 }

@@ -9,18 +9,19 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use flotilla_client::Client;
 use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
 
-use super::{DemoError, POLL_INTERVAL, failed};
+use super::{DemoError, POLL_INTERVAL};
 
 /// Time allowed for a graceful shutdown before a node is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Number of log lines to show when a node exits unexpectedly.
 const LOG_TAIL_LINES: usize = 5;
+/// The localities of the nodes, which are assigned in turn.
+pub(super) const DATACENTERS: [&str; 3] = ["dc=east", "dc=central", "dc=west"];
 
 /// A node process could not be started, or exited unexpectedly.
 #[derive(Debug, Error)]
@@ -47,6 +48,11 @@ pub enum ChildError {
 
 fn system(action: &'static str) -> impl Fn(std::io::Error) -> ChildError {
     move |source| ChildError::System { action, source }
+}
+
+/// Returns the locality of node `n`.
+pub(super) const fn datacenter(n: usize) -> &'static str {
+    DATACENTERS[n % DATACENTERS.len()]
 }
 
 /// The client, peer and HTTP addresses of one node.
@@ -107,7 +113,7 @@ impl Children {
             .arg("--store")
             .arg(self.dir.join(format!("node{}", n + 1)))
             .args(["--listen", &ports.client, "--peer-listen", &ports.peer, "--http", &ports.http])
-            .args(["--join", &peers.join(","), "--locality", &format!("dc=demo-{}", n + 1)])
+            .args(["--join", &peers.join(","), "--locality", datacenter(n)])
             .stdin(Stdio::piped())
             .stdout(log)
             .stderr(errors)
@@ -141,8 +147,13 @@ impl Children {
         Err(ChildError::Exited { number: n + 1, status, log_tail })
     }
 
+    /// Fails if any node has exited without being killed by the demo.
+    pub(super) fn check_all(&mut self) -> Result<(), ChildError> {
+        (0..self.children.len()).try_for_each(|n| self.check(n))
+    }
+
     /// Waits until node `n` passes its health check.
-    pub(super) async fn wait_healthy(&mut self, n: usize, timeout: Duration) -> Result<(), DemoError> {
+    async fn wait_healthy(&mut self, n: usize, timeout: Duration) -> Result<(), DemoError> {
         let started = Instant::now();
         while !healthy(&self.ports[n].http).await {
             self.check(n)?;
@@ -162,25 +173,26 @@ impl Children {
         Ok(())
     }
 
-    /// Returns the node ID that the cluster assigned to each process, or 0 if the node is not listed.
-    pub(super) async fn node_ids(&self, client: &Client) -> Result<Vec<u64>, DemoError> {
-        let nodes = client.nodes().await.map_err(failed("list the nodes"))?;
-        let id = |address: &String| nodes.iter().find(|node| node.address == *address).map_or(0, |node| node.node_id);
-        Ok(self.clients.iter().map(id).collect())
+    /// Kills all nodes of a datacenter with SIGKILL and waits until they have exited. Returns their number.
+    pub(super) async fn kill_datacenter(&mut self, name: &str) -> Result<usize, ChildError> {
+        let slots = self.children.iter_mut().enumerate().filter(|(n, _)| datacenter(*n) == name);
+        let mut victims: Vec<Child> = slots.filter_map(|(_, child)| child.take()).collect();
+        // Signal all of them first, so that none takes over from another.
+        victims.iter_mut().try_for_each(Child::start_kill).map_err(system("kill a node"))?;
+        for child in &mut victims {
+            child.wait().await.map_err(system("kill a node"))?;
+        }
+        Ok(victims.len())
     }
 
-    /// Kills node `n` with SIGKILL and waits until the process has exited.
-    pub(super) async fn kill(&mut self, n: usize) -> Result<(), ChildError> {
-        if let Some(mut child) = self.children[n].take() {
-            child.kill().await.map_err(system("kill a node"))?;
+    /// Restarts the killed nodes on their existing stores.
+    pub(super) fn restart_killed(&mut self) -> Result<(), ChildError> {
+        for n in 0..self.children.len() {
+            if self.children[n].is_none() {
+                self.children[n] = Some(self.spawn(n)?);
+            }
         }
         Ok(())
-    }
-
-    /// Restarts a killed node on its existing store.
-    pub(super) async fn restart(&mut self, n: usize) -> Result<(), DemoError> {
-        self.children[n] = Some(self.spawn(n)?);
-        self.wait_listening(n).await
     }
 
     /// Stops all nodes with SIGTERM, and kills those that do not exit within `STOP_TIMEOUT`.

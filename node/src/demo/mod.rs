@@ -1,13 +1,15 @@
-//! `flotilla demo`: runs a cluster on this machine, kills a node under write load, and verifies that every acknowledged
-//! write survives.
+//! `flotilla demo`: runs a cluster in three datacenters on this machine, lets it split and balance its data, kills one
+//! datacenter under write load, and verifies that every acknowledged write survives.
 //!
 //! ```text
-//!  start nodes ─► init ─► replicate ─► split ─► write ─► kill -9 one node ─► restart it ─► verify
+//!  start ─► load ─► ranges split and spread ─► what-if ─► kill -9 a datacenter ─► elections ─► restart it ─► verify
 //! ```
 //!
-//! Each node is a separate process, so the kill really discards everything that the node held in memory.
+//! Each node is a separate process, so the kill really discards everything that the node held in memory. The demo
+//! never splits a range or moves a leader itself.
 
 mod children;
+mod distribution;
 mod workload;
 
 use std::io::{IsTerminal, Write};
@@ -17,26 +19,25 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use flotilla_client::{Client, Error as ClientError, Options, messages};
-use flotilla_types::{KeySpan, keys};
 use thiserror::Error;
 
 use children::{ChildError, Children};
-use workload::{Gap, Workload};
+use distribution::Distribution;
+use workload::Workload;
 
-/// Number of acknowledged writes before the kill. The workload stops after at least `WRITES_AFTER` more.
-const WRITES_BEFORE: usize = 600;
-const WRITES_AFTER: usize = 1200;
-/// Number of ranges that the workload writes to.
-const RANGES: usize = 6;
+/// The size limit of a range. It is small, so that a few megabytes make dozens of ranges.
+const RANGE_MAX_SIZE: &str = "256KiB";
+/// The number of nodes below which the loss of one would cost the ranges their quorum.
+const NODES_TO_SURVIVE: u16 = 3;
 /// Timeout of each step of the demo, generous enough for a slow machine.
-const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Options of `flotilla demo`.
 #[derive(Debug, Clone, Args)]
 pub struct DemoArgs {
-    /// Number of nodes (1 to 9). With fewer than 3, no node is killed.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    /// Number of nodes (1 to 9), divided among three datacenters. With fewer than 3, none is killed.
+    #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
     /// Empty directory for the nodes' data and logs. Default: a temporary directory that is removed on exit.
     #[arg(long, value_name = "DIR")]
@@ -106,50 +107,39 @@ impl Printer {
 async fn run_steps(args: &DemoArgs, printer: &mut Printer) -> Result<(), DemoError> {
     let data_dir = DataDir::new(args.store.as_deref())?;
     let mut nodes = Children::start(&data_dir.dir, args.nodes).await?;
+    let client = init_cluster(&mut nodes).await?;
     printer.line(format!(
-        "Started {}; data and logs are in {}",
+        "Started {} in {}; data and logs are in {}",
         count(args.nodes.into(), "node"),
+        count(usize::from(args.nodes).min(children::DATACENTERS.len()), "datacenter"),
         data_dir.dir.display()
     ));
-    let client = init_cluster(&mut nodes).await?;
-    let voters = if args.nodes >= 3 { 3 } else { 1 };
-    wait_replicated(&client, voters).await?;
-    split(&client, usize::from(args.nodes)).await?;
-    let ranges = ranges(&client).await?;
-    printer.line(format!(
-        "Initialized the cluster: {} user ranges with {} each",
-        ranges.len(),
-        count(voters, "replica")
-    ));
 
-    printer.line(format!("Writing to {RANGES} ranges..."));
-    let workload = Workload::start(client.clone(), RANGES);
-    workload.wait_for(WRITES_BEFORE, STEP_TIMEOUT).await?;
-    let gaps = if args.nodes >= 3 { kill_one(&mut nodes, &client, &workload, printer).await? } else { Vec::new() };
-    workload.wait_for(WRITES_BEFORE + WRITES_AFTER, STEP_TIMEOUT).await?;
+    printer.line(format!("Writing {} MiB into one range, which may hold {RANGE_MAX_SIZE}...", workload::LOAD_MIB));
+    let workload = Workload::start(&client);
+    workload.wait_until_loaded().await?;
+    let settled = Distribution::when_settled(&client, &mut nodes).await?;
+    printer.line(format!("The cluster has split its data and placed {} ranges by itself:", settled.ranges()));
+    printer.line(settled.table(&[("replicas", &settled.replicas), ("leaders", &settled.leaders)]));
+    let mut longest = Duration::ZERO;
+    if args.nodes >= NODES_TO_SURVIVE {
+        longest = lose_datacenter(&mut nodes, &client, &workload, printer).await?;
+    }
     let written = workload.stop().await;
-    printer.line(format!(
-        "Stopped writing: {} writes acknowledged, {} ambiguous",
-        written.acknowledged.len(),
-        written.ambiguous
-    ));
+    let acknowledged = written.acknowledged.len();
+    printer.line(format!("Stopped writing: {acknowledged} writes acknowledged, {} failed", written.failed));
 
     let mut lost = 0;
     for address in nodes.client_addresses() {
-        let missing = workload::verify(address, &written.acknowledged).await?;
-        printer.line(format!(
-            "Verified through {address}: {} writes read back, {missing} missing",
-            written.acknowledged.len() - missing
-        ));
-        lost = lost.max(missing);
+        lost = lost.max(workload::verify(address, &written.acknowledged).await?);
     }
+    printer.line(format!("Read them back through every node: {lost} missing\n"));
     if lost == 0 {
-        offer_commands(args, &nodes, printer).await;
+        offer_commands(&nodes, printer).await;
     }
     nodes.stop().await;
     drop(data_dir);
-    let longest = gaps.iter().map(|gap| gap.longest.as_millis()).max().unwrap_or(0);
-    let acknowledged = written.acknowledged.len();
+    let longest = longest.as_millis();
     printer.line(format!(
         "result acknowledged={acknowledged} verified={} lost={lost} longest_gap_ms={longest}",
         acknowledged - lost
@@ -163,7 +153,7 @@ async fn init_cluster(nodes: &mut Children) -> Result<Client, DemoError> {
         Client::connect([nodes.client_addresses()[0].clone()]).await.map_err(failed("connect to the first node"))?;
     let client = Client::connect(nodes.client_addresses().to_vec()).await.map_err(failed("connect to the nodes"))?;
     let count = nodes.client_addresses().len();
-    first.init().await.map_err(failed("initialize the cluster"))?;
+    first.init_with(&[("range.max_size", RANGE_MAX_SIZE)]).await.map_err(failed("initialize the cluster"))?;
     poll_until("all nodes to join the cluster", || async {
         let live = client.nodes().await.ok()?.iter().filter(|node| node.live).count();
         (live == count).then_some(())
@@ -173,98 +163,64 @@ async fn init_cluster(nodes: &mut Children) -> Result<Client, DemoError> {
     Ok(client)
 }
 
-/// Waits until every range has exactly `voters` replicas, all of them voters.
-async fn wait_replicated(client: &Client, voters: usize) -> Result<(), DemoError> {
-    poll_until("all ranges to be fully replicated", || async {
-        let ranges = client.ranges(&KeySpan::ALL, 0).await.ok()?;
-        let full = |range: &messages::Range| {
-            range.descriptor.as_ref().is_some_and(|descriptor| {
-                let votes = |kind| kind == messages::ReplicaKind::Voter;
-                descriptor.replicas.len() == voters && descriptor.replicas.iter().all(|replica| votes(replica.kind()))
-            })
-        };
-        ranges.iter().all(full).then_some(())
-    })
-    .await
-}
-
-/// Splits the workload's keys into ranges and spreads their leaders over the nodes.
-async fn split(client: &Client, nodes: usize) -> Result<(), DemoError> {
-    for range in 0..RANGES {
-        let key = keys::user(workload::prefix(range).as_bytes());
-        poll_until("a range to split", || async { client.split(&key).await.ok() }).await?;
-    }
-    for (n, range) in ranges(client).await?.iter().enumerate() {
-        let Some(descriptor) = &range.descriptor else { continue };
-        let Some(to) = descriptor.replicas.get(n % nodes.min(descriptor.replicas.len())) else { continue };
-        // Balanced leaders only make the output more interesting, so a failed transfer is not an error.
-        if let Err(error) = client.transfer_leader(descriptor.range_id, to.store_id).await {
-            tracing::info!(range = descriptor.range_id, %error, "cannot transfer leadership");
-        }
-    }
-    Ok(())
-}
-
 /// Formats `n` with a noun in the singular or plural.
 fn count(n: usize, noun: &str) -> String {
     if n == 1 { format!("1 {noun}") } else { format!("{n} {noun}s") }
 }
 
-async fn ranges(client: &Client) -> Result<Vec<messages::Range>, DemoError> {
-    client.ranges(&keys::user_span(), 0).await.map_err(failed("list the ranges"))
-}
-
-/// Kills the node that leads the most user ranges, and restarts it once all ranges accept writes again. Returns each
-/// range's write pause.
-async fn kill_one(
+/// Kills the first datacenter, compares the elections with their prediction, and restarts it. Returns the longest pause
+/// of a writer.
+async fn lose_datacenter(
     nodes: &mut Children,
     client: &Client,
     workload: &Workload,
     printer: &mut Printer,
-) -> Result<Vec<Gap>, DemoError> {
-    let led = ranges(client).await?;
-    let leads = |node: &usize| led.iter().filter(|range| range.leaseholder == Some(*node as u64 + 1)).count();
-    let ids = nodes.node_ids(client).await?;
-    let victim = (0..ids.len()).max_by_key(|n| {
-        let store = usize::try_from(ids[*n]).unwrap_or(0);
-        store.checked_sub(1).map_or(0, |n| leads(&n))
-    });
-    let victim = victim.unwrap_or(0);
-    let before = workload.acknowledged();
-    let killed_at = Instant::now();
-    nodes.kill(victim).await?;
-    printer.line(format!("Killed node {} with SIGKILL after {before} acknowledged writes", ids[victim]));
-    workload.wait_recovered(killed_at, STEP_TIMEOUT).await?;
-    // Let the remaining nodes run on their own for a while.
-    tokio::time::sleep(Duration::from_secs(2)).await;
-    let gaps = workload.gaps(killed_at);
-    nodes.restart(victim).await?;
-    nodes.wait_healthy(victim, STEP_TIMEOUT).await?;
-    printer.line(format!("All ranges accept writes again; restarted node {}", ids[victim]));
-    printer.line("");
-    printer.line(format!("  {:<7} {:<10} {:>13}   leader killed", "range", "start key", "longest pause"));
-    for (gap, range) in gaps.iter().zip(led.iter().skip(led.len().saturating_sub(gaps.len()))) {
-        let id = range.descriptor.as_ref().map_or(0, |descriptor| descriptor.range_id);
-        let mark = if range.leaseholder == Some(ids[victim]) { "yes" } else { "no" };
-        printer.line(format!(
-            "  {:<7} {:<10} {:>10} ms   {mark}",
-            format!("r{id}"),
-            gap.prefix,
-            gap.longest.as_millis()
-        ));
-    }
-    printer.line("");
-    Ok(gaps)
+) -> Result<Duration, DemoError> {
+    let lost = children::datacenter(0);
+    let before = Distribution::read(client).await?;
+    let request = messages::WhatIfRequest { losses: vec![lost.to_owned()], ..Default::default() };
+    let outcome = client.what_if(request).await.map_err(failed("predict the loss of a datacenter"))?.after;
+    let datacenters = outcome.unwrap_or_default().datacenters.into_iter();
+    let predicted = datacenters.map(|row| (row.datacenter, row.leaders.map_or(0, |leaders| leaders.count))).collect();
+
+    workload.take_longest_gap();
+    let killed = nodes.kill_datacenter(lost).await?;
+    printer.line(format!("Killed {lost} ({}) with SIGKILL, while writes continue...", count(killed, "node")));
+    let elected = poll_until("every range to elect a leader", || async {
+        Distribution::read(client).await.ok().filter(|now| now.is_led_without(lost))
+    })
+    .await?;
+    workload.wait_for_every_writer().await?;
+    let longest = workload.take_longest_gap();
+    printer.line(format!(
+        "Writes paused for at most {:.1} s. The other datacenters took over its leaders:",
+        longest.as_secs_f64()
+    ));
+    printer.line(elected.table(&[
+        ("leaders before", &before.leaders),
+        ("what-if predicted", &predicted),
+        ("leaders now", &elected.leaders),
+    ]));
+
+    nodes.restart_killed()?;
+    printer.line(format!("Restarted {lost}. It catches up, and gets its share of the leaders back:"));
+    nodes.wait_all_healthy(STEP_TIMEOUT).await?;
+    let restored = Distribution::when_settled(client, nodes).await?;
+    printer.line(restored.table(&[("replicas", &restored.replicas), ("leaders", &restored.leaders)]));
+    Ok(longest)
 }
 
 /// Prints example commands. On a terminal, keeps the cluster running until Ctrl-C so that the user can try them.
-async fn offer_commands(args: &DemoArgs, nodes: &Children, printer: &mut Printer) {
+async fn offer_commands(nodes: &Children, printer: &mut Printer) {
     let addresses = nodes.client_addresses().join(",");
     printer.line("To query the cluster while the demo is running:");
-    printer.line(format!("  flotilla kv scan --host {addresses}"));
-    printer.line(format!("  flotilla node ls --host {addresses}"));
+    printer.line(format!("  export FLOTILLA_HOST={addresses}"));
+    printer.line("  flotilla placement status");
+    printer.line(format!("  flotilla placement whatif --lose {}", children::datacenter(0)));
+    printer.line("  flotilla node ls");
+    printer.line("  flotilla range ls");
     printer.line(format!("  curl http://{}/metrics", nodes.http_addresses()[0]));
-    if args.nodes > 0 && std::io::stdout().is_terminal() {
+    if std::io::stdout().is_terminal() {
         printer.line("Press Ctrl-C to stop the cluster.");
         let _ = tokio::signal::ctrl_c().await;
     }
