@@ -45,8 +45,8 @@ const WAKE_CONCURRENCY: usize = 1_000;
 const AWAKE_FOR_CHECKS: u64 = 5;
 /// Number of ranges, spread over the key space, to write to after a node is killed.
 const PROBED_RANGES: u64 = 50;
-/// Timeout for a write after a node is killed.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a write that waits for a failover, or behind many writes to its key.
+const SLOW_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The combined resource usage of all nodes in one state.
 #[derive(Debug, Serialize)]
@@ -100,8 +100,9 @@ async fn measure(args: &Args, dir: &Path, states: &mut Vec<Usage>) -> Result<(),
         1
     };
     split_and_settle(&mut servers, &client, (1, first)).await?;
-    // Apply some load first, so that buffers that a node allocates once are part of the baseline.
-    write(&client, first, WAKE_CONCURRENCY as u64).await?;
+    // Apply some load first, so that buffers that a node allocates once are part of the baseline. With one range, all
+    // these puts wait for the same key, which takes long on a slow machine.
+    write(&client.with_timeout(SLOW_WRITE_TIMEOUT), first, WAKE_CONCURRENCY as u64).await?;
     let baseline = settled_memory(&mut servers, first, args.settle).await?;
     let mut current = first;
     for ranges in args.ranges.0.iter().copied() {
@@ -124,7 +125,7 @@ async fn measure(args: &Args, dir: &Path, states: &mut Vec<Usage>) -> Result<(),
         let killed = Instant::now();
         servers.kill(0).await?;
         let mut slowest = Ok(Duration::ZERO);
-        let survivors = Client::open(&servers.args()).await?.with_timeout(FAILOVER_TIMEOUT);
+        let survivors = Client::open(&servers.args()).await?.with_timeout(SLOW_WRITE_TIMEOUT);
         let failover = async {
             slowest = write(&survivors, ranges, PROBED_RANGES.min(ranges)).await.map(|()| killed.elapsed());
             tokio::time::sleep(args.duration.saturating_sub(killed.elapsed())).await;
