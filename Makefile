@@ -22,7 +22,7 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
-                     processes. Takes about five minutes.  ARGS="--help"
+                     processes. Takes three to five minutes.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|txn-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
