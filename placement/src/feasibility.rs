@@ -3,7 +3,7 @@
 use flotilla_types::{Locality, StoreId};
 
 use crate::layout::{Rules, count_in};
-use crate::topology::{Domains, Location, count_domains, survives};
+use crate::topology::{Domains, Location, count_domains, largest_survivable};
 use crate::{Config, FailureDomain, LeaderPolicy, Member, Membership, Minimum, Policy, PolicyError};
 
 /// The maximum number of voters of a range, and also of non-voters. More voters only slow down commits.
@@ -106,7 +106,7 @@ pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(
         }
     }
     let (voters, non_voters) = (pick(stores, &rules.best_voters), pick(stores, &rules.best_non_voters));
-    if let Some(goal) = policy.survive.filter(|goal| survives(&voters) < Some(*goal)) {
+    if let Some(goal) = policy.survive.filter(|goal| largest_survivable(&voters) < Some(*goal)) {
         return Err(format!(
             "the loss of one {goal} would cost the quorum, because too many of the {} voters would have to be in it",
             rules.voters()
@@ -135,7 +135,7 @@ fn warnings(rules: &Rules, stores: &[&Location]) -> Vec<String> {
         warnings.push("with 1 replica, the loss of a node loses data".to_owned());
     }
     let could_survive = replicas >= 3 && count_domains(stores, FailureDomain::Datacenter) >= 3;
-    if could_survive && survives(&pick(stores, &rules.best_voters)) < Some(FailureDomain::Datacenter) {
+    if could_survive && largest_survivable(&pick(stores, &rules.best_voters)) < Some(FailureDomain::Datacenter) {
         warnings.push("with this policy, the loss of one datacenter can cost the quorum".to_owned());
     }
     let unused = policy.allow.iter().chain(&policy.deny).filter(|selector| count_in(stores, selector) == 0);
@@ -150,7 +150,8 @@ fn warnings(rules: &Rules, stores: &[&Location]) -> Vec<String> {
 pub(crate) fn system_policy(default: &Policy, stores: &[&Location]) -> Policy {
     let with = |replicas| Policy { replicas, ..Policy::default() };
     let counts = (3..=default.replicas.max(5)).step_by(2).filter(|count| usize::from(*count) <= stores.len());
-    let survived = |count: &u8| (survives(&pick(stores, &Rules::new(with(*count), stores).best_voters)), *count);
+    let survived =
+        |count: &u8| (largest_survivable(&pick(stores, &Rules::new(with(*count), stores).best_voters)), *count);
     with(counts.max_by_key(survived).unwrap_or(default.replicas.min(3)))
 }
 
@@ -182,8 +183,8 @@ pub fn check_decommission(config: &Config, leaving: &[StoreId]) -> Result<(), St
         if is_worse && let Err(reason) = check_satisfiable(&then, &after) {
             return Err(format!("{name} would become impossible: {reason}"));
         }
-        if let Some(kind) = survives(&pick(&before, &now.best_voters))
-            && survives(&pick(&after, &then.best_voters)) < Some(kind)
+        if let Some(kind) = largest_survivable(&pick(&before, &now.best_voters))
+            && largest_survivable(&pick(&after, &then.best_voters)) < Some(kind)
         {
             return Err(format!("{name} would no longer survive the loss of a {kind}"));
         }

@@ -43,7 +43,7 @@ impl History {
 
     /// Returns a key that orders possible transfers: last those that would undo the previous one, and first those of
     /// leaders that have been in place the longest.
-    pub(crate) fn reluctance(&self, slot: Slot, to: StoreId) -> Option<(bool, Duration)> {
+    pub(crate) fn transfer_penalty(&self, slot: Slot, to: StoreId) -> Option<(bool, Duration)> {
         self.transfers.get(&slot).map(|(at, from)| (*from == to, *at))
     }
 

@@ -96,7 +96,7 @@ pub(crate) fn excess(voters: &[&Location], kind: FailureDomain, tolerated: usize
 }
 
 /// Returns the largest kind of failure domain whose loss, whichever one it is, leaves a majority of `voters`.
-pub(crate) fn survives(voters: &[&Location]) -> Option<FailureDomain> {
+pub(crate) fn largest_survivable(voters: &[&Location]) -> Option<FailureDomain> {
     let tolerated = voters.len().checked_sub(1)? / 2;
     let kinds = [FailureDomain::Region, FailureDomain::Datacenter, FailureDomain::Rack, FailureDomain::Node];
     kinds.into_iter().find(|kind| excess(voters, *kind, tolerated) == 0)
@@ -109,7 +109,7 @@ mod tests {
     fn survived(localities: &[&str]) -> Option<FailureDomain> {
         let mut domains = Domains::default();
         let locations: Vec<_> = localities.iter().map(|text| domains.locate(&text.parse().unwrap())).collect();
-        survives(&locations.iter().collect::<Vec<_>>())
+        largest_survivable(&locations.iter().collect::<Vec<_>>())
     }
 
     #[test]

@@ -99,7 +99,7 @@ impl Client {
     /// Waits until a job has succeeded, failed or been cancelled, and returns it. Calls `on_progress` twice a second
     /// until then.
     ///
-    /// The client's timeout applies to each poll, and not to the whole wait. Dropping the future leaves the job running.
+    /// The client's timeout applies to each poll, not to the whole wait. Dropping the future leaves the job running.
     ///
     /// # Errors
     /// See [`Client::job`]. A failed job is not an error: check its state.

@@ -31,7 +31,7 @@ const RANGES_EXAMINED: usize = 64;
 /// Returns the distribution of the leaders of one policy, or of all, over the stores that may have them.
 fn leader_shares(view: &View, policy: Option<PolicyId>) -> Shares {
     let rules = policy.map(|policy| view.policies.get(policy));
-    let usable = || view.stores.iter().filter(|store| store.takes_its_share());
+    let usable = || view.stores.iter().filter(|store| store.is_balance_target());
     let mut pins = rules.into_iter().flat_map(|rules| rules.pins());
     let pin = pins.find(|pin| usable().any(|store| store.location.locality.matches(pin)));
     Shares::new(view, |store| {
@@ -48,14 +48,14 @@ pub(super) struct Search<'a> {
     policy: Option<PolicyId>,
     shares: Shares,
     loads: Loads,
-    /// The distributions of the span policies that a search among all ranges has come across.
-    span_shares: BTreeMap<PolicyId, Shares>,
+    /// The distributions of individual policies, which an overall search computes as it needs them.
+    policy_shares: BTreeMap<PolicyId, Shares>,
 }
 
 impl<'a> Search<'a> {
     pub(super) fn new(cx: &'a Context<'a>, policy: Option<PolicyId>) -> Self {
         let (shares, loads) = (leader_shares(cx.view, policy), Loads::new(cx.view));
-        Self { cx, policy, shares, loads, span_shares: BTreeMap::new() }
+        Self { cx, policy, shares, loads, policy_shares: BTreeMap::new() }
     }
 
     /// Finds a transfer from a datacenter with too many leaders to one with too few.
@@ -63,12 +63,12 @@ impl<'a> Search<'a> {
         let mut datacenters: Vec<_> = self.shares.datacenters().map(|dc| (dc, self.shares.of_datacenter(dc))).collect();
         datacenters.sort_by(|a, b| b.1.surplus().total_cmp(&a.1.surplus()));
         for (datacenter, level) in &datacenters {
-            if !datacenters.iter().any(|(_, other)| BAND.calls_for(*level, *other, 1.0)) {
+            if !datacenters.iter().any(|(_, other)| BAND.should_move(*level, *other, 1.0)) {
                 continue;
             }
             for from in self.shares.ranking(*datacenter).into_iter().take(STORES_EXAMINED) {
                 let helps = |shares: &Shares, to| {
-                    shares.across_datacenters(from, to).is_some_and(|(from, to)| BAND.calls_for(from, to, 1.0))
+                    shares.across_datacenters(from, to).is_some_and(|(from, to)| BAND.should_move(from, to, 1.0))
                 };
                 if let Some(plan) = self.direct(from, helps) {
                     return Some(vec![plan]);
@@ -85,7 +85,7 @@ impl<'a> Search<'a> {
             for from in ranking.iter().copied().take(STORES_EXAMINED) {
                 let helps = |shares: &Shares, to| {
                     shares.datacenter_of(to) == Some(datacenter)
-                        && BAND.calls_for(shares.in_datacenter(from), shares.in_datacenter(to), 1.0)
+                        && BAND.should_move(shares.in_datacenter(from), shares.in_datacenter(to), 1.0)
                 };
                 let receivers = ranking.iter().rev().copied().filter(|to| helps(&self.shares, *to));
                 let receivers: Vec<_> = receivers.take(STORES_EXAMINED).collect();
@@ -105,7 +105,7 @@ impl<'a> Search<'a> {
         let ranges = self.cx.view.sample(set, self.policy, stable_hash(self.cx.seed, store.0));
         ranges
             .take(RANGES_EXAMINED * 4)
-            .filter(|(slot, range)| self.cx.is_at_rest(*slot, range))
+            .filter(|(slot, range)| self.cx.has_no_pending_change(*slot, range))
             .take(RANGES_EXAMINED)
             .collect()
     }
@@ -119,11 +119,14 @@ impl<'a> Search<'a> {
                 if helps(&self.shares, to)
                     && may_move_leader(view, range, to)
                     && self.loads.permit(Loads::of(range), from, to)
-                    && self.span_permits(range.policy, from, to)
+                    && self.keeps_policy_balanced(range.policy, from, to)
                 {
                     let datacenter = self.shares.across_datacenters(from, to).map_or(0.0, |(_, to)| to.surplus());
-                    let rank =
-                        (datacenter, self.shares.in_datacenter(to).surplus(), self.cx.history.reluctance(slot, to));
+                    let rank = (
+                        datacenter,
+                        self.shares.in_datacenter(to).surplus(),
+                        self.cx.history.transfer_penalty(slot, to),
+                    );
                     options.push((rank, slot, to));
                 }
             }
@@ -149,11 +152,16 @@ impl<'a> Search<'a> {
                     && self.loads.permit(Loads::difference(first, second), from, relay)
                     && self.loads.permit(Loads::difference(second, first), relay, to)
             });
-            if let Some((reluctance, first_slot)) =
-                matching.map(|(slot, _)| (history.reluctance(*slot, relay), *slot)).min()
-                && self.span_permits(second.policy, from, to)
+            if let Some((transfer_penalty, first_slot)) =
+                matching.map(|(slot, _)| (history.transfer_penalty(*slot, relay), *slot)).min()
+                && self.keeps_policy_balanced(second.policy, from, to)
             {
-                pairs.push((reluctance.max(history.reluctance(second_slot, to)), first_slot, relay, second_slot));
+                pairs.push((
+                    transfer_penalty.max(history.transfer_penalty(second_slot, to)),
+                    first_slot,
+                    relay,
+                    second_slot,
+                ));
             }
         }
         let (_, first, relay, second) = pairs.into_iter().min()?;
@@ -161,15 +169,15 @@ impl<'a> Search<'a> {
     }
 
     /// Returns whether a move for overall balance leaves the range's own policy balanced. Otherwise all leaders of one
-    /// table could end up on one store (tikv/pd#8023), or the two kinds of search could undo each other.
-    fn span_permits(&mut self, policy: PolicyId, from: StoreId, to: StoreId) -> bool {
-        if self.policy.is_some() || !super::balances_on_its_own(self.cx.view, policy) {
+    /// table could end up on one store (tikv/pd#8023), or the per-policy and the overall search could undo each other.
+    fn keeps_policy_balanced(&mut self, policy: PolicyId, from: StoreId, to: StoreId) -> bool {
+        if self.policy.is_some() || !super::is_balanced_separately(self.cx.view, policy) {
             return true;
         }
-        let shares = self.span_shares.entry(policy).or_insert_with(|| leader_shares(self.cx.view, Some(policy)));
+        let shares = self.policy_shares.entry(policy).or_insert_with(|| leader_shares(self.cx.view, Some(policy)));
         let within = || (shares.in_datacenter(from), shares.in_datacenter(to));
         let (from_level, to_level) = shares.across_datacenters(from, to).unwrap_or_else(within);
-        !shares.contains(from) || (shares.contains(to) && BAND.permits(from_level, to_level, 1.0))
+        !shares.contains(from) || (shares.contains(to) && BAND.stays_balanced(from_level, to_level, 1.0))
     }
 }
 

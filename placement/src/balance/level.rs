@@ -66,12 +66,12 @@ impl Band {
 
     /// Returns whether moving `amount` is needed and helps: one side is outside the band, and the move lowers the sum
     /// of the squared deviations. A sequence of such moves therefore ends, and none of them is the reverse of another.
-    pub(super) fn calls_for(self, from: Level, to: Level, amount: f64) -> bool {
+    pub(super) fn should_move(self, from: Level, to: Level, amount: f64) -> bool {
         (self.is_above(from) || self.is_below(to)) && from.surplus() - to.surplus() > amount + EPSILON
     }
 
     /// Returns whether moving `amount` does no harm: it makes the two sides no less even, or leaves both in the band.
-    pub(super) fn permits(self, from: Level, to: Level, amount: f64) -> bool {
+    pub(super) fn stays_balanced(self, from: Level, to: Level, amount: f64) -> bool {
         from.surplus() - to.surplus() >= amount - EPSILON
             || !(self.is_below(from.plus(-amount)) || self.is_above(to.plus(amount)))
     }
@@ -88,8 +88,8 @@ mod tests {
         fn permitted_move_never_calls_for_its_reverse(a in 0..200_u32, b in 0..200_u32, target in 0.1..200.0) {
             let band = Band { fraction: 0.02, minimum: 1.0 };
             let (from, to) = (Level { value: a.into(), target }, Level { value: b.into(), target });
-            prop_assert!(!band.calls_for(from, to, 1.0) || band.permits(from, to, 1.0));
-            prop_assert!(!band.permits(from, to, 1.0) || !band.calls_for(to.plus(1.0), from.plus(-1.0), 1.0));
+            prop_assert!(!band.should_move(from, to, 1.0) || band.stays_balanced(from, to, 1.0));
+            prop_assert!(!band.stays_balanced(from, to, 1.0) || !band.should_move(to.plus(1.0), from.plus(-1.0), 1.0));
         }
     }
 }

@@ -67,7 +67,7 @@ impl Balancer {
         let overloads = self.overloads.update(&Loads::new(view), cx.now);
         let mut goals = Vec::new();
         if cx.settings.balance_leaders {
-            let groups = spans.iter().filter(|policy| balances_on_its_own(view, **policy));
+            let groups = spans.iter().filter(|policy| is_balanced_separately(view, **policy));
             let groups = groups.copied().map(Some).chain([None]);
             goals.extend(overloads.into_iter().map(|(scope, metric)| GoalKind::Relieve(scope, metric)));
             goals.extend(groups.clone().map(GoalKind::LeadersAcrossDatacenters));
@@ -82,7 +82,7 @@ impl Balancer {
 
     /// Returns the goals that assign successors. In a large cluster, each call covers the next few stores.
     pub(crate) fn succession_goals(&mut self, cx: &Context<'_>) -> Vec<Goal> {
-        let stores = cx.view.stores.iter().filter(|store| cx.settings.balance_leaders && store.takes_its_share());
+        let stores = cx.view.stores.iter().filter(|store| cx.settings.balance_leaders && store.is_balance_target());
         let count = stores.clone().count();
         self.units = Units::new(cx.view);
         self.succession_cursor = (self.succession_cursor + SUCCESSION_STORES) % count.max(1);
@@ -103,7 +103,7 @@ impl Balancer {
 }
 
 /// Returns whether the leaders of a policy are spread evenly apart from all others.
-fn balances_on_its_own(view: &View, policy: PolicyId) -> bool {
+fn is_balanced_separately(view: &View, policy: PolicyId) -> bool {
     policy.belongs_to_span() && view.policies.get(policy).policy.leaders != LeaderPolicy::FollowLoad
 }
 
@@ -111,7 +111,7 @@ fn balances_on_its_own(view: &View, policy: PolicyId) -> bool {
 /// is not about to split. The snapshot of an oversized range would hold up its split.
 fn may_move_replicas(cx: &Context<'_>, slot: Slot, range: &Range) -> bool {
     let rules = cx.view.rules(range);
-    cx.is_at_rest(slot, range)
+    cx.has_no_pending_change(slot, range)
         && range.details().lagging.is_empty()
         && !range.details().is_unmeasured
         && !matches!(range.details().split, Some(SplitAdvice::Size(_)))

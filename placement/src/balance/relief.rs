@@ -60,7 +60,7 @@ impl Relief<'_> {
         let ranges = cx.view.sample(&tally.led, None, stable_hash(cx.seed, self.from.0)).take(RANGES_EXAMINED);
         let busy = ranges.filter(|(slot, range)| {
             self.amount(range) > mean / 2.0
-                && cx.is_at_rest(*slot, range)
+                && cx.has_no_pending_change(*slot, range)
                 && !cx.history.leader_is_cooling(*slot, cx.now)
         });
         let mut busy: Vec<_> = busy.map(|(slot, range)| (self.amount(range), slot)).collect();

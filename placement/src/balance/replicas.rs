@@ -83,7 +83,7 @@ pub(super) fn find(cx: &Context<'_>, quantity: Quantity) -> Option<Plan> {
 /// Returns the fullest stores of each datacenter that are noticeably fuller than some other store, fullest first.
 fn sources(view: &View, quantity: Quantity) -> Vec<&Store> {
     let fullness = |store: &Store, less: f64| (quantity.on_store(view, store.id) - less) / store.replica_weight();
-    let mut stores: Vec<_> = view.stores.iter().filter(|store| store.takes_its_share()).collect();
+    let mut stores: Vec<_> = view.stores.iter().filter(|store| store.is_balance_target()).collect();
     stores.sort_by(|a, b| fullness(b, 0.0).total_cmp(&fullness(a, 0.0)));
     let (emptiest, band) = (stores.last().map_or(0.0, |store| fullness(store, 0.0)), quantity.band());
     let mut taken: BTreeMap<Domain, usize> = BTreeMap::new();
@@ -102,7 +102,7 @@ fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> O
     let (view, range) = (cx.view, cx.view.range(slot));
     let fit = fit_after_swap(view, range, from.id, from.id);
     let peers = view.stores.iter().filter(|store| {
-        store.takes_its_share()
+        store.is_balance_target()
             && view.rules(range).policy.admits(&store.location.locality)
             && fit_after_swap(view, range, from.id, store.id) <= fit
     });
@@ -124,13 +124,13 @@ fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> O
     let receivers = peers.iter().filter(|to| {
         level(from).surplus() > 0.0
             && level(to).surplus() < 0.0
-            && quantity.band().calls_for(level(from), level(to), quantity.of_range(range))
+            && quantity.band().should_move(level(from), level(to), quantity.of_range(range))
             && !range.is_on(to.id)
             && !cx.history.replica_is_cooling(slot, to.id, cx.now)
             && budget.admits(to.id, &[])
             && guards.iter().all(|(other, level)| {
                 let amount = other.of_range(range);
-                amount == 0.0 || other.band().permits(level(from), level(to), amount)
+                amount == 0.0 || other.band().stays_balanced(level(from), level(to), amount)
             })
     });
     // Positive floats are ordered like their bits.

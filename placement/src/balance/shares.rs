@@ -25,7 +25,7 @@ struct Share {
 impl Shares {
     /// Collects the value of each store that takes its share. Stores for which `value` returns `None` are left out.
     pub(super) fn new(view: &View, value: impl Fn(&Store) -> Option<f64>) -> Self {
-        let stores = view.stores.iter().filter(|store| store.takes_its_share()).filter_map(|store| {
+        let stores = view.stores.iter().filter(|store| store.is_balance_target()).filter_map(|store| {
             let (datacenter, weight) = (store.location.datacenter, store.leader_weight());
             Some((store.id, Share { datacenter, value: value(store)?, weight }))
         });

@@ -70,7 +70,7 @@ impl Units {
         let same_unit = view.stores.get(from).failover_unit == view.stores.get(to).failover_unit;
         let (from, to) = (self.levels(view, leader, from), self.levels(view, leader, to));
         let affected = || (0..DISTRIBUTIONS.len()).filter(|at| !same_unit || *at == 1);
-        let is_needed = affected().any(|at| DISTRIBUTIONS[at].0.calls_for(from[at], to[at], 1.0));
+        let is_needed = affected().any(|at| DISTRIBUTIONS[at].0.should_move(from[at], to[at], 1.0));
         let gain: f64 = affected().map(|at| DISTRIBUTIONS[at].1 * (from[at].surplus() - to[at].surplus() - 1.0)).sum();
         (is_needed && gain > GAIN_MIN).then_some(gain)
     }
@@ -81,10 +81,11 @@ impl Units {
         let lost = view.stores.get(leader).failover_unit;
         let mut best: Option<(f64, Plan)> = None;
         let ranges = view.sample(&view.tallies.get(leader).led, None, stable_hash(cx.seed, leader.0));
-        for (slot, range) in ranges.take(RANGES_EXAMINED).filter(|(slot, range)| cx.is_at_rest(*slot, range)) {
+        for (slot, range) in ranges.take(RANGES_EXAMINED).filter(|(slot, range)| cx.has_no_pending_change(*slot, range))
+        {
             let voters = range.voters();
             let from = failover_target(&view.stores, range, leader, &range.successors);
-            let Some(from) = from.filter(|_| voters.iter().all(|voter| view.stores.get(*voter).takes_its_share()))
+            let Some(from) = from.filter(|_| voters.iter().all(|voter| view.stores.get(*voter).is_balance_target()))
             else {
                 continue;
             };

@@ -247,7 +247,7 @@ impl Driver {
 
     fn run_round(&mut self, settings: &Settings, now: Duration, actions: &mut Vec<Action>) {
         self.update_store_states(settings, now, actions);
-        self.is_active |= self.poller.knows_all_stores() && self.descriptor_read.was_attempted;
+        self.is_active |= self.poller.has_polled_all_stores() && self.descriptor_read.was_attempted;
         self.scheduler.diagnose_pending(&mut self.view);
         let is_diagnosed = !self.scheduler.has_undiagnosed(&self.view);
         // Until the ranges of a failed store have reported their new leaders, the other stores' counts are too low.
@@ -261,14 +261,14 @@ impl Driver {
         self.advance_operators(settings, now, actions);
         let has_work = !is_diagnosed || !self.scheduler.is_settled();
         let stores_are_stable = self.view.stores.iter().all(|store| store.is_stable || !store.state.is_live());
-        self.is_settled = may_balance && !has_work && stores_are_stable && self.poller.knows_all_stores();
+        self.is_settled = may_balance && !has_work && stores_are_stable && self.poller.has_polled_all_stores();
         self.last_round = now;
         self.next_round = now + if has_work { ROUND_PAUSE_BUSY } else { ROUND_PAUSE_IDLE };
     }
 
     fn update_store_states(&mut self, settings: &Settings, now: Duration, actions: &mut Vec<Action>) {
         let transitions = self.poller.update_states(&mut self.view.stores, settings.dead_after, now);
-        for transition in transitions.iter().filter(|transition| transition.is_news && self.is_active) {
+        for transition in transitions.iter().filter(|transition| transition.is_state_change && self.is_active) {
             let (store, state) = (transition.store, self.view.stores.get(transition.store).state);
             let message = format!("{store} is {state}");
             actions.push(Action::Record(Notice {

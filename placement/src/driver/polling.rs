@@ -1,7 +1,7 @@
 //! Polls the stores, and derives the state of each from the responses.
 //!
-//! The driver's own connections are not enough to declare a store dead, because the driver's node may be the one that
-//! is partitioned. Each report therefore says which stores the reporter cannot reach, and since when. This also lets a
+//! That the driver cannot connect to a store is not enough to declare it dead, because the driver's node may be the one
+//! that is partitioned. Each report therefore says which stores the reporter cannot reach, and since when. This also lets a
 //! new driver continue the wait for `dead_after` where its predecessor stopped.
 
 use std::collections::BTreeMap;
@@ -40,7 +40,7 @@ struct Polled {
     /// When to poll next, or `None` while a poll is in flight.
     due: Option<Duration>,
     /// Whether the store has reported all its ranges at least once, or has failed a poll.
-    is_known: bool,
+    has_been_polled: bool,
     last_poll_failed: bool,
     /// When the store was last seen in working order. `None` if this driver never has.
     last_seen: Option<Duration>,
@@ -72,23 +72,30 @@ impl Polled {
     }
 
     /// Decides whether the store, which is failing, is dead. `unreachable_for` has an entry for each of the
-    /// `responding` stores that cannot reach it.
-    fn is_dead(&self, unreachable_for: &[Duration], responding: usize, dead_after: Duration, now: Duration) -> bool {
+    /// `working_stores` that cannot reach it.
+    fn is_dead(
+        &self,
+        unreachable_for: &[Duration],
+        working_stores: usize,
+        dead_after: Duration,
+        now: Duration,
+    ) -> bool {
         let is_long = |since: Duration| now - since >= dead_after;
         if unreachable_for.is_empty() {
-            // Every store is connected to it, and yet it does not work. For example, its disk hangs.
-            return responding > 0 && self.failing_since.is_some_and(is_long);
+            // No working store has lost its connection to it, so the driver is not partitioned from it. The store itself
+            // is at fault: for example, its disk hangs.
+            return working_stores > 0 && self.failing_since.is_some_and(is_long);
         }
         let agreeing = unreachable_for.iter().filter(|time| **time >= dead_after).count();
-        agreeing * 2 > responding && self.last_seen.is_none_or(is_long)
+        agreeing * 2 > working_stores && self.last_seen.is_none_or(is_long)
     }
 }
 
-/// A store's state changed.
+/// A store's state or stability changed.
 pub(super) struct Transition {
     pub(super) store: StoreId,
     /// False if only its stability changed, or if this driver has only just learned its state.
-    pub(super) is_news: bool,
+    pub(super) is_state_change: bool,
 }
 
 impl Poller {
@@ -123,7 +130,7 @@ impl Poller {
             _ => POLL_INTERVAL_BUSY,
         };
         (polled.cursor, polled.due) = (changes.cursor, Some(now + pause));
-        polled.is_known |= !changes.more;
+        polled.has_been_polled |= !changes.more;
         (polled.last_poll_failed, polled.reported_at) = (false, Some(now));
         polled.unreachable = report.peers.iter().filter_map(|peer| Some((peer.store, peer.unreachable_for?))).collect();
         true
@@ -131,13 +138,14 @@ impl Poller {
 
     pub(super) fn on_failure(&mut self, store: StoreId, now: Duration) {
         if let Some(polled) = self.stores.get_mut(&store) {
-            (polled.due, polled.is_known, polled.last_poll_failed) = (Some(now + POLL_INTERVAL_BUSY), true, true);
+            (polled.due, polled.has_been_polled, polled.last_poll_failed) =
+                (Some(now + POLL_INTERVAL_BUSY), true, true);
         }
     }
 
     /// Returns whether every store has reported all its ranges or has failed to respond.
-    pub(super) fn knows_all_stores(&self) -> bool {
-        self.stores.values().all(|polled| polled.is_known)
+    pub(super) fn has_polled_all_stores(&self) -> bool {
+        self.stores.values().all(|polled| polled.has_been_polled)
     }
 
     /// Returns whether a store failed so recently that the leaders in the view may still be out of date.
@@ -155,15 +163,16 @@ impl Poller {
         let responding: Vec<StoreId> =
             self.stores.iter().filter(|(_, polled)| polled.responds()).map(|(store, _)| *store).collect();
         let mut unreachable_for: BTreeMap<StoreId, Vec<Duration>> = BTreeMap::new();
-        let mut witnesses = 0;
+        let mut working_stores = 0;
         let mut first_seen = Vec::new();
-        for (store, polled) in self.stores.iter_mut().filter(|(_, polled)| polled.is_known) {
+        for (store, polled) in self.stores.iter_mut().filter(|(_, polled)| polled.has_been_polled) {
             if polled.last_seen.is_none() && polled.failing_since.is_none() {
                 first_seen.push(*store);
             }
-            // Each node sends on connections that it dialled. One that can only accept them cannot replicate.
-            let missed = polled.unreachable.iter().filter(|(peer, _)| responding.binary_search(peer).is_ok()).count();
-            if !polled.responds() || missed * 2 >= responding.len() {
+            // Nodes send only on outbound connections, so a store that cannot reach half of the others is failing.
+            let unreachable_peers =
+                polled.unreachable.iter().filter(|(peer, _)| responding.binary_search(peer).is_ok()).count();
+            if !polled.responds() || unreachable_peers * 2 >= responding.len() {
                 polled.failing_since.get_or_insert(now);
                 continue;
             }
@@ -176,7 +185,7 @@ impl Poller {
                 polled.recovered_at = Some(now);
             }
             polled.last_seen = polled.reported_at;
-            witnesses += 1;
+            working_stores += 1;
             for (peer, time) in &polled.unreachable {
                 unreachable_for.entry(*peer).or_default().push(*time);
             }
@@ -196,13 +205,13 @@ impl Poller {
                     let is_failing = polled.failing_since.is_some();
                     let unreachable_for = unreachable_for.get(&store.id).map_or(&[][..], Vec::as_slice);
                     match polled.last_seen {
-                        // Only a response ends the dead state. Witnesses that restart forget how long it has lasted.
+                        // A store stays dead until it works again, even if its peers restart and reset their timers.
                         _ if is_failing && store.state == StoreState::Dead => (StoreState::Dead, false),
                         Some(seen) if !is_failing || now - seen < SUSPECT_AFTER => {
                             let has_settled = polled.recovered_at.is_none_or(|at| now - at >= SETTLING_TIME);
                             (live_state(store, polled.is_slow), !is_failing && has_settled)
                         }
-                        _ if is_failing && polled.is_dead(unreachable_for, witnesses, dead_after, now) => {
+                        _ if is_failing && polled.is_dead(unreachable_for, working_stores, dead_after, now) => {
                             (StoreState::Dead, false)
                         }
                         _ => (StoreState::Suspect, false),
@@ -210,8 +219,8 @@ impl Poller {
                 }
             };
             if before != (store.state, store.is_stable) {
-                let is_news = before.0 != store.state && !first_seen.contains(&store.id);
-                transitions.push(Transition { store: store.id, is_news });
+                let is_state_change = before.0 != store.state && !first_seen.contains(&store.id);
+                transitions.push(Transition { store: store.id, is_state_change });
             }
         }
         transitions

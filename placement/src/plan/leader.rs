@@ -42,7 +42,7 @@ fn is_ready(range: &Range, store: StoreId) -> bool {
 }
 
 fn is_suitable(view: &View, range: &Range, store: &Store) -> bool {
-    store.takes_its_share() && view.rules(range).policy.admits(&store.location.locality)
+    store.is_balance_target() && view.rules(range).policy.admits(&store.location.locality)
 }
 
 /// Returns whether balancing may make `to` the leader of the range, once it has a voter that is ready.
@@ -131,7 +131,7 @@ pub(super) fn relocate(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<S
     let rank = |candidate: &StoreId| {
         let store = view.stores.get(*candidate);
         let neighbours = view.stores.iter().filter(|other| other.location.datacenter == store.location.datacenter);
-        let in_datacenter = leaders_per_weight(view, neighbours.filter(|other| other.takes_its_share()));
+        let in_datacenter = leaders_per_weight(view, neighbours.filter(|other| other.is_balance_target()));
         let on_store = leaders_per_weight(view, [store].into_iter());
         // Positive floats are ordered like their bits.
         let figures = [cost(view, range, store.id), in_datacenter, on_store].map(f64::to_bits);

@@ -41,7 +41,7 @@ impl Context<'_> {
     }
 
     /// Returns whether the range is in such good order that it may be changed for the sake of balance.
-    pub(crate) fn is_at_rest(&self, slot: Slot, range: &Range) -> bool {
+    pub(crate) fn has_no_pending_change(&self, slot: Slot, range: &Range) -> bool {
         let details = range.details();
         details.intent.is_none()
             && details.initializing.is_empty()

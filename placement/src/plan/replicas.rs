@@ -2,8 +2,10 @@
 //!
 //! One operator makes one improvement, and the range is then diagnosed again. An operator exchanges one voter, adds or
 //! removes voters so that their number stays odd, or changes the non-voters. A voter on a failed store keeps its place
-//! until a replacement exists, because the store may return.
+//! until a replacement exists, because the store may return. Only two kinds of voter go without a replacement: an
+//! unhealthy one, and one on a store that was removed or is being decommissioned by force.
 
+use std::cmp::Reverse;
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -129,17 +131,23 @@ impl Planner<'_> {
         let mut voters = StoreList::from_slice(voters);
         while voters.len() > self.rules.voters() {
             let worst = voters.iter().copied().min_by_key(|store| {
-                let is_current = !self.range.details().lagging.contains(store);
-                let is_sound = (self.view.is_live(*store), !self.store(*store).is_leaving());
+                let is_caught_up = !self.range.details().lagging.contains(store);
+                let live_and_staying = (self.view.is_live(*store), !self.store(*store).is_leaving());
                 let is_leader = self.range.leader == Some(*store);
-                (is_sound, self.fit(&without(&voters, *store)), is_current, is_leader, !self.fullness(*store))
+                (
+                    live_and_staying,
+                    self.fit(&without(&voters, *store)),
+                    is_caught_up,
+                    is_leader,
+                    Reverse(self.fullness(*store)),
+                )
             });
             voters.retain(|store| Some(*store) != worst);
         }
         voters
     }
 
-    /// Adds one voter to an even number or to reach the policy's number, and otherwise two.
+    /// Adds voters until their number is odd or is the one that the policy requires.
     fn grow(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
         let mut next = StoreList::from_slice(voters);
         loop {
@@ -159,8 +167,9 @@ impl Planner<'_> {
             Ok(replacement) => {
                 let next = replaced(voters, leaving, replacement);
                 // The policy comes first, because it may demand voters that share a failure domain.
-                let weakness =
-                    |voters: &[StoreId]| (self.fit(voters).violations(), Reverse(survives(&self.view.locate(voters))));
+                let weakness = |voters: &[StoreId]| {
+                    (self.fit(voters).violations(), Reverse(largest_survivable(&self.view.locate(voters))))
+                };
                 let is_weaker = weakness(&next) > weakness(voters);
                 // Any live replica is better than one that is unreachable.
                 if is_weaker && store.state.is_live() && !is_forced { Err(Obstacle::WouldWeaken) } else { Ok(next) }
@@ -174,13 +183,18 @@ impl Planner<'_> {
         }
     }
 
-    /// Exchanges the one voter that improves the fit most.
+    /// Exchanges one voter, choosing the exchange that gives the best (lowest) fit.
     fn improve(&self, voters: &[StoreId]) -> Result<StoreList, Obstacle> {
         let best_without = |leaving: StoreId| {
             self.candidates(voters).map(|store| self.fit(&replaced(voters, leaving, store.id))).min()
         };
         let options = voters.iter().filter_map(|leaving| {
-            Some((best_without(*leaving)?, self.range.leader == Some(*leaving), !self.fullness(*leaving), *leaving))
+            Some((
+                best_without(*leaving)?,
+                self.range.leader == Some(*leaving),
+                Reverse(self.fullness(*leaving)),
+                *leaving,
+            ))
         });
         let Some((.., leaving)) = options.min().filter(|(fit, ..)| *fit < self.fit(voters)) else {
             return Err(Obstacle::NoStore);
@@ -240,7 +254,7 @@ impl Planner<'_> {
         self.view.stores.iter().filter(move |store| {
             // A slow replica is better than none.
             let is_usable = match self.priority {
-                Priority::Balance => store.takes_its_share(),
+                Priority::Balance => store.is_balance_target(),
                 Priority::Repair => matches!(store.state, StoreState::Up | StoreState::Slow),
             };
             is_usable && !excluded.contains(&store.id) && self.rules.policy.admits(&store.location.locality)
@@ -256,7 +270,8 @@ impl Planner<'_> {
         leaving: Option<StoreId>,
         rate: impl Fn(StoreId) -> R,
     ) -> Result<StoreId, Obstacle> {
-        // An existing learner needs no snapshot. But if it fails to catch up, every other repair tries another store.
+        // An existing learner needs no snapshot. But after an odd number of failed operators the learners are skipped,
+        // so that one which never catches up cannot block the repair.
         let avoids_learners = self.priority == Priority::Repair
             && !self.cx.history.failures(self.slot).is_multiple_of(2)
             && self.candidates(excluded).any(|store| !self.range.is_on(store.id));
@@ -267,7 +282,7 @@ impl Planner<'_> {
         let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));
         // Waiting for budget beats settling for a worse store, from which the replica would have to move again.
         let choice = affordable.filter(|store| rate(store.id) == best).min_by_key(|store| {
-            let preference = (!self.range.is_on(store.id), !store.takes_its_share());
+            let preference = (!self.range.is_on(store.id), !store.is_balance_target());
             (preference, self.fullness(store.id), self.cx.tiebreak(self.slot, store.id))
         });
         choice.map(|store| store.id).ok_or(Obstacle::SnapshotBudget)

@@ -56,7 +56,7 @@ impl Scatter {
                 let candidates = view.stores.iter().filter(|store| {
                     let mut next: StoreList = voters.clone();
                     next[at] = store.id;
-                    let is_free = !range.is_on(store.id) && !voters.contains(&store.id) && store.takes_its_share();
+                    let is_free = !range.is_on(store.id) && !voters.contains(&store.id) && store.is_balance_target();
                     store.id == from || (is_free && rules.fit(&view.locate(&next)) <= fit)
                 });
                 let best = candidates.min_by_key(|store| {
@@ -103,7 +103,7 @@ impl Destination {
         let is_due = |(from, to): &&(StoreId, StoreId)| {
             voters.contains(from)
                 && !range.is_on(*to)
-                && view.stores.get(*to).takes_its_share()
+                && view.stores.get(*to).is_balance_target()
                 && fit_after_swap(view, range, *from, *to).0 <= fit_after_swap(view, range, *from, *from).0
         };
         if let Some((from, to)) = self.moves.iter().filter(|_| is_sound).find(is_due) {

@@ -53,7 +53,7 @@ impl Store {
     }
 
     /// Returns whether the store may receive replicas and leaders for the sake of balance.
-    pub(crate) fn takes_its_share(&self) -> bool {
+    pub(crate) fn is_balance_target(&self) -> bool {
         self.state == StoreState::Up && self.is_stable
     }
 

@@ -1,6 +1,9 @@
 //! Decides which voter replaces a failed leader (docs/design/leases.md, section 8).
 //!
 //! Voters campaign in the range's election order, starting when a quorum has withdrawn its support for the old leader.
+//! The election order is the range's successor list, followed by the voters that it does not name. A *hint* is another
+//! store's report that it has withdrawn its support.
+//!
 //! Everything here only moves timers. Whether a replica may campaign or vote is decided by `tick`, `filter` and
 //! raft-rs, so a stale successor list or a wrong hint costs time but never safety.
 
@@ -13,8 +16,8 @@ use super::group::Group;
 use super::support::Ctx;
 
 impl Group {
-    /// Handles this store's durable withdrawal of support for `peer` in `epoch`. Lead support that depends on that
-    /// epoch no longer binds, so an election is scheduled.
+    /// Handles this store's durable withdrawal of support for `peer` in `epoch`. This replica's promise not to campaign
+    /// against a leader on that store ends with the epoch, so an election is scheduled.
     pub fn support_withdrawn(&mut self, ctx: &Ctx<'_>, peer: StoreId, epoch: u64) {
         self.guard(ctx, |group| {
             let Some(lead_support) = group.lead_support else { return };
@@ -49,7 +52,8 @@ impl Group {
         if !self.is_quorum(has_withdrawn) {
             return;
         }
-        // A voter that had not withdrawn yet dropped the first attempt, so one more need not wait for the backoff.
+        // Voters that still supported the old leader may have ignored the first pre-vote, so retry once without backoff.
+        // Clearing `withdrawn_support` prevents further early retries.
         if self.elections.tries > 0 {
             self.withdrawn_support = None;
         }
@@ -88,13 +92,14 @@ impl Group {
         u32::try_from(self.voters_ahead(ctx, old_leader).count()).unwrap_or(u32::MAX)
     }
 
-    /// Returns the most recent leader that this replica knows of, or replica 0 if the range has never had one.
+    /// Returns the last known Raft leader, or else the last leaseholder, which is replica 0 if there has been none.
     pub(super) fn last_leader(&self) -> ReplicaId {
         let (_, leader) = self.term_leader;
         if leader == INVALID_ID { self.lease.replica } else { ReplicaId(leader) }
     }
 
-    /// Returns the voter that should have won instead, if a failover has just elected this replica out of order.
+    /// Returns the voter that should have won instead, if a failover has just elected this replica out of order. If there
+    /// is none, or the election was too long ago, also ends the failover.
     pub(crate) fn passed_over_voter(&mut self, ctx: &Ctx<'_>) -> Option<(ReplicaId, StoreId)> {
         let (old_leader, until) = self.leader.as_ref()?.failover?;
         let first = self.voters_ahead(ctx, old_leader).next().filter(|_| ctx.mono < until);
@@ -111,8 +116,8 @@ impl Group {
         }
     }
 
-    /// Returns whether this leader was elected although its store was shutting down or suspended.
-    pub(crate) fn is_unwanted_leader(&self) -> bool {
+    /// Returns whether this leader was elected although its store was shutting down or distrusted its clock.
+    pub(crate) fn was_elected_while_declining(&self) -> bool {
         self.leader.as_ref().is_some_and(|leader| leader.unwanted)
     }
 }

@@ -160,7 +160,7 @@ impl JobRunner {
             Err(error) if error.is_transient() || error == SystemError::JobInterrupted => Err(error),
             Err(error) => {
                 tracing::warn!(%error, state = job.state.as_str(), "job failed");
-                self.update_unless_interrupted(job, |job| job.fail(&error.to_string(), self.now())).await
+                self.update_if_state_unchanged(job, |job| job.fail(&error.to_string(), self.now())).await
             }
         };
         let error = match recorded {
@@ -171,7 +171,7 @@ impl JobRunner {
         metrics::counter!("flotilla_job_retries_total", "kind" => job.kind.clone()).increment(1);
         let report = |job: &mut Job| job.progress.status = format!("retrying after an error: {error}");
         // The status is only informative, and the cause of the error may well prevent this write too.
-        let _ = self.update_unless_interrupted(job, report).await;
+        let _ = self.update_if_state_unchanged(job, report).await;
         self.jobs.router.back_off(backoff).await;
     }
 
@@ -189,7 +189,7 @@ impl JobRunner {
     }
 
     /// Applies `change` to the stored record, unless its state is no longer that of `job`.
-    async fn update_unless_interrupted(&self, job: &Job, change: impl Fn(&mut Job)) -> Result<(), SystemError> {
+    async fn update_if_state_unchanged(&self, job: &Job, change: impl Fn(&mut Job)) -> Result<(), SystemError> {
         let change = |stored: &mut Job| {
             if stored.state == job.state {
                 change(stored);
@@ -203,7 +203,8 @@ impl JobRunner {
     async fn keep_lease(&self, job: &Job) {
         let clock = self.jobs.router.clock();
         let mut lease = job.lease;
-        // HAZARD: a clock that is off makes two owners overlap for longer. The epoch still fences the former one.
+        // HAZARD: with clock skew, this node may keep running the job after another has adopted it. The epoch check
+        // then rejects its writes.
         let remaining = |lease: Lease| Duration::from_nanos(lease.expires.saturating_sub(self.now()));
         while let Some(held) = lease.filter(|lease| !remaining(*lease).is_zero() && self.jobs.runner.is_adopting()) {
             clock.sleep(self.config.poll_interval.min(remaining(held))).await;

@@ -279,7 +279,7 @@ impl RangeAdmin {
     ) {
         let descriptor = &core.state.descriptor;
         let mut order = descriptor.election_order(&core.state.successors);
-        if core.group.is_unwanted_leader() {
+        if core.group.was_elected_while_declining() {
             // Two stores that shut down together would otherwise pass the leadership back and forth for ever.
             let term = core.group.term();
             order.sort_unstable_by_key(|store| stable_hash(term.0, store.0));
