@@ -1,8 +1,8 @@
 //! Measures the driver with 1,000 stores and 1,000,000 ranges: the longest step, and the peak memory.
 //!
 //! Run it with `cargo run --release -p flotilla-placement --example scale`. The stores' reports are generated on the
-//! fly, so the memory is the driver's. Commands are never answered, except that leadership transfers and successor lists
-//! succeed.
+//! fly, so the memory is the driver's. Commands are never answered, except that leadership transfers and successor
+//! lists succeed.
 
 #![allow(clippy::print_stdout)]
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use flotilla_types::StoreId;
 
+use crate::Reason;
 use crate::view::Slot;
 
 /// For how long a transferred leader is not moved again because of load.
@@ -15,6 +16,27 @@ const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// For how long failures, leader transfers and notices about a range are remembered.
 const MEMORY: Duration = Duration::from_secs(3600);
 
+/// The part of a range that an operator changes. Failures are counted for each separately, so that a repair which keeps
+/// failing does not keep the range from splitting or its leader from moving.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Aspect {
+    Replicas,
+    Leader,
+    Span,
+}
+
+impl Aspect {
+    pub(crate) const ALL: [Self; 3] = [Self::Replicas, Self::Leader, Self::Span];
+
+    pub(crate) const fn of(reason: Reason) -> Self {
+        match reason {
+            Reason::MisplacedLeader | Reason::FollowLoad | Reason::LeaderBalance | Reason::Succession => Self::Leader,
+            Reason::SplitAtPolicy | Reason::SplitBySize | Reason::SplitByLoad => Self::Span,
+            _ => Self::Replicas,
+        }
+    }
+}
+
 /// Recent operators by range. A new driver starts without a history, which can cost a few moves but never safety.
 #[derive(Debug, Default)]
 pub(crate) struct History {
@@ -23,7 +45,7 @@ pub(crate) struct History {
     /// When each range's leader was last transferred, and from which store.
     transfers: BTreeMap<Slot, (Duration, StoreId)>,
     /// The number of consecutive failed operators, and the time of the last one.
-    failures: BTreeMap<Slot, (u32, Duration)>,
+    failures: BTreeMap<(Slot, Aspect), (u32, Duration)>,
     /// When a range was last reported as unsplittable.
     notices: BTreeMap<Slot, Duration>,
 }
@@ -51,22 +73,22 @@ impl History {
         self.transfers.get(&slot).is_some_and(|(at, _)| now - *at < LEADER_COOLDOWN)
     }
 
-    pub(crate) fn record_outcome(&mut self, slot: Slot, succeeded: bool, now: Duration) {
+    pub(crate) fn record_outcome(&mut self, slot: Slot, aspect: Aspect, succeeded: bool, now: Duration) {
         if succeeded {
-            self.failures.remove(&slot);
+            self.failures.remove(&(slot, aspect));
         } else {
-            self.failures.insert(slot, (self.failures(slot) + 1, now));
+            self.failures.insert((slot, aspect), (self.failures(slot, aspect) + 1, now));
         }
     }
 
     /// Returns the number of consecutive failed operators of the range.
-    pub(crate) fn failures(&self, slot: Slot) -> u32 {
-        self.failures.get(&slot).map_or(0, |(count, _)| *count)
+    pub(crate) fn failures(&self, slot: Slot, aspect: Aspect) -> u32 {
+        self.failures.get(&(slot, aspect)).map_or(0, |(count, _)| *count)
     }
 
-    pub(crate) fn is_backing_off(&self, slot: Slot, now: Duration) -> bool {
+    pub(crate) fn is_backing_off(&self, slot: Slot, aspect: Aspect, now: Duration) -> bool {
         let pause = |count: u32| BACKOFF_MAX.min(BACKOFF_FIRST * (1 << (count - 1).min(16)));
-        self.failures.get(&slot).is_some_and(|(count, at)| now - *at < pause(*count))
+        self.failures.get(&(slot, aspect)).is_some_and(|(count, at)| now - *at < pause(*count))
     }
 
     /// Returns whether a notice about the range is due, and if so, records that it was given.

@@ -1,9 +1,9 @@
 //! The placement driver: decides where ranges split, and where their replicas and leaders belong.
 //!
-//! [`Driver`] is a state machine that takes [`Event`]s and returns [`Action`]s. It polls the stores for reports, keeps a
-//! view of the cluster, and corrects one range at a time with *operators*. Its ideas come from CockroachDB's allocator,
-//! the schedulers of TiKV's PD, and chapter 23 of Google's "Site Reliability Engineering". docs/design/placement.md
-//! explains the algorithms.
+//! [`Driver`] is a state machine that takes [`Event`]s and returns [`Action`]s. It polls the stores for reports, keeps
+//! a view of the cluster, and corrects one range at a time with *operators*. Its ideas come from CockroachDB's
+//! allocator, the schedulers of TiKV's PD, and chapter 23 of Google's "Site Reliability Engineering".
+//! docs/design/placement.md explains the algorithms.
 //!
 //! | module | content |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! An in-memory cluster that obeys a real [`Driver`], for planning a cluster that does not exist and for scenario tests.
+//! An in-memory cluster that obeys a real [`Driver`], for planning a cluster that does not exist and for scenario
+//! tests.
 //!
 //! The model has no Raft and no data. A range is its descriptor and a few figures, a command takes effect at once, and
 //! a snapshot takes as long as its size requires. The `sim` crate tests the driver against the real protocols instead.

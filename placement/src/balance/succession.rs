@@ -1,5 +1,5 @@
-//! Assigns successor lists, so that the leaders of a lost datacenter, rack or node land evenly on the others at election
-//! time, without waiting for the driver.
+//! Assigns successor lists, so that the leaders of a lost datacenter, rack or node land evenly on the others at
+//! election time, without waiting for the driver.
 //!
 //! The default election order is pseudo-random, and so is roughly even already. Only the lists that correct the
 //! remainder are written, because each takes a Raft entry and wakes its range. Three distributions are evened out for

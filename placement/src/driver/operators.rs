@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_types::RangeDescriptor;
 
 use super::operator::{Operator, Progress};
-use crate::history::History;
+use crate::history::{Aspect, History};
 use crate::plan::{Plan, Step};
 use crate::view::{Range, View};
 use crate::{Action, CommandError, Notice, NoticeKind, OperatorId, OperatorStatus, Reason, Settings};
@@ -48,7 +48,8 @@ impl Operators {
     pub(super) fn start(&mut self, plan: Plan, view: &mut View, history: &History, now: Duration) {
         let (slot, range) = (plan.slot, view.range(plan.slot));
         assert!(!range.has_operator(), "{} has an operator already, and must not get {plan:?}", range.descriptor.range);
-        let (operator, intent) = Operator::new(plan, range, history.failures(slot), now);
+        let failures = history.failures(slot, Aspect::of(plan.reason));
+        let (operator, intent) = Operator::new(plan, range, failures, now);
         view.update(slot, |range| range.edit_details(|details| details.intent = Some(intent)));
         self.tokens -= 1.0;
         self.last_id += 1;
@@ -120,7 +121,7 @@ impl Operators {
                     return true;
                 }
                 Progress::Succeeded => {
-                    history.record_outcome(slot, true, now);
+                    history.record_outcome(slot, Aspect::of(operator.reason), true, now);
                     if let Some(from) = operator.transfers_from {
                         history.record_transfer(slot, from, now);
                     }
@@ -131,7 +132,7 @@ impl Operators {
                     actions.push(notice(operator.notice, range, message));
                 }
                 Progress::Failed(error) => {
-                    history.record_outcome(slot, false, now);
+                    history.record_outcome(slot, Aspect::of(operator.reason), false, now);
                     let message = format!("could not {} ({}): {error}", operator.description, operator.reason);
                     actions.push(notice(NoticeKind::OperatorFailed(operator.reason), range, message));
                 }

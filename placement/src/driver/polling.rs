@@ -1,8 +1,8 @@
 //! Polls the stores, and derives the state of each from the responses.
 //!
 //! That the driver cannot connect to a store is not enough to declare it dead, because the driver's node may be the one
-//! that is partitioned. Each report therefore says which stores the reporter cannot reach, and since when. This also lets a
-//! new driver continue the wait for `dead_after` where its predecessor stopped.
+//! that is partitioned. Each report therefore says which stores the reporter cannot reach, and since when. This also
+//! lets a new driver continue the wait for `dead_after` where its predecessor stopped.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -82,8 +82,8 @@ impl Polled {
     ) -> bool {
         let is_long = |since: Duration| now - since >= dead_after;
         if unreachable_for.is_empty() {
-            // No working store has lost its connection to it, so the driver is not partitioned from it. The store itself
-            // is at fault: for example, its disk hangs.
+            // No working store has lost its connection to it, so the driver is not partitioned from it. The store
+            // itself is at fault: for example, its disk hangs.
             return working_stores > 0 && self.failing_since.is_some_and(is_long);
         }
         let agreeing = unreachable_for.iter().filter(|time| **time >= dead_after).count();

@@ -85,7 +85,13 @@ impl Scheduler {
         }
     }
 
-    fn diagnose(&mut self, view: &View, slot: Slot) {
+    fn diagnose(&mut self, view: &mut View, slot: Slot) {
+        // A range without a quorum must not hold on to snapshot budget that the repairs of other ranges need.
+        let details = view.range(slot).details();
+        let is_paused = !details.initializing.is_empty() && !view.has_quorum(view.range(slot));
+        if is_paused != details.snapshots_paused {
+            view.update(slot, |range| range.edit_details(|details| details.snapshots_paused = is_paused));
+        }
         let range = view.range(slot);
         let mut diagnosis = diagnose(view, range);
         if self.scatter.contains(slot) && !range.has_operator() {

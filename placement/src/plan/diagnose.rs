@@ -47,7 +47,9 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     }
     let mut needs: SmallVec<_> = urgent_need(view, range, rules, &voters).into_iter().collect();
     if view.policies.boundary_in(&range.descriptor.span).is_some() {
-        // Neither policy applies to the whole range, so there is no point in conforming to one before the split.
+        // The range has the policy of its start key. Conforming to it before the split could take replicas away from
+        // the other keys.
+        needs.retain(|need| matches!(need, Reason::FinishChange | Reason::UnhealthyReplica));
         needs.push(Reason::SplitAtPolicy);
         return Diagnosis { problems, needs };
     }

@@ -19,7 +19,7 @@ pub(crate) use self::leader::{may_move_leader, successors_with};
 pub(crate) use self::replicas::{fit_after_swap, swapped};
 pub(crate) use self::scatter::Scatter;
 pub(crate) use self::snapshots::{Budget, Priority};
-use crate::history::History;
+use crate::history::{Aspect, History};
 use crate::view::{Range, Slot, View};
 use crate::{Reason, Settings};
 
@@ -48,7 +48,8 @@ impl Context<'_> {
             && details.unhealthy.is_empty()
             && !range.descriptor.is_joint()
             && self.view.live_leader(range).is_some()
-            && !self.history.is_backing_off(slot, self.now)
+            && self.view.has_quorum(range)
+            && Aspect::ALL.into_iter().all(|aspect| !self.history.is_backing_off(slot, aspect, self.now))
     }
 }
 
@@ -115,7 +116,7 @@ impl Obstacle {
 /// Plans the operator for a need that [`diagnose`] has found.
 pub(crate) fn plan(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Plan, Obstacle> {
     let range = cx.view.range(slot);
-    check_operable(cx, slot)?;
+    check_operable(cx, slot, reason)?;
     let steps = match reason {
         Reason::MisplacedLeader | Reason::FollowLoad => vec![Step::TransferLeader(leader::relocate(cx, slot, reason)?)],
         Reason::Succession => vec![Step::SetSuccessors(successors_with(cx.view, range, None))],
@@ -125,11 +126,11 @@ pub(crate) fn plan(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Plan,
     Ok(Plan { slot, reason, steps })
 }
 
-fn check_operable(cx: &Context<'_>, slot: Slot) -> Result<(), Obstacle> {
+fn check_operable(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<(), Obstacle> {
     if !cx.view.has_quorum(cx.view.range(slot)) {
         return Err(Obstacle::NoQuorum);
     }
-    if cx.history.is_backing_off(slot, cx.now) {
+    if cx.history.is_backing_off(slot, Aspect::of(reason), cx.now) {
         return Err(Obstacle::Backoff);
     }
     Ok(())

@@ -6,15 +6,15 @@
 //! unhealthy one, and one on a store that was removed or is being decommissioned by force.
 
 use std::cmp::Reverse;
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use flotilla_types::{ConfTarget, StoreId};
 
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle};
+use crate::history::Aspect;
 use crate::layout::{Fit, NonVoterFit, Rules};
-use crate::topology::survives;
+use crate::topology::largest_survivable;
 use crate::view::{Range, Slot, Store, StoreList, View};
 use crate::{Membership, Reason, StoreState};
 
@@ -22,6 +22,8 @@ use crate::{Membership, Reason, StoreState};
 /// belong to a replica change that an administrator is running.
 const LEARNER_GRACE: Duration = Duration::from_secs(30);
 const INITIALIZING_LEARNER_GRACE: Duration = Duration::from_secs(600);
+/// The number of failed operators after which an unreachable voter may be replaced by a store that fits worse.
+const FAILURES_BEFORE_WORSE_STORE: u32 = 3;
 
 /// Returns the replica set that the range should have next.
 pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<ConfTarget, Obstacle> {
@@ -113,17 +115,22 @@ impl Planner<'_> {
         if voters.len() > self.rules.voters() {
             return Ok(self.shrink(voters));
         }
-        let leaving = voters.iter().copied().filter(|store| self.store(*store).is_leaving());
-        if let Some(leaving) = leaving.min_by_key(|store| self.view.is_live(*store)) {
-            return self.replace(voters, leaving);
-        }
-        if voters.len() < self.rules.voters() {
-            match self.grow(voters) {
-                Err(obstacle) if !obstacle.is_temporary() => {}
+        let mut leaving: StoreList = voters.iter().copied().filter(|store| self.store(*store).is_leaving()).collect();
+        leaving.sort_by_key(|store| self.view.is_live(*store));
+        let replacements = leaving.iter().map(|store| self.replace(voters, *store));
+        let growth = (voters.len() < self.rules.voters()).then_some(voters).into_iter().map(|voters| self.grow(voters));
+        // A change that is impossible must not hide one that is possible.
+        let mut first_obstacle = None;
+        for attempt in replacements.chain(growth) {
+            match attempt {
+                Err(obstacle) if !obstacle.is_temporary() => first_obstacle = first_obstacle.or(Some(obstacle)),
                 result => return result,
             }
         }
-        self.improve(voters)
+        match first_obstacle {
+            Some(obstacle) if !leaving.is_empty() => Err(obstacle),
+            _ => self.improve(voters),
+        }
     }
 
     /// Removes all surplus voters at once, so that their number is never even in between.
@@ -270,13 +277,18 @@ impl Planner<'_> {
         leaving: Option<StoreId>,
         rate: impl Fn(StoreId) -> R,
     ) -> Result<StoreId, Obstacle> {
-        // An existing learner needs no snapshot. But after an odd number of failed operators the learners are skipped,
-        // so that one which never catches up cannot block the repair.
-        let avoids_learners = self.priority == Priority::Repair
-            && !self.cx.history.failures(self.slot).is_multiple_of(2)
-            && self.candidates(excluded).any(|store| !self.range.is_on(store.id));
-        let candidates = self.candidates(excluded).filter(|store| !(avoids_learners && self.range.is_on(store.id)));
-        let best = candidates.clone().map(|store| rate(store.id)).min().ok_or(Obstacle::NoStore)?;
+        let all = self.candidates(excluded);
+        let best_of_all = all.clone().map(|store| rate(store.id)).min();
+        let best_of_new = all.clone().filter(|store| !self.range.is_on(store.id)).map(|store| rate(store.id)).min();
+        // An existing learner needs no snapshot. But after an odd number of failed operators an equally good store is
+        // tried instead, so that a learner which never catches up cannot block the repair. In the end, even a worse
+        // store is better than an unreachable voter.
+        let failures = self.cx.history.failures(self.slot, Aspect::Replicas);
+        let accepts_worse = failures >= FAILURES_BEFORE_WORSE_STORE && leaving.is_some_and(|s| !self.view.is_live(s));
+        let avoids_learners =
+            failures % 2 == 1 && best_of_new.is_some() && (best_of_new == best_of_all || accepts_worse);
+        let best = if avoids_learners { best_of_new } else { best_of_all }.ok_or(Obstacle::NoStore)?;
+        let candidates = all.filter(|store| !(avoids_learners && self.range.is_on(store.id)));
         let receivers: StoreList = added.iter().copied().filter(|store| !self.range.is_on(*store)).collect();
         let budget = Budget::new(self.cx, self.range, leaving, self.priority);
         let affordable = candidates.filter(|store| self.range.is_on(store.id) || budget.admits(store.id, &receivers));

@@ -1,7 +1,7 @@
 //! Spreads a given set of ranges evenly over the cluster, usually the empty ranges that a bulk load is about to fill.
 //!
-//! Balancing alone does not do that: it only needs the totals of the stores to be even, and may leave all the new ranges
-//! on the stores of the range from which they were split.
+//! Balancing alone does not do that: it only needs the totals of the stores to be even, and may leave all the new
+//! ranges on the stores of the range from which they were split.
 
 use std::collections::BTreeMap;
 
@@ -12,6 +12,7 @@ use super::replicas::{fit_after_swap, swapped};
 use super::snapshots::{Budget, Priority};
 use super::{Context, Obstacle, Plan, Step, check_operable};
 use crate::Reason;
+use crate::history::Aspect;
 use crate::view::{Counters, Range, Slot, StoreList};
 
 /// The number of consecutive failed operators after which a range is left where it is.
@@ -83,13 +84,18 @@ impl Scatter {
     /// Plans the range's next operator. Returns `None` and forgets the range once it has arrived, or cannot.
     pub(crate) fn plan(&mut self, cx: &Context<'_>, slot: Slot) -> Option<Result<Plan, Obstacle>> {
         let range = cx.view.range(slot);
-        let is_hopeless = cx.history.failures(slot) >= FAILURES_MAX || !cx.view.has_quorum(range);
+        let is_hopeless =
+            cx.history.failures(slot, Aspect::of(Reason::Scatter)) >= FAILURES_MAX || !cx.view.has_quorum(range);
         let step = self.destinations.get(&slot).filter(|_| !is_hopeless).and_then(|to| to.next_step(cx, range));
         let Some(step) = step else {
             self.destinations.remove(&slot);
             return None;
         };
-        Some(check_operable(cx, slot).and(step).map(|step| Plan { slot, reason: Reason::Scatter, steps: vec![step] }))
+        Some(check_operable(cx, slot, Reason::Scatter).and(step).map(|step| Plan {
+            slot,
+            reason: Reason::Scatter,
+            steps: vec![step],
+        }))
     }
 }
 

@@ -1,7 +1,8 @@
 //! Placement policies: how many replicas a range has, where they may be, and where its leader belongs.
 //!
 //! Policies correspond to CockroachDB's zone configurations. A cluster has a default policy, and any number of policies
-//! for key spans ([`PolicySet`]). Localities in a policy are selectors: `dc=east` selects every node that has this tier.
+//! for key spans ([`PolicySet`]). Localities in a policy are selectors: `dc=east` selects every node that has this
+//! tier.
 
 mod set;
 

@@ -52,6 +52,8 @@ pub(crate) struct Details {
     pub(crate) lagging: Vec<StoreId>,
     /// The learners that have not yet been seen to catch up. Each is presumed to be receiving a snapshot.
     pub(crate) initializing: Vec<StoreId>,
+    /// Whether those learners receive nothing for now, because the range has no quorum.
+    pub(crate) snapshots_paused: bool,
     /// When the descriptor last changed or a learner last caught up. Set only while the range has learners.
     pub(crate) learners_changed_at: Option<Duration>,
     /// The replicas that some store reports as quarantined or diverged.
@@ -71,6 +73,7 @@ impl Details {
         gateways: Vec::new(),
         lagging: Vec::new(),
         initializing: Vec::new(),
+        snapshots_paused: false,
         learners_changed_at: None,
         unhealthy: Vec::new(),
         split: None,
@@ -192,6 +195,9 @@ impl Range {
         self.descriptor = descriptor;
         self.leader = self.leader.filter(|leader| self.is_on(*leader));
         self.track_learners(&before, now);
+        let mut unhealthy = self.details().unhealthy.clone();
+        unhealthy.retain(|replica| self.descriptor.replica(*replica).is_some());
+        self.edit_details(|details| details.unhealthy = unhealthy);
     }
 
     /// Returns whether the leader is no longer a voter in `next`, so that another replica must lead by now.

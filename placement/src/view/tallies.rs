@@ -205,7 +205,7 @@ impl Tallies {
             }
         }
         let added = planned.iter().filter(|store| !range.is_on(**store));
-        for receiver in added.chain(&range.details().initializing) {
+        for receiver in added.chain(range.details().initializing.iter().filter(|_| !range.details().snapshots_paused)) {
             let mut senders = range.snapshot_senders(|store| planned.contains(&store));
             senders.extend(intent.filter(|intent| intent.replicas.is_none()).and_then(|intent| intent.leader));
             self.count_snapshot(stores, &senders, *receiver, sign);

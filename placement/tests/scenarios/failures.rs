@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_placement::{NoticeKind, Policy, Reason, StoreState};
 use flotilla_types::StoreId;
 
-use crate::harness::{HEALTH, MIB, Scenario, assert_even, at, minutes, three_datacenters};
+use crate::harness::{DECOMMISSIONING, HEALTH, MIB, Scenario, assert_even, at, minutes, three_datacenters};
 
 /// Long enough for the elections, and too short for the driver to move anything.
 const ELECTIONS: Duration = Duration::from_secs(5);
@@ -165,4 +165,40 @@ fn unhealthy_replica_is_replaced_even_on_the_same_store() {
     let range = scenario.ranges().next().unwrap();
     assert_eq!(range.voters().count(), 3);
     assert!(range.descriptor.on_store(bad.store).unwrap().replica > bad.replica);
+}
+
+#[test]
+fn leaders_of_ranges_without_quorum_are_not_balanced() {
+    let mut scenario = Scenario::new(&[""; 5], 20, 1);
+    scenario
+        .cluster
+        .configure(|config| (config.policies.default.replicas, config.settings.balance_leaders) = (5, false));
+    scenario.settle();
+    scenario.set_up(&[3, 4, 5].map(StoreId), false);
+    scenario.run(Duration::from_secs(20));
+    scenario.cluster.configure(|config| config.settings.balance_leaders = true);
+    scenario.settle();
+    assert_eq!(scenario.leaders_on(StoreId(1)), 20.0);
+}
+
+#[test]
+fn range_without_quorum_releases_its_snapshot_budget() {
+    let mut scenario = Scenario::new(&[""; 0], 0, 1);
+    (0..7).for_each(|_| _ = scenario.cluster.add_store(at(""), HEALTH));
+    scenario.cluster.create_ranges(2, |index| [1, 2, 3].map(|n| StoreId(n + 3 * index as u64)).to_vec());
+    scenario.edit_ranges(|_, range| range.size_bytes = 64 * MIB);
+    scenario.cluster.configure(|config| {
+        (config.settings.snapshots_received_max, config.settings.balance_replicas) = (1, false);
+    });
+    // The first range starts a snapshot to store 7 that never ends, and then loses its quorum.
+    scenario.cluster.snapshot_bytes_per_second = 1;
+    scenario.set_membership(StoreId(3), DECOMMISSIONING);
+    scenario.run(Duration::from_secs(5));
+    assert_eq!(scenario.replicas_on(StoreId(7)), 1.0);
+    scenario.set_up(&[1, 2, 3].map(StoreId), false);
+    scenario.run(Duration::from_secs(5));
+    scenario.cluster.snapshot_bytes_per_second = 64 * MIB;
+    scenario.set_membership(StoreId(6), DECOMMISSIONING);
+    scenario.run(Duration::from_secs(20));
+    assert_eq!(scenario.replicas_on(StoreId(6)), 0.0);
 }

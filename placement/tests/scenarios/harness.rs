@@ -7,6 +7,7 @@ use flotilla_placement::model::{Cluster, Range, TICK};
 use flotilla_placement::{Action, Command, Membership, Notice, NoticeKind, OperatorId, Policy, Status};
 use flotilla_types::{KeySpan, Locality, RangeId, RangeLoad, StoreHealth, StoreId, stable_hash};
 
+pub(crate) const DECOMMISSIONING: Membership = Membership::Decommissioning { forced: false };
 pub(crate) const MIB: u64 = 1 << 20;
 pub(crate) const HEALTH: StoreHealth = StoreHealth {
     cpus: 8,
@@ -25,7 +26,8 @@ pub(crate) fn at(locality: &str) -> Locality {
     locality.parse().unwrap()
 }
 
-/// Returns the localities of `nodes` nodes in each of the datacenters a, b and c. Node n of a datacenter is in rack n % 3.
+/// Returns the localities of `nodes` nodes in each of the datacenters a, b and c. Node n of a datacenter is in rack n %
+/// 3.
 pub(crate) fn three_datacenters(nodes: usize) -> Vec<String> {
     let datacenter = |name| (0..nodes).map(move |node| format!("dc={name},rack={}", node % 3));
     ["a", "b", "c"].into_iter().flat_map(datacenter).collect()
@@ -352,7 +354,7 @@ impl Scenario {
         let (mut sent, mut received, mut links) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         // An election hands a snapshot to a leader that did not start it.
         let elections_are_over = self.flipped_at.values().all(|at| self.cluster.now() - *at > minutes(1));
-        for range in self.ranges() {
+        for range in self.ranges().filter(|range| range.descriptor.is_quorum(|voter| self.cluster.is_up(voter.store))) {
             for receiver in range.snapshots.keys().filter(|store| self.cluster.is_up(**store)) {
                 *received.entry(*receiver).or_insert(0) += 1;
                 *sent.entry(range.leader).or_insert(0) += u32::from(elections_are_over);

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use flotilla_placement::{Membership, Reason};
-use flotilla_types::StoreId;
+use flotilla_types::{SplitAdvice, StoreId};
 
-use crate::harness::{Scenario, assert_even, three_datacenters};
+use crate::harness::{DECOMMISSIONING, HEALTH, MIB, Scenario, assert_even, at, minutes, three_datacenters};
 
-const DECOMMISSIONING: Membership = Membership::Decommissioning { forced: false };
 const FORCED: Membership = Membership::Decommissioning { forced: true };
 
 #[test]
@@ -61,4 +60,40 @@ fn decommission_that_lowers_fault_tolerance_needs_force() {
         assert_eq!(scenario.replicas_on(StoreId(1)), 0.0);
         assert!(scenario.ranges().all(|range| range.voters().count() == voters_after));
     }
+}
+
+#[test]
+fn blocked_decommission_does_not_hold_up_another() {
+    for (blocked, free) in [(1, 2), (2, 1)] {
+        let mut scenario = Scenario::balanced(&["dc=1", "dc=2", "dc=3"], 6);
+        scenario.set_membership(StoreId(blocked), DECOMMISSIONING);
+        scenario.set_membership(StoreId(free), DECOMMISSIONING);
+        scenario.cluster.add_store(at(&format!("dc={free}")), HEALTH);
+        scenario.settle();
+        assert_eq!((scenario.replicas_on(StoreId(blocked)), scenario.replicas_on(StoreId(free))), (6.0, 0.0));
+    }
+}
+
+#[test]
+fn slow_snapshot_eventually_gets_enough_time() {
+    let mut scenario = Scenario::balanced(&["dc=a", "dc=a", "dc=b", "dc=c"], 1);
+    let leaving = scenario.ranges().flat_map(|range| range.voters()).min().unwrap();
+    // The snapshot takes 256 s, which is more than the first operators allow.
+    scenario.cluster.snapshot_bytes_per_second = MIB / 4;
+    scenario.cluster.add_store(at("dc=b"), HEALTH);
+    scenario.set_membership(leaving, DECOMMISSIONING);
+    scenario.run(minutes(6));
+    assert_eq!((scenario.replicas_on(leaving), scenario.figures.replica_moves), (0.0, 1));
+}
+
+#[test]
+fn repair_that_keeps_failing_does_not_prevent_a_split() {
+    let mut scenario = Scenario::balanced(&[""; 4], 1);
+    let leaving = scenario.ranges().flat_map(|range| range.voters()).max().unwrap();
+    scenario.cluster.snapshot_bytes_per_second = 1;
+    scenario.set_membership(leaving, DECOMMISSIONING);
+    scenario.run(Duration::from_secs(5));
+    scenario.edit_ranges(|_, range| range.split = Some(SplitAdvice::Size(vec![range.descriptor.span.start.next()])));
+    scenario.run(minutes(3));
+    assert_eq!(scenario.ranges().count(), 2);
 }

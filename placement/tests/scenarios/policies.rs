@@ -1,10 +1,10 @@
 //! Policies that change, compete, or become impossible.
 
-use flotilla_placement::model::{Cluster, Range};
+use flotilla_placement::model::{Cluster, Range, TICK};
 use flotilla_placement::{FailureDomain, LeaderPolicy, Minimum, NoticeKind, Policy};
 use flotilla_types::{KeySpan, StoreId};
 
-use crate::harness::{Scenario, assert_even, at, imbalance, minutes, three_datacenters};
+use crate::harness::{DECOMMISSIONING, Scenario, assert_even, at, imbalance, minutes, three_datacenters};
 
 fn pinned(localities: &[&str]) -> Policy {
     Policy { leaders: LeaderPolicy::Pinned(localities.iter().copied().map(at).collect()), ..Policy::default() }
@@ -126,4 +126,21 @@ fn range_is_split_where_the_policy_changes() {
     scenario.settle();
     assert_eq!(scenario.ranges().count(), 3);
     assert!(scenario.ranges().all(|range| range.voters().count() == if range.descriptor.span == span { 5 } else { 3 }));
+}
+
+#[test]
+fn smaller_policy_takes_no_replicas_from_the_neighbouring_keys() {
+    let mut scenario = Scenario::balanced(&[""; 4], 1);
+    let leaving = scenario.ranges().flat_map(|range| range.voters()).max().unwrap();
+    let span = KeySpan { start: Cluster::key(0), end: Cluster::key(0).next() };
+    scenario.may_weaken = true;
+    scenario.set_membership(leaving, DECOMMISSIONING);
+    scenario
+        .cluster
+        .configure(|config| config.policies.set(span, Policy { replicas: 1, ..Policy::default() }).unwrap());
+    for _ in 0..200 {
+        scenario.run(TICK);
+        let last = scenario.ranges().find(|range| range.descriptor.span.end == Cluster::key(1)).unwrap();
+        assert_eq!(last.voters().count(), 3);
+    }
 }

@@ -52,8 +52,8 @@ impl Group {
         if !self.is_quorum(has_withdrawn) {
             return;
         }
-        // Voters that still supported the old leader may have ignored the first pre-vote, so retry once without backoff.
-        // Clearing `withdrawn_support` prevents further early retries.
+        // Voters that still supported the old leader may have ignored the first pre-vote, so retry once without
+        // backoff. Clearing `withdrawn_support` prevents further early retries.
         if self.elections.tries > 0 {
             self.withdrawn_support = None;
         }
@@ -98,8 +98,8 @@ impl Group {
         if leader == INVALID_ID { self.lease.replica } else { ReplicaId(leader) }
     }
 
-    /// Returns the voter that should have won instead, if a failover has just elected this replica out of order. If there
-    /// is none, or the election was too long ago, also ends the failover.
+    /// Returns the voter that should have won instead, if a failover has just elected this replica out of order. If
+    /// there is none, or the election was too long ago, also ends the failover.
     pub(crate) fn passed_over_voter(&mut self, ctx: &Ctx<'_>) -> Option<(ReplicaId, StoreId)> {
         let (old_leader, until) = self.leader.as_ref()?.failover?;
         let first = self.voters_ahead(ctx, old_leader).next().filter(|_| ctx.mono < until);

@@ -64,7 +64,8 @@ impl Jobs {
         Self { router, events, runner: Arc::default() }
     }
 
-    /// Sets whether this node adopts jobs. While it does not, it also stops those that it runs and releases their leases.
+    /// Sets whether this node adopts jobs. While it does not, it also stops those that it runs and releases their
+    /// leases.
     pub fn set_adopting(&self, adopting: bool) {
         self.runner.declines.store(!adopting, Ordering::Release);
         self.runner.notify();

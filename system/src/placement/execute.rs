@@ -37,6 +37,8 @@ impl Executor {
     pub(super) async fn poll(self, store: StoreId, cursor: ReportCursor) -> Event {
         let response = until(&self.router, self.now() + POLL_TIMEOUT, self.host.poll(store, cursor)).await;
         match response.unwrap_or_else(|| Err(format!("no response within {POLL_TIMEOUT:?}"))) {
+            // Another node may have taken over the store's address.
+            Ok(report) if report.store != store => Event::PollFailed(store),
             Ok(report) => {
                 self.learn_root(report.changes.ranges.iter().map(|range| &range.descriptor));
                 Event::Report(Box::new(report))
