@@ -46,7 +46,11 @@ pub(super) fn repair(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Con
             let learners = planner.learners_to_keep(&voters, planner.rules.non_voters());
             return Ok(target(voters, learners));
         }
-        Err(obstacle) if obstacle.is_temporary() => return Err(obstacle),
+        Err(obstacle) if obstacle.is_temporary() => {
+            // A learner on a failed store holds snapshot budget, which may be the very budget that the range waits for.
+            let useful = planner.learners_to_keep(&voters, usize::MAX);
+            return if useful.len() < learners.len() { Ok(target(voters, useful)) } else { Err(obstacle) };
+        }
         Err(obstacle) => obstacle,
     };
     match planner.next_learners(&voters, &learners) {
