@@ -30,16 +30,30 @@ pub struct Locality {
 
 /// A string could not be parsed as a [`Locality`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("'{0}' is not a locality: expected name=value pairs, largest domain first, such as region=eu,dc=eu-1,rack=7")]
-pub struct LocalityError(String);
+pub enum LocalityError {
+    /// The text is not a list of tiers with distinct names.
+    #[error(
+        "'{0}' is not a locality: expected name=value pairs, largest domain first, such as region=eu,dc=eu-1,rack=7"
+    )]
+    Malformed(String),
+    /// The text has this many bytes, which is too many.
+    #[error("a locality of {0} bytes is too long: use at most {TEXT_BYTES_MAX}")]
+    TooLong(usize),
+}
+
+/// Localities arrive in requests, and parsing and matching take time quadratic in the number of tiers.
+const TEXT_BYTES_MAX: usize = 1024;
 
 impl FromStr for Locality {
     type Err = LocalityError;
 
     fn from_str(text: &str) -> Result<Self, LocalityError> {
-        let invalid = || LocalityError(text.to_owned());
+        let invalid = || LocalityError::Malformed(text.to_owned());
         if text.is_empty() {
             return Ok(Self::default());
+        }
+        if text.len() > TEXT_BYTES_MAX {
+            return Err(LocalityError::TooLong(text.len()));
         }
         let mut tiers: Vec<Tier> = Vec::new();
         for part in text.split(',') {
@@ -130,6 +144,8 @@ mod tests {
         for wrong in ["eu", "region=", "=eu", "dc=a,dc=b"] {
             assert!(wrong.parse::<Locality>().is_err(), "{wrong}");
         }
+        let many_tiers: Vec<_> = (0..1000).map(|tier| format!("{tier}=v")).collect();
+        assert!(matches!(many_tiers.join(",").parse::<Locality>(), Err(LocalityError::TooLong(_))));
     }
 
     #[test]
