@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use flotilla_types::{RangeId, StoreId};
+use flotilla_types::{RangeId, ReplicaKind, StoreId};
 
 use crate::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 
@@ -26,6 +26,8 @@ pub struct RangeAtRisk {
 pub enum MissingVoter {
     /// Its node is one of those to be stopped.
     Stopping,
+    /// It is still a learner, but is about to replace a voter, and its node is one of those to be stopped.
+    Joining,
     /// Its node is unreachable, is shutting down, or distrusts its clock.
     Down,
     /// It is far behind the leader, or quarantined.
@@ -40,6 +42,7 @@ impl fmt::Display for RangeAtRisk {
         for (position, (store, why)) in self.missing.iter().enumerate() {
             let why = match why {
                 MissingVoter::Stopping => "would stop",
+                MissingVoter::Joining => "would stop and is about to become a voter",
                 MissingVoter::Down => "is down",
                 MissingVoter::Lagging => "has a lagging or damaged replica",
                 MissingVoter::Unconfirmed => "may be behind (the range has no leader)",
@@ -53,7 +56,7 @@ impl fmt::Display for RangeAtRisk {
 /// Returns the ranges, in key order, that would be left without a quorum of live, up-to-date and healthy voters if the
 /// nodes in `stopping` were stopped. Stopping them is safe if there are none.
 ///
-/// A range without a voter on these nodes is not affected, and is not returned even if it is already unavailable.
+/// A range without a present or future voter on these nodes is not affected, and is not returned even if it is already unavailable.
 #[must_use]
 pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec<RangeAtRisk> {
     let up = stores(snapshot, is_up);
@@ -71,10 +74,19 @@ pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec
             }
         };
         let affected = voters(range).any(|store| stopping.contains(&store));
-        (affected && !range.descriptor.is_quorum(|replica| missing(replica.store).is_none())).then(|| RangeAtRisk {
-            range: range.descriptor.range,
-            voters: voters(range).collect(),
-            missing: voters(range).filter_map(|store| Some((store, missing(store)?))).collect(),
+        let loses_quorum = affected && !range.descriptor.is_quorum(|replica| missing(replica.store).is_none());
+        // A running move may promote its learner at any moment, in place of any voter.
+        let joining: Vec<_> = surplus_learners(snapshot, range).filter(|store| stopping.contains(store)).collect();
+        let remaining = voters(range).filter(|store| missing(*store).is_none()).count().saturating_sub(joining.len());
+        let may_lose_quorum = !joining.is_empty() && remaining * 2 <= voters(range).count();
+        (loses_quorum || may_lose_quorum).then(|| {
+            let missing = voters(range).filter_map(|store| Some((store, missing(store)?)));
+            let joining = joining.into_iter().map(|store| (store, MissingVoter::Joining));
+            RangeAtRisk {
+                range: range.descriptor.range,
+                voters: voters(range).collect(),
+                missing: missing.chain(joining).collect(),
+            }
         })
     };
     snapshot.ranges.iter().filter_map(at_risk).collect()
@@ -121,16 +133,23 @@ fn voters(range: &RangeSnapshot) -> impl Iterator<Item = StoreId> {
     replicas.filter(|replica| replica.kind.votes_incoming() || replica.kind.votes_outgoing()).map(|voter| voter.store)
 }
 
+/// Returns the range's learners if it has more than its policy requires, so that a replica change is in progress.
+fn surplus_learners(snapshot: &ClusterSnapshot, range: &RangeSnapshot) -> impl Iterator<Item = StoreId> {
+    let learners = range.descriptor.replicas.iter().filter(|replica| replica.kind == ReplicaKind::Learner);
+    let required = snapshot.policies.get(range.policy).map_or(0, |policy| policy.non_voters.into());
+    let has_surplus = learners.clone().count() > required;
+    learners.filter(move |_| has_surplus).map(|learner| learner.store)
+}
+
 #[cfg(test)]
 mod tests {
     use flotilla_types::ReplicaKind::{Learner, Voter, VoterIncoming, VoterOutgoing};
     use flotilla_types::{
-        Generation, KeySpan, Locality, RangeDescriptor, RangeLoad, ReplicaDescriptor, ReplicaId, ReplicaKind,
-        StoreHealth,
+        Generation, KeySpan, Locality, RangeDescriptor, RangeLoad, ReplicaDescriptor, ReplicaId, StoreHealth,
     };
 
     use super::*;
-    use crate::{Membership, StoreState};
+    use crate::{Membership, Policy, StoreState};
 
     /// Returns five healthy stores and one range, which has the given replicas on stores 1, 2, ... Store 1 leads.
     fn cluster(kinds: &[ReplicaKind]) -> ClusterSnapshot {
@@ -173,7 +192,10 @@ mod tests {
 
     #[test]
     fn a_minority_of_voters_can_stop() {
-        let three = cluster(&[Voter, Voter, Voter, Learner]);
+        let mut three = cluster(&[Voter, Voter, Voter, Learner]);
+        assert_eq!(verdict(&three, &[4]), "safe");
+        assert_eq!(verdict(&three, &[1, 4]), "node 1 would stop, node 4 would stop and is about to become a voter");
+        three.policies = vec![Policy { non_voters: 1, ..Policy::default() }];
         assert_eq!(verdict(&three, &[1, 4, 5]), "safe");
         assert_eq!(verdict(&three, &[1, 2]), "node 1 would stop, node 2 would stop");
         assert_eq!(verdict(&cluster(&[Voter; 5]), &[1, 2]), "safe");

@@ -91,9 +91,12 @@ impl NodeLifecycle {
         if read.is_newer_than(&known) {
             *known = read;
             self.peers.directory.learn_removed(known.removed());
-            self.jobs.set_adopting(known.of(self.store.store()) == Membership::Active);
             self.placement.wake();
         }
+        // Some node must run jobs, or not even a drain could finish or be cancelled.
+        let is_last_resort = || self.peers.reachable().into_iter().all(|store| known.of(store) != Membership::Active);
+        let own = known.of(self.store.store());
+        self.jobs.set_adopting(own == Membership::Active || (own == Membership::Draining && is_last_resort()));
         Ok(())
     }
 

@@ -67,8 +67,9 @@ impl Jobs {
     /// Sets whether this node adopts jobs. While it does not, it also stops those that it runs and releases their
     /// leases.
     pub fn set_adopting(&self, adopting: bool) {
-        self.runner.declines.store(!adopting, Ordering::Release);
-        self.runner.notify();
+        if self.runner.declines.swap(!adopting, Ordering::AcqRel) == adopting {
+            self.runner.notify();
+        }
     }
 
     /// Creates a job as part of `txn`. This node looks for work as soon as the transaction commits.

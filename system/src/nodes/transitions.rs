@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use flotilla_kv::Router;
 use flotilla_placement::{
-    ClusterSnapshot, Config, Member, Membership, check_decommission, ranges_without_other_leader, ranges_without_quorum,
+    ClusterSnapshot, Config, Member, Membership, StoreState, check_decommission, ranges_without_other_leader,
+    ranges_without_quorum,
 };
 use flotilla_types::{RangeId, StoreId};
 
@@ -276,7 +277,11 @@ fn check_leaving(config: &Config, leaving: &[StoreId], check: Check<'_>) -> Resu
         return Err(refuse("no node would remain in the cluster".to_owned()));
     }
     let Check::Against(snapshot) = check else { return Ok(()) };
-    check_decommission(config, leaving)
+    // A dead node cannot take the replicas of the leaving ones.
+    let mut config = config.clone();
+    let is_dead = |id| snapshot.stores.iter().any(|store| store.store == id && store.state == StoreState::Dead);
+    config.members.retain(|member| leaving.contains(&member.store) || !is_dead(member.store));
+    check_decommission(&config, leaving)
         .map_err(|why| refuse(format!("{why}; add a node first, or use --force to accept this")))?;
     let stuck: BTreeSet<RangeId> = leaving.iter().flat_map(|store| ranges_without_quorum(snapshot, *store)).collect();
     if stuck.is_empty() {
