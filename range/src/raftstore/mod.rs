@@ -448,7 +448,9 @@ impl RaftStore {
         }
         replica.leave_joint(ctx);
         replica.quarantine_if_inconsistent(ctx);
-        if self.health.must_transfer_leadership(ctx.mono) {
+        // A suspended store serves nothing, so it returns at once a leadership that it was given as a successor.
+        let is_unwanted = !ctx.may_campaign && replica.group().was_elected_while_declining();
+        if is_unwanted || self.health.must_transfer_leadership(ctx.mono) {
             replica.transfer_away(ctx);
         }
         replica.transfer_to_successor(ctx);

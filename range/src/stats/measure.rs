@@ -96,7 +96,9 @@ fn run(
     let mut scan = Scan { job, cursor, has_more, bytes_read: 0, bytes_paced: 0, histogram: Histogram::new(job.limit) };
     if let Some(unflushed) = job.unflushed {
         scan.read_until(SAMPLE_BYTES, pace)?;
-        let is_good_enough = |bytes: &u64| *bytes <= job.limit && unflushed <= bytes / 4;
+        // Garbage is not spread evenly. In a queue, for example, all of it is at the start.
+        let is_representative = scan.histogram.bytes >= scan.bytes_read - scan.bytes_read / 8;
+        let is_good_enough = |bytes: &u64| is_representative && *bytes <= job.limit && unflushed <= bytes / 4;
         if let Some(bytes) = scan.extrapolate(engine).filter(is_good_enough) {
             return Ok(Measurement { bytes, bytes_read: scan.bytes_read, advice: None });
         }
@@ -309,5 +311,16 @@ mod tests {
         assert_eq!(first(u64::MAX, bytes / 2).bytes_read, bytes, "much of the range may be in memtables");
         assert!(matches!(first(bytes / 2, 0).advice, Some(SplitAdvice::Size(_))));
         assert_eq!(measure(&job(1), engine.snapshot().as_ref(), &engine, &mut |_| false), None);
+    }
+
+    #[test]
+    fn range_that_begins_with_garbage_is_not_extrapolated() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 }).unwrap();
+        write(&engine, (0..2000).flat_map(|number| [(number, 1, 1000), (number, 2, 0)]));
+        let bytes = write(&engine, (2000..6000).map(|number| (number, 1, 1000)));
+        engine.flush().unwrap();
+        let job = MeasureJob { gc_threshold: Timestamp::from_wall(3), unflushed: Some(0), ..job(u64::MAX) };
+        assert_eq!(measured(&engine, &job).bytes, bytes);
     }
 }
