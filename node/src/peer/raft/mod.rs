@@ -22,7 +22,7 @@ use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so one byte distinguishes the protocols.
 /// Increment the version when old and new nodes can no longer replicate with each other.
-const PREFACE: &[u8; 8] = b"\x00raft/3\n";
+const PREFACE: &[u8; 8] = b"\x00raft/4\n";
 
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
 struct ProtoCodec<M> {

@@ -26,9 +26,10 @@ use super::files::{failed, lock, names, reject_network_fs, remove_file, write_sy
 use super::fresh::FreshDir;
 use super::identity::Identity;
 
-pub(crate) const FORMAT: &str = "flotilla store, format 2\n";
-/// The previous format, which is still readable. It stored the metadata of each range's Raft log among its entries.
-const PREVIOUS_FORMAT: &str = "flotilla store, format 1\n";
+pub(crate) const FORMAT: &str = "flotilla store, format 3\n";
+/// The earlier formats, which are still readable. Format 1 stored the metadata of each range's Raft log among its
+/// entries, and format 2 had no successor lists.
+const PREVIOUS_FORMATS: [&str; 2] = ["flotilla store, format 1\n", "flotilla store, format 2\n"];
 /// Name of the store-local key that holds the engine's copy of the identity.
 pub(crate) const IDENT_COPY: &str = "ident";
 
@@ -171,7 +172,7 @@ impl StoreDir {
             return Err(DirError::Missing { dir: dir.clone(), part: "log/*.raftlog" });
         }
         let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
-        if ![FORMAT, PREVIOUS_FORMAT].map(str::as_bytes).contains(&&format[..]) {
+        if !PREVIOUS_FORMATS.iter().chain([&FORMAT]).any(|known| known.as_bytes() == format) {
             let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
             return Err(DirError::Format { dir: dir.clone(), found });
         }
