@@ -1,8 +1,8 @@
 //! `flotilla-sim` runs a range of simulation seeds in parallel.
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
-//! ...` line. The exit status is nonzero if any seed failed, or if many seeds together never made the placement driver
-//! do one of the things that it exists for. The library crate documents the simulator itself.
+//! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split, replica
+//! move, leader transfer, successor change or driver failover. The library crate documents the simulator itself.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -109,7 +109,7 @@ impl Group {
         first
     }
 
-    /// Makes this leader keep its leadership, whoever should have won the election.
+    /// Makes this leader keep its leadership, even if another voter precedes it in the election order.
     pub(crate) fn end_failover(&mut self) {
         if let Some(leader) = &mut self.leader {
             leader.failover = None;

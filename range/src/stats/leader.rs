@@ -20,7 +20,7 @@ const THROTTLE_AT_LIMITS: u64 = 4;
 const THROTTLE_BYTES_MIN: u64 = 16 << 20;
 /// The bytes per second that a throttled range accepts. It is not zero, so that writes never depend on the driver.
 const THROTTLED_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
-/// A throttled range accumulates credit for at most this long. Rejected callers are told to wait as long.
+/// A throttled range accumulates credit for at most this long. It is also the retry delay of a rejected write.
 pub(crate) const THROTTLE_BURST: Duration = Duration::from_millis(200);
 /// The longest time for which one large write holds back the next, so that its retries stay within usual deadlines.
 const THROTTLE_DELAY_MAX: Duration = Duration::from_secs(2);
