@@ -23,6 +23,11 @@ pub(crate) struct Location {
 }
 
 impl Location {
+    /// Returns the domain of the whole locality. Stores that have the same one fit any layout equally well.
+    pub(crate) fn domain(&self) -> Domain {
+        self.path.last().copied().unwrap_or_default()
+    }
+
     /// Returns the number of leading tiers that the two locations have in common.
     pub(crate) fn shared_tiers(&self, other: &Self) -> usize {
         self.path.iter().zip(&other.path).take_while(|(a, b)| a == b).count()

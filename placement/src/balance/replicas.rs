@@ -101,10 +101,14 @@ fn sources(view: &View, quantity: Quantity) -> Vec<&Store> {
 fn receiver(cx: &Context<'_>, quantity: Quantity, slot: Slot, from: &Store) -> Option<StoreId> {
     let (view, range) = (cx.view, cx.view.range(slot));
     let fit = fit_after_swap(view, range, from.id, from.id);
+    // Rating a layout is the main cost of balancing, and a large cluster has far fewer localities than stores.
+    let mut fits: BTreeMap<Domain, bool> = BTreeMap::new();
     let peers = view.stores.iter().filter(|store| {
         store.is_balance_target()
-            && view.rules(range).policy.admits(&store.location.locality)
-            && fit_after_swap(view, range, from.id, store.id) <= fit
+            && *fits.entry(store.location.domain()).or_insert_with(|| {
+                view.rules(range).policy.admits(&store.location.locality)
+                    && fit_after_swap(view, range, from.id, store.id) <= fit
+            })
     });
     let peers: Vec<_> = peers.collect();
     let levels = |quantity: Quantity| {
