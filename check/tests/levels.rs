@@ -1,7 +1,5 @@
 //! Tests of histories that mix isolation levels.
 
-#![allow(clippy::unwrap_used)]
-
 use flotilla_check::transactions::{Ended, Level, Phenomenon, Transaction, TxnOp, violation_of_levels};
 
 const X: u64 = 1;

@@ -1,7 +1,5 @@
 //! Tests of the set and counter checkers: they must accept valid histories and find injected anomalies.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeSet;
 
 use flotilla_check::Outcome;

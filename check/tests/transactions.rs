@@ -1,7 +1,5 @@
 //! Tests of the isolation checker: it must find each injected phenomenon and agree with a brute-force reference.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 
 use flotilla_check::transactions::{Ended, Level, Malformed, Phenomenon, Transaction, TxnOp, phenomena, violation};

@@ -1,8 +1,6 @@
 //! Tests of the linearizability checker. It must accept histories from the simulator, and reject them after an anomaly
 //! is injected.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use bytes::Bytes;
 use flotilla_check::{Operation, Outcome, Seen};
 use flotilla_sim::{History, Options, run};

@@ -4,8 +4,6 @@
 //! In every case the transaction must be atomic, the result reported to the client must be correct, and a retry with
 //! the same request id must take effect exactly once.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

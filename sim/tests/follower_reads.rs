@@ -1,6 +1,6 @@
 //! Cluster tests of closed timestamps: follower reads, and the effect on long-running transactions.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
+#![allow(clippy::print_stdout, reason = "the tests print their measurements")]
 
 use std::time::Duration;
 

@@ -4,9 +4,9 @@
 //! round trips. That number is a property of the protocol, so it is asserted. Use `make bench` to measure real
 //! machines.
 //!
-//! `cargo test --release -p flotilla-sim --test latency -- --nocapture` prints the table.
+//! `cargo test --release -p flotilla-sim --test all latency:: -- --nocapture` prints the table.
 
-#![allow(clippy::unwrap_used, clippy::print_stdout, missing_docs)]
+#![allow(clippy::print_stdout, reason = "the tests print their measurements")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

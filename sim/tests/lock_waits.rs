@@ -1,7 +1,5 @@
 //! Cluster tests of transactions that encounter each other's locks: long waits, deadlocks and non-blocking reads.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::time::Duration;
 
 use bytes::Bytes;

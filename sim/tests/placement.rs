@@ -1,8 +1,6 @@
 //! The placement driver on nine stores in three datacenters: ranges split and balance by themselves, and the loss of a
 //! datacenter moves exactly the leaders that what-if predicts.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 

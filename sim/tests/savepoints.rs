@@ -1,7 +1,5 @@
 //! Cluster tests of partial rollbacks: savepoints, and failed steps that must leave no effect.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -1,7 +1,5 @@
 //! Runs a small set of seeds, and checks that they exercise the main faults and that runs are deterministic.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::collections::BTreeMap;
 
 use flotilla_sim::{Options, run};

@@ -1,7 +1,5 @@
 //! Injects one disk, network or clock fault at a time and checks the cluster's response.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::time::Duration;
 
 use flotilla_kv::KvError;

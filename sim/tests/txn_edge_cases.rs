@@ -1,8 +1,6 @@
 //! Transaction edge cases that the random workloads rarely or never produce: duplicate and invalid request ids, crashes
 //! during a parallel commit, and reads implied by failed operations.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

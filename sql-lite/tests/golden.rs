@@ -3,8 +3,6 @@
 //! Each line holds the ascending encoding, the descending encoding and the value. Run with `GOLDEN=write` to create a
 //! missing file.
 
-#![allow(clippy::unwrap_used)]
-
 use std::fmt::Write;
 use std::path::PathBuf;
 

@@ -1,7 +1,5 @@
 //! Property tests: the key encoding preserves order, round-trips and is prefix-free.
 
-#![allow(clippy::unwrap_used)]
-
 use std::cmp::Ordering;
 
 use flotilla_sql_lite::{

@@ -1,8 +1,6 @@
 //! Tests of the KV engines. RocksDB is compared with the in-memory engine on random operations, and MVCC reads on both
 //! are compared with a reference model that keeps every version.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,8 +1,6 @@
 //! Tests that garbage collection by compaction never changes the result of a read above the threshold, on either
 //! engine.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::collections::BTreeMap;
 
 use bytes::Bytes;

@@ -4,8 +4,6 @@
 //! `.txt` file next to the store. Existing stores and dumps are never changed, so the dump keeps its original labels.
 //! The ignored test `write_golden` adds the stores of a new format version.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,8 +1,6 @@
 //! Tests that the Raft log detects disk corruption, and that the log writer batches submissions. The comparison with
 //! the in-memory log is in `src/raft_log/tests.rs`.
 
-#![allow(clippy::unwrap_used, missing_docs)]
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};

@@ -8,8 +8,8 @@ use flotilla_kv::{KvError, RetryReason, TxnOptions};
 use flotilla_sim::Cluster;
 use flotilla_types::{Isolation, Timestamp, Write, WriteResult};
 
-use crate::script::{Condition, Event, Op, Script, Step};
-use crate::session::{Session, StepOutput, StepRequest, StepResult, encoded, key};
+use super::script::{Condition, Event, Op, Script, Step};
+use super::session::{Session, StepOutput, StepRequest, StepResult, encoded, key};
 
 /// A step that has not completed after this time counts as blocked.
 const BLOCKED_AFTER: Duration = Duration::from_secs(3);

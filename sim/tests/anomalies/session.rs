@@ -8,7 +8,7 @@ use flotilla_kv::{KvError, Router, Savepoint, ScanRequest, Txn, TxnOptions};
 use flotilla_sim::{Cluster, Pending};
 use flotilla_types::{Key, KeySpan, Row, Strength, Timestamp, Wait, keys};
 
-use crate::script::{Op, Value};
+use super::script::{Op, Value};
 
 /// Timeout of a step. It is long enough for a step to stay blocked for a whole script.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use crate::play::{Execution, LEVELS, Pace};
-use crate::script::{Script, TRACES};
+use super::play::{Execution, LEVELS, Pace};
+use super::script::{Script, TRACES};
 
 /// Markers that delimit the generated table in the page.
 const BEGIN: &str = "<!-- anomalies -->";

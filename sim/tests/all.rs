@@ -1,0 +1,15 @@
+//! Tests on the simulated cluster: scripted faults, isolation anomalies and a few random seeds.
+
+#![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
+
+mod anomalies;
+mod checker;
+mod commit_faults;
+mod follower_reads;
+mod latency;
+mod lock_waits;
+mod placement;
+mod savepoints;
+mod seeds;
+mod single_faults;
+mod txn_edge_cases;
