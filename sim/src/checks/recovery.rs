@@ -19,8 +19,9 @@ use crate::world::World;
 const LEADERS_WITHIN: Duration = LIVENESS.support_duration.saturating_mul(3).saturating_add(Duration::from_secs(5));
 
 /// Time within which all locks must be resolved. A transaction is abandoned after 5 s without a heartbeat, and leaders
-/// look every 5 s for locks that are more than 10 s old.
-const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(60);
+/// look every 5 s for locks that are more than 10 s old. The slowest case is a learner that was removed while its store
+/// was down: it keeps its data, locks included, until it looks up its descriptor a minute after the restart.
+const LOCKS_GONE_WITHIN: Duration = Duration::from_secs(75);
 
 /// Returns the newest descriptor of every range that has a replica on a running store.
 pub(super) fn ranges(world: &World) -> BTreeMap<RangeId, RangeDescriptor> {
