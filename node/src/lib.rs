@@ -1,7 +1,8 @@
 //! A Flotilla node: the I/O layer that runs the protocol crates on real sockets, disks, clocks and threads.
 //!
-//! `flotilla-range` and `flotilla-placement` perform no I/O, and `flotilla-kv` reaches the outside only through traits.
-//! This crate connects them into the server process, and `flotilla-sim` runs the same crates in simulation.
+//! `flotilla-range` and `flotilla-placement` perform no I/O, and `flotilla-kv` and `flotilla-system` reach the outside
+//! only through traits. This crate connects them into the server process, and `flotilla-sim` runs the same crates in
+//! simulation.
 //!
 //! ```text
 //!  client ─► rpc ─► KV router ─► peer ─┬─► store (on this node)
@@ -13,7 +14,7 @@
 //! - [`rpc`] has the public gRPC services and admission control.
 //! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
 //! - [`peer::Peers`] holds the connections to other nodes.
-//! - [`cluster::Cluster`] handles membership, replica placement and consistency checks.
+//! - [`cluster::Cluster`] handles membership and consistency checks, and hosts the placement driver.
 //! - [`system::System`] follows the cluster settings, records events and runs jobs.
 //! - [`clock::NodeClock`] is the node's hybrid logical clock.
 //!

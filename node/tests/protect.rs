@@ -1,5 +1,5 @@
-//! Tests protected timestamps through the public API. To make old versions eligible for GC, the node is restarted with
-//! a shorter TTL and its clock one hour ahead.
+//! Tests protected timestamps through the public API. To make old versions eligible for GC, the cluster has a short
+//! `gc.ttl`, and the node is restarted with its clock one hour ahead.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@
 //! - [`settings`] defines, validates and stores the cluster settings and their history.
 //! - [`events`] is the event log.
 //! - [`jobs`] runs long operations that survive the failure of a node.
-//! - [`nodes`] stores the lifecycle stage of each node.
+//! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
 //! - [`policies`] stores the placement policies.
 //! - [`placement`] runs the placement driver and executes its actions.
 //! - [`RangeIds`] allocates range IDs.
