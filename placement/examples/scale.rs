@@ -44,6 +44,7 @@ fn range(leader: u64, index: u64) -> RangeReport {
         successors: Vec::new(),
         lagging: Vec::new(),
         split: None,
+        is_diverged: false,
     }
 }
 

@@ -19,8 +19,9 @@
 //!
 //! - The crate performs no I/O and reads no clock. The same events and seed produce the same actions.
 //! - No operator lowers the fault tolerance of a range, unless its policy or a forced decommission demands it.
-//! - A range has at most one operator, and none while it has no quorum. Splits and replica changes name the descriptor
-//!   generation on which they are based, so an outdated view or a deposed driver cannot do harm.
+//! - A range has at most one operator, and gets none while it has no quorum or its replicas have diverged. Splits and
+//!   replica changes name the descriptor generation on which they are based, so an outdated view or a deposed driver
+//!   cannot do harm.
 //! - The snapshot budgets hold at all times. A new driver counts its predecessor's snapshots before it starts its own.
 //! - The number of voters stays odd, unless the policy asks for an even number or a replica must go without a
 //!   replacement.

@@ -73,6 +73,8 @@ pub struct Range {
     pub split: Option<SplitAdvice>,
     /// The replicas that the leader reports as unhealthy.
     pub unhealthy: Vec<ReplicaId>,
+    /// Whether the leader reports that the replicas have diverged.
+    pub is_diverged: bool,
     /// The learners that are receiving a snapshot, each with the time at which it will have caught up.
     pub snapshots: BTreeMap<StoreId, Duration>,
     term: Term,
@@ -206,6 +208,7 @@ impl Cluster {
                 gateways: Vec::new(),
                 split: None,
                 unhealthy: Vec::new(),
+                is_diverged: false,
                 snapshots: BTreeMap::new(),
                 term: Term(1),
             });
@@ -421,6 +424,7 @@ impl Range {
             gateways: self.gateways.clone(),
             successors: self.successors.clone(),
             lagging: self.snapshots.keys().copied().collect(),
+            is_diverged: self.is_diverged,
             split: self.split.clone(),
         }
     }

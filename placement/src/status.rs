@@ -33,7 +33,7 @@ pub struct Status {
 pub struct RangeCounts {
     /// All ranges.
     pub total: u64,
-    /// Ranges whose live voters are not a quorum.
+    /// Ranges whose live voters are not a quorum, or whose replicas have diverged.
     pub unavailable: u64,
     /// Ranges with fewer healthy replicas on live stores than their policy requires.
     pub under_replicated: u64,

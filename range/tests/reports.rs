@@ -193,6 +193,16 @@ fn successors_lagging_replicas_and_unhealthy_replicas_are_reported() {
 }
 
 #[test]
+fn sleeping_range_reports_that_it_has_diverged() {
+    let mut cluster = Polled::new(World::new());
+    for diverged in [true, false] {
+        cluster.settle();
+        cluster.world.nodes.values_mut().for_each(|node| node.push(Event::Diverged { range: USER, diverged }));
+        assert_eq!((cluster.run(2), cluster.report(USER).is_diverged), (1, diverged));
+    }
+}
+
+#[test]
 fn size_follows_writes_and_leadership_with_few_measurements() {
     let mut cluster = Polled::new(World::new());
     cluster.run(5);

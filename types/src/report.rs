@@ -91,6 +91,8 @@ pub struct RangeReport {
     pub lagging: Vec<StoreId>,
     /// Set if the range exceeds the size limit or the load threshold.
     pub split: Option<SplitAdvice>,
+    /// Whether the last consistency check found that the replicas differ and that no majority of them agrees.
+    pub is_diverged: bool,
 }
 
 /// The load of a range, averaged over the last several seconds.

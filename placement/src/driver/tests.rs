@@ -73,6 +73,7 @@ impl Harness {
             successors: Vec::new(),
             lagging: Vec::new(),
             split: None,
+            is_diverged: false,
         });
         let changes = RangeChanges { ranges: range.into_iter().collect(), ..RangeChanges::default() };
         StoreReport { store, health: StoreHealth::default(), peers: Vec::new(), changes }

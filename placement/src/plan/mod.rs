@@ -46,6 +46,7 @@ impl Context<'_> {
         details.intent.is_none()
             && details.initializing.is_empty()
             && details.unhealthy.is_empty()
+            && !details.is_diverged
             && !range.descriptor.is_joint()
             && self.view.live_leader(range).is_some()
             && self.view.has_quorum(range)
@@ -82,6 +83,7 @@ pub(crate) enum Obstacle {
     LearnerGrace,
     LeaderUnknown,
     NoQuorum,
+    Diverged,
     NoStore,
     VoterUnreachable,
     WouldWeaken,
@@ -104,6 +106,7 @@ impl Obstacle {
             Self::LearnerGrace => "waiting in case a manual replica change continues",
             Self::LeaderUnknown => "waiting for the range's leader to report",
             Self::NoQuorum => "the range has no quorum",
+            Self::Diverged => "the range's replicas have diverged",
             Self::NoStore => "no other node can take a replica",
             Self::VoterUnreachable => "a voter is unreachable",
             Self::WouldWeaken => "every replacement would lower fault tolerance or violate the policy",
@@ -129,6 +132,11 @@ pub(crate) fn plan(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<Plan,
 fn check_operable(cx: &Context<'_>, slot: Slot, reason: Reason) -> Result<(), Obstacle> {
     if !cx.view.has_quorum(cx.view.range(slot)) {
         return Err(Obstacle::NoQuorum);
+    }
+    // A new replica is a copy of the leader's. It could give that version a majority, and the next consistency check
+    // would then destroy the others before an administrator has chosen among them.
+    if cx.view.range(slot).details().is_diverged {
+        return Err(Obstacle::Diverged);
     }
     if cx.history.is_backing_off(slot, Aspect::of(reason), cx.now) {
         return Err(Obstacle::Backoff);

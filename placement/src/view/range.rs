@@ -58,6 +58,8 @@ pub(crate) struct Details {
     pub(crate) learners_changed_at: Option<Duration>,
     /// The replicas that some store reports as quarantined or diverged.
     pub(crate) unhealthy: Vec<ReplicaId>,
+    /// Whether the replicas differ, and no majority of them agrees.
+    pub(crate) is_diverged: bool,
     pub(crate) split: Option<SplitAdvice>,
     /// Whether the range has split since its size was last reported.
     pub(crate) is_unmeasured: bool,
@@ -76,6 +78,7 @@ impl Details {
         snapshots_paused: false,
         learners_changed_at: None,
         unhealthy: Vec::new(),
+        is_diverged: false,
         split: None,
         is_unmeasured: false,
         intent: None,
@@ -242,6 +245,7 @@ impl Range {
                 details.learners_changed_at = Some(now);
             }
             details.lagging = report.lagging;
+            details.is_diverged = report.is_diverged;
             details.split = report.split;
             details.is_unmeasured &= report.size_bytes.is_none();
         });

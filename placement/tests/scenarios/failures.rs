@@ -47,6 +47,28 @@ fn short_outage_moves_no_data() {
 }
 
 #[test]
+fn diverged_ranges_are_left_to_the_administrator() {
+    let mut scenario = Scenario::balanced(&three_datacenters(1), 12);
+    scenario.edit_ranges(|_, range| range.is_diverged = true);
+    scenario.run(ELECTIONS);
+    scenario.reset();
+    // New nodes would attract replicas and leaders for balance, and the policy calls for repairs.
+    for datacenter in ["dc=a", "dc=b", "dc=c"] {
+        scenario.cluster.add_store(at(datacenter), HEALTH);
+    }
+    scenario.set_policy(0..6, Policy { replicas: 5, ..Policy::default() });
+    scenario.run(minutes(2));
+    let status = scenario.status();
+    assert_eq!((scenario.reset().moves(), status.ranges.unavailable), (0, 12));
+    assert_eq!((status.blocked[0].cause, status.blocked[0].ranges), ("the range's replicas have diverged", 6));
+
+    scenario.edit_ranges(|_, range| range.is_diverged = false);
+    scenario.settle();
+    assert_eq!((scenario.status().ranges.unavailable, scenario.status().ranges.under_replicated), (0, 0));
+    assert!(scenario.working_stores().iter().all(|store| scenario.replicas_on(*store) > 0.0));
+}
+
+#[test]
 fn lost_domain_is_repaired_and_filled_again() {
     // With three nodes per datacenter a rack is one node, and with six it is two.
     for (selector, nodes, ranges) in [("dc=a,rack=0", 3, 120), ("dc=b,rack=1", 6, 240), ("dc=c", 3, 120)] {

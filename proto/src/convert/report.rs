@@ -106,6 +106,7 @@ fn range_out(range: RangeReport) -> wire::RangeReport {
             SplitAdvice::Sequential(key) => Split::Sequential(key.into_bytes()),
             SplitAdvice::WideRequests => Split::WideRequests(wire::WideRequests {}),
         }),
+        diverged: range.is_diverged,
     }
 }
 
@@ -124,6 +125,7 @@ fn range_in(range: wire::RangeReport) -> Result<RangeReport, WireError> {
         successors: ids(range.successors),
         lagging: ids(range.lagging),
         split: range.split.map(split_in).transpose()?,
+        is_diverged: range.diverged,
     })
 }
 
@@ -170,6 +172,7 @@ mod tests {
             gateways: vec![(StoreId(3), 5.0)],
             successors: vec![StoreId(5), StoreId(4)],
             lagging: vec![StoreId(6)],
+            is_diverged: true,
             split,
         };
         StoreReport {

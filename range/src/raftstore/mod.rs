@@ -213,6 +213,7 @@ impl RaftStore {
             Event::Diverged { range, diverged } => {
                 if let Some(replica) = self.replicas.get_mut(range) {
                     replica.set_diverged(diverged);
+                    self.reporter.activate(range, ctx.mono);
                 }
             }
             Event::DescriptorFound { range, current } => self.descriptor_found(ctx, range, &current, out),

@@ -525,6 +525,7 @@ impl Replica {
             successors: self.successors().to_vec(),
             lagging: lagging.map(|follower| follower.store).collect(),
             split: stats.advice(self.size(), limits).cloned(),
+            is_diverged: self.core.health.is_diverged(),
         })
     }
 

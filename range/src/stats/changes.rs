@@ -82,6 +82,7 @@ fn has_changed(old: &RangeReport, new: &RangeReport) -> bool {
     size_changed
         || load_changed
         || (old.term, old.descriptor.generation) != (new.term, new.descriptor.generation)
+        || old.is_diverged != new.is_diverged
         || (&old.successors, &old.lagging, &old.split) != (&new.successors, &new.lagging, &new.split)
 }
 
@@ -118,6 +119,7 @@ mod tests {
             successors: Vec::new(),
             lagging: Vec::new(),
             split: None,
+            is_diverged: false,
         }
     }
 
