@@ -57,7 +57,7 @@ pub use request::{
     Admin, BatchOp, CLOSED_TIMESTAMP_LAG, CheckId, Command, ConfTarget, RangeReply, RangeRequest, Read, ReadAt,
     ReplicaHash, Reply, Row, ScanResult, TxnState, Write, WriteResult,
 };
-pub use settings::RangeSettings;
+pub use settings::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 pub use txn::{
     AbortCause, AbortedBy, Compare, ConditionalOp, ConditionalTxn, EndKind, EndTxn, HISTORY_MAX, InFlightWrite,
     Increment, Isolation, LockRecord, LockedBy, Outcome, OwnValue, Priority, PushKind, PushResult, PushTxn, QueryTxn,

@@ -2,6 +2,13 @@
 
 use std::time::Duration;
 
+/// The number of snapshots that a store can send at a time. More would share the same rate limit, and each pins an
+/// engine snapshot. A cluster setting can make the placement driver start fewer.
+pub const SNAPSHOTS_SENT_MAX: u32 = 4;
+/// The number of snapshots that a store can receive at a time. Each buffers some key-value pairs and an SST index in
+/// memory. A cluster setting can make the placement driver start fewer.
+pub const SNAPSHOTS_RECEIVED_MAX: u32 = 2;
+
 /// The cluster settings that apply to every range. Each node reads them from the cluster and passes them to its store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeSettings {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use flotilla_types::RangeSettings;
+use flotilla_types::{RangeSettings, SNAPSHOTS_RECEIVED_MAX, SNAPSHOTS_SENT_MAX};
 
 use super::value::{self, Value};
 use crate::SystemError;
@@ -98,10 +98,10 @@ settings! {
     "placement.snapshots_per_link_max" => snapshots_per_link_max: u32 = 16, Some(1..=1024);
 
     /// The maximum number of snapshots that one node receives at a time.
-    "placement.snapshots_received_max" => snapshots_received_max: u32 = 2, Some(1..=64);
+    "placement.snapshots_received_max" => snapshots_received_max: u32 = 2, Some(1..=SNAPSHOTS_RECEIVED_MAX);
 
     /// The maximum number of snapshots that one node sends at a time.
-    "placement.snapshots_sent_max" => snapshots_sent_max: u32 = 4, Some(1..=64);
+    "placement.snapshots_sent_max" => snapshots_sent_max: u32 = 4, Some(1..=SNAPSHOTS_SENT_MAX);
 
     /// The number of requests per second above which a range is split to spread its load. 0 disables these splits.
     "range.load_split_threshold" => load_split_threshold: u32 = 2500, Some(0..=10_000_000);

@@ -10,7 +10,7 @@ use flotilla_range::event::Event;
 use flotilla_range::message::SnapshotHeader;
 use flotilla_range::snapshot::receiver::{self, SnapshotReceiver, file_prefix};
 use flotilla_storage::engine::Engine;
-use flotilla_types::{RangeError, StoreId};
+use flotilla_types::{RangeError, SNAPSHOTS_RECEIVED_MAX, StoreId};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
@@ -20,8 +20,6 @@ use crate::store::workers::io::IoQueue;
 use crate::store::workers::is_backlogged;
 use crate::store::workers::rate_limiter::RateLimiter;
 
-/// Maximum number of concurrent incoming transfers. Each buffers some key-value pairs and an SST index in memory.
-const INCOMING_MAX: usize = 2;
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// The reason why an incoming transfer failed. Its files are deleted, and the leader sends a new snapshot.
@@ -65,8 +63,9 @@ impl ReceiveManager {
             let queue = "the engine's flush and compaction backlog".into();
             return Err(RangeError::Overloaded { queue, retry_after: RETRY_AFTER });
         }
-        let admitted =
-            self.in_flight.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| (n < INCOMING_MAX).then_some(n + 1));
+        let admitted = self.in_flight.fetch_update(Ordering::AcqRel, Ordering::Acquire, |n| {
+            (n < SNAPSHOTS_RECEIVED_MAX as usize).then_some(n + 1)
+        });
         if admitted.is_err() {
             return Err(RangeError::Overloaded {
                 queue: "the incoming snapshot queue".into(),

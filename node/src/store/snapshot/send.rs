@@ -10,7 +10,7 @@ use flotilla_range::message::{SnapshotHeader, SnapshotId};
 use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::keys;
-use flotilla_types::StoreId;
+use flotilla_types::{SNAPSHOTS_SENT_MAX, StoreId};
 
 use crate::lock::lock;
 use crate::ports::Network;
@@ -18,9 +18,6 @@ use crate::store::metrics;
 use crate::store::raftstore::mailbox::Mailbox;
 use crate::store::workers::rate_limiter::RateLimiter;
 
-/// Maximum number of concurrent outgoing transfers. More would share the same rate limit, and each pins an engine
-/// snapshot.
-const OUTGOING_MAX: usize = 4;
 /// A transfer may take this long, plus one second per MiB. A slower one is aborted, because its engine snapshot keeps
 /// obsolete data on disk.
 const TIMEOUT_BASE: Duration = Duration::from_secs(600);
@@ -63,7 +60,7 @@ impl SendManager {
         let id = header.id;
         let mut state = self.state();
         state.threads.retain(|thread| !thread.is_finished());
-        if state.running >= OUTGOING_MAX || self.stopping.load(Ordering::Relaxed) {
+        if state.running >= SNAPSHOTS_SENT_MAX as usize || self.stopping.load(Ordering::Relaxed) {
             drop(state);
             return self.report_result(id, false);
         }
