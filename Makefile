@@ -39,16 +39,21 @@ link = mkdir -p bin && ln -sf $(CARGO_TARGET_DIR)/$(1)/flotilla $(CARGO_TARGET_D
 demo: build
 	@bin/flotilla demo --nodes $(NODES)
 
+# Optimising the workspace's crates fully would take longer than running their tests. Dependencies stay as they are, and
+# are shared with the other targets.
+CRATES := $(patsubst %/Cargo.toml,flotilla-%,$(wildcard */Cargo.toml))
+TEST_PROFILE := --release $(CRATES:%=--config profile.release.package.%.opt-level=1)
+
 # `cargo test` also builds the binaries. Depending on `build` would compile many crates twice, with different features.
 test: packages
-	cargo test --release --workspace
+	cargo test $(TEST_PROFILE) --workspace
 	@$(call link,release)
 	@scripts/e2e/run load --kills 3 --records 6000 --acknowledged 6000
 
 lint: packages
 	cargo fmt --all --check
 	cargo clippy --release --workspace --all-targets -- -D warnings
-	cargo test --release -p flotilla-xtask
+	cargo test $(TEST_PROFILE) -p flotilla-xtask
 
 build: packages
 	cargo build --release -p flotilla-node -p flotilla-bench -p flotilla-sim
