@@ -55,6 +55,11 @@ impl FlushMarks {
         assert!(was_running, "ingest {number} ended but was not running");
     }
 
+    /// Returns the number of the latest change, which may not be complete.
+    pub(crate) fn started(&self) -> u64 {
+        self.state().started
+    }
+
     /// Returns the length of the longest prefix of changes that are complete. A flush that starts now makes them
     /// durable.
     pub(crate) fn done(&self) -> u64 {

@@ -95,6 +95,8 @@ struct Progress {
     marked: u64,
     /// The latest flush mark reported to the raftstore as durable.
     reported: u64,
+    /// The number of the latest change that had started when a flush was last requested.
+    requested: u64,
     /// The number of the latest completed change, and when the flusher first saw it.
     newest: (u64, Instant),
     /// Since when there have been changes that are not known to be durable.
@@ -119,6 +121,7 @@ impl Progress {
         Self {
             marked: 0,
             reported: 0,
+            requested: 0,
             newest: (0, now),
             dirty_since: None,
             purged_at: now,
@@ -171,7 +174,7 @@ impl Flusher {
         let mut progress = Progress::new(Instant::now());
         loop {
             let pause = match self.marks.done() > progress.reported {
-                _ if progress.busy_until.is_some() => BUSY_POLL_INTERVAL,
+                _ if progress.busy_until.is_some() || progress.requested > progress.reported => BUSY_POLL_INTERVAL,
                 true => POLL_INTERVAL,
                 false => IDLE_POLL_INTERVAL,
             };
@@ -193,7 +196,13 @@ impl Flusher {
     }
 
     fn poll(&self, progress: &mut Progress, requested: bool, wake_delay: Duration) -> Result<(), Failure> {
+        if requested {
+            progress.requested = self.marks.started();
+        }
         let done = self.marks.done();
+        // A flush that runs during an ingest covers none of the changes that follow the ingest, so it is repeated when
+        // the ingest has ended. A destroyed replica could otherwise not be replaced until the next flush, minutes later.
+        let is_request_unfinished = progress.reported < progress.requested && progress.requested <= done;
         if done != progress.newest.0 {
             progress.newest = (done, Instant::now());
         }
@@ -202,7 +211,7 @@ impl Flusher {
         } else {
             progress.dirty_since.get_or_insert_with(Instant::now);
         }
-        if progress.is_due(self.log.used_bytes(), Instant::now()) || requested {
+        if progress.is_due(self.log.used_bytes(), Instant::now()) || requested || is_request_unfinished {
             self.flush(progress)?;
         } else if done > progress.marked {
             flush_mark::put(self.engine.as_ref(), self.boot, done)?;
@@ -264,7 +273,38 @@ impl Flusher {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_storage::memory::MemoryEngine;
+    use flotilla_storage::memory_log::MemoryLog;
+    use flotilla_types::StoreId;
+
     use super::*;
+
+    #[test]
+    fn flush_that_is_requested_during_an_ingest_is_repeated_after_it() {
+        let flusher = Flusher {
+            engine: Arc::new(MemoryEngine::new()),
+            log: Arc::new(MemoryLog::default()),
+            write_timer: Arc::default(),
+            mailbox: Arc::new(Mailbox::new(StoreId(1))),
+            marks: Arc::default(),
+            boot: 1,
+            on_failure: OnFailure::default(),
+            metrics: FlushMetrics::new(),
+            requests: requests().1,
+        };
+        let mut progress = Progress::new(Instant::now());
+        let mut poll = |requested| {
+            flusher.poll(&mut progress, requested, Duration::ZERO).unwrap();
+            progress.reported
+        };
+        let ingest = flusher.marks.ingest_begins();
+        flusher.marks.written(1);
+        assert_eq!(poll(true), 0);
+        flusher.marks.ingest_ended(ingest);
+        assert_eq!(poll(false), 2);
+        flusher.marks.written(1);
+        assert_eq!(poll(false), 2, "the request has been satisfied");
+    }
 
     #[test]
     fn flush_is_due_when_writes_stop_or_changes_get_old() {
