@@ -77,7 +77,9 @@ pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(
     let needed = rules.voters() + rules.non_voters();
     if admitted.len() < needed {
         let (total, admitted) = (stores.len(), admitted.len());
-        return Err(if admitted == total {
+        return Err(if needed == 1 {
+            "no node of the cluster is in an allowed locality".to_owned()
+        } else if admitted == total {
             format!("{needed} replicas need {needed} nodes, but the cluster has {total}")
         } else {
             format!("{needed} replicas need {needed} nodes, but the allowed localities have {admitted} of the {total}")
@@ -87,7 +89,9 @@ pub(crate) fn check_satisfiable(rules: &Rules, stores: &[&Location]) -> Result<(
         for Minimum { locality, count } in minimums {
             let nodes = count_in(&admitted, locality);
             if nodes < usize::from(*count) {
-                return Err(format!("{count} {role} must be in {locality}, which has {nodes} allowed nodes"));
+                return Err(format!(
+                    "{count} {role} must be in {locality}, where the number of allowed nodes is {nodes}"
+                ));
             }
         }
     }
@@ -234,7 +238,7 @@ mod tests {
             (Policy { replicas: 0, ..default() }, "choose 1 to 9"),
             (Policy { replicas: 9, non_voters: 1, ..default() }, "10 replicas need 10 nodes"),
             (Policy { replicas: 5, allow: vec![at("dc=a")], ..default() }, "have 3 of the 9"),
-            (Policy { replicas: 5, voters_in: vec![minimum("dc=a", 4)], ..default() }, "which has 3 allowed nodes"),
+            (Policy { replicas: 5, voters_in: vec![minimum("dc=a", 4)], ..default() }, "allowed nodes is 3"),
             (Policy { non_voters_in: vec![minimum("dc=a", 1)], ..default() }, "has 0 non-voters in all"),
             (Policy { voters_in: vec![minimum("dc=a", 2), minimum("dc=b", 2)], ..default() }, "cannot all be met"),
             (Policy { survive: Some(FailureDomain::Region), ..default() }, "span 3 regions"),

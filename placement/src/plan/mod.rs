@@ -107,7 +107,7 @@ impl Obstacle {
             Self::LeaderUnknown => "waiting for the range's leader to report",
             Self::NoQuorum => "the range has no quorum",
             Self::Diverged => "the range's replicas have diverged",
-            Self::NoStore => "no other node can take a replica",
+            Self::NoStore => "too few live nodes that the policy allows",
             Self::VoterUnreachable => "a voter is unreachable",
             Self::WouldWeaken => "every replacement would lower fault tolerance or violate the policy",
             Self::NoLeaderCandidate => "no other voter can take over as leader",

@@ -44,7 +44,7 @@ fn unreachable_store_is_decommissioned_without_waiting() {
 #[test]
 fn decommission_that_lowers_fault_tolerance_needs_force() {
     let cases: [(&[&str], &str, usize); 2] = [
-        (&["dc=a", "dc=b", "dc=c"], "no other node can take a replica", 2),
+        (&["dc=a", "dc=b", "dc=c"], "too few live nodes that the policy allows", 2),
         (&["dc=a", "dc=b", "dc=c", "dc=c"], "every replacement would lower fault tolerance or violate the policy", 3),
     ];
     for (localities, cause, voters_after) in cases {

@@ -37,7 +37,10 @@ fn voters_are_added_in_pairs() {
     scenario.settle();
     assert!(scenario.ranges().all(|range| range.descriptor.replicas.len() == 1));
     let status = scenario.status();
-    assert_eq!((status.ranges.under_replicated, status.blocked[0].cause), (3, "no other node can take a replica"));
+    assert_eq!(
+        (status.ranges.under_replicated, status.blocked[0].cause),
+        (3, "too few live nodes that the policy allows")
+    );
 }
 
 #[test]
