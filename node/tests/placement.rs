@@ -190,3 +190,27 @@ async fn scatter_spreads_new_ranges_before_it_returns() {
     eventually("the range that is read to be the hottest", hottest).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_commands_apply_the_key_size_limit() {
+    let cluster = Cluster::start(1, &[]).await;
+    let (longest, too_long) = ("k".repeat(16_384), "k".repeat(16_385));
+    let ranges = cluster.rows("range ls").await.len();
+    for command in [
+        "range split KEY",
+        "range split --from a --to KEY --count 4",
+        "range scatter --prefix KEY",
+        "policy set --prefix KEY --replicas 1",
+        "policy set --from a --to KEY --replicas 1",
+        "protection add --for 1h --prefix KEY",
+    ] {
+        let failure = cluster.run(&command.replace("KEY", &too_long)).await.expect_err(command);
+        let expected = "key is too large: 16385 bytes, the limit is 16384";
+        assert!(failure.to_string().contains(expected), "{command}: {failure}");
+    }
+    assert_eq!(cluster.rows("range ls").await.len(), ranges, "a rejected command splits nothing");
+    let removed = cluster.run(&format!("policy rm --prefix {too_long}")).await.unwrap();
+    assert_eq!(removed.0, Outcome::Negative, "the limit must not prevent the removal of a policy");
+    cluster.rows(&format!("range split {longest} --scatter")).await;
+    cluster.stop().await;
+}

@@ -121,6 +121,7 @@ impl Admin for AdminService {
     async fn split(&self, request: Request<v1::SplitRequest>) -> RpcResult<v1::SplitResponse> {
         let admitted = self.admission.admit(Method::Admin, request.metadata())?;
         let key = Key::new(request.into_inner().key);
+        self.admission.check_logical_key(&key)?;
         if key <= flotilla_types::keys::META2 || key >= Key::MAX {
             return Err(error_status(
                 Reason::Invalid,
@@ -207,7 +208,7 @@ impl Admin for AdminService {
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> RpcResult<v1::ProtectResponse> {
         let admitted = self.admission.admit(Method::Admin, request.metadata())?;
-        protect::protect(&admitted, request.into_inner()).await.map(Response::new)
+        protect::protect(&self.admission, &admitted, request.into_inner()).await.map(Response::new)
     }
 
     async fn renew_protection(

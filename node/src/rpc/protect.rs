@@ -9,15 +9,20 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan, Protection, RequestId, keys};
 use tonic::Status;
 
-use super::admission::Admitted;
+use super::admission::{Admission, Admitted};
 use super::status::{error_status, kv_status};
 
-pub(super) async fn protect(admitted: &Admitted, request: v1::ProtectRequest) -> Result<v1::ProtectResponse, Status> {
+pub(super) async fn protect(
+    admission: &Admission,
+    admitted: &Admitted,
+    request: v1::ProtectRequest,
+) -> Result<v1::ProtectResponse, Status> {
     let spans: Vec<KeySpan> = if request.spans.is_empty() {
         vec![KeySpan { start: keys::SQL, end: Key::MAX }]
     } else {
         request.spans.into_iter().map(parse_span).collect::<Result<_, _>>()?
     };
+    spans.iter().try_for_each(|span| admission.check_logical_span(span))?;
     let request = ProtectRequest {
         id: admitted.request_id(request.request_id.as_ref())?,
         spans,

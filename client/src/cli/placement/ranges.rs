@@ -85,9 +85,14 @@ pub(crate) async fn split_span(
         ))
     })?;
     let start = Some(&span.start[..]).filter(|start| !start.is_empty());
-    let boundaries = start.into_iter().chain(inner.iter().map(Vec::as_slice)).chain(span.end.as_deref());
+    let mut boundaries: Vec<&[u8]> =
+        start.into_iter().chain(inner.iter().map(Vec::as_slice)).chain(span.end.as_deref()).collect();
+    // Splits cannot be undone. The longest key goes first, so that nothing is split if the node finds a key too large.
+    if let Some(longest) = (0..boundaries.len()).rev().max_by_key(|at| boundaries[*at].len()) {
+        boundaries[..=longest].rotate_right(1);
+    }
     let progress = progress::bar(None, hide_progress);
-    for (done, key) in boundaries.enumerate() {
+    for (done, key) in boundaries.into_iter().enumerate() {
         progress.set_message(counted(done as u64, "split"));
         client.split(&keys::user(key)).await.inspect_err(|_| progress.finish_and_clear())?;
     }

@@ -171,12 +171,31 @@ impl Admission {
 
     /// Checks the size of a client's key and maps it into the user keyspace.
     pub(crate) fn user_key(&self, body: &Bytes) -> Result<Key, Status> {
+        self.check_key_size(body.len())?;
+        Ok(keys::user(body))
+    }
+
+    /// Checks the size of a logical key. As in [`Self::user_key`], the prefix of its keyspace does not count.
+    pub(crate) fn check_logical_key(&self, key: &Key) -> Result<(), Status> {
+        self.check_key_size(body_len(key))
+    }
+
+    /// Checks the sizes of the bounds of a span of logical keys.
+    pub(crate) fn check_logical_span(&self, span: &KeySpan) -> Result<(), Status> {
+        self.check_logical_key(&span.start)?;
+        // A span that includes a maximum-length key may end at that key's immediate successor.
+        let is_successor =
+            body_len(&span.end) == self.config.limits.key_bytes + 1 && span.end.as_bytes().ends_with(&[0]);
+        if is_successor { Ok(()) } else { self.check_logical_key(&span.end) }
+    }
+
+    fn check_key_size(&self, bytes: usize) -> Result<(), Status> {
         let max = self.config.limits.key_bytes;
-        if body.len() > max {
-            let text = format!("key is too large: {} bytes, the limit is {max}", body.len());
+        if bytes > max {
+            let text = format!("key is too large: {bytes} bytes, the limit is {max}");
             return Err(error_status(Reason::TooLarge, &text));
         }
-        Ok(keys::user(body))
+        Ok(())
     }
 
     /// Checks the size of a client's value.
@@ -270,6 +289,11 @@ impl Admission {
             )
         })
     }
+}
+
+/// Returns the length of a logical key without the prefix of its keyspace.
+fn body_len(key: &Key) -> usize {
+    keys::user_body(key).map_or_else(|| key.as_bytes().len().saturating_sub(1), |body| body.len())
 }
 
 /// The slots held by the operations of one `Kv.Stream`. Dropping it releases them all.

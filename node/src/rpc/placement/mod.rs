@@ -59,6 +59,7 @@ impl Placement for PlacementService {
     }
 
     async fn scatter(&self, request: Request<v1::ScatterRequest>) -> RpcResult<v1::ScatterResponse> {
+        self.driver.admission.check_logical_span(&required_span(request.get_ref().span.clone())?)?;
         let local = |on: OnDriver, request: v1::ScatterRequest| async move {
             let ranges = on.handle.scatter(required_span(request.span)?, on.deadline).await.map_err(driver_status)?;
             Ok(v1::ScatterResponse { ranges: ranges as u64 })
@@ -76,6 +77,7 @@ impl Placement for PlacementService {
                 return Err(error_status(Reason::Invalid, "the target is missing: set span or default_policy"));
             }
         };
+        span.iter().try_for_each(|span| self.driver.admission.check_logical_span(span))?;
         let change = PolicyChange::parse(policy, &fields).map_err(|text| error_status(Reason::Invalid, &text))?;
         let (handle, _) = self.driver.local()?;
         let members = handle.members(admitted.deadline).await.map_err(|error| system_status(&error))?;
@@ -92,6 +94,7 @@ impl Placement for PlacementService {
 
     async fn delete_policy(&self, request: Request<v1::DeletePolicyRequest>) -> RpcResult<v1::DeletePolicyResponse> {
         let admitted = self.driver.admission.admit(Method::Admin, request.metadata())?;
+        // The key size limit does not apply: the policy may have been stored under a higher one.
         let span = required_span(request.into_inner().span)?;
         let deleted = policies::remove(&admitted.router, &self.events()?, &span, admitted.deadline).await;
         Ok(Response::new(v1::DeletePolicyResponse { deleted: deleted.map_err(|error| system_status(&error))? }))
