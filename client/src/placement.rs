@@ -29,14 +29,14 @@ impl Client {
     }
 
     /// Spreads the replicas and leaders of the ranges that overlap `span` over the cluster, and waits until that is
-    /// done. Returns the number of ranges.
+    /// done. Returns the number of ranges, and how many of them were skipped because they have no quorum.
     ///
     /// # Errors
     /// `DEADLINE_EXCEEDED` if it takes longer than the client's timeout. The driver then continues. See also [`Error`].
-    pub async fn scatter(&self, span: &KeySpan) -> Result<u64, Error> {
+    pub async fn scatter(&self, span: &KeySpan) -> Result<v1::ScatterResponse, Error> {
         let request = v1::ScatterRequest { span: Some(span.clone().into()) };
         // A repetition would do no harm, but it would move ranges again. One attempt therefore gets the whole timeout.
-        Ok(self.placement(Unsafe, request, |mut stub, r| async move { stub.scatter(r).await }).await?.ranges)
+        self.placement(Unsafe, request, |mut stub, r| async move { stub.scatter(r).await }).await
     }
 
     /// Changes the policy of `span`, or the default policy if that is `None`. Returns the stored policy, and warnings.

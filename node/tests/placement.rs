@@ -214,3 +214,22 @@ async fn admin_commands_apply_the_key_size_limit() {
     cluster.rows(&format!("range split {longest} --scatter")).await;
     cluster.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scatter_reports_the_ranges_without_a_quorum() {
+    let mut cluster = Cluster::start(3, &[]).await;
+    cluster.rows("policy set --prefix one/ --replicas 1 --allow dc=2").await;
+    let is_alone = |range: &Value| {
+        range["start"] == "/user/one/" && range["end"] == "/user/one0" && range["replicas"] == json!(["2"])
+    };
+    eventually("a single replica", || async { cluster.run("range ls").await.ok()?.1.into_iter().find(is_alone) }).await;
+    cluster.rows("placement status --wait").await;
+    cluster.nodes.remove(1).stop().await.unwrap();
+    let sees_the_loss = |status: &Value| status["ready"] == true && status["ranges"]["unavailable"] == 1;
+    cluster.status_when("the range to be unavailable", sees_the_loss).await;
+
+    let (outcome, rows) = cluster.run("range scatter --prefix one/").await.unwrap();
+    assert_eq!((outcome, &rows[0]["ranges"], &rows[0]["skipped"]), (Outcome::Negative, &json!(1), &json!(1)));
+    assert_eq!(cluster.rows("range scatter --prefix two/").await[0]["skipped"], 0);
+    cluster.stop().await;
+}

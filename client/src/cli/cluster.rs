@@ -70,23 +70,24 @@ pub(crate) async fn range(
             let result = client.split(&key).await?;
             if scatter {
                 let right = KeySpan::point(key);
-                client.scatter(&right).await?;
+                let skipped = client.scatter(&right).await?.skipped;
                 list_span(client, &right, 0, output).await?;
-            } else {
-                let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(descriptor_object).collect();
-                list_ranges(&halves, output)?;
+                return Ok(ranges::report_skipped(skipped));
             }
+            let halves: Vec<Value> = [result.left, result.right].iter().flatten().map(descriptor_object).collect();
+            list_ranges(&halves, output)?;
         }
         RangeCommand::Split { key: None, span, count, alphabet, scatter } => {
             let logical = encoding.required_span(&span)?;
             let count = count.ok_or_else(|| Failure::Usage("give a split key or --count".to_owned()))?;
             ranges::split_span(client, &encoding.span(&span)?, count, alphabet, output.json).await?;
-            if scatter {
-                client.scatter(&logical).await?;
-            }
+            let skipped = if scatter { client.scatter(&logical).await?.skipped } else { 0 };
             list_span(client, &logical, 0, output).await?;
+            return Ok(ranges::report_skipped(skipped));
         }
-        RangeCommand::Scatter { span } => ranges::scatter(client, &encoding.required_span(&span)?, output).await?,
+        RangeCommand::Scatter { span } => {
+            return ranges::scatter(client, &encoding.required_span(&span)?, output).await;
+        }
         RangeCommand::Transfer { range, to } => {
             client.transfer_leader(range, to).await?;
             output.result(&json!({ "range": range, "leader": to }), || {

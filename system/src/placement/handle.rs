@@ -1,5 +1,6 @@
 //! The interface through which the rest of a node reaches its placement driver.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -43,6 +44,23 @@ pub enum DriverError {
     /// The system keyspace or the addressing records could not be read.
     #[error(transparent)]
     Record(#[from] SystemError),
+}
+
+/// The result of a scatter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Scattered {
+    /// The number of ranges that overlap the span.
+    pub ranges: usize,
+    /// How many of them the driver skipped, because their live voters are not a quorum.
+    pub skipped: usize,
+}
+
+/// Counts the ranges that overlap `span` and whose live voters are not a quorum.
+fn ranges_without_quorum(cluster: &ClusterSnapshot, span: &KeySpan) -> usize {
+    let live: BTreeSet<_> =
+        cluster.stores.iter().filter(|store| store.state.is_live()).map(|store| store.store).collect();
+    let descriptors = cluster.ranges.iter().map(|range| &range.descriptor).filter(|range| range.span.overlaps(span));
+    descriptors.filter(|range| !range.is_quorum(|replica| live.contains(&replica.store))).count()
 }
 
 /// Reads the driver between two steps. The second argument is the monotonic time.
@@ -144,11 +162,11 @@ impl PlacementHandle {
         self.query_when_ready(deadline, Driver::snapshot).await
     }
 
-    /// Scatters the ranges that overlap `span`, and waits until that has finished. Returns the number of ranges.
+    /// Scatters the ranges that overlap `span`, and waits until that has finished.
     ///
     /// # Errors
     /// See [`DriverError`]. After `NotDriver`, the next driver does not continue the scatter.
-    pub async fn scatter(&self, span: KeySpan, deadline: Duration) -> Result<usize, DriverError> {
+    pub async fn scatter(&self, span: KeySpan, deadline: Duration) -> Result<Scattered, DriverError> {
         self.query_when_ready(deadline, |_| ()).await?;
         let descriptors = self.router.ranges(&span, deadline).await.map_err(SystemError::from)?;
         let ranges = descriptors.len();
@@ -168,7 +186,9 @@ impl PlacementHandle {
                 Err(error) => return Err(error),
             }
         }
-        Ok(ranges)
+        let skipped = ranges_without_quorum(&self.snapshot(deadline).await?, &span);
+        // The driver may have split ranges meanwhile.
+        Ok(Scattered { ranges, skipped: skipped.min(ranges) })
     }
 
     async fn query_when_ready<T: Send + 'static>(

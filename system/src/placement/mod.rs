@@ -29,7 +29,7 @@ use flotilla_placement::Notice;
 use flotilla_types::{Locality, RangeDescriptor, ReportCursor, StoreId, StoreReport, Term};
 use futures::future::{BoxFuture, Either, select};
 
-pub use self::handle::{DriverError, PlacementHandle};
+pub use self::handle::{DriverError, PlacementHandle, Scattered};
 pub use self::runner::Runner;
 
 /// What a [`Runner`] needs from its node. The runner applies its own timeouts, by dropping the futures.

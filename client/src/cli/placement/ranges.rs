@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use super::split_keys::split_keys;
 use super::{key_span, whole};
 use crate::cli::args::Alphabet;
-use crate::cli::failure::Failure;
-use crate::cli::output::{Output, counted, size};
+use crate::cli::failure::{Failure, Outcome};
+use crate::cli::output::{Output, counted, print_stderr, size};
 use crate::cli::progress;
 use crate::{Client, Span};
 
@@ -64,11 +64,25 @@ const fn finding(finding: SplitFinding) -> Option<(&'static str, &'static str)> 
     })
 }
 
-pub(crate) async fn scatter(client: &Client, span: &KeySpan, output: &mut Output<'_>) -> Result<(), Failure> {
-    let ranges = client.scatter(span).await?;
-    output.result(&json!({ "span": span.to_string(), "ranges": ranges }), || {
-        format!("scattered {}", counted(ranges, "range"))
-    })
+pub(crate) async fn scatter(client: &Client, span: &KeySpan, output: &mut Output<'_>) -> Result<Outcome, Failure> {
+    let v1::ScatterResponse { ranges, skipped } = client.scatter(span).await?;
+    output.result(&json!({ "span": span.to_string(), "ranges": ranges, "skipped": skipped }), || match skipped {
+        0 => format!("scattered {}", counted(ranges, "range")),
+        _ => format!("scattered {} of {}", ranges.saturating_sub(skipped), counted(ranges, "range")),
+    })?;
+    Ok(report_skipped(skipped))
+}
+
+/// Warns if a scatter skipped ranges, and returns the outcome of the command.
+pub(crate) fn report_skipped(skipped: u64) -> Outcome {
+    if skipped == 0 {
+        return Outcome::Done;
+    }
+    let ranges = counted(skipped, "range");
+    print_stderr(&format!(
+        "warning: {ranges} without a quorum could not be scattered; see `flotilla placement status`"
+    ));
+    Outcome::Negative
 }
 
 /// Splits at both ends of `span`, and at the keys that divide it into `count` parts.

@@ -61,8 +61,8 @@ impl Placement for PlacementService {
     async fn scatter(&self, request: Request<v1::ScatterRequest>) -> RpcResult<v1::ScatterResponse> {
         self.driver.admission.check_logical_span(&required_span(request.get_ref().span.clone())?)?;
         let local = |on: OnDriver, request: v1::ScatterRequest| async move {
-            let ranges = on.handle.scatter(required_span(request.span)?, on.deadline).await.map_err(driver_status)?;
-            Ok(v1::ScatterResponse { ranges: ranges as u64 })
+            let done = on.handle.scatter(required_span(request.span)?, on.deadline).await.map_err(driver_status)?;
+            Ok(v1::ScatterResponse { ranges: done.ranges as u64, skipped: done.skipped as u64 })
         };
         self.driver.run(request, local, |channel, r| async move { self.client(channel).scatter(r).await }).await
     }
