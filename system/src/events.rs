@@ -34,6 +34,36 @@ const MESSAGE_BYTES_MAX: usize = 2048;
 const BATCH_PAUSE: Duration = Duration::from_millis(200);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The kinds of event that this version records. docs/guides/operations.md lists them too.
+const KINDS: &[&str] = &[
+    "job.adopted",
+    "job.cancelled",
+    "job.cancelling",
+    "job.created",
+    "job.failed",
+    "job.paused",
+    "job.pending",
+    "job.running",
+    "job.succeeded",
+    "node.decommissioning",
+    "node.draining",
+    "node.joined",
+    "node.recommissioned",
+    "node.removed",
+    "node.started",
+    "node.state_changed",
+    "policy.removed",
+    "policy.satisfiability_changed",
+    "policy.set",
+    "range.leader_transferred",
+    "range.operator_failed",
+    "range.replicas_changed",
+    "range.split",
+    "range.unsplittable",
+    "replica.quarantined",
+    "setting.changed",
+];
+
 /// Something that happened in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -91,12 +121,27 @@ pub struct EventFilter {
 impl EventFilter {
     /// Checks every field except `since`, which limits the scanned span instead.
     fn matches(&self, event: &Event) -> bool {
-        let is_kind = |kind| event.kind.strip_prefix(kind).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-        self.kind.as_deref().is_none_or(is_kind)
+        self.kind.as_deref().is_none_or(|wanted| selects(wanted, &event.kind))
             && self.range.is_none_or(|range| event.range == Some(range))
             && self.node.is_none_or(|node| event.node == node || event.store == Some(node.into()))
             && self.job.is_none_or(|job| event.job == Some(job))
     }
+}
+
+/// Returns whether `wanted` is `kind` or its group.
+fn selects(wanted: &str, kind: &str) -> bool {
+    kind.strip_prefix(wanted).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+}
+
+/// Checks that `wanted` selects at least one of the known kinds.
+fn check_kind(wanted: &str) -> Result<(), SystemError> {
+    if KINDS.iter().any(|kind| selects(wanted, kind)) {
+        return Ok(());
+    }
+    let known = KINDS.join(", ");
+    Err(SystemError::Invalid(format!(
+        "unknown event kind '{wanted}': expected one of these, or the part before its dot: {known}"
+    )))
 }
 
 /// One node's handle for adding events. Cloning is cheap.
@@ -204,7 +249,8 @@ fn first_key_within(router: &Router, age: Duration) -> Key {
 /// Returns the newest `limit` events that match `filter`, oldest first.
 ///
 /// # Errors
-/// Fails if the system range is unavailable or a record is corrupt.
+/// Returns `Invalid` if the filter's kind is unknown and no event matches. Also fails if the system range is
+/// unavailable or a record is corrupt.
 pub async fn list(
     router: &Router,
     filter: &EventFilter,
@@ -224,6 +270,10 @@ pub async fn list(
         Ok(ControlFlow::Continue(()))
     };
     records::visit(router, span, Order::Descending, deadline, collect).await?;
+    // Checked last, because another version may have recorded kinds that this one does not know.
+    if events.is_empty() {
+        filter.kind.as_deref().map_or(Ok(()), check_kind)?;
+    }
     events.reverse();
     Ok(events)
 }
@@ -269,5 +319,11 @@ mod tests {
         let event = Event { node: NodeId(1), ..Event::new("node.joined", "").with_store(StoreId(2)) };
         let matches = |node| EventFilter { node: Some(NodeId(node)), ..EventFilter::default() }.matches(&event);
         assert_eq!([1, 2, 3].map(matches), [true, true, false]);
+    }
+
+    #[test]
+    fn only_known_kinds_and_their_groups_are_accepted() {
+        let accepted = ["job.failed", "job", "job.fail", "nope", ""].map(|kind| check_kind(kind).is_ok());
+        assert_eq!(accepted, [true, true, false, false, false]);
     }
 }

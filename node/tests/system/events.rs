@@ -19,38 +19,40 @@ async fn events_are_ordered_filtered_and_trimmed() {
     eventually("node 2 to have joined and started", async || list("node", about_second.clone()).await.len() == 2).await;
 
     let rolled_back = records::transact(&system.router, deadline(system), |txn| async move {
-        system.events.append(&txn, Event::new("test.event", "rolled back")).await?;
+        system.events.append(&txn, Event::new("replica.quarantined", "rolled back")).await?;
         Err::<(), _>(SystemError::Rejected("no".to_owned()))
     });
     rolled_back.await.unwrap_err();
     // Long messages, so that a listing needs several chunks.
     let messages: Vec<_> = (0..300).map(|n| format!("{n:01500}")).collect();
     for (message, range) in messages.iter().zip(1000..) {
-        system.events.record(Event::new("test.event", message).with_range(RangeId(range)));
+        system.events.record(Event::new("replica.quarantined", message).with_range(RangeId(range)));
     }
-    eventually("all events", async || list("test", all.clone()).await.len() >= 300).await;
-    assert!(list("test", all.clone()).await == messages);
-    assert!(list("test", EventsRequest { events_max: 2, ..all.clone() }).await == messages[298..]);
-    assert!(list("test", EventsRequest { range_id: Some(1007), ..all.clone() }).await == messages[7..8]);
-    assert!(list("test", EventsRequest { since_ms: Some(3_600_000), ..all.clone() }).await == messages);
+    eventually("all events", async || list("replica", all.clone()).await.len() >= 300).await;
+    assert!(list("replica", all.clone()).await == messages);
+    assert!(list("replica", EventsRequest { events_max: 2, ..all.clone() }).await == messages[298..]);
+    assert!(list("replica", EventsRequest { range_id: Some(1007), ..all.clone() }).await == messages[7..8]);
+    assert!(list("replica", EventsRequest { since_ms: Some(3_600_000), ..all.clone() }).await == messages);
     eventually("no new event", async || {
-        list("test", EventsRequest { since_ms: Some(1), ..all.clone() }).await.is_empty()
+        list("replica", EventsRequest { since_ms: Some(1), ..all.clone() }).await.is_empty()
     })
     .await;
 
     client.set_setting("events.max_count", "100").await.unwrap();
-    eventually("trimming by count", async || list("test", all.clone()).await.len() < 100).await;
-    let kept = list("test", all.clone()).await;
+    eventually("trimming by count", async || list("replica", all.clone()).await.len() < 100).await;
+    let kept = list("replica", all.clone()).await;
     assert!(kept.len() > 50 && messages.ends_with(&kept), "{} events were kept", kept.len());
     let (_, printed) = flotilla(&first.node, "events --kind setting --json").await;
     assert!(printed.contains("events.max_count changed from 20000 to 100"), "{printed}");
+    let (code, printed) = flotilla(&first.node, "events --kind nope").await;
+    assert!(code != 0 && printed.contains("unknown event kind 'nope'") && printed.contains("job.failed"), "{printed}");
 
     // Trimming runs after every change of a setting, and otherwise only every few minutes.
     let mut retentions = ["1s", "2s"].into_iter().cycle();
     eventually("trimming by age", async || {
         client.set_setting("events.retention", retentions.next().unwrap()).await.unwrap();
         tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-        list("test", all.clone()).await.is_empty()
+        list("replica", all.clone()).await.is_empty()
     })
     .await;
     stop([first, second]).await;
