@@ -100,7 +100,8 @@ impl Key {
 }
 
 impl fmt::Display for Key {
-    /// Prints the keyspace by name and escapes unprintable bytes as `\xNN`. The extreme keys print as `Min` and `Max`.
+    /// Prints the keyspace by name and escapes unprintable bytes as `\xNN`. The extreme keys print as `Min` and `Max`,
+    /// and the end of [`keys::user_span`] as `UserMax`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::MIN {
             return f.write_str("Min");
@@ -113,6 +114,7 @@ impl fmt::Display for Key {
             (Keyspace::Meta2, [0x02, body @ ..]) => ("/meta2/", body),
             (Keyspace::System, [0x03, body @ ..]) => ("/system/", body),
             (Keyspace::Sql, [0x08, body @ ..]) => ("/sql/", body),
+            (Keyspace::User, [0x10, 0, 0, 0, 1]) => return f.write_str("UserMax"),
             (Keyspace::User, [0x10, 0, 0, 0, 0, body @ ..]) => ("/user/", body),
             (_, all) => ("", all),
         };
@@ -325,5 +327,10 @@ mod tests {
         assert!(span(b"a", b"c").overlaps(&span(b"b", b"d")));
         assert_eq!(span(b"a", b"c").intersection(&span(b"b", b"d")), Some(span(b"b", b"c")));
         assert!(KeySpan::new(keys::user(b"b"), keys::user(b"b")).is_err());
+    }
+
+    #[test]
+    fn the_end_of_the_user_keyspace_prints_by_name() {
+        assert_eq!(keys::user_span().to_string(), "[/user/, UserMax)");
     }
 }
