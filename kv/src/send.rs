@@ -234,6 +234,18 @@ fn duplicate_may_contradict(command: &Command, reply: &Reply) -> bool {
     }
 }
 
+/// Describes the error that `store` responded with, for a caller whose request fails because of it.
+fn describe(error: &RangeError, store: StoreId) -> String {
+    match error {
+        // The error's own text would refer the caller to the store that has just rejected the request.
+        RangeError::NotLeaseholder { range, leader, .. } if *leader == Some(store) => format!(
+            "the leader of {range} is on {store} but has no valid lease, probably because it cannot reach a quorum of \
+             the replicas; see `flotilla node ls`"
+        ),
+        _ => error.to_string(),
+    }
+}
+
 /// Returns whether a command has no effects, so that a lost response does not make it ambiguous.
 fn only_reads(command: &Command) -> bool {
     match command {
@@ -416,7 +428,7 @@ impl Router {
             }
         };
         shared.replicas.record_response(range, store);
-        let unavailable = KvError::Unavailable { range: Some(range), message: error.to_string() };
+        let unavailable = KvError::Unavailable { range: Some(range), message: describe(&error, store) };
         if !matches!(error, RangeError::RangeUnavailable { .. }) {
             attempts.unavailable_since = None;
         }
@@ -551,5 +563,13 @@ mod tests {
         let delete = step(TxnOp::DeleteRange { span: KeySpan::ALL, keys_max: 9 });
         let deleted = Reply::Txn { result: TxnOpResult::Deleted { keys: Vec::new(), resume: None }, locked: None };
         assert!(duplicate_may_contradict(&delete, &deleted), "a split may have narrowed the retried span");
+    }
+
+    #[test]
+    fn a_leader_without_a_lease_is_not_described_as_a_redirect() {
+        let (range, term) = (flotilla_types::RangeId(3), flotilla_types::Term(1));
+        let error = RangeError::NotLeaseholder { range, leader: Some(StoreId(1)), term };
+        assert!(describe(&error, StoreId(1)).starts_with("the leader of r3 is on s1 but has no valid lease"));
+        assert_eq!(describe(&error, StoreId(2)), "not the leaseholder of r3; the leader is on s1");
     }
 }
