@@ -334,7 +334,9 @@ impl JoinHandler for Cluster {
         // If the registry is empty, this node bootstrapped the cluster and has not registered yet. Register it first,
         // so that the joining node does not get its store ID.
         let local = (self.local.uuid, &self.local.contact);
+        let mut is_new = false;
         let register = |registry: &mut Registry| {
+            is_new |= registry.members.iter().all(|member| member.uuid != uuid);
             if registry.members.is_empty() {
                 registry.register(local.0, local.1);
             }
@@ -345,7 +347,7 @@ impl JoinHandler for Cluster {
             .map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
         // A node repeats its request if the response was lost.
-        if self.peers.directory.contact(store).is_none() {
+        if is_new {
             let message = format!("node {} joined the cluster from {}", store.0, contact.peer_address);
             self.system.events.record(Event::new("node.joined", message).with_store(store));
         }

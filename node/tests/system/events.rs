@@ -16,7 +16,9 @@ async fn events_are_ordered_filtered_and_trimmed() {
     };
     let all = EventsRequest { events_max: 5000, ..EventsRequest::default() };
     let about_second = EventsRequest { node_id: Some(2), ..all.clone() };
-    eventually("node 2 to have joined and started", async || list("node", about_second.clone()).await.len() == 2).await;
+    for kind in ["node.joined", "node.started"] {
+        eventually(kind, async || list(kind, about_second.clone()).await.len() == 1).await;
+    }
 
     let rolled_back = records::transact(&system.router, deadline(system), |txn| async move {
         system.events.append(&txn, Event::new("replica.quarantined", "rolled back")).await?;
