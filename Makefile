@@ -39,10 +39,15 @@ link = mkdir -p bin && ln -sf $(CARGO_TARGET_DIR)/$(1)/flotilla $(CARGO_TARGET_D
 demo: build
 	@bin/flotilla demo --nodes $(NODES)
 
-# Optimising the workspace's crates fully would take longer than running their tests. Dependencies stay as they are, and
-# are shared with the other targets.
-CRATES := $(patsubst %/Cargo.toml,flotilla-%,$(wildcard */Cargo.toml))
-TEST_PROFILE := --release $(CRATES:%=--config profile.release.package.%.opt-level=1)
+# Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
+# need some optimisation. Dependencies stay as they are, and are shared with the other targets.
+CRATES := $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml))
+IO_CRATES := node client bench proto
+opt-level = $(2:%=--config profile.release.package.flotilla-%.opt-level=$(1))
+TEST_PROFILE := --release $(call opt-level,0,$(IO_CRATES)) $(call opt-level,1,$(filter-out $(IO_CRATES),$(CRATES)))
+
+# Tests of real clusters mostly wait for timers, so even a small machine runs four at a time.
+test: export RUST_TEST_THREADS ?= $(shell cores=$$(nproc); echo $$((cores > 4 ? cores : 4)))
 
 # `cargo test` also builds the binaries. Depending on `build` would compile many crates twice, with different features.
 test: packages
