@@ -29,7 +29,7 @@ impl Client {
     }
 
     /// Spreads the replicas and leaders of the ranges that overlap `span` over the cluster, and waits until that is
-    /// done. Returns the number of ranges, and how many of them were skipped because they have no quorum.
+    /// done. Returns the number of ranges, and how many of them were unavailable or could not be moved.
     ///
     /// # Errors
     /// `DEADLINE_EXCEEDED` if it takes longer than the client's timeout. The driver then continues. See also [`Error`].

@@ -140,6 +140,13 @@ impl Driver {
         inspect::hot_ranges(&self.view, limit)
     }
 
+    /// Returns the number of ranges in `span` that their latest scatter skipped, because they were unavailable or their
+    /// operators kept failing.
+    #[must_use]
+    pub fn skipped_by_scatter(&self, span: &KeySpan) -> usize {
+        self.scheduler.scatter.skipped().filter(|slot| self.view.range(*slot).descriptor.span.overlaps(span)).count()
+    }
+
     /// Returns the number of ranges in `span` that are still being scattered.
     #[must_use]
     pub fn scattering(&self, span: &KeySpan) -> usize {

@@ -37,7 +37,7 @@ pub(crate) fn diagnose(view: &View, range: &Range) -> Diagnosis {
     let non_voters_violate =
         rules.non_voters() > 0 && rules.non_voter_fit(&voter_locations, &learner_locations).violations > 0;
     let problems = Problems {
-        unavailable: !view.has_quorum(range) || range.details().is_diverged,
+        unavailable: !view.is_available(range),
         under_replicated: working(&voters) < rules.voters() || working(&learners) < rules.non_voters(),
         over_replicated: voters.len() > rules.voters(),
         violating: fit.violates_policy() || non_voters_violate || leader::violates_pins(view, range),

@@ -46,10 +46,9 @@ impl Context<'_> {
         details.intent.is_none()
             && details.initializing.is_empty()
             && details.unhealthy.is_empty()
-            && !details.is_diverged
             && !range.descriptor.is_joint()
             && self.view.live_leader(range).is_some()
-            && self.view.has_quorum(range)
+            && self.view.is_available(range)
             && Aspect::ALL.into_iter().all(|aspect| !self.history.is_backing_off(slot, aspect, self.now))
     }
 }

@@ -3,7 +3,7 @@
 //! Balancing alone does not do that: it only needs the totals of the stores to be even, and may leave all the new
 //! ranges on the stores of the range from which they were split.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_types::StoreId;
 
@@ -22,6 +22,8 @@ const FAILURES_MAX: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct Scatter {
     destinations: BTreeMap<Slot, Destination>,
+    /// The ranges that their latest scatter skipped, because they were unavailable or their operators kept failing.
+    skipped: BTreeSet<Slot>,
 }
 
 #[derive(Debug)]
@@ -38,6 +40,10 @@ impl Scatter {
 
     pub(crate) fn slots(&self) -> impl Iterator<Item = Slot> {
         self.destinations.keys().copied()
+    }
+
+    pub(crate) fn skipped(&self) -> impl Iterator<Item = Slot> {
+        self.skipped.iter().copied()
     }
 
     /// Assigns each range the stores that have received the fewest of these ranges so far, among those that fit its
@@ -77,17 +83,20 @@ impl Scatter {
                 leaders.add(leader, 1);
                 datacenters.add(datacenter(leader), 1);
             }
+            self.skipped.remove(slot);
             self.destinations.insert(*slot, Destination { moves, leader });
         }
     }
 
-    /// Plans the range's next operator. Returns `None` and forgets the range once it has arrived, or cannot.
+    /// Plans the range's next operator. Returns `None` once the range has been scattered or skipped.
     pub(crate) fn plan(&mut self, cx: &Context<'_>, slot: Slot) -> Option<Result<Plan, Obstacle>> {
         let range = cx.view.range(slot);
-        let is_hopeless =
-            cx.history.failures(slot, Aspect::of(Reason::Scatter)) >= FAILURES_MAX || !cx.view.has_quorum(range);
-        let step = self.destinations.get(&slot).filter(|_| !is_hopeless).and_then(|to| to.next_step(cx, range));
-        let Some(step) = step else {
+        if cx.history.failures(slot, Aspect::of(Reason::Scatter)) >= FAILURES_MAX || !cx.view.is_available(range) {
+            self.destinations.remove(&slot);
+            self.skipped.insert(slot);
+            return None;
+        }
+        let Some(step) = self.destinations.get(&slot).and_then(|to| to.next_step(cx, range)) else {
             self.destinations.remove(&slot);
             return None;
         };

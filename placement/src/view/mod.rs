@@ -88,6 +88,11 @@ impl View {
         range.descriptor.is_quorum(|replica| self.is_live(replica.store) && !range.is_unhealthy_on(replica.store))
     }
 
+    /// Returns whether the range can serve requests: it has a quorum, and its replicas have not diverged.
+    pub(crate) fn is_available(&self, range: &Range) -> bool {
+        self.has_quorum(range) && !range.details().is_diverged
+    }
+
     /// Iterates over the ranges in `set` that have the given policy, or over all of them. `random` selects the first.
     pub(crate) fn sample<'a>(
         &'a self,

@@ -98,3 +98,17 @@ fn scatter_spreads_the_given_ranges() {
     assert_eq!(spread(|range, store| range.descriptor.on_store(store).is_some()), 0.0);
     assert!(spread(|range, store| range.leader == store) <= 0.5);
 }
+
+#[test]
+fn scatter_counts_the_ranges_that_it_skips() {
+    let mut scenario = Scenario::balanced(&three_datacenters(3), 18);
+    for diverged in [5, 0] {
+        scenario.edit_ranges(|position, range| range.is_diverged = position < diverged);
+        scenario.run(Duration::from_secs(5));
+        let descriptors = scenario.ranges().map(|range| range.descriptor.clone()).collect();
+        scenario.cluster.send(Event::Scatter(descriptors));
+        scenario.run(minutes(1));
+        let driver = scenario.cluster.driver();
+        assert_eq!((driver.scattering(&KeySpan::ALL), driver.skipped_by_scatter(&KeySpan::ALL)), (0, diverged));
+    }
+}

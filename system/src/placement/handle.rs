@@ -1,6 +1,5 @@
 //! The interface through which the rest of a node reaches its placement driver.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -51,16 +50,8 @@ pub enum DriverError {
 pub struct Scattered {
     /// The number of ranges that overlap the span.
     pub ranges: usize,
-    /// How many of them the driver skipped, because their live voters are not a quorum.
+    /// How many of them the driver skipped, because they are unavailable or their moves kept failing.
     pub skipped: usize,
-}
-
-/// Counts the ranges that overlap `span` and whose live voters are not a quorum.
-fn ranges_without_quorum(cluster: &ClusterSnapshot, span: &KeySpan) -> usize {
-    let live: BTreeSet<_> =
-        cluster.stores.iter().filter(|store| store.state.is_live()).map(|store| store.store).collect();
-    let descriptors = cluster.ranges.iter().map(|range| &range.descriptor).filter(|range| range.span.overlaps(span));
-    descriptors.filter(|range| !range.is_quorum(|replica| live.contains(&replica.store))).count()
 }
 
 /// Reads the driver between two steps. The second argument is the monotonic time.
@@ -186,9 +177,8 @@ impl PlacementHandle {
                 Err(error) => return Err(error),
             }
         }
-        let skipped = ranges_without_quorum(&self.snapshot(deadline).await?, &span);
-        // The driver may have split ranges meanwhile.
-        Ok(Scattered { ranges, skipped: skipped.min(ranges) })
+        let skipped = self.query_when_ready(deadline, move |driver| driver.skipped_by_scatter(&span)).await?;
+        Ok(Scattered { ranges, skipped })
     }
 
     async fn query_when_ready<T: Send + 'static>(

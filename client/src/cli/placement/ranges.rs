@@ -79,9 +79,7 @@ pub(crate) fn report_skipped(skipped: u64) -> Outcome {
         return Outcome::Done;
     }
     let ranges = counted(skipped, "range");
-    print_stderr(&format!(
-        "warning: {ranges} without a quorum could not be scattered; see `flotilla placement status`"
-    ));
+    print_stderr(&format!("warning: {ranges} could not be scattered; see `flotilla placement status`"));
     Outcome::Negative
 }
 
