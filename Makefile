@@ -43,6 +43,7 @@ demo: build
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
 CRATES := $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml))
 IO_CRATES := node client bench proto
+# Expands to the options that set the optimisation level $(1) for the crates $(2).
 opt-level = $(2:%=--config profile.release.package.flotilla-%.opt-level=$(1))
 TEST_PROFILE := --release $(call opt-level,0,$(IO_CRATES)) $(call opt-level,1,$(filter-out $(IO_CRATES),$(CRATES)))
 

@@ -2,7 +2,7 @@
 //!
 //! It prints each failed seed with a replay command, then the event counters of all seeds, then a `result key=value
 //! ...` line. The exit status is nonzero if any seed failed, or if a run of many seeds has no automatic split, replica
-//! move, leader transfer, successor change or driver failover. The library crate documents the simulator itself.
+//! move, leader transfer, successor change or driver failover. `lib.rs` describes how the simulator works.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
