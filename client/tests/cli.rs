@@ -61,10 +61,19 @@ async fn errors_exit_with_status_2_and_rejections_have_hints() {
         let failure = flotilla(&cluster, line).await.outcome.unwrap_err();
         assert_eq!(failure.status(), 2, "{failure}");
     }
-    cluster.inject([Fault::Reject(Reason::AlreadyInitialized)]);
-    let failure = flotilla(&cluster, &["init"]).await.outcome.unwrap_err();
+    cluster.inject([Fault::Reject(Reason::DiskFull)]);
+    let failure = flotilla(&cluster, &["kv", "put", "a", "1"]).await.outcome.unwrap_err();
     assert_eq!(failure.status(), 2, "status 1 is reserved for negative results");
-    assert!(failure.hint().unwrap().contains("flotilla status"));
+    assert!(failure.hint().unwrap().contains("disk space"));
+}
+
+#[tokio::test]
+async fn repeated_init_succeeds_but_failed_init_does_not() {
+    let cluster = Cluster::start(1).await;
+    cluster.inject([Fault::Reject(Reason::AlreadyInitialized)]);
+    assert_eq!(done(&flotilla(&cluster, &["init"]).await), "the cluster is already initialized\n");
+    cluster.inject([Fault::Reject(Reason::Invalid)]);
+    assert_eq!(flotilla(&cluster, &["init"]).await.outcome.unwrap_err().status(), 2);
 }
 
 #[tokio::test]

@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 
 use super::args::{DebugCommand, Encoding, RangeCommand};
 use super::failure::{Failure, Outcome};
-use super::output::{Output, counted};
+use super::output::{Output, counted, print_stderr};
 use super::placement::ranges;
-use crate::{Client, Error};
+use crate::{Client, Error, Reason};
 
 pub(crate) async fn init(
     client: &Client,
@@ -18,9 +18,18 @@ pub(crate) async fn init(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     let settings: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let id = cluster_id(&client.init_with(&settings).await?)?
-        .ok_or(Error::BadResponse { message: "the cluster id is missing" })?;
-    output.result(&json!({ "cluster_id": id }), || format!("initialized cluster {id}"))?;
+    let id = match client.init_with(&settings).await {
+        // An orchestrator may run the command several times, and must be able to tell that from a failure.
+        Err(error) if error.reason() == Some(Reason::AlreadyInitialized) => {
+            if !settings.is_empty() {
+                print_stderr("warning: --set applies only to a new cluster; use `flotilla settings set`");
+            }
+            output.result(&json!({ "created": false }), || "the cluster is already initialized".to_owned())?;
+            return Ok(Outcome::Done);
+        }
+        result => cluster_id(&result?)?.ok_or(Error::BadResponse { message: "the cluster id is missing" })?,
+    };
+    output.result(&json!({ "created": true, "cluster_id": id }), || format!("initialized cluster {id}"))?;
     Ok(Outcome::Done)
 }
 

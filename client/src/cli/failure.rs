@@ -73,7 +73,6 @@ impl Failure {
                 Reason::NotInitialized => {
                     Some("initialize the cluster by running `flotilla init` once, against one node")
                 }
-                Reason::AlreadyInitialized => Some("the cluster is already initialized; see `flotilla status`"),
                 Reason::RangeUnavailable => {
                     Some("a range needs a majority of its replicas; check with `flotilla node ls` which nodes are live")
                 }
