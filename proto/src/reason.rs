@@ -72,6 +72,10 @@ reasons! {
     Overloaded = "OVERLOADED", ResourceExhausted;
     /// The disk is nearly full. Writes that add data are rejected; deletes and reads still succeed.
     DiskFull = "DISK_FULL", ResourceExhausted;
+    /// The request has no valid client certificate or token, or a login failed.
+    Unauthenticated = "UNAUTHENTICATED", Unauthenticated;
+    /// The user lacks a grant or a role that the request needs. The message says which.
+    PermissionDenied = "PERMISSION_DENIED", PermissionDenied;
     /// The request is invalid. A retry will fail in the same way.
     Invalid = "INVALID", InvalidArgument;
     /// A key, value or request exceeds its size limit.

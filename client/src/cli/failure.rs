@@ -79,6 +79,9 @@ impl Failure {
                 Reason::DriverUnavailable => {
                     Some("the driver needs a majority of the system range; see `flotilla node ls` for live nodes")
                 }
+                Reason::Unauthenticated => {
+                    Some("check --user, and that user's certificate in --certs-dir or password in --password-file")
+                }
                 Reason::PolicyRejected => Some("see `flotilla node ls` and `flotilla policy ls`"),
                 Reason::DeadlineExceeded | Reason::Overloaded => Some("retry, or increase --timeout"),
                 Reason::RangeChanged => Some("check the range's current state with `flotilla range ls`, then retry"),
@@ -100,6 +103,10 @@ impl Failure {
     #[must_use]
     pub const fn status(&self) -> u8 {
         match self {
+            Self::Cluster(crate::Error::Rejected {
+                reason: Reason::Unauthenticated | Reason::PermissionDenied,
+                ..
+            }) => 3,
             Self::Usage(_) | Self::Cluster(_) | Self::File { .. } | Self::Stopped(_) => 2,
             Self::Closed => 0,
             Self::Data(_) => 1,

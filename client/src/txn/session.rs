@@ -178,7 +178,7 @@ impl Session {
         let error = Failure::from_status(&status(&failure), &self.node.address).error;
         match error.reason() {
             // These errors leave the transaction unchanged.
-            Some(Reason::Locked | Reason::Invalid) => {}
+            Some(Reason::Locked | Reason::Invalid | Reason::PermissionDenied) => {}
             // The caller ignored an earlier failure, which already determined `retryable`.
             Some(Reason::TxnFailed) => {}
             reason => self.retryable = reason.is_some_and(is_retryable),
