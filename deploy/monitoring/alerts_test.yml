@@ -1,0 +1,532 @@
+# Unit tests of alerts.yml: promtool test rules deploy/monitoring/alerts_test.yml
+#
+# Each test is named after its alert. Its series are healthy at first, and no alert may fire then. Next they show the
+# fault, and the query must return exactly the listed alerts.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+
+tests:
+  - name: FlotillaNodeDown
+    interval: 1m
+    input_series:
+      - series: up{job="flotilla", instance="a"}
+        values: 1x60 0x30
+    promql_expr_test:
+      - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaNodeDown", instance="a"}', value: 1}
+
+  - name: FlotillaGatewayDown
+    interval: 1m
+    input_series:
+      - series: up{job="flotilla-gateway", instance="a"}
+        values: 1x60 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaGatewayDown", instance="a"}', value: 1}
+
+  - name: FlotillaNotReady
+    interval: 1m
+    input_series:
+      - series: flotilla_ready{job="flotilla", instance="a"}
+        values: 1x60 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaNotReady", instance="a"}', value: 1}
+
+  - name: FlotillaFrequentRestarts
+    interval: 1m
+    input_series:
+      - series: process_start_time_seconds{job="flotilla", instance="a"}
+        values: 1x50 2x30 3 4 5x10
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaFrequentRestarts", instance="a"}', value: 1}
+
+  - name: FlotillaPeersUnreachable
+    interval: 1m
+    input_series:
+      - series: flotilla_peers_unreachable{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaPeersUnreachable"}', value: 1}
+
+  - name: FlotillaClockOffset
+    interval: 1m
+    input_series:
+      - series: flotilla_peer_clock_offset_seconds{job="flotilla", instance="a", peer="2"}
+        values: -0.2x60 0.15x30
+      - series: flotilla_peer_frames_received_total{job="flotilla", instance="a", peer="2"}
+        values: 0+60x60 3660+60x30
+      - series: flotilla_peer_clock_offset_seconds{job="flotilla", instance="a", peer="3"}
+        values: 0.2x60 0.2x30
+      - series: flotilla_peer_frames_received_total{job="flotilla", instance="a", peer="3"}
+        values: 0+0x60 0+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaClockOffset", instance="a"}', value: 1}
+
+  - name: FlotillaStoreSuspended
+    interval: 1m
+    input_series:
+      - series: flotilla_store_suspended{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaStoreSuspended", instance="a"}', value: 1}
+
+  - name: FlotillaUpgradeNotFinalized
+    interval: 5m
+    input_series:
+      - series: flotilla_binary_version{job="flotilla", instance="a"}
+        values: 2x650
+      - series: flotilla_binary_version{job="flotilla", instance="b"}
+        values: 1x320 2x330
+      - series: flotilla_cluster_version{job="flotilla", instance="a"}
+        values: 1x650
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 26h
+        exp_samples: []
+      - expr: *firing
+        eval_time: 52h
+        exp_samples:
+          - {labels: '{alertname="FlotillaUpgradeNotFinalized"}', value: 1}
+
+  - name: FlotillaRangesUnavailable
+    interval: 1m
+    input_series:
+      - series: flotilla_ranges_unavailable{job="flotilla", instance="a"}
+        values: 0x60 3x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRangesUnavailable"}', value: 1}
+
+  - name: FlotillaNoPlacementDriver
+    interval: 1m
+    input_series:
+      - series: flotilla_placement_driver{job="flotilla", instance="a"}
+        values: 1x60 0x30
+      - series: flotilla_placement_driver{job="flotilla", instance="b"}
+        values: 0x90
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaNoPlacementDriver"}', value: 1}
+
+  - name: FlotillaReplicasLeaderless
+    interval: 1m
+    input_series:
+      - series: flotilla_replicas_leaderless{job="flotilla", instance="a"}
+        values: 0x60 7x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicasLeaderless", instance="a"}', value: 1}
+
+  - name: FlotillaRangesUnderReplicated
+    interval: 1m
+    input_series:
+      - series: flotilla_ranges_under_replicated{job="flotilla", instance="a"}
+        values: 0x60 3x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRangesUnderReplicated"}', value: 1}
+
+  - name: FlotillaPolicyViolated
+    interval: 1m
+    input_series:
+      - series: flotilla_ranges_violating{job="flotilla", instance="a"}
+        values: 0x60 0x30
+      - series: flotilla_policies_unsatisfiable{job="flotilla", instance="a"}
+        values: 0x60 1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaPolicyViolated"}', value: 1}
+
+  - name: FlotillaReplicasBehind
+    interval: 1m
+    input_series:
+      - series: flotilla_replicas_behind{job="flotilla", instance="a"}
+        values: 0x60 2x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicasBehind"}', value: 1}
+
+  - name: FlotillaFrequentLeaderChanges
+    interval: 1m
+    input_series:
+      - series: flotilla_leader_changes_total{job="flotilla", instance="a"}
+        values: 0+2x60 130+10x30
+      - series: flotilla_leaders{job="flotilla", instance="a"}
+        values: 10x60 10x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaFrequentLeaderChanges"}', value: 1}
+
+  - name: FlotillaProposalsNotCommitted
+    interval: 1m
+    input_series:
+      - series: flotilla_proposals_total{job="flotilla", instance="a"}
+        values: 0+100x60 6100+100x30
+      - series: flotilla_proposals_committed_total{job="flotilla", instance="a"}
+        values: 0+99x60 5990+50x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaProposalsNotCommitted", instance="a"}', value: 1}
+
+  - name: FlotillaReplicaDamaged
+    interval: 1m
+    input_series:
+      - series: flotilla_replicas_quarantined_total{job="flotilla", instance="a"}
+        values: 0x60 1x30
+      - series: flotilla_replicas_diverged_total{job="flotilla", instance="a"}
+        values: 0x60 0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaReplicaDamaged", instance="a"}', value: 1}
+
+  - name: FlotillaRangeDiverged
+    interval: 1m
+    input_series:
+      - series: flotilla_range_checks_total{job="flotilla", instance="a", result="no_majority"}
+        values: 0x60 1x30
+      - series: flotilla_range_checks_total{job="flotilla", instance="a", result="consistent"}
+        values: 0+1x60 61+1x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRangeDiverged", instance="a"}', value: 1}
+
+  - name: FlotillaRequestErrors
+    interval: 1m
+    input_series:
+      - series: flotilla_request_seconds_count{job="flotilla", instance="a"}
+        values: 0+1000x60 61000+1000x30
+      - series: flotilla_request_errors_total{job="flotilla", instance="a", reason="OVERLOADED"}
+        values: 0+1x60 110+50x30
+      - series: flotilla_request_errors_total{job="flotilla", instance="a", reason="RETRY_TXN"}
+        values: 0+500x60 30500+500x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRequestErrors"}', value: 1}
+
+  - name: FlotillaCommitLatencyHigh
+    interval: 1m
+    input_series:
+      - series: flotilla_proposal_commit_seconds_bucket{job="flotilla", instance="a", le="0.2"}
+        values: 0+100x60 6010+10x30
+      - series: flotilla_proposal_commit_seconds_bucket{job="flotilla", instance="a", le="1"}
+        values: 0+100x60 6100+100x30
+      - series: flotilla_proposal_commit_seconds_bucket{job="flotilla", instance="a", le="+Inf"}
+        values: 0+100x60 6100+100x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaCommitLatencyHigh", instance="a"}', value: 1}
+
+  - name: FlotillaRoundTripHigh
+    interval: 1m
+    input_series:
+      - series: flotilla_locality_round_trip_seconds_bucket{job="flotilla", instance="a", from="x", to="y", le="0.2"}
+        values: 0+100x60 6010+10x30
+      - series: flotilla_locality_round_trip_seconds_bucket{job="flotilla", instance="a", from="x", to="y", le="1"}
+        values: 0+100x60 6100+100x30
+      - series: flotilla_locality_round_trip_seconds_bucket{job="flotilla", instance="a", from="x", to="y", le="+Inf"}
+        values: 0+100x60 6100+100x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRoundTripHigh"}', value: 1}
+
+  - name: FlotillaLockHeldLong
+    interval: 1m
+    input_series:
+      - series: flotilla_lock_age_seconds{job="flotilla", instance="a"}
+        values: 5x60 400x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaLockHeldLong", instance="a"}', value: 1}
+
+  - name: FlotillaRaftLogStalled
+    interval: 1m
+    input_series:
+      - series: flotilla_log_stall_seconds{job="flotilla", instance="a"}
+        values: 0.01x60 20x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaRaftLogStalled", instance="a"}', value: 1}
+
+  - name: FlotillaFsyncSlow
+    interval: 1m
+    input_series:
+      - series: flotilla_log_sync_seconds_bucket{job="flotilla", instance="a", le="0.01"}
+        values: 0+100x60 6010+10x30
+      - series: flotilla_log_sync_seconds_bucket{job="flotilla", instance="a", le="0.5"}
+        values: 0+100x60 6100+100x30
+      - series: flotilla_log_sync_seconds_bucket{job="flotilla", instance="a", le="+Inf"}
+        values: 0+100x60 6100+100x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaFsyncSlow", instance="a"}', value: 1}
+
+  - name: FlotillaCompactionBacklog
+    interval: 1m
+    input_series:
+      - series: flotilla_engine_backlog_percent{job="flotilla", instance="a"}
+        values: 20x60 70x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaCompactionBacklog", instance="a"}', value: 1}
+
+  - name: FlotillaDiskSpaceLow
+    interval: 1m
+    input_series:
+      - series: flotilla_disk_free_bytes{job="flotilla", instance="a"}
+        values: 500x60 100x30
+      - series: flotilla_disk_watermark_bytes{job="flotilla", instance="a"}
+        values: 40x60 40x30
+      - series: flotilla_disk_capacity_bytes{job="flotilla", instance="a"}
+        values: 1000x60 1000x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaDiskSpaceLow", instance="a"}', value: 1}
+
+  - name: FlotillaDiskFull
+    interval: 1m
+    input_series:
+      - series: flotilla_disk_free_bytes{job="flotilla", instance="a"}
+        values: 100x60 30x30
+      - series: flotilla_disk_watermark_bytes{job="flotilla", instance="a"}
+        values: 40x60 40x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaDiskFull", instance="a"}', value: 1}
+
+  - name: FlotillaCertificateExpiresSoon
+    interval: 1m
+    input_series:
+      - series: flotilla_certificate_expiry_timestamp_seconds{job="flotilla", instance="a", file="node.crt"}
+        values: 1296000x60 1123200x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaCertificateExpiresSoon", instance="a"}', value: 1}
+
+  - name: FlotillaCertificateExpiresNow
+    interval: 1m
+    input_series:
+      - series: flotilla_certificate_expiry_timestamp_seconds{job="flotilla", instance="a", file="node.crt"}
+        values: 1296000x60 86400x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaCertificateExpiresNow", instance="a"}', value: 1}
+          - {labels: '{alertname="FlotillaCertificateExpiresSoon", instance="a"}', value: 1}
+
+  - name: FlotillaCertificateReloadFailing
+    interval: 1m
+    input_series:
+      - series: flotilla_certificate_reload_errors_total{job="flotilla", instance="a"}
+        values: 0+0x60 12+12x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaCertificateReloadFailing", instance="a"}', value: 1}
+
+  - name: FlotillaAuthenticationFailures
+    interval: 1m
+    input_series:
+      - series: flotilla_authentication_failures_total{job="flotilla", instance="a"}
+        values: 0+1x60 120+60x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaAuthenticationFailures"}', value: 1}
+
+  - name: FlotillaConnectionsNearLimit
+    interval: 1m
+    input_series:
+      - series: flotilla_connections{job="flotilla", instance="a", port="client"}
+        values: 100x60 900x30
+      - series: flotilla_connections_limit{job="flotilla", instance="a", port="client"}
+        values: 1000x60 1000x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaConnectionsNearLimit", instance="a"}', value: 1}
+
+  - name: FlotillaConnectionsRejected
+    interval: 1m
+    input_series:
+      - series: flotilla_connections_rejected_total{job="flotilla", instance="a", port="client"}
+        values: 0+0x60 5+5x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaConnectionsRejected", instance="a"}', value: 1}
+
+  - name: FlotillaFileDescriptorsLow
+    interval: 1m
+    input_series:
+      - series: process_open_fds{job="flotilla", instance="a"}
+        values: 100x60 1000x30
+      - series: process_max_fds{job="flotilla", instance="a"}
+        values: 1024x60 1024x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 91m
+        exp_samples:
+          - {labels: '{alertname="FlotillaFileDescriptorsLow", instance="a"}', value: 1}
