@@ -1,10 +1,15 @@
 //! Generates Rust code from the .proto files, and the public API's descriptor set for gRPC reflection.
 
+/// The messages that contain a password or a token. src/v1.rs gives them a `Debug` that omits their fields.
+const SECRET_MESSAGES: [&str; 5] =
+    ["LoginRequest", "LoginResponse", "ChangePasswordRequest", "CreateRoleRequest", "SetPasswordRequest"];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::SmallBuffers")
+        .skip_debug(SECRET_MESSAGES.map(|name| format!(".flotilla.v1.{name}")))
         .file_descriptor_set_path(out.join("flotilla_descriptor.bin"))
         .compile_protos(
             &[
@@ -13,6 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 "proto/flotilla/v1/system.proto",
                 "proto/flotilla/v1/placement.proto",
                 "proto/flotilla/v1/nodes.proto",
+                "proto/flotilla/v1/auth.proto",
             ],
             &["proto"],
         )?;

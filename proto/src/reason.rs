@@ -74,6 +74,8 @@ reasons! {
     DiskFull = "DISK_FULL", ResourceExhausted;
     /// The request has no valid client certificate or token, or a login failed.
     Unauthenticated = "UNAUTHENTICATED", Unauthenticated;
+    /// Too many logins of this user from this address have failed. The password was not checked.
+    LoginThrottled = "LOGIN_THROTTLED", ResourceExhausted;
     /// The user lacks a grant or a role that the request needs. The message says which.
     PermissionDenied = "PERMISSION_DENIED", PermissionDenied;
     /// The request is invalid. A retry will fail in the same way.
@@ -111,6 +113,10 @@ reasons! {
     NodeNotFound = "NODE_NOT_FOUND", NotFound;
     /// No job has the given id. It may have finished long ago.
     JobNotFound = "JOB_NOT_FOUND", NotFound;
+    /// No user or role has the given name.
+    RoleNotFound = "ROLE_NOT_FOUND", NotFound;
+    /// A user or role already has the given name.
+    RoleExists = "ROLE_EXISTS", AlreadyExists;
     /// The current state of a job, a node or the cluster does not allow the request. The message says why.
     WrongState = "WRONG_STATE", FailedPrecondition;
     /// The node does not belong to a cluster yet. Run `flotilla init` to create one.

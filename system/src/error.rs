@@ -21,6 +21,12 @@ pub enum SystemError {
     /// No job has the requested id.
     #[error("job {0} does not exist, or finished longer ago than the setting jobs.retention")]
     JobNotFound(u64),
+    /// No user or role has the requested name.
+    #[error("{0}")]
+    RoleNotFound(String),
+    /// A user or role already has the requested name.
+    #[error("{0}")]
+    RoleExists(String),
     /// The request is well-formed, but the current state of the cluster does not allow it.
     #[error("{0}")]
     Rejected(String),

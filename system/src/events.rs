@@ -35,7 +35,9 @@ const BATCH_PAUSE: Duration = Duration::from_millis(200);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kinds of event that this version records. docs/guides/operations.md lists them too.
-const KINDS: &[&str] = &[
+pub(crate) const KINDS: &[&str] = &[
+    "grant.added",
+    "grant.removed",
     "job.adopted",
     "job.cancelled",
     "job.cancelling",
@@ -61,7 +63,14 @@ const KINDS: &[&str] = &[
     "range.split",
     "range.unsplittable",
     "replica.quarantined",
+    "role.created",
+    "role.dropped",
+    "role.granted",
+    "role.revoked",
     "setting.changed",
+    "user.created",
+    "user.dropped",
+    "user.password_changed",
 ];
 
 /// Something that happened in the cluster.

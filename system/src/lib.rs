@@ -3,6 +3,7 @@
 //!
 //! - [`records`] reads and writes JSON records and retries transactions. The other modules build on it.
 //! - [`settings`] defines, validates and stores the cluster settings and their history.
+//! - [`auth`] stores the users, roles and grants.
 //! - [`events`] is the event log.
 //! - [`jobs`] runs long operations that survive the failure of a node.
 //! - [`nodes`] stores the lifecycle stage of each node, and drains and decommissions nodes.
@@ -20,6 +21,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod auth;
 mod error;
 pub mod events;
 pub mod jobs;

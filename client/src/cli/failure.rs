@@ -90,6 +90,7 @@ impl Failure {
                 }
                 Reason::RangeNotFound => Some("list the ranges with `flotilla range ls`"),
                 Reason::NodeNotFound => Some("list the nodes with `flotilla node ls`"),
+                Reason::RoleNotFound => Some("list the names with `flotilla user ls` and `flotilla role ls`"),
                 Reason::JobNotFound => Some("list the jobs with `flotilla jobs ls`"),
                 Reason::DiskFull => {
                     Some("add disk space or move ranges to other stores; deleted data is reclaimed after gc.ttl")

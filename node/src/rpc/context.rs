@@ -14,7 +14,7 @@ use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::system::{NodeLifecycle, System};
+use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
 /// clock.
@@ -25,6 +25,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn router(&self) -> Option<Router>;
     /// Returns the settings, events and jobs, or `None` if the store is not open yet.
     fn system(&self) -> Option<System>;
+    /// Returns the cached users, roles and grants. The cache exists before the store does.
+    fn catalog(&self) -> &Arc<CatalogCache>;
     /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
     /// Returns the reason why clients should not use the node, or `None` if they should. A draining or decommissioning

@@ -44,6 +44,8 @@ pub(crate) fn system_status(error: &SystemError) -> Status {
         SystemError::Invalid(_) => Reason::Invalid,
         SystemError::NodeNotFound(_) => Reason::NodeNotFound,
         SystemError::JobNotFound(_) => Reason::JobNotFound,
+        SystemError::RoleNotFound(_) => Reason::RoleNotFound,
+        SystemError::RoleExists(_) => Reason::RoleExists,
         SystemError::Rejected(_) => Reason::WrongState,
         SystemError::Corrupt { .. } | SystemError::JobInterrupted => return internal(&error.to_string()),
     };

@@ -21,7 +21,7 @@ use crate::clock::{NodeClock, ticks};
 use crate::cluster::{Cluster, InitHandler, InitRejected};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::{Identity, StoreHandle};
-use crate::system::{NodeLifecycle, System};
+use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// Interval at which the status of the gRPC health service is updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,6 +35,7 @@ pub(super) struct NodeState {
     identity: OnceLock<Identity>,
     components: ArcSwapOption<Components>,
     stopping: AtomicBool,
+    catalog: Arc<CatalogCache>,
 }
 
 struct Components {
@@ -47,7 +48,14 @@ impl NodeState {
     pub(super) fn new(clock: Arc<NodeClock>, init_handler: InitHandler) -> Arc<Self> {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
-        Arc::new(Self { clock, init_handler: Arc::new(init_handler), identity, components, stopping })
+        Arc::new(Self {
+            clock,
+            init_handler: Arc::new(init_handler),
+            identity,
+            components,
+            stopping,
+            catalog: CatalogCache::new(),
+        })
     }
 
     pub(super) fn init_handler(&self) -> &InitHandler {
@@ -102,6 +110,10 @@ impl NodeContext for NodeState {
 
     fn system(&self) -> Option<System> {
         self.components.load().as_ref().map(|components| components.cluster.system().clone())
+    }
+
+    fn catalog(&self) -> &Arc<CatalogCache> {
+        &self.catalog
     }
 
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>> {

@@ -104,6 +104,11 @@ impl Member {
         Ok(Self { store, router, cluster, owner, tasks, background, saver, stop_saver })
     }
 
+    /// Runs `task` until the member stops.
+    pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(task);
+    }
+
     /// Stops the background tasks, then closes the store.
     pub(super) async fn stop(mut self) -> Result<(), NodeError> {
         self.background.shutdown().await;

@@ -38,7 +38,7 @@ use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
 use crate::rpc::{self, ServeError};
 use crate::store::{DirError, Opened, StartError, StoreDir};
-use crate::system::System;
+use crate::system::{CatalogCache, System};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -273,6 +273,12 @@ impl Node {
         rpc::NodeContext::system(self.context.as_ref())
     }
 
+    /// Returns the node's copy of the users, roles and grants.
+    #[must_use]
+    pub fn catalog(&self) -> &Arc<CatalogCache> {
+        rpc::NodeContext::catalog(self.context.as_ref())
+    }
+
     /// Waits until the node stops on its own, because of an error or because it was removed from the cluster. Call
     /// [`Node::stop`] next, which returns the reason.
     pub async fn ended(&mut self) {
@@ -375,7 +381,8 @@ impl Lifecycle {
             // The caller of `init` may have disconnected.
             let _ = init_reply.send(result);
         }
-        let member = member?;
+        let mut member = member?;
+        member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
         self.context.set_member(&member);
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };

@@ -3,8 +3,9 @@
 //! Every node polls the settings, writes its own events and runs jobs. The leader of the system range also deletes old
 //! events and finished jobs. None of this writes, or wakes a range, while the cluster is idle.
 //!
-//! [`NodeLifecycle`] does the same for draining, decommissioning and removal.
+//! [`NodeLifecycle`] does the same for draining, decommissioning and removal, and [`CatalogCache`] for users and roles.
 
+mod catalog;
 mod lifecycle;
 
 use std::sync::{Arc, Mutex};
@@ -21,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::catalog::CatalogCache;
 pub use self::lifecycle::NodeLifecycle;
 use crate::lock::lock;
 use crate::store::StoreHandle;

@@ -1,0 +1,109 @@
+//! The snapshot of the users and roles against which a node checks requests.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::SystemTime;
+
+use flotilla_security::password::{Password, Verifier};
+use flotilla_security::token::{Claims, Token, TokenError};
+
+use super::change::Record;
+use super::role::{Privileges, Role, StoredPassword, with_inherited};
+
+/// An immutable snapshot of all users, roles and grants, and of the key that signs tokens.
+#[derive(Debug)]
+pub struct Catalog {
+    record: Record,
+    loaded: bool,
+    /// One entry per user, computed on first use. Computing all of them after each change would take time and memory
+    /// proportional to users times grants.
+    privileges: BTreeMap<String, OnceLock<Arc<Privileges>>>,
+}
+
+impl Catalog {
+    /// Returns a catalog of only the built-in users and roles, for a node that has not read the stored one yet.
+    #[must_use]
+    pub fn builtin() -> Self {
+        Self { loaded: false, ..Self::new(Record::default()) }
+    }
+
+    pub(super) fn new(record: Record) -> Self {
+        let users = record.roles.iter().filter(|(_, role)| role.login);
+        let privileges = users.map(|(name, _)| (name.clone(), OnceLock::new())).collect();
+        Self { record, loaded: true, privileges }
+    }
+
+    /// Returns whether the catalog was read from the cluster. If not, a user or token that it does not know may well be
+    /// valid.
+    #[must_use]
+    pub const fn is_loaded(&self) -> bool {
+        self.loaded
+    }
+
+    /// Returns the number of changes that the catalog includes.
+    #[must_use]
+    pub const fn version(&self) -> u64 {
+        self.record.version
+    }
+
+    /// Returns whether this catalog is more recent than `other`.
+    #[must_use]
+    pub fn supersedes(&self, other: &Self) -> bool {
+        (self.loaded, self.version()) > (other.loaded, other.version())
+    }
+
+    /// Returns all users and roles by name.
+    #[must_use]
+    pub const fn roles(&self) -> &BTreeMap<String, Role> {
+        &self.record.roles
+    }
+
+    /// Returns the roles of which `name` is a direct or indirect member, sorted.
+    #[must_use]
+    pub fn inherited_roles(&self, name: &str) -> Vec<String> {
+        with_inherited(self.roles(), name).into_iter().filter(|role| *role != name).map(str::to_owned).collect()
+    }
+
+    /// Returns what `user` may do, or `None` if there is no such user. A role is not a user.
+    #[must_use]
+    pub fn privileges(&self, user: &str) -> Option<Arc<Privileges>> {
+        Some(Arc::clone(self.privileges.get(user)?.get_or_init(|| Arc::new(Privileges::of(self.roles(), user)))))
+    }
+
+    /// Returns a token that is valid until `expires` if `password` is the password of `user`.
+    ///
+    /// Takes several milliseconds of CPU time, whether or not the user exists and has a password.
+    #[must_use]
+    pub fn log_in(&self, user: &str, password: &Password, expires: SystemTime) -> Option<Token> {
+        let Some(stored) = self.password(user) else {
+            std::hint::black_box(Verifier::unmatchable().verify(password));
+            return None;
+        };
+        let claims = Claims { user: user.to_owned(), generation: stored.generation, expires };
+        let key = self.record.token_key.as_ref()?;
+        stored.verifier.verify(password).then(|| key.sign(&claims))
+    }
+
+    /// Checks a token that a client sent, and returns its content.
+    ///
+    /// # Errors
+    /// See [`TokenError`]. `Invalid` and `Revoked` can also mean that the token is more recent than this catalog.
+    pub fn verify_token(&self, token: &str, now: SystemTime) -> Result<Claims, TokenError> {
+        let claims = self.record.token_key.as_ref().ok_or(TokenError::Invalid)?.verify(token, now)?;
+        self.check_claims(&claims)?;
+        Ok(claims)
+    }
+
+    /// Checks that a token that was verified earlier has not been revoked since. Does not check its expiry.
+    ///
+    /// # Errors
+    /// Returns `Revoked` if the user was dropped or the password was changed.
+    pub fn check_claims(&self, claims: &Claims) -> Result<(), TokenError> {
+        let current = self.password(&claims.user).is_some_and(|stored| stored.generation == claims.generation);
+        if current { Ok(()) } else { Err(TokenError::Revoked) }
+    }
+
+    fn password(&self, user: &str) -> Option<&StoredPassword> {
+        self.roles().get(user)?.password.as_ref()
+    }
+}

@@ -1,0 +1,277 @@
+//! The stored record of all users and roles, and the rules for changing it. This module does no I/O.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use flotilla_security::password::Verifier;
+use flotilla_security::token::TokenKey;
+use flotilla_types::{KeySpan, RequestId, keys};
+use serde::{Deserialize, Serialize};
+
+use super::role::{Role, Roles, StoredPassword, builtin_roles, is_builtin, with_inherited};
+use super::spans::SpanSet;
+use crate::SystemError;
+use crate::events::Event;
+
+/// Maximum length of a name, in bytes: PostgreSQL's limit, which also fits the common name of a certificate.
+pub const NAME_BYTES_MAX: usize = 63;
+/// `node` is the subject of node certificates, and SQL uses `public` for "everybody".
+const RESERVED_NAMES: [&str; 2] = ["node", "public"];
+/// Number of changes whose request IDs are remembered.
+const REQUESTS_MAX: usize = 256;
+
+/// The access that a grant gives.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Access {
+    /// Reading keys and their values.
+    Read,
+    /// Writing and deleting keys.
+    Write,
+    /// Both.
+    ReadWrite,
+}
+
+/// Access to a span, for a user or role.
+#[derive(Debug, Clone)]
+pub struct Grant {
+    /// The user or role.
+    pub name: String,
+    /// The access that is granted or revoked.
+    pub access: Access,
+    /// Logical keys of the user keyspace.
+    pub span: KeySpan,
+}
+
+/// The membership of a user or role in a role.
+#[derive(Debug, Clone)]
+pub struct Membership {
+    /// The role, whose privileges the member inherits.
+    pub role: String,
+    /// The user or role that is the member.
+    pub member: String,
+}
+
+/// A change of the users and roles.
+#[derive(Debug, Clone)]
+pub enum Change {
+    /// Creates a user or role.
+    Create {
+        /// The new name.
+        name: String,
+        /// Whether to create a user.
+        login: bool,
+        /// The user's password, if any.
+        password: Option<Verifier>,
+        /// The roles of which it becomes a member.
+        member_of: BTreeSet<String>,
+        /// Whether to succeed without a change if a user or role, respectively, has that name.
+        if_not_exists: bool,
+    },
+    /// Removes a user or role with its grants and memberships.
+    Drop {
+        /// The user or role.
+        name: String,
+        /// Whether it is expected to be a user.
+        login: bool,
+        /// Whether to succeed without a change if the name does not exist.
+        if_exists: bool,
+    },
+    /// Sets or removes a password, which revokes the user's tokens.
+    SetPassword {
+        /// The user.
+        user: String,
+        /// The new password. Without one, the user can log in only with a certificate.
+        password: Option<Verifier>,
+    },
+    /// Adds a member to a role.
+    GrantRole(Membership),
+    /// Removes a direct member from a role.
+    RevokeRole(Membership),
+    /// Adds a span to the direct grants.
+    Grant(Grant),
+    /// Removes a span from the direct grants. It need not be a span that was granted as such.
+    Revoke(Grant),
+}
+
+impl Change {
+    /// Returns whether the change makes the record no larger, except for splitting one span in two.
+    pub(super) const fn only_removes(&self) -> bool {
+        matches!(self, Self::Drop { .. } | Self::RevokeRole(_) | Self::Revoke(_))
+    }
+}
+
+/// The stored record. The default is the state of a cluster in which nothing has been changed.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Record {
+    /// The number of changes so far.
+    pub(super) version: u64,
+    pub(super) roles: Roles,
+    /// Created together with the first password, so that a login never needs to write.
+    pub(super) token_key: Option<TokenKey>,
+    /// The request IDs of the latest changes, oldest first.
+    requests: VecDeque<String>,
+}
+
+impl Default for Record {
+    fn default() -> Self {
+        Self { version: 0, roles: builtin_roles(), token_key: None, requests: VecDeque::new() }
+    }
+}
+
+impl Record {
+    /// Returns whether `request` made one of the latest changes.
+    pub(super) fn includes(&self, request: RequestId) -> bool {
+        self.requests.contains(&request.to_string())
+    }
+
+    /// Applies `change` and returns its event, or returns `None` if it has no effect or `request` was applied before.
+    /// After an error, the record must be discarded.
+    pub(super) fn apply(&mut self, request: RequestId, change: &Change) -> Result<Option<Event>, SystemError> {
+        if self.includes(request) {
+            return Ok(None);
+        }
+        let event = match change {
+            Change::Create { name, login, password, member_of, if_not_exists } => match self.roles.get(name) {
+                Some(role) if *if_not_exists && role.login == *login => None,
+                Some(role) => {
+                    return Err(SystemError::RoleExists(format!("{} {name} already exists", noun(role.login))));
+                }
+                None => Some(self.create(name, *login, password.as_ref(), member_of)?),
+            },
+            Change::Drop { name, if_exists: true, .. } if !self.roles.contains_key(name) => None,
+            Change::Drop { name, login, .. } => Some(self.drop_role(name, *login)?),
+            Change::SetPassword { user, password } => self.set_password(user, password.as_ref())?,
+            Change::GrantRole(Membership { role, member }) => self.grant_role(role, member)?,
+            Change::RevokeRole(Membership { role, member }) => self.revoke_role(role, member)?,
+            Change::Grant(grant) => self
+                .edit_grants(grant, SpanSet::insert)?
+                .map(|what| Event::new("grant.added", format!("{} was granted {what}", grant.name))),
+            Change::Revoke(grant) => self
+                .edit_grants(grant, SpanSet::remove)?
+                .map(|what| Event::new("grant.removed", format!("{} lost the grant of {what}", grant.name))),
+        };
+        if event.is_some() {
+            self.version += 1;
+            self.requests.push_back(request.to_string());
+            self.requests.drain(..self.requests.len().saturating_sub(REQUESTS_MAX));
+        }
+        Ok(event)
+    }
+
+    fn create(
+        &mut self,
+        name: &str,
+        login: bool,
+        password: Option<&Verifier>,
+        member_of: &BTreeSet<String>,
+    ) -> Result<Event, SystemError> {
+        check_name(name)?;
+        self.roles.insert(name.to_owned(), Role { login, ..Role::default() });
+        let mut message = format!("{} {name} was created", noun(login));
+        if password.is_some() {
+            self.set_password(name, password)?;
+            message += " with a password";
+        }
+        for (index, role) in member_of.iter().enumerate() {
+            self.grant_role(role, name)?;
+            message += if index == 0 { " as a member of " } else { ", " };
+            message += role;
+        }
+        Ok(Event::new(format!("{}.created", noun(login)), message))
+    }
+
+    fn drop_role(&mut self, name: &str, login: bool) -> Result<Event, SystemError> {
+        self.existing(name, login)?;
+        if is_builtin(name) {
+            return Err(SystemError::Rejected(format!("{name} is built in and cannot be dropped")));
+        }
+        self.roles.remove(name);
+        for role in self.roles.values_mut() {
+            role.member_of.remove(name);
+        }
+        Ok(Event::new(format!("{}.dropped", noun(login)), format!("{} {name} was dropped", noun(login))))
+    }
+
+    fn set_password(&mut self, user: &str, password: Option<&Verifier>) -> Result<Option<Event>, SystemError> {
+        let generation = self.version + 1;
+        let new = password.map(|verifier| StoredPassword { verifier: verifier.clone(), generation });
+        let old = std::mem::replace(&mut self.existing(user, true)?.password, new);
+        let verb = match (old, password) {
+            (None, None) => return Ok(None),
+            (Some(_), None) => "removed",
+            (_, Some(_)) => "set",
+        };
+        self.token_key.get_or_insert_with(TokenKey::generate);
+        Ok(Some(Event::new("user.password_changed", format!("the password of {user} was {verb}"))))
+    }
+
+    fn grant_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {
+        self.existing(role, false)?;
+        if with_inherited(&self.roles, role).contains(member) {
+            return Err(SystemError::Rejected(format!("granting {role} to {member} would make it a member of itself")));
+        }
+        let added = self.editable(member)?.member_of.insert(role.to_owned());
+        Ok(added.then(|| Event::new("role.granted", format!("role {role} was granted to {member}"))))
+    }
+
+    fn revoke_role(&mut self, role: &str, member: &str) -> Result<Option<Event>, SystemError> {
+        self.existing(role, false)?;
+        let removed = self.editable(member)?.member_of.remove(role);
+        Ok(removed.then(|| Event::new("role.revoked", format!("role {role} was revoked from {member}"))))
+    }
+
+    /// Applies `edit` to the sets that `grant` selects. Returns a description of the access if one of them changed.
+    fn edit_grants(
+        &mut self,
+        Grant { name, access, span }: &Grant,
+        edit: fn(&mut SpanSet, &KeySpan) -> bool,
+    ) -> Result<Option<String>, SystemError> {
+        if span.start >= span.end || !keys::user_span().covers(span) {
+            return Err(SystemError::Invalid(format!("{span} is not a span of application keys")));
+        }
+        let role = self.editable(name)?;
+        let (changed, access) = match access {
+            Access::Read => (edit(&mut role.read, span), "read"),
+            Access::Write => (edit(&mut role.write, span), "write"),
+            Access::ReadWrite => (edit(&mut role.read, span) | edit(&mut role.write, span), "read,write"),
+        };
+        Ok(changed.then(|| format!("{access} on {span}")))
+    }
+
+    /// Returns the user, if `login` is set, or else the role of this name.
+    fn existing(&mut self, name: &str, login: bool) -> Result<&mut Role, SystemError> {
+        match self.roles.get_mut(name) {
+            Some(role) if role.login == login => Ok(role),
+            Some(_) => Err(SystemError::Rejected(format!("{name} is a {}, not a {}", noun(!login), noun(login)))),
+            None => Err(SystemError::RoleNotFound(format!("{} {name:?} does not exist", noun(login)))),
+        }
+    }
+
+    /// Returns a user or role whose memberships and grants may change.
+    fn editable(&mut self, name: &str) -> Result<&mut Role, SystemError> {
+        if is_builtin(name) {
+            let advice = "create a user or role of your own";
+            return Err(SystemError::Rejected(format!("{name} is built in and its privileges are fixed: {advice}")));
+        }
+        self.roles.get_mut(name).ok_or_else(|| SystemError::RoleNotFound(format!("no user or role is named {name:?}")))
+    }
+}
+
+const fn noun(login: bool) -> &'static str {
+    if login { "user" } else { "role" }
+}
+
+/// Checks that a new user or role may be called `name`. Names appear in file names, tokens and log lines, and SQL folds
+/// them to lower case.
+fn check_name(name: &str) -> Result<(), SystemError> {
+    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(inner) || name.starts_with(['-', '.']) {
+        return Err(SystemError::Invalid(format!(
+            "{name:?} is not a valid name: use 1 to {NAME_BYTES_MAX} lower-case letters, digits, '_', '-' and '.', and \
+             do not start with '-' or '.'"
+        )));
+    }
+    if RESERVED_NAMES.contains(&name) {
+        return Err(SystemError::Invalid(format!("the name {name} is reserved: choose another one")));
+    }
+    Ok(())
+}

@@ -1,0 +1,147 @@
+//! Users and roles, and the privileges that follow from them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use flotilla_security::password::Verifier;
+use flotilla_types::{Key, KeySpan};
+use serde::{Deserialize, Serialize};
+
+use super::spans::SpanSet;
+
+/// The built-in role whose members may do everything.
+pub const ADMIN: &str = "admin";
+/// The built-in role whose members may read the cluster's status and metrics, but no data.
+pub const MONITOR: &str = "monitor";
+/// The built-in user who is a member of [`ADMIN`].
+pub const ROOT: &str = "root";
+/// The built-in user who is a member of [`MONITOR`].
+pub const METRICS: &str = "metrics";
+
+/// A user or a role. As in PostgreSQL, a user is a role that can log in.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Role {
+    /// Whether this is a user.
+    pub login: bool,
+    /// The roles of which this one is a direct member.
+    pub member_of: BTreeSet<String>,
+    /// The keys on which `read` was granted directly.
+    pub read: SpanSet,
+    /// The keys on which `write` was granted directly.
+    pub write: SpanSet,
+    pub(super) password: Option<StoredPassword>,
+}
+
+impl Role {
+    /// Returns whether the user can log in with a password, and not only with a certificate.
+    #[must_use]
+    pub const fn has_password(&self) -> bool {
+        self.password.is_some()
+    }
+}
+
+/// The password of a user.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct StoredPassword {
+    pub(super) verifier: Verifier,
+    /// The version of the catalog that set the password. Versions never repeat, so the tokens of a dropped user are not
+    /// valid for a new user of the same name.
+    pub(super) generation: u64,
+}
+
+/// Users and roles by name.
+pub(super) type Roles = BTreeMap<String, Role>;
+
+/// Returns whether `name` exists in every cluster. Its memberships and grants never change, so a node knows them
+/// without reading the catalog.
+#[must_use]
+pub fn is_builtin(name: &str) -> bool {
+    [ADMIN, MONITOR, ROOT, METRICS].contains(&name)
+}
+
+pub(super) fn builtin_roles() -> Roles {
+    let user = |role: &str| Role { login: true, member_of: BTreeSet::from([role.to_owned()]), ..Role::default() };
+    let roles = [(ADMIN, Role::default()), (MONITOR, Role::default()), (ROOT, user(ADMIN)), (METRICS, user(MONITOR))];
+    roles.map(|(name, role)| (name.to_owned(), role)).into()
+}
+
+/// Returns `name` and all roles of which it is a direct or indirect member.
+pub(super) fn with_inherited<'a>(roles: &'a Roles, name: &'a str) -> BTreeSet<&'a str> {
+    let (mut found, mut pending) = (BTreeSet::new(), vec![name]);
+    while let Some(name) = pending.pop() {
+        if let Some(role) = roles.get(name)
+            && found.insert(name)
+        {
+            pending.extend(role.member_of.iter().map(String::as_str));
+        }
+    }
+    found
+}
+
+/// What a user may do: the union of the user's own grants and those of all inherited roles. Keys are logical keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Privileges {
+    admin: bool,
+    monitor: bool,
+    read: SpanSet,
+    write: SpanSet,
+}
+
+impl Privileges {
+    pub(super) fn of(roles: &Roles, name: &str) -> Self {
+        let names = with_inherited(roles, name);
+        let union = |grants: fn(&Role) -> &SpanSet| {
+            SpanSet::from(names.iter().flat_map(|name| grants(&roles[*name]).spans()).cloned().collect::<Vec<_>>())
+        };
+        let (admin, monitor) = (names.contains(ADMIN), names.contains(MONITOR));
+        Self { admin, monitor, read: union(|role| &role.read), write: union(|role| &role.write) }
+    }
+
+    /// Returns whether the user may do everything.
+    #[must_use]
+    pub const fn is_admin(&self) -> bool {
+        self.admin
+    }
+
+    /// Returns whether the user may read the cluster's status and metrics. An administrator may.
+    #[must_use]
+    pub const fn is_monitor(&self) -> bool {
+        self.admin || self.monitor
+    }
+
+    /// Returns whether the user may read `key`.
+    #[must_use]
+    pub fn may_read(&self, key: &Key) -> bool {
+        self.admin || self.read.contains(key)
+    }
+
+    /// Returns whether the user may write `key`. This does not imply reading it.
+    #[must_use]
+    pub fn may_write(&self, key: &Key) -> bool {
+        self.admin || self.write.contains(key)
+    }
+
+    /// Returns whether the user may read every key of `span`.
+    #[must_use]
+    pub fn may_read_span(&self, span: &KeySpan) -> bool {
+        self.admin || self.read.covers(span)
+    }
+
+    /// Returns whether the user may write every key of `span`.
+    #[must_use]
+    pub fn may_write_span(&self, span: &KeySpan) -> bool {
+        self.admin || self.write.covers(span)
+    }
+
+    /// Returns the keys on which the user has a `read` grant. An administrator needs none.
+    #[must_use]
+    pub const fn read_grants(&self) -> &SpanSet {
+        &self.read
+    }
+
+    /// Returns the keys on which the user has a `write` grant. An administrator needs none.
+    #[must_use]
+    pub const fn write_grants(&self) -> &SpanSet {
+        &self.write
+    }
+}

@@ -1,0 +1,155 @@
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use flotilla_security::password::{Password, Verifier};
+use flotilla_security::token::TokenError;
+use flotilla_types::KeySpan;
+
+use super::*;
+
+fn span(start: &str, end: &str) -> KeySpan {
+    KeySpan { start: keys::user(start.as_bytes()), end: keys::user(end.as_bytes()) }
+}
+
+fn password(text: &str) -> Password {
+    Password::new(text).unwrap()
+}
+
+fn create(name: &str, login: bool, member_of: &[&str]) -> Change {
+    let member_of = member_of.iter().map(|role| (*role).to_owned()).collect();
+    Change::Create { name: name.to_owned(), login, password: None, member_of, if_not_exists: false }
+}
+
+fn remove(name: &str, login: bool) -> Change {
+    Change::Drop { name: name.to_owned(), login, if_exists: false }
+}
+
+fn set_password(user: &str, text: &str) -> Change {
+    Change::SetPassword { user: user.to_owned(), password: Some(Verifier::new(&password(text))) }
+}
+
+fn grant(name: &str, access: Access, span: KeySpan) -> Grant {
+    Grant { name: name.to_owned(), access, span }
+}
+
+fn membership(role: &str, member: &str) -> Membership {
+    Membership { role: role.to_owned(), member: member.to_owned() }
+}
+
+fn next_request(record: &Record) -> RequestId {
+    RequestId([u8::try_from(record.version).unwrap(); 16])
+}
+
+/// Applies `changes`, each of which must have an effect, and returns the catalog that another node would read.
+fn apply(record: &mut Record, changes: &[Change]) -> Catalog {
+    for change in changes {
+        let event = record.apply(next_request(record), change).unwrap().unwrap();
+        assert!(crate::events::KINDS.contains(&event.kind.as_str()), "{event:?}");
+    }
+    Catalog::new(serde_json::from_slice(&records::encode(record).unwrap()).unwrap())
+}
+
+#[test]
+fn built_in_users_are_known_without_a_read() {
+    let catalog = Catalog::builtin();
+    let (root, metrics) = (catalog.privileges(ROOT).unwrap(), catalog.privileges(METRICS).unwrap());
+    assert!(root.is_admin() && root.is_monitor() && root.may_write_span(&keys::user_span()));
+    assert!(metrics.is_monitor() && !metrics.is_admin() && !metrics.may_read(&keys::user(b"a")));
+    assert_eq!(catalog.privileges(ADMIN), None, "a role cannot log in");
+    assert!(!catalog.is_loaded() && Catalog::new(Record::default()).supersedes(&catalog));
+}
+
+#[test]
+fn a_user_has_the_union_of_all_inherited_grants() {
+    let mut record = Record::default();
+    let changes = [
+        create("staff", false, &[MONITOR]),
+        create("sales", false, &["staff"]),
+        create("ann", true, &["sales"]),
+        Change::Grant(grant("staff", Access::Read, span("a", "c"))),
+        Change::Grant(grant("ann", Access::ReadWrite, span("c", "e"))),
+        Change::Grant(grant("sales", Access::Write, span("x", "y"))),
+    ];
+    let ann = apply(&mut record, &changes).privileges("ann").unwrap();
+    assert!(ann.is_monitor() && !ann.is_admin());
+    assert_eq!(ann.read_grants().spans(), [span("a", "e")]);
+    assert!(ann.may_read_span(&span("b", "d")) && !ann.may_read_span(&span("b", "f")));
+    assert!(ann.may_write(&keys::user(b"x")) && !ann.may_read(&keys::user(b"x")));
+    assert!(!ann.may_write_span(&span("c", "y")));
+
+    let changes = [remove("staff", false), create("staff", false, &[ADMIN])];
+    let ann = apply(&mut record, &changes).privileges("ann").unwrap();
+    assert!(!ann.is_monitor(), "a new role of the same name has no members");
+
+    let changes =
+        [Change::RevokeRole(membership("sales", "ann")), Change::Revoke(grant("ann", Access::Write, span("a", "d")))];
+    let ann = apply(&mut record, &changes).privileges("ann").unwrap();
+    assert_eq!([ann.read_grants().spans(), ann.write_grants().spans()], [[span("c", "e")], [span("d", "e")]]);
+}
+
+#[test]
+fn impossible_changes_are_rejected() {
+    let mut record = Record::default();
+    apply(&mut record, &[create("staff", false, &[]), create("sales", false, &["staff"]), create("ann", true, &[])]);
+    for (change, expected) in [
+        (create("ann", false, &[]), "user ann already exists"),
+        (create("Ann", true, &[]), "not a valid name"),
+        (create("../ca", true, &[]), "not a valid name"),
+        (create("", true, &[]), "not a valid name"),
+        (create(&"a".repeat(NAME_BYTES_MAX + 1), true, &[]), "not a valid name"),
+        (create("node", true, &[]), "reserved"),
+        (create("bob", true, &["nobody"]), "role \"nobody\" does not exist"),
+        (create("bob", true, &[ROOT]), "root is a user, not a role"),
+        (remove(ROOT, true), "built in"),
+        (remove(MONITOR, false), "built in"),
+        (remove("staff", true), "staff is a role, not a user"),
+        (set_password("staff", "secret"), "staff is a role, not a user"),
+        (Change::GrantRole(membership("sales", "staff")), "a member of itself"),
+        (Change::GrantRole(membership("sales", "sales")), "a member of itself"),
+        (Change::GrantRole(membership(ADMIN, METRICS)), "built in"),
+        (Change::RevokeRole(membership(ADMIN, ROOT)), "built in"),
+        (Change::Grant(grant(MONITOR, Access::Read, span("a", "b"))), "built in"),
+        (Change::Grant(grant("ann", Access::Read, records::span("auth/"))), "not a span of application keys"),
+        (Change::Revoke(grant("bob", Access::Read, span("a", "b"))), "no user or role is named"),
+    ] {
+        let error = record.clone().apply(next_request(&record), &change).unwrap_err().to_string();
+        assert!(error.contains(expected), "{change:?}: {error}");
+    }
+}
+
+#[test]
+fn a_repeated_request_neither_fails_nor_undoes_a_later_change() {
+    let (mut record, access) = (Record::default(), grant("ann", Access::Read, span("a", "b")));
+    let changes = [create("ann", true, &[]), Change::Grant(access.clone()), Change::Revoke(access)];
+    apply(&mut record, &changes);
+    for (id, change) in (0..).zip(&changes[..2]) {
+        assert_eq!(record.apply(RequestId([id; 16]), change), Ok(None));
+    }
+    assert_eq!(record.apply(next_request(&record), &changes[2]), Ok(None), "there is nothing left to revoke");
+    assert_eq!(record.version, 3);
+}
+
+#[test]
+fn a_token_is_valid_only_for_the_password_that_it_was_issued_for() {
+    let (mut record, now) = (Record::default(), UNIX_EPOCH);
+    let expires: SystemTime = now + Duration::from_secs(60);
+    let catalog = apply(&mut record, &[create("ann", true, &[]), set_password("ann", "secret")]);
+    for (user, text) in [("ann", "wrong"), ("bob", "secret"), (ROOT, "secret")] {
+        assert!(catalog.log_in(user, &password(text), expires).is_none(), "{user}");
+    }
+    let token = catalog.log_in("ann", &password("secret"), expires).unwrap();
+    let verify = |catalog: Catalog| catalog.verify_token(token.expose(), now).map(|claims| claims.user);
+    assert_eq!(verify(Catalog::builtin()), Err(TokenError::Invalid));
+    assert_eq!(verify(apply(&mut record, &[set_password(ROOT, "other")])), Ok("ann".to_owned()));
+    assert_eq!(verify(apply(&mut record.clone(), &[set_password("ann", "secret")])), Err(TokenError::Revoked));
+    let recreate = [remove("ann", true), create("ann", true, &[]), set_password("ann", "secret")];
+    assert_eq!(verify(apply(&mut record, &recreate)), Err(TokenError::Revoked));
+}
+
+#[test]
+fn a_full_record_still_allows_revoking() {
+    let mut record = Record::default();
+    let huge = grant("ann", Access::Read, span(&"a".repeat(RECORD_BYTES_MAX / 3), "b"));
+    apply(&mut record, &[create("ann", true, &[]), Change::Grant(huge.clone())]);
+    assert!(matches!(check_size(&record, &Change::Grant(huge.clone())), Err(SystemError::Rejected(_))));
+    assert_eq!(check_size(&record, &Change::Revoke(huge)), Ok(()));
+}
