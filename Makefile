@@ -7,8 +7,9 @@ export CXX := ccache c++
 
 NODES ?= 6
 SEEDS ?= 1000
+IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist sim e2e e2e-placement bench instruction-count packages
+.PHONY: help demo test lint build dist image sim e2e e2e-placement bench instruction-count packages
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -18,6 +19,7 @@ Usage: make TARGET [VARIABLE=value ...]
   lint               Check formatting, clippy and the dependency rules.
   build              Build bin/flotilla and bin/flotilla-bench.
   dist               Build the same with link-time optimisation, for installation and benchmarks.
+  image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
@@ -69,6 +71,9 @@ dist: packages
 	CARGO_INCREMENTAL=0 cargo build --profile dist -p flotilla-node -p flotilla-bench
 	@$(call link,dist)
 
+image: dist
+	@deploy/docker/build bin $(IMAGE) $(BASE)
+
 sim: build
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS)
 
@@ -92,6 +97,9 @@ bench: dist
 
 instruction-count: packages
 	@scripts/instruction-count $(ARGS)
+
+# What scripts/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
+ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
 
 # Make runs this target once per invocation, so it looks at all goals to find the extra packages that they need.
 packages:

@@ -1,0 +1,25 @@
+# The Flotilla image: flotilla, flotilla-bench, a shell with a few file utilities, and the libraries that these need.
+# Build it with `make image`, which compiles the binaries on the host and puts them in the build context.
+
+# The source of the libraries and the shell: a Debian or Ubuntu image whose glibc is at least as new as the host's.
+ARG BASE=debian:trixie-slim
+
+FROM ${BASE} AS files
+COPY flotilla flotilla-bench /image/usr/local/bin/
+COPY collect-files /
+RUN sh /collect-files /image
+
+FROM scratch
+COPY --from=files /image /
+# A new volume that is mounted here gets the owner of this directory.
+COPY --from=files --chown=65532:65532 /empty /var/lib/flotilla
+LABEL org.opencontainers.image.title="Flotilla" \
+      org.opencontainers.image.description="A sharded, replicated, transactional key-value store" \
+      org.opencontainers.image.licenses="Apache-2.0"
+ENV PATH=/usr/local/bin:/usr/bin
+# Numeric, so that Kubernetes can verify runAsNonRoot.
+USER 65532:65532
+# Clients, peers, HTTP.
+EXPOSE 26257 26258 26280
+ENTRYPOINT ["flotilla"]
+CMD ["--help"]
