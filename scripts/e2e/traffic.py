@@ -24,10 +24,12 @@ class Writer:
 
     An import stops at the first write that fails after the SDK's retries. That is recorded in `failures`, and another
     import resumes at that row.
+
+    `addresses()` returns the client addresses. `cli` is the command that runs `flotilla`, with any prefix that it needs.
     """
 
-    def __init__(self, addresses):
-        self.addresses = addresses
+    def __init__(self, addresses, cli=(BINARY,)):
+        self.addresses, self.cli = addresses, cli
         self.sent, self.acknowledged, self.failures = {}, set(), []
 
     def write(self, rows, in_flight):
@@ -43,7 +45,7 @@ class Writer:
 
     def _import(self, rows, in_flight):
         """Runs one import. Returns the rows that it took from `rows` and may not have written."""
-        command = [BINARY, "kv", "import", "-", "--base64", "--json", "--in-flight", str(in_flight)]
+        command = [*self.cli, "kv", "import", "-", "--base64", "--json", "--in-flight", str(in_flight)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         taken = []
         with subprocess.Popen([*command, "--host", ",".join(self.addresses())], bufsize=0, **pipes) as child:
@@ -113,7 +115,7 @@ class Traffic:
             # Each client prefers a different node.
             addresses = self.writer.addresses()
             hosts = ",".join(random.sample(addresses, len(addresses)))
-            command = [BINARY, "kv", "get", encode(key), "--base64", "--json", "--host", hosts]
+            command = [*self.writer.cli, "kv", "get", encode(key), "--base64", "--json", "--host", hosts]
             done = subprocess.run(command, capture_output=True, text=True, timeout=120)
             self.reads += 1
             # Status 1 means that the key does not exist.

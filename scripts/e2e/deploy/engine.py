@@ -1,0 +1,183 @@
+#!/usr/bin/env python3
+"""Runs a private Docker engine, and builds images in it without a registry. Requires root.
+
+The engine has its own network, mount and PID namespaces. Its bridges, firewall rules and published ports therefore do
+not touch the host, and the kernel ends all its containers when it stops, even if this script is killed.
+
+As a script, it runs a command or a shell in the engine's network namespace, with the Flotilla image already built.
+"""
+
+import argparse
+import contextlib
+import os
+import pathlib
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+
+from cluster import BINARY, ROOT, Failed, wait_for
+
+IMAGE = "flotilla:local"
+# The release of the Dockerfile's default base image.
+SUITE = "trixie"
+BASE = f"debian-local:{SUITE}"
+CACHE = pathlib.Path.home() / ".cache" / "flotilla" / "images"
+
+# The first process of the namespaces. It exits when its standard input closes. The tmpfs mounts hide the sockets and
+# the configuration of any other engine on this machine. Left to dockerd, containerd would create /opt/containerd.
+INIT = """
+set -e
+ip link set lo up
+mount -t tmpfs tmpfs /run
+[ ! -d /etc/docker ] || mount -t tmpfs tmpfs /etc/docker
+printf '%s\\n' 'version = 2' 'disabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]' >/run/c
+containerd --config /run/c --root "$1/containerd" &
+dockerd --containerd /run/containerd/containerd.sock --data-root "$1/data" --host "unix://$1/socket" \\
+    --exec-opt native.cgroupdriver=cgroupfs --cgroup-parent "/${1##*/}" &
+read -r _
+"""
+
+
+def run(command, timeout=300, check=True, **options):
+    """Runs a command and captures its output as text. Raises `Failed` if it times out or, with `check`, fails."""
+    command = [str(word) for word in command]
+    options = {"text": True, "stdin": None if "input" in options else subprocess.DEVNULL, **options}
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=timeout, check=False, **options)
+    except subprocess.TimeoutExpired:
+        raise Failed(f"`{' '.join(command)}` did not finish in {timeout} s") from None
+    if check and done.returncode != 0:
+        raise Failed(f"`{' '.join(command)}` exited with {done.returncode}: {done.stdout[-2000:]}{done.stderr[-4000:]}")
+    return done
+
+
+def debian_root(name, *options):
+    """Returns the path of a tar file with a Debian root file system. mmdebstrap builds it once, with `options`."""
+    archive = CACHE / f"{name}-{SUITE}.tar"
+    if not archive.exists():
+        print(f"building {archive}", flush=True)
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=CACHE) as directory:
+            partial = pathlib.Path(directory) / "root.tar"
+            run(["mmdebstrap", *options, SUITE, partial, "http://deb.debian.org/debian"], timeout=1200)
+            partial.rename(archive)
+    return archive
+
+
+class Engine:
+    """A context manager that starts the engine, and on exit removes it with all its containers, images and volumes.
+
+    `environment` points Docker's clients at the engine. `enter` is a command prefix that runs a program in the engine's
+    network namespace, where the published ports are.
+    """
+
+    def __enter__(self):
+        if os.geteuid() != 0:
+            raise Failed("this test starts its own Docker engine, and must run as root")
+        # The path must be short, because it contains Unix sockets.
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix="flotilla-docker-", dir="/var/tmp"))
+        self.child = None
+        try:
+            self._start()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def _start(self):
+        host, log = f"unix://{self.directory}/socket", self.directory / "log"
+        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("DOCKER_", "COMPOSE_"))}
+        self.environment = dict(inherited, DOCKER_HOST=host, DOCKER_CONFIG=str(self.directory / "client"))
+        namespaces = ["unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]
+        with open(log, "wb") as output:
+            # In its own session, the engine does not receive Ctrl-C, and keeps running until `__exit__`.
+            self.child = subprocess.Popen(
+                [*namespaces, "bash", "-c", INIT, "init", self.directory],
+                stdin=subprocess.PIPE,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        self.enter = ["nsenter", f"--net=/proc/{self.child.pid}/ns/net"]
+        try:
+            wait_for("the Docker engine", lambda: self.docker("info", check=False).returncode == 0, 90, 0.5)
+        except Failed as error:
+            raise Failed(f"{error}: {log.read_text()[-2000:]}") from None
+
+    def __exit__(self, *_):
+        # A second Ctrl-C must not interrupt the cleanup.
+        handlers = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            if self.child:
+                self.child.stdin.close()
+                self.child.wait(120)
+            self._remove_cgroups()
+            shutil.rmtree(self.directory)
+        finally:
+            for number, handler in handlers.items():
+                signal.signal(number, handler)
+
+    def _remove_cgroups(self):
+        # cgroup v2 has one hierarchy, and v1 has one per controller.
+        root = pathlib.Path("/sys/fs/cgroup")
+        for parent in [root / self.directory.name, *root.glob(f"*/{self.directory.name}")]:
+            for directory, _, _ in os.walk(parent, topdown=False):
+                with contextlib.suppress(FileNotFoundError):
+                    os.rmdir(directory)
+
+    def docker(self, *arguments, **options):
+        """Runs the Docker client. The options and the result are those of `run`."""
+        return run(["docker", *arguments], env=self.environment, **options)
+
+    def import_base(self):
+        """Imports the equivalent of Debian's slim image, and returns its name."""
+        self.docker("import", debian_root("base", "--variant=apt"), BASE)
+        return BASE
+
+    def build_flotilla(self, binaries, image=IMAGE):
+        """Builds the image of `make image` from the directory `binaries`, and returns its name."""
+        run([ROOT / "deploy" / "docker" / "build", binaries, image, self.import_base()], 600, env=self.environment)
+        return image
+
+    def build(self, image, dockerfile, files=()):
+        """Builds an image from the text of a Dockerfile, with copies of `files` as the context. Returns its name."""
+        with tempfile.TemporaryDirectory() as context:
+            for file in files:
+                shutil.copy(file, context)
+            (pathlib.Path(context) / "Dockerfile").write_text(dockerfile)
+            self.docker("build", "--tag", image, context)
+        return image
+
+    def size(self, image):
+        """Returns the uncompressed size of an image in bytes."""
+        return int(self.docker("image", "inspect", "--format", "{{.Size}}", image).stdout)
+
+
+def add_binaries_option(parser):
+    parser.add_argument(
+        "--binaries",
+        type=lambda text: pathlib.Path(text).absolute(),
+        default=BINARY.parent,
+        help="directory that contains flotilla and flotilla-bench",
+    )
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    add_binaries_option(parser)
+    parser.add_argument("command", nargs="*", default=["bash"], help="the command to run (default: bash)")
+    arguments = parser.parse_args()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    try:
+        with Engine() as engine:
+            engine.build_flotilla(arguments.binaries)
+            return subprocess.call([*engine.enter, *arguments.command], env=engine.environment)
+    except Failed as error:
+        print(f"failed: {error}", file=sys.stderr)
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
