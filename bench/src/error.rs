@@ -80,9 +80,9 @@ impl TargetError {
 /// Failure to collect server statistics.
 #[derive(Debug, Error)]
 pub(crate) enum ScrapeError {
-    #[error("failed to fetch http://{0}/metrics: {1}")]
+    #[error("failed to fetch the metrics of {0}: {1}")]
     Http(String, std::io::Error),
-    #[error("timed out fetching http://{0}/metrics")]
+    #[error("timed out fetching the metrics of {0}")]
     Timeout(String),
     #[error("failed to read the statistics of process {0}: {1}")]
     Process(u32, ProcError),

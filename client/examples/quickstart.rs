@@ -1,17 +1,18 @@
 //! A tour of the Rust SDK: put, get, transactions, ambiguous results and causality tokens.
 //!
-//! Usage: `cargo run --release -p flotilla-client --example quickstart -- [HOST:PORT]`
+//! Usage: `cargo run --release -p flotilla-client --example quickstart -- [HOST:PORT [CERTS_DIR]]`
 
 #![expect(clippy::print_stdout, reason = "the example prints its results")]
 
-use flotilla_client::{Batch, Branch, Client, Error, Transact, Txn, TxnOptions};
+use flotilla_client::{Batch, Branch, Client, Error, Options, Transact, Txn, TxnOptions};
 
 type AnyError = Box<dyn std::error::Error + Send + Sync>;
 
 #[tokio::main]
 async fn main() -> Result<(), AnyError> {
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:26257".to_owned());
-    let client = Client::connect([address]).await?;
+    let options = std::env::args().nth(2).map_or_else(Options::insecure, |dir| Options::secure(dir, "root"));
+    let client = Client::connect([address], options).await?;
 
     // Single-key operations are linearizable.
     client.put("rust/greeting", "hello").await?;

@@ -19,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::error::Error;
 use crate::options::{Options, TIMEOUT_MAX};
 use crate::request_id::RequestIdGenerator;
+use crate::transport::connector::Connector;
 use crate::transport::grpc::{admin_client, kv_client};
 use crate::transport::pool::Pool;
 use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, execute};
@@ -55,27 +56,20 @@ impl Drop for Shared {
 }
 
 impl Client {
-    /// Connects to a cluster with the default [`Options`].
+    /// Connects to a cluster.
     ///
     /// `addresses` are the client addresses (`host:port`) of one or more nodes. The other nodes are discovered.
     ///
     /// # Errors
-    /// [`Error::BadEndpoint`] if an address is invalid or none is given. [`Error::Unreachable`] if no node responds
-    /// within the timeout.
-    pub async fn connect<A: Into<String>>(addresses: impl IntoIterator<Item = A>) -> Result<Self, Error> {
-        Self::connect_with(addresses, Options::default()).await
-    }
-
-    /// Connects to a cluster with the given options.
-    ///
-    /// # Errors
-    /// The same as [`Client::connect`].
-    pub async fn connect_with<A: Into<String>>(
+    /// [`Error::BadEndpoint`] if an address is invalid or none is given. [`Error::Tls`] if the certificates cannot be
+    /// loaded or are not accepted. [`Error::Unreachable`] if no node responds within the timeout.
+    pub async fn connect<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         options: Options,
     ) -> Result<Self, Error> {
         let addresses: Vec<String> = addresses.into_iter().map(Into::into).collect();
-        let pool = Arc::new(Pool::new(&addresses, &options)?);
+        let connector = Connector::new(&options.security, options.connect_timeout).await?;
+        let pool = Arc::new(Pool::new(&addresses, &options, connector)?);
         let request_ids = Arc::new(RequestIdGenerator::new());
         request_ids.observe(status(&pool, &options, options.timeout).await?.timestamp.as_ref());
         let discovery = options.discover_nodes.then(|| {

@@ -78,6 +78,12 @@ pub enum Error {
         /// A description of the problem.
         message: &'static str,
     },
+    /// The certificates cannot be loaded, or the client and the nodes do not accept each other's. No request was sent.
+    #[error("{message}")]
+    Tls {
+        /// A description of the problem, and how to fix it.
+        message: String,
+    },
     /// An address is not of the form `host:port`.
     #[error("invalid address '{endpoint}': expected host:port, for example 127.0.0.1:26257")]
     BadEndpoint {

@@ -5,10 +5,10 @@
 //! A [`Client`] is a handle to a cluster. It is cheap to clone and needs a Tokio runtime.
 //!
 //! ```no_run
-//! use flotilla_client::{Batch, Client, ScanOptions, Span, Swap};
+//! use flotilla_client::{Batch, Client, Options, ScanOptions, Span, Swap};
 //!
 //! # async fn example() -> Result<(), flotilla_client::Error> {
-//! let client = Client::connect(["127.0.0.1:26251", "127.0.0.1:26252"]).await?;
+//! let client = Client::connect(["db1:26257", "db2:26257"], Options::secure("certs", "app")).await?;
 //! client.put("fruit/apple", "red").await?;
 //! client.batch(Batch::new().put("fruit/lime", "green").delete("fruit/apple")).await?;
 //!
@@ -65,7 +65,10 @@
 //! discovers, and fails over when a node does not respond. It caches the range leaders that nodes report, and sends
 //! operations directly to the leader. Concurrent small operations share one gRPC stream per node.
 //!
-//! TLS is not supported.
+//! # Security
+//!
+//! [`Options::secure`] connects with TLS and a client certificate from `flotilla cert create-client`.
+//! [`Options::insecure`] connects to nodes that run with `--insecure`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -91,11 +94,12 @@ pub use flotilla_proto::reason::Reason;
 /// The generated protobuf messages and gRPC stubs of the public API.
 pub use flotilla_proto::v1 as messages;
 pub use kv::{Batch, Swap, Value};
-pub use options::Options;
+pub use options::{Options, Security};
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};
 pub use transport::connection;
+pub use transport::connector::{Connector, Socket};
 pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait};
 pub use txn_handle::TxnHandle;
 

@@ -1,27 +1,45 @@
 //! Client configuration.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use flotilla_types::Limits;
 
-/// Client configuration for [`Client::connect_with`](crate::Client::connect_with).
+/// How a client protects its connections and proves who it is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Security {
+    /// TLS 1.3. The client verifies each node's certificate against `ca.crt` and against the name that it dialled.
+    Tls {
+        /// The directory with `ca.crt`, `client.USER.crt` and `client.USER.key`. The files are read again for each new
+        /// connection, so they can be renewed while the application runs.
+        certs_dir: PathBuf,
+        /// The user whose certificate the client presents. `None` presents no certificate.
+        user: Option<String>,
+    },
+    /// No encryption and no authentication, for nodes that run with `--insecure`.
+    Insecure,
+}
+
+/// Client configuration for [`Client::connect`](crate::Client::connect).
 ///
 /// ```
 /// use std::time::Duration;
 ///
-/// let mut options = flotilla_client::Options::default();
+/// let mut options = flotilla_client::Options::secure("certs", "app");
 /// options.timeout = Duration::from_secs(5);
 /// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
+    /// Whether and how to use TLS.
+    pub security: Security,
     /// Timeout for a request, including its retries. Writes are retried for at most one minute, because the cluster may
     /// not deduplicate older request ids. Default: 30 s.
     pub timeout: Duration,
     /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A hung node delays a
     /// request by this long, and a request that takes longer is sent again. Default: 5 s.
     pub attempt_timeout: Duration,
-    /// Timeout for establishing a TCP connection. Default: 2 s.
+    /// Timeout for establishing a TCP connection, and again for the TLS handshake. Default: 2 s.
     pub connect_timeout: Duration,
     /// Number of connections to each node, used round-robin. More than one helps only if the CPU core that drives a
     /// connection is the bottleneck. The shared stream uses a single connection. Default: 1.
@@ -46,9 +64,24 @@ pub struct Options {
     pub message_bytes_max: usize,
 }
 
-impl Default for Options {
-    fn default() -> Self {
+impl Options {
+    /// Returns the default options for connecting with TLS and the certificate of `user` in `certs_dir`.
+    #[must_use]
+    pub fn secure(certs_dir: impl Into<PathBuf>, user: impl Into<String>) -> Self {
+        Self::new(Security::Tls { certs_dir: certs_dir.into(), user: Some(user.into()) })
+    }
+
+    /// Returns the default options for connecting to nodes that run with `--insecure`.
+    #[must_use]
+    pub fn insecure() -> Self {
+        Self::new(Security::Insecure)
+    }
+
+    /// Returns the default options with the given `security`.
+    #[must_use]
+    pub fn new(security: Security) -> Self {
         Self {
+            security,
             timeout: Duration::from_secs(30),
             attempt_timeout: Duration::from_secs(5),
             connect_timeout: Duration::from_secs(2),

@@ -22,7 +22,7 @@ struct Output {
 
 async fn flotilla(cluster: &Cluster, line: &[&str]) -> Output {
     let host = format!("--host={}", cluster.addresses.join(","));
-    let words = ["flotilla"].into_iter().chain(line.iter().copied()).chain([host.as_str()]);
+    let words = ["flotilla"].into_iter().chain(line.iter().copied()).chain([host.as_str(), "--insecure"]);
     let command = Line::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command;
     let mut text = Vec::new();
     let outcome = execute(command, &mut text).await;

@@ -223,7 +223,7 @@ async fn non_waiting_client_gets_retry_delay(streams: bool) {
 
     let mut options = cluster.options();
     options.wait_for_capacity = false;
-    let client = Client::connect_with(cluster.addresses.clone(), options).await.unwrap();
+    let client = Client::connect(cluster.addresses.clone(), options).await.unwrap();
     cluster.inject([Fault::Overloaded]);
     let error = client.put("b", "1").await.unwrap_err();
     assert!(
@@ -238,7 +238,7 @@ async fn overloaded_node_is_throttled_locally(streams: bool) {
     let cluster = Cluster::start_for(1, streams).await;
     let mut options = cluster.options();
     options.wait_for_capacity = false;
-    let client = Client::connect_with(cluster.addresses.clone(), options).await.unwrap();
+    let client = Client::connect(cluster.addresses.clone(), options).await.unwrap();
     cluster.inject(std::iter::repeat_n(Fault::Overloaded, 100));
     for _ in 0..100 {
         let error = client.put("a", "1").await.unwrap_err();
@@ -251,7 +251,7 @@ async fn client_fails_over_to_discovered_nodes(streams: bool) {
     let mut cluster = Cluster::start_for(3, streams).await;
     let mut with_learning = cluster.options();
     with_learning.discover_nodes = true;
-    let client = Client::connect_with([cluster.addresses[0].clone()], with_learning).await.unwrap();
+    let client = Client::connect([cluster.addresses[0].clone()], with_learning).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     let spread = |cluster: &Cluster| cluster.world().requests.iter().any(|(node, ..)| *node == 2);
     while !spread(&cluster) {
@@ -274,7 +274,7 @@ async fn removed_nodes_are_dropped_unless_they_are_seeds() {
     let mut with_learning = cluster.options();
     with_learning.discover_nodes = true;
     with_learning.discovery_interval = Duration::from_millis(200);
-    let client = Client::connect_with([cluster.addresses[0].clone()], with_learning).await.unwrap();
+    let client = Client::connect([cluster.addresses[0].clone()], with_learning).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     let wait_for_targets = async |expected: &[usize]| {
         loop {
@@ -312,7 +312,7 @@ async fn connect_reports_refused_connection() {
     // Prevent a second attempt, which the deadline could cut off.
     once.backoff_min = once.timeout * 2;
     once.backoff_max = once.backoff_min;
-    let error = Client::connect_with(["127.0.0.1:1"], once).await.err().unwrap();
+    let error = Client::connect(["127.0.0.1:1"], once).await.err().unwrap();
     assert!(matches!(&error, Error::Unreachable { message } if message.contains("refused")), "{error}");
 }
 

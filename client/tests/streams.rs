@@ -78,9 +78,9 @@ async fn oversized_response_fails_only_its_own_operation() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client().await;
     client.put("large", vec![0; 1 << 20]).await.unwrap();
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.message_bytes_max = 64 << 10;
-    let narrow = Client::connect_with(cluster.addresses.clone(), options).await.unwrap();
+    let narrow = Client::connect(cluster.addresses.clone(), options).await.unwrap();
     for _ in 0..5 {
         let (read, ()) = tokio::join!(narrow.get("large"), count(&narrow, 50));
         assert!(matches!(read, Err(Error::Failed { .. })), "{read:?}");

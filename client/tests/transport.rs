@@ -13,7 +13,7 @@ async fn single_attempt_client(cluster: &Cluster) -> Client {
     options.attempt_timeout = options.timeout;
     options.backoff_min = options.timeout * 2;
     options.backoff_max = options.backoff_min;
-    Client::connect_with(cluster.addresses.clone(), options).await.unwrap()
+    Client::connect(cluster.addresses.clone(), options).await.unwrap()
 }
 
 fn is_refused(error: &Error) -> bool {
@@ -75,7 +75,7 @@ async fn dropping_the_client_closes_its_connection() {
         // A reset closes the connection just as well as a clean shutdown.
         let _ = tokio::io::copy_bidirectional(&mut inbound, &mut outbound).await;
     });
-    let client = Client::connect_with([address], cluster.options()).await.unwrap();
+    let client = Client::connect([address], cluster.options()).await.unwrap();
     client.put("a", "1").await.unwrap();
     drop(client);
     tokio::time::timeout(Duration::from_secs(30), proxy).await.expect("the connection is still open").unwrap();
@@ -91,7 +91,7 @@ async fn connect_fails_over_from_a_node_that_accepts_but_never_responds() {
     // Each client starts with a random node, so use enough of them for some to start with the hung one.
     let mut clients = tokio::task::JoinSet::new();
     for _ in 0..16 {
-        clients.spawn(Client::connect_with(addresses.clone(), options.clone()));
+        clients.spawn(Client::connect(addresses.clone(), options.clone()));
     }
     for connected in clients.join_all().await {
         connected.unwrap();

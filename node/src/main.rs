@@ -66,6 +66,8 @@ enum Command {
     Start(Box<StartArgs>),
     /// Run a cluster on this machine, kill a datacenter under load, and verify that no write is lost.
     Demo(DemoArgs),
+    /// Create, list and rotate TLS certificates.
+    Cert(flotilla_client::cli::Cert),
     /// Measure single components of a node in isolation. Used by flotilla-bench.
     #[command(hide = true)]
     Microbench(MicrobenchArgs),
@@ -99,6 +101,7 @@ fn main() -> ExitCode {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(&error.to_string(), 1),
         },
+        Command::Cert(command) => flotilla_client::cli::run_cert(command),
         Command::Completion { shell } => print_completion(shell),
         Command::Client(command) => runtime.block_on(flotilla_client::cli::run(command, plan_topology)),
     };

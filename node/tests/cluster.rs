@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_client::{Client, HistoricalRead, Reason, TxnOptions, Wait};
+use flotilla_client::{Client, HistoricalRead, Options, Reason, TxnOptions, Wait};
 use flotilla_node::cluster::InitRejected;
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
@@ -39,7 +39,7 @@ async fn three_nodes() -> (Vec<tempfile::TempDir>, [Node; 3]) {
 }
 
 async fn client(nodes: &[&Node]) -> Client {
-    Client::connect(nodes.iter().map(|node| node.client_address().to_string())).await.unwrap()
+    Client::connect(nodes.iter().map(|node| node.client_address().to_string()), Options::insecure()).await.unwrap()
 }
 
 /// Returns all ranges if each has three voters. With two voters and a learner, a range could not survive losing a node.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::{Client, Error, Reason, TxnOptions};
+use flotilla_client::{Client, Error, Options, Reason, TxnOptions};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, NodeError};
 use flotilla_proto::v1::{self, JobControl, JobState, Membership, ReplicaKind};
@@ -101,7 +101,9 @@ impl Cluster {
     }
 
     async fn client(&self) -> Client {
-        let client = Client::connect(self.running.values().map(|node| node.client_address().to_string())).await;
+        let client =
+            Client::connect(self.running.values().map(|node| node.client_address().to_string()), Options::insecure())
+                .await;
         client.unwrap().with_timeout(Duration::from_secs(60))
     }
 
@@ -133,7 +135,7 @@ async fn assert_ends_as_removed(mut node: Node) {
 /// Runs a client command against `host`. Returns the exit code, and standard error followed by standard output.
 async fn flotilla(host: std::net::SocketAddr, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(line.split(' ')).args(["--host", &host.to_string(), "--timeout=60s"]).kill_on_drop(true);
+    command.args(line.split(' ')).args(["--insecure", "--host", &host.to_string(), "--timeout=60s"]).kill_on_drop(true);
     let output = soon(line, command.output()).await.unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }

@@ -42,7 +42,7 @@ struct Cli {
 /// Returns the output of `flotilla txn ls`.
 async fn listed(node: &Node, options: &[&str]) -> Result<String, String> {
     let host = format!("--host={}", node.client_address());
-    let words = ["flotilla", "txn", "ls", &host].into_iter().chain(options.iter().copied());
+    let words = ["flotilla", "txn", "ls", "--insecure", &host].into_iter().chain(options.iter().copied());
     let command = Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command;
     let mut text = Vec::new();
     match execute(command, &mut text).await {
@@ -90,9 +90,9 @@ async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle)
 
 /// Returns a client that talks only to `node`, which is therefore the gateway of its transactions.
 async fn client(node: &Node) -> Client {
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.discover_nodes = false;
-    Client::connect_with([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
+    Client::connect([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -21,7 +21,7 @@ struct Cli {
 
 /// Runs a command line against `node`, and returns its outcome and its output.
 async fn flotilla(node: &Node, line: &str) -> Result<(Outcome, String), Failure> {
-    let line = format!("flotilla {line} --timeout 2m --host {}", node.client_address());
+    let line = format!("flotilla {line} --insecure --timeout 2m --host {}", node.client_address());
     let command = Cli::try_parse_from(line.split(' ')).unwrap_or_else(|error| panic!("{error}")).command;
     let mut output = Vec::new();
     let outcome = execute(command, &mut output).await?;

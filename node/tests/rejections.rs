@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_client::Client;
+use flotilla_client::{Client, Options};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, NodeError};
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
@@ -22,7 +22,7 @@ async fn first(dir: &Path) -> (Node, Bytes) {
 }
 
 async fn assert_serves(node: &Node) -> Client {
-    let client = Client::connect([node.client_address().to_string()]).await.unwrap();
+    let client = Client::connect([node.client_address().to_string()], Options::insecure()).await.unwrap();
     client.put(Bytes::from_static(b"k"), Bytes::from_static(b"v")).await.unwrap();
     client
 }

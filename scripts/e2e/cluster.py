@@ -219,7 +219,8 @@ class Cluster:
 
     @staticmethod
     def cli(*arguments, check=True):
-        return subprocess.run([str(BINARY), *arguments], capture_output=True, text=True, check=check, timeout=900)
+        command = [str(BINARY), *arguments, "--insecure"]
+        return subprocess.run(command, capture_output=True, text=True, check=check, timeout=900)
 
     def checksums(self, host=None):
         """Runs `flotilla debug checksum` and returns its rows. Raises `Failed` if replicas differ."""

@@ -55,7 +55,8 @@ def inject_faults(cluster, nodes, kills, rng, stop, counts):
 
 def run_workload(cluster, arguments, seed):
     """Runs `flotilla-bench consistency` once and returns the counters from its result line."""
-    command = [BENCH, "consistency", "--host", ",".join(cluster.addresses), "--warm-up", "0s", "--seed", str(seed)]
+    command = [BENCH, "consistency", "--insecure", "--host", ",".join(cluster.addresses)]
+    command += ["--warm-up", "0s", "--seed", str(seed)]
     command += ["--clients", str(arguments.clients), "--duration", f"{arguments.seconds}s"]
     command += ["--isolation", arguments.isolation] if arguments.isolation else []
     done = subprocess.run(command, capture_output=True, text=True, timeout=arguments.seconds + 300)

@@ -3,5 +3,10 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod authority;
 pub mod password;
+pub mod tls;
 pub mod token;
+
+/// The TLS library whose types appear in this crate's interface.
+pub use rustls;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flotilla_client::cli::SecurityArgs;
 use serde::{Serialize, Serializer};
 
 /// The common options together with those of one workload.
@@ -86,6 +87,9 @@ pub(crate) struct ClusterArgs {
     #[arg(long, env = "FLOTILLA_HOST", value_delimiter = ',', default_value = "127.0.0.1:26257")]
     #[serde(skip)]
     pub(crate) host: Vec<String>,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) security: SecurityArgs,
     /// HTTP addresses of all nodes, comma-separated. CPU time, fsync counts and write-path timings are read from their
     /// /metrics endpoints.
     #[arg(long, value_delimiter = ',')]

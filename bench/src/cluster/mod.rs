@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_client::Client;
+use flotilla_client::{Client, Options};
 use flotilla_types::{Key, keys};
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
@@ -138,12 +138,12 @@ impl LocalArgs {
         for node in &ports {
             servers
                 .wait_until("every node accepts connections", || async {
-                    Client::connect([&node.client]).await.is_ok()
+                    Client::connect([&node.client], Options::insecure()).await.is_ok()
                 })
                 .await?;
         }
         eprintln!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
-        Client::connect([&ports[0].client]).await?.init_with(&SETTINGS).await?;
+        Client::connect([&ports[0].client], Options::insecure()).await?.init_with(&SETTINGS).await?;
         wait_until_joined(&mut servers).await?;
         leaders::spread_leaders(&mut servers).await?;
         Ok(servers)

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use flotilla_client::cli::SecurityArgs;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
@@ -123,6 +124,7 @@ impl Servers {
             host: running().map(|node| node.ports.client.clone()).collect(),
             http: running().map(|node| node.ports.http.clone()).collect(),
             server_pids: running().filter_map(|node| node.child.as_ref()?.id()).collect(),
+            security: SecurityArgs { insecure: true, ..SecurityArgs::default() },
             connections: 1,
             unary: true,
             no_wait: false,

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use flotilla_client::Connector;
 use procfs::process::{Process, Status};
 use procfs::{CurrentSI, KernelStats, ProcError, ProcResult};
 use prometheus_parse::{Labels, Scrape, Value};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::args::ClusterArgs;
 use crate::error::ScrapeError;
@@ -68,7 +68,7 @@ impl MetricsSnapshot {
     pub(crate) async fn take(cluster: &ClusterArgs) -> Result<Self, ScrapeError> {
         let mut snapshot = Self::default();
         for address in &cluster.http {
-            let text = match tokio::time::timeout(TIMEOUT, fetch(address)).await {
+            let text = match tokio::time::timeout(TIMEOUT, fetch(address, cluster)).await {
                 Ok(text) => text.map_err(|error| ScrapeError::Http(address.clone(), error))?,
                 Err(_) => return Err(ScrapeError::Timeout(address.clone())),
             };
@@ -179,8 +179,10 @@ fn ticks_to_seconds(ticks: u64) -> f64 {
 }
 
 /// Fetches `/metrics`. With HTTP/1.0 the body is not chunked and ends when the connection closes.
-async fn fetch(address: &str) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect(address).await?;
+async fn fetch(address: &str, cluster: &ClusterArgs) -> std::io::Result<String> {
+    let security = cluster.security.security().map_err(std::io::Error::other)?;
+    let connector = Connector::for_http(&security, TIMEOUT).await.map_err(std::io::Error::other)?;
+    let mut stream = connector.connect(address).await.map_err(std::io::Error::other)?;
     stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
     let mut response = String::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_string(&mut response).await?;

@@ -9,15 +9,15 @@ use crate::error::TargetError;
 
 impl Target for Client {
     async fn open(args: &ClusterArgs) -> Result<Self, TargetError> {
-        let mut options = options(args);
+        let mut options = options(args)?;
         options.connections_per_node = usize::from(args.connections);
-        Ok(Self::connect_with(args.host.clone(), options).await?)
+        Ok(Self::connect(args.host.clone(), options).await?)
     }
 
     async fn open_one(address: &str, args: &ClusterArgs) -> Result<Self, TargetError> {
-        let mut options = options(args);
+        let mut options = options(args)?;
         options.discover_nodes = false;
-        Ok(Self::connect_with([address], options).await?)
+        Ok(Self::connect([address], options).await?)
     }
 
     async fn read(&self, key: Bytes) -> Result<bool, TargetError> {
@@ -41,11 +41,11 @@ impl Target for Client {
     }
 }
 
-fn options(args: &ClusterArgs) -> Options {
-    let mut options = Options::default();
+fn options(args: &ClusterArgs) -> Result<Options, TargetError> {
+    let mut options = Options::new(args.security.security()?);
     options.timeout = args.timeout;
     options.streams = !args.unary;
     options.wait_for_capacity = !args.no_wait;
     options.attempt_timeout = options.attempt_timeout.min(args.timeout);
-    options
+    Ok(options)
 }

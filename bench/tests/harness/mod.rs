@@ -41,7 +41,7 @@ pub async fn bench(cluster: &Cluster, workload: &str, options: &[&str]) -> (Outp
     let json = dir.path().join("report.json");
     let duration: &[&str] = if options.contains(&"--duration") { &[] } else { &["--duration", "500ms"] };
     let output = Command::new(env!("CARGO_BIN_EXE_flotilla-bench"))
-        .args([workload, "--host", &cluster.addresses.join(","), "--warm-up", "100ms"])
+        .args([workload, "--insecure", "--host", &cluster.addresses.join(","), "--warm-up", "100ms"])
         .args(duration)
         .args(options)
         .arg("--json")

@@ -24,6 +24,9 @@ pub enum Failure {
     /// A request to the cluster failed.
     #[error(transparent)]
     Cluster(#[from] crate::Error),
+    /// A certificate cannot be read or created.
+    #[error(transparent)]
+    Certificate(#[from] flotilla_security::tls::TlsError),
     /// An I/O operation failed.
     #[error("cannot {action}: {error}")]
     File {
@@ -108,7 +111,7 @@ impl Failure {
                 reason: Reason::Unauthenticated | Reason::PermissionDenied,
                 ..
             }) => 3,
-            Self::Usage(_) | Self::Cluster(_) | Self::File { .. } | Self::Stopped(_) => 2,
+            Self::Usage(_) | Self::Cluster(_) | Self::Certificate(_) | Self::File { .. } | Self::Stopped(_) => 2,
             Self::Closed => 0,
             Self::Data(_) => 1,
         }

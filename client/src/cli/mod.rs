@@ -4,6 +4,7 @@
 //! text or, with `--json`, as JSON. Errors and hints go to standard error.
 
 mod args;
+mod cert;
 mod cluster;
 mod encoding;
 mod export;
@@ -23,7 +24,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-pub use args::{Command, Common};
+pub use args::{Cert, Command, Common, SecurityArgs};
 pub use failure::{Failure, Outcome};
 pub use placement::whatif::{PlannedLayout, Planner};
 
@@ -49,6 +50,17 @@ pub async fn run(command: Command, planner: Planner) -> ExitCode {
         }
         command => execute(command, to).await,
     };
+    exit_status(outcome)
+}
+
+/// Runs a `flotilla cert` command like [`run`]. Blocks on disk I/O.
+#[must_use]
+pub fn run_cert(command: Cert) -> ExitCode {
+    exit_status(cert::execute(command, &mut std::io::stdout()))
+}
+
+/// Prints the error of a command, if there is one, and returns the exit status.
+fn exit_status(outcome: Result<Outcome, Failure>) -> ExitCode {
     match outcome {
         Ok(Outcome::Done) => ExitCode::SUCCESS,
         Ok(Outcome::Negative) => ExitCode::FAILURE,
@@ -78,8 +90,8 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
     );
     let timeout = CONNECT_TIMEOUT.min(common.timeout);
-    let options = Options { timeout, discover_nodes, ..Options::default() };
-    let client = Client::connect_with(common.host, options).await?.with_timeout(common.timeout);
+    let options = Options { timeout, discover_nodes, ..Options::new(common.security.security()?) };
+    let client = Client::connect(common.host, options).await?.with_timeout(common.timeout);
     let mut output = Output { to, json: common.json };
     let outcome = match command {
         Command::Kv(kv) => kv::run(&client, kv, &mut output).await,

@@ -1,4 +1,4 @@
-//! A buffered TCP stream that coalesces the HTTP/2 frames of a small gRPC message into one packet.
+//! A buffered stream that coalesces the HTTP/2 frames of a small gRPC message into one packet.
 //!
 //! A gRPC request or response ends with a frame of its own. If the socket supports vectored writes, h2 sends a body of
 //! 256 bytes or more without copying it, and sends the following frame with a second system call. That costs an extra
@@ -12,28 +12,27 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
-use tokio::net::TcpStream;
 
 /// Size of the write buffer. Larger writes go directly to the socket.
 const BUFFER_BYTES: usize = 8 << 10;
 
-/// A TCP stream with a write buffer and without vectored writes, for use under HTTP/2.
-pub struct Connection(BufWriter<TcpStream>);
+/// A TCP or TLS stream with a write buffer and without vectored writes, for use under HTTP/2.
+pub struct Connection<S>(BufWriter<S>);
 
-impl From<TcpStream> for Connection {
-    fn from(stream: TcpStream) -> Self {
+impl<S: AsyncWrite> From<S> for Connection<S> {
+    fn from(stream: S) -> Self {
         Self(BufWriter::with_capacity(BUFFER_BYTES, stream))
     }
 }
 
-impl AsyncRead for Connection {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Connection<S> {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(context, to)
     }
 }
 
 /// Deliberately keeps the default `is_write_vectored`, which returns false.
-impl AsyncWrite for Connection {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(context, bytes)
     }

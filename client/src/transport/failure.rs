@@ -10,6 +10,7 @@ use flotilla_proto::v1;
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
+use super::connector::TlsFailure;
 use crate::error::Error;
 
 /// A failed attempt, classified for the retry loop.
@@ -107,6 +108,10 @@ impl Failure {
 
     /// Classifies a status without a Flotilla reason, which comes from tonic, a proxy or a different service.
     fn without_reason(status: &Status, node: &str) -> Self {
+        if let Some(failure) = causes(status).find_map(|cause| cause.downcast_ref::<TlsFailure>()) {
+            let (error, next) = (Error::Tls { message: format!("{node}: {failure}") }, Next::OtherNode);
+            return Self { error, maybe_applied: false, next, node_overloaded: false, node_healthy: false };
+        }
         let message = cause(status);
         let transport_error = matches!(
             status.code(),

@@ -4,13 +4,9 @@ use std::time::Duration;
 
 use flotilla_proto::v1::admin_client::AdminClient;
 use flotilla_proto::v1::kv_client::KvClient;
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt;
 
-use super::connection::Connection;
+use super::connector::Connector;
 
 /// Interval between HTTP/2 pings on a silent connection, and the time after which an unanswered ping closes it.
 const KEEPALIVE: Duration = Duration::from_secs(3);
@@ -21,20 +17,16 @@ const STREAM_WINDOW: u32 = 4 << 20;
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// Creates a channel that connects on first use and reconnects after a failure. Requires a Tokio runtime.
-pub(super) fn lazy_channel(endpoint: Endpoint, connect_timeout: Duration) -> Channel {
-    let mut tcp = HttpConnector::new();
-    tcp.set_nodelay(true);
-    // Set the timeout on the connector, not on the endpoint. tonic wraps only the connector's errors in `ConnectError`,
+pub(super) fn lazy_channel(endpoint: Endpoint, connector: &Connector) -> Channel {
+    // The connector has the timeout, and not the endpoint. tonic wraps only the connector's errors in `ConnectError`,
     // which is how failure.rs knows that a request was not sent.
-    tcp.set_connect_timeout(Some(connect_timeout));
-    let connector = tcp.map_response(|stream: TokioIo<TcpStream>| TokioIo::new(Connection::from(stream.into_inner())));
     endpoint
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
         .keep_alive_while_idle(true)
-        .connect_with_connector_lazy(connector)
+        .connect_with_connector_lazy(connector.for_new_channel())
 }
 
 /// Returns a stub of the Kv service that accepts messages of up to `bytes_max` bytes in both directions.

@@ -11,6 +11,7 @@
 //! other failure is ambiguous.
 
 pub mod connection;
+pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod grpc;
 mod leaders;

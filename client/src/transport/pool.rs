@@ -18,6 +18,7 @@ use flotilla_proto::v1;
 use flotilla_types::milliseconds;
 use tonic::transport::{Channel, Endpoint};
 
+use super::connector::Connector;
 use super::grpc::lazy_channel;
 use super::leaders::LeaderCache;
 use super::stream::SharedStream;
@@ -52,15 +53,16 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    fn new(address: &str, options: &Options) -> Result<Self, Error> {
+    fn new(address: &str, options: &Options, connector: &Connector) -> Result<Self, Error> {
         let invalid = || Error::BadEndpoint { endpoint: address.to_owned() };
-        let bare = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+        let bare = address.strip_prefix("http://").or(address.strip_prefix("https://")).unwrap_or(address);
+        let bare = bare.trim_end_matches('/');
         let port = bare.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port);
         if port.is_none_or(|port| port.parse::<u16>().is_err()) {
             return Err(invalid());
         }
         let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|_| invalid())?;
-        let channel = |_| lazy_channel(endpoint.clone(), options.connect_timeout);
+        let channel = |_| lazy_channel(endpoint.clone(), connector);
         let channels = (0..options.connections_per_node.max(1)).map(channel).collect();
         Ok(Self {
             address: bare.to_owned(),
@@ -120,6 +122,7 @@ impl Node {
 /// The nodes known to one client.
 pub(crate) struct Pool {
     options: Options,
+    connector: Connector,
     began: Instant,
     /// The seed nodes, followed by the discovered ones.
     nodes: RwLock<Vec<Arc<Node>>>,
@@ -134,10 +137,10 @@ pub(crate) struct Pool {
 
 impl Pool {
     /// Creates a pool of seed nodes. Fails if an address is invalid or `addresses` is empty.
-    pub(crate) fn new(addresses: &[String], options: &Options) -> Result<Self, Error> {
+    pub(crate) fn new(addresses: &[String], options: &Options, connector: Connector) -> Result<Self, Error> {
         let mut nodes: Vec<Arc<Node>> = Vec::new();
         for address in addresses {
-            let node = Node::new(address.trim(), options)?;
+            let node = Node::new(address.trim(), options, &connector)?;
             if nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(Arc::new(node));
             }
@@ -146,7 +149,8 @@ impl Pool {
         // Start at a random node, so that clients that start together spread out.
         let cursor = AtomicUsize::new(rand::random_range(0..nodes.len()));
         let (options, leaders, seed_count) = (options.clone(), LeaderCache::default(), nodes.len());
-        Ok(Self { options, began: Instant::now(), nodes: RwLock::new(nodes), seed_count, cursor, leaders, first })
+        let nodes = RwLock::new(nodes);
+        Ok(Self { options, connector, began: Instant::now(), nodes, seed_count, cursor, leaders, first })
     }
 
     /// Returns the size limit for requests and responses.
@@ -169,7 +173,7 @@ impl Pool {
         if self.read().iter().any(|node| node.address == address) {
             return;
         }
-        if let Ok(node) = Node::new(address, &self.options) {
+        if let Ok(node) = Node::new(address, &self.options, &self.connector) {
             let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
             if nodes.iter().all(|known| known.address != node.address) {
                 nodes.push(Arc::new(node));
@@ -212,7 +216,7 @@ impl Pool {
     pub(crate) fn at(&self, address: &str) -> Result<Arc<Node>, Error> {
         match self.read().iter().find(|node| node.address == address) {
             Some(node) => Ok(Arc::clone(node)),
-            None => Node::new(address, &self.options).map(Arc::new),
+            None => Node::new(address, &self.options, &self.connector).map(Arc::new),
         }
     }
 
@@ -273,7 +277,7 @@ mod tests {
 
     fn pool(addresses: &[&str]) -> Result<Pool, Error> {
         let addresses: Vec<String> = addresses.iter().map(|a| (*a).to_owned()).collect();
-        Pool::new(&addresses, &Options::default())
+        Pool::new(&addresses, &Options::insecure(), Connector::insecure(Duration::from_secs(2)))
     }
 
     /// Marks a node as failed, with an exclusion period that never ends.

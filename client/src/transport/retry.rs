@@ -148,6 +148,8 @@ where
     let (mut maybe_applied, mut last_failure) = (policy.ambiguous, None);
     // True while every failure so far was `NOT_INITIALIZED`.
     let mut uninitialized = !policy.ambiguous;
+    // The nodes with which a TLS handshake has failed in a way that retrying will not fix.
+    let mut incompatible: Vec<Arc<Node>> = Vec::new();
     let mut attempt_timeout = policy.attempt_timeout;
     loop {
         let began = Instant::now();
@@ -184,8 +186,13 @@ where
             Next::GiveUp => return Err(final_error(policy.safety, maybe_applied, failure.error)),
             Next::OtherNode => {
                 pool.mark_failed(&node);
+                if matches!(failure.error, Error::Tls { .. }) && !incompatible.iter().any(|n| Arc::ptr_eq(n, &node)) {
+                    incompatible.push(Arc::clone(&node));
+                }
                 tried.push(node);
-                if uninitialized && tried.len() >= pool.len() && request_start.elapsed() >= INIT_WAIT {
+                let waited_for_init =
+                    uninitialized && tried.len() >= pool.len() && request_start.elapsed() >= INIT_WAIT;
+                if waited_for_init || incompatible.len() >= pool.len() {
                     return Err(final_error(policy.safety, maybe_applied, failure.error));
                 }
                 if tried.len() < pool.len() { Duration::ZERO } else { backoff.pause(None) }
@@ -341,11 +348,12 @@ mod tests {
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
+    use crate::transport::connector::Connector;
 
     #[tokio::test]
     async fn rejection_is_not_retried_just_before_deadline() {
-        let options = Options::default();
-        let pool = Pool::new(&["a:1".to_owned()], &options).unwrap();
+        let options = Options::insecure();
+        let pool = Pool::new(&["a:1".to_owned()], &options, Connector::insecure(options.connect_timeout)).unwrap();
         for timeout in (30..60).map(Duration::from_millis) {
             let policy =
                 RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: timeout, ambiguous: false };
@@ -363,8 +371,10 @@ mod tests {
     /// A node that is partitioned from its peers is still reachable by clients, but finds no leader for its ranges.
     #[tokio::test]
     async fn unavailable_range_is_retried_on_another_node() {
-        let options = Options::default();
-        let pool = Pool::new(&["a:1".to_owned(), "b:1".to_owned()], &options).unwrap();
+        let options = Options::insecure();
+        let pool =
+            Pool::new(&["a:1".to_owned(), "b:1".to_owned()], &options, Connector::insecure(options.connect_timeout))
+                .unwrap();
         pool.record_leaders([RangeLeader { address: "a:1".to_owned(), ..RangeLeader::default() }]);
         let timeout = Duration::from_secs(30);
         let policy =
@@ -388,8 +398,10 @@ mod tests {
 
     #[tokio::test]
     async fn attempt_timeout_doubles_after_slow_attempt() {
-        let options = Options::default();
-        let pool = Pool::new(&["a:1".to_owned(), "b:1".to_owned()], &options).unwrap();
+        let options = Options::insecure();
+        let pool =
+            Pool::new(&["a:1".to_owned(), "b:1".to_owned()], &options, Connector::insecure(options.connect_timeout))
+                .unwrap();
         let (timeout, first) = (Duration::from_secs(20), Duration::from_millis(10));
         let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: first, ambiguous: false };
         // Covers both client-side timeouts and deadline errors from the node.
@@ -408,8 +420,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_rejection_is_retried_while_time_remains() {
-        let options = Options::default();
-        let pool = Pool::new(&["a:1".to_owned()], &options).unwrap();
+        let options = Options::insecure();
+        let pool = Pool::new(&["a:1".to_owned()], &options, Connector::insecure(options.connect_timeout)).unwrap();
         let timeout = Duration::from_secs(6);
         let policy =
             RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: timeout, ambiguous: false };

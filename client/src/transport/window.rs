@@ -130,7 +130,7 @@ mod tests {
     #[test]
     fn window_is_capped_unless_client_waits_for_capacity() {
         let sent = |wait_for_capacity, streams| {
-            let options = Options { wait_for_capacity, streams, connections_per_node: 2, ..Options::default() };
+            let options = Options { wait_for_capacity, streams, connections_per_node: 2, ..Options::insecure() };
             round(&Window::new(&options), 2_000, 2_000, Instant::now())
         };
         assert_eq!([sent(false, true), sent(false, false)], [1_024, 400]);
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn window_tracks_node_capacity() {
-        let (window, now) = (Window::new(&Options::default()), Instant::now());
+        let (window, now) = (Window::new(&Options::insecure()), Instant::now());
         assert_eq!(round(&window, 1_000, 100, now), 1_000, "nothing has been rejected yet");
         let sent: Vec<usize> = (0..100).map(|_| round(&window, 1_000, 100, now)).collect();
         assert!(sent.iter().all(|sent| (60..110).contains(sent)), "{sent:?}");
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn rejection_at_size_one_closes_window_for_retry_delay() {
-        let (window, now) = (Window::new(&Options::default()), Instant::now());
+        let (window, now) = (Window::new(&Options::insecure()), Instant::now());
         assert_eq!(round(&window, 1, 0, now), 1);
         assert_eq!(round(&window, 1, 0, now), 1, "the first rejection only shrinks the window");
         assert_eq!(window.try_acquire(now + HINT / 4).err(), Some(HINT * 3 / 4));
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn dropped_permit_frees_its_slot() {
-        let (window, now) = (Window::new(&Options::default()), Instant::now());
+        let (window, now) = (Window::new(&Options::insecure()), Instant::now());
         round(&window, 2, 0, now);
         let first = window.try_acquire(now).ok().unwrap();
         assert_eq!(window.try_acquire(now).err(), Some(HINT));

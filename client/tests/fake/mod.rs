@@ -187,7 +187,7 @@ impl Cluster {
     }
 
     pub async fn client(&self) -> Client {
-        Client::connect_with(self.addresses.clone(), self.options()).await.unwrap()
+        Client::connect(self.addresses.clone(), self.options()).await.unwrap()
     }
 
     pub fn options(&self) -> Options {
@@ -205,7 +205,7 @@ impl Drop for Cluster {
 
 /// Returns client options with generous timeouts. Tests count attempts, so a brief stall must not cause a retry.
 pub fn options() -> Options {
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.timeout = Duration::from_secs(30);
     options.attempt_timeout = Duration::from_secs(3);
     options.discover_nodes = false;

@@ -25,9 +25,9 @@ async fn wait_for_live_nodes(node: &Node, count: usize) {
     let member = progress.wait_for(|progress| matches!(progress, Progress::Member(_)));
     tokio::time::timeout(TIMEOUT, member).await.unwrap().unwrap();
     // Query only this node, because the others may reach more peers.
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.discover_nodes = false;
-    let client = Client::connect_with([node.client_address().to_string()], options).await.unwrap();
+    let client = Client::connect([node.client_address().to_string()], options).await.unwrap();
     let start = Instant::now();
     loop {
         let nodes = client.nodes().await.unwrap_or_default();
@@ -41,7 +41,7 @@ async fn wait_for_live_nodes(node: &Node, count: usize) {
 
 /// Waits until every range has three voters.
 async fn wait_for_replication(node: &Node) {
-    let client = Client::connect([node.client_address().to_string()]).await.unwrap();
+    let client = Client::connect([node.client_address().to_string()], Options::insecure()).await.unwrap();
     let votes = |replica: &&ReplicaDescriptor| replica.kind() == ReplicaKind::Voter;
     let is_full =
         |range: &Range| range.descriptor.as_ref().is_some_and(|found| found.replicas.iter().filter(votes).count() == 3);

@@ -149,9 +149,12 @@ async fn run_steps(args: &DemoArgs, printer: &mut Printer) -> Result<(), DemoErr
 
 /// Initializes the cluster and waits until all nodes have joined and are serving.
 async fn init_cluster(nodes: &mut Children) -> Result<Client, DemoError> {
-    let first =
-        Client::connect([nodes.client_addresses()[0].clone()]).await.map_err(failed("connect to the first node"))?;
-    let client = Client::connect(nodes.client_addresses().to_vec()).await.map_err(failed("connect to the nodes"))?;
+    let first = Client::connect([nodes.client_addresses()[0].clone()], Options::insecure())
+        .await
+        .map_err(failed("connect to the first node"))?;
+    let client = Client::connect(nodes.client_addresses().to_vec(), Options::insecure())
+        .await
+        .map_err(failed("connect to the nodes"))?;
     let count = nodes.client_addresses().len();
     first.init_with(&[("range.max_size", RANGE_MAX_SIZE)]).await.map_err(failed("initialize the cluster"))?;
     poll_until("all nodes to join the cluster", || async {
@@ -214,7 +217,7 @@ async fn lose_datacenter(
 async fn offer_commands(nodes: &Children, printer: &mut Printer) {
     let addresses = nodes.client_addresses().join(",");
     printer.line("To query the cluster while the demo is running:");
-    printer.line(format!("  export FLOTILLA_HOST={addresses}"));
+    printer.line(format!("  export FLOTILLA_INSECURE=true FLOTILLA_HOST={addresses}"));
     printer.line("  flotilla placement status");
     printer.line(format!("  flotilla placement whatif --lose {}", children::datacenter(0)));
     printer.line("  flotilla node ls");
@@ -246,9 +249,9 @@ where
 
 /// Returns a client that talks only to the node at `address`.
 async fn single_node_client(address: &str) -> Result<Client, DemoError> {
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.discover_nodes = false;
-    Client::connect_with([address.to_owned()], options).await.map_err(failed("connect to a node"))
+    Client::connect([address.to_owned()], options).await.map_err(failed("connect to a node"))
 }
 
 /// The directory for the nodes' data and logs. A temporary directory is removed on drop.

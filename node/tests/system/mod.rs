@@ -60,7 +60,7 @@ async fn stop<const N: usize>(nodes: [TestNode; N]) {
 /// Runs a client command against `node`. Returns the exit code, and standard output followed by standard error.
 async fn flotilla(node: &Node, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
-    command.args(line.split(' ')).args(["--host", &node.client_address().to_string()]).kill_on_drop(true);
+    command.args(line.split(' ')).args(["--insecure", "--host", &node.client_address().to_string()]).kill_on_drop(true);
     let output = soon(line, command.output()).await.unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }

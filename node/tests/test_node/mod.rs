@@ -77,9 +77,9 @@ pub async fn wait_for_membership(node: &Node) {
 
 /// Returns an SDK client that talks only to `node`.
 pub async fn single_node_client(node: &Node) -> Client {
-    let mut options = Options::default();
+    let mut options = Options::insecure();
     options.discover_nodes = false;
-    Client::connect_with([node.client_address().to_string()], options).await.unwrap()
+    Client::connect([node.client_address().to_string()], options).await.unwrap()
 }
 
 pub fn text(text: &str) -> Bytes {

@@ -4,6 +4,7 @@
 
 mod node;
 mod placement;
+mod security;
 mod system;
 
 use std::path::PathBuf;
@@ -14,6 +15,7 @@ use flotilla_types::{RequestId, Timestamp};
 
 pub(super) use self::node::*;
 pub(super) use self::placement::*;
+pub use self::security::*;
 pub(super) use self::system::*;
 
 /// The subcommands that operate on a running cluster.
@@ -59,6 +61,8 @@ pub struct Common {
     /// Timeout for each request, including retries (for example 500ms, 30s, 2m).
     #[arg(long, global = true, default_value = "30s", value_name = "TIME", value_parser = humantime::parse_duration)]
     pub timeout: Duration,
+    #[command(flatten)]
+    pub security: SecurityArgs,
 }
 
 /// The arguments of a command that has only the common options.

@@ -1,0 +1,335 @@
+//! The certificate authorities behind `flotilla cert`. All functions block on disk I/O.
+//!
+//! A CA directory holds two independent CAs: `ca.crt` and `ca.key` for nodes, and `client-ca.crt` and `client-ca.key`
+//! for clients. No node needs the keys. All keys are ECDSA P-256.
+//!
+//! Each `.crt` file is a bundle. The certificate that belongs to the key signs, and the others are older CAs that are
+//! still trusted. A CA is replaced without downtime in this order:
+//!
+//! 1. [`Authority::rotate`] adds a new CA to each bundle, and [`Authority::trust`] copies the bundles to every node and
+//!    client.
+//! 2. All certificates are issued again.
+//! 3. [`Authority::retire`] removes the old CAs, and [`Authority::trust`] copies the bundles again.
+
+use std::fs::{self, DirBuilder};
+use std::net::IpAddr;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    PublicKeyData,
+};
+use rustls::pki_types::{CertificateDer, DnsName};
+
+use crate::tls::files::{self, PemFile};
+use crate::tls::{CertificateInfo, TlsError};
+
+/// How long before its creation a certificate becomes valid, so that a machine whose clock is behind accepts it.
+const BACKDATE: Duration = Duration::from_secs(3600);
+/// Longer lifetimes are shortened to this, which keeps dates within the range of X.509.
+const LIFETIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
+/// Names that every node certificate contains, for commands that run on the node's own machine.
+const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+
+/// The period in which a certificate is valid. A certificate never outlives its CA.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    /// The start of the period.
+    pub not_before: SystemTime,
+    /// The end of the period.
+    pub not_after: SystemTime,
+}
+
+impl Validity {
+    /// Returns the period from one hour ago until `lifetime` from now, which is capped at 100 years.
+    #[must_use]
+    pub fn from_now(lifetime: Duration) -> Self {
+        let now = SystemTime::now();
+        Self { not_before: now - BACKDATE, not_after: now + lifetime.min(LIFETIME_MAX) }
+    }
+}
+
+/// What to do if the certificate to be issued exists already.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    /// Return [`TlsError::Exists`].
+    Fail,
+    /// Succeed without changing any file.
+    Keep,
+    /// Replace the certificate and its key.
+    Replace,
+}
+
+/// The node CA and the client CA of a cluster.
+pub struct Authority {
+    nodes: Ca,
+    clients: Ca,
+}
+
+impl Authority {
+    /// Creates both CAs in `dir`, valid for `lifetime`.
+    ///
+    /// # Errors
+    /// [`TlsError::Exists`] if `dir` has a file of a CA, which is never overwritten. Otherwise an I/O error.
+    pub fn create(dir: &Path, lifetime: Duration) -> Result<Self, TlsError> {
+        let (nodes, clients) = (CaFiles::nodes(dir), CaFiles::clients(dir));
+        if let Some(path) = [&nodes.bundle, &nodes.key, &clients.bundle, &clients.key].into_iter().find(|p| p.exists())
+        {
+            let advice = "a CA is never overwritten; to replace it, use `flotilla cert rotate-ca`";
+            return Err(TlsError::Exists { path: path.clone(), advice });
+        }
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(TlsError::io("create", dir))?;
+        nodes.add_ca(lifetime, &[])?;
+        clients.add_ca(lifetime, &[])?;
+        Self::open(dir)
+    }
+
+    /// Opens the CAs in `dir`.
+    ///
+    /// # Errors
+    /// Fails if a file is missing or malformed, or if a key is accessible to all users.
+    pub fn open(dir: &Path) -> Result<Self, TlsError> {
+        Ok(Self { nodes: CaFiles::nodes(dir).open()?, clients: CaFiles::clients(dir).open()? })
+    }
+
+    /// Writes `node.crt`, `node.key` and both CA bundles to `certs_dir`, and returns whether it did. The certificate is
+    /// valid for `hosts` (DNS names, wildcards such as `*.example.com`, or IP addresses) and for the loopback names.
+    ///
+    /// # Errors
+    /// Fails if a host is invalid, the CA has expired, or a file exists or cannot be written.
+    pub fn issue_node(
+        &self,
+        certs_dir: &Path,
+        hosts: &[&str],
+        validity: Validity,
+        existing: Existing,
+    ) -> Result<bool, TlsError> {
+        let mut names: Vec<String> = Vec::new();
+        for host in hosts.iter().chain(&LOCAL_NAMES) {
+            check_host(host)?;
+            if !names.iter().any(|name| name == host) {
+                names.push((*host).to_owned());
+            }
+        }
+        let mut params = parameters("node", names, validity)?;
+        params.extended_key_usages = vec![ServerAuth, ClientAuth];
+        let paths = (certs_dir.join(files::NODE_CERTIFICATE), certs_dir.join(files::NODE_KEY));
+        if !should_issue(&paths, existing)? {
+            return Ok(false);
+        }
+        let issued = self.nodes.sign(params)?;
+        // The bundles come first, so that a running node never sees a certificate whose CA it does not know.
+        self.nodes.copy_bundle(certs_dir)?;
+        self.clients.copy_bundle(certs_dir)?;
+        issued.write(&paths).map(|()| true)
+    }
+
+    /// Writes `client.USER.crt`, `client.USER.key` and `ca.crt` to `certs_dir`, and returns whether it did.
+    ///
+    /// # Errors
+    /// Fails if the user name is invalid, the CA has expired, or a file exists or cannot be written.
+    pub fn issue_client(
+        &self,
+        certs_dir: &Path,
+        user: &str,
+        validity: Validity,
+        existing: Existing,
+    ) -> Result<bool, TlsError> {
+        let paths = files::client_paths(certs_dir, user)?;
+        let mut params = parameters(user, Vec::new(), validity)?;
+        params.extended_key_usages = vec![ClientAuth];
+        if !should_issue(&paths, existing)? {
+            return Ok(false);
+        }
+        let issued = self.clients.sign(params)?;
+        self.trust(certs_dir)?;
+        issued.write(&paths).map(|()| true)
+    }
+
+    /// Copies the current CA bundles to `certs_dir`: `ca.crt`, and also `client-ca.crt` if the directory has one.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written, or if the directory has a certificate that the new bundles would no longer
+    /// trust, because its owner would be locked out.
+    pub fn trust(&self, certs_dir: &Path) -> Result<(), TlsError> {
+        self.nodes.check_trusts(&certs_dir.join(files::NODE_CERTIFICATE))?;
+        self.nodes.copy_bundle(certs_dir)?;
+        if certs_dir.join(files::CLIENT_CA).exists() {
+            self.clients.copy_bundle(certs_dir)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a new CA, valid for `lifetime`, to each bundle. The new CAs sign from now on, and the old keys are deleted.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn rotate(&mut self, lifetime: Duration) -> Result<(), TlsError> {
+        for ca in [&mut self.nodes, &mut self.clients] {
+            ca.files.add_ca(lifetime, &ca.bundle)?;
+            *ca = ca.files.open()?;
+        }
+        Ok(())
+    }
+
+    /// Removes all but the signing CA from each bundle, and returns the number of CAs removed.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn retire(&mut self) -> Result<usize, TlsError> {
+        let mut removed = 0;
+        for ca in [&mut self.nodes, &mut self.clients] {
+            removed += ca.bundle.len() - 1;
+            ca.bundle = vec![ca.certificate.clone()];
+            files::write(&ca.files.bundle, to_pem(&ca.bundle).as_bytes(), files::PUBLIC)?;
+        }
+        Ok(removed)
+    }
+}
+
+/// The location of one CA.
+#[derive(Clone)]
+struct CaFiles {
+    /// The start of the CA's common name.
+    title: &'static str,
+    bundle: PathBuf,
+    key: PathBuf,
+}
+
+impl CaFiles {
+    fn nodes(dir: &Path) -> Self {
+        Self { title: "Flotilla node CA", bundle: dir.join(files::NODE_CA), key: dir.join("ca.key") }
+    }
+
+    fn clients(dir: &Path) -> Self {
+        Self { title: "Flotilla client CA", bundle: dir.join(files::CLIENT_CA), key: dir.join("client-ca.key") }
+    }
+
+    /// Generates a CA, and writes it in front of the `older` ones.
+    fn add_ca(&self, lifetime: Duration, older: &[CertificateDer<'static>]) -> Result<(), TlsError> {
+        let key = KeyPair::generate()?;
+        // Some TLS libraries look up an issuer by name alone, so two CAs in a bundle need different names.
+        let suffix: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
+        let mut params = parameters(&format!("{} {suffix}", self.title), Vec::new(), Validity::from_now(lifetime))?;
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+        let bundle = params.self_signed(&key)?.pem() + &to_pem(older);
+        // After a crash between these writes, the old key still finds its certificate in the bundle.
+        files::write(&self.bundle, bundle.as_bytes(), files::PUBLIC)?;
+        files::write(&self.key, key.serialize_pem().as_bytes(), files::PRIVATE)
+    }
+
+    fn open(&self) -> Result<Ca, TlsError> {
+        let advice = "check --ca-dir, or create the CAs with `flotilla cert create-ca`";
+        let bundle = PemFile::read(self.bundle.clone(), advice)?.certificates()?;
+        let key_file = PemFile::read_key(self.key.clone(), advice)?;
+        let key = KeyPair::try_from(&key_file.key()?).map_err(|_| key_file.invalid("expected a PKCS #8 key"))?;
+        let belongs_to_key = |der: &&CertificateDer<'_>| {
+            x509_parser::parse_x509_certificate(der)
+                .is_ok_and(|(_, parsed)| parsed.public_key().subject_public_key.as_ref() == key.der_bytes())
+        };
+        let certificate = bundle.iter().find(belongs_to_key).cloned();
+        let certificate = certificate
+            .ok_or_else(|| key_file.invalid(format!("not the key of any certificate in {}", self.bundle.display())))?;
+        Ok(Ca { files: self.clone(), issuer: Issuer::from_ca_cert_der(&certificate, key)?, certificate, bundle })
+    }
+}
+
+/// One CA, ready to sign.
+struct Ca {
+    files: CaFiles,
+    issuer: Issuer<'static, KeyPair>,
+    /// The certificate of `issuer`.
+    certificate: CertificateDer<'static>,
+    /// All trusted certificates, including `certificate`.
+    bundle: Vec<CertificateDer<'static>>,
+}
+
+impl Ca {
+    fn sign(&self, mut params: CertificateParams) -> Result<Issued, TlsError> {
+        let expiry = CertificateInfo::parse(&self.files.bundle.to_string_lossy(), &self.certificate)?.not_after;
+        if expiry <= SystemTime::now() {
+            return Err(TlsError::invalid(&self.files.bundle, "the CA has expired; run `flotilla cert rotate-ca`"));
+        }
+        params.not_after = params.not_after.min(expiry.into());
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.use_authority_key_identifier_extension = true;
+        let key = KeyPair::generate()?;
+        Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?.pem(), key: key.serialize_pem() })
+    }
+
+    /// Fails if a certificate exists at `path` and was not signed by a CA in the bundle.
+    fn check_trusts(&self, path: &Path) -> Result<(), TlsError> {
+        if !path.exists() {
+            return Ok(());
+        }
+        let issuer = PemFile::read(path.to_owned(), "retry")?.describe()?.swap_remove(0).issuer;
+        if self.bundle.iter().any(|der| CertificateInfo::parse("", der).is_ok_and(|ca| ca.subject == issuer)) {
+            return Ok(());
+        }
+        let problem = format!(
+            "the certificate was signed by {issuer:?}, which is not in {}; check --ca-dir, or first run `flotilla cert \
+             create-node --overwrite`",
+            self.files.bundle.display()
+        );
+        Err(TlsError::invalid(path, problem))
+    }
+
+    fn copy_bundle(&self, dir: &Path) -> Result<(), TlsError> {
+        fs::create_dir_all(dir).map_err(TlsError::io("create", dir))?;
+        let name = self.files.bundle.file_name().unwrap_or_default();
+        files::write(&dir.join(name), to_pem(&self.bundle).as_bytes(), files::PUBLIC)
+    }
+}
+
+/// A new certificate and its key, in PEM format.
+struct Issued {
+    certificate: String,
+    key: String,
+}
+
+impl Issued {
+    /// Writes the key and then the certificate. A node that polls in between sees that they do not match, and keeps its
+    /// previous certificate until the next poll.
+    fn write(&self, (certificate, key): &(PathBuf, PathBuf)) -> Result<(), TlsError> {
+        files::write(key, self.key.as_bytes(), files::PRIVATE)?;
+        files::write(certificate, self.certificate.as_bytes(), files::PUBLIC)
+    }
+}
+
+/// Applies `existing`. The certificate is written last, so a key without it is left from an interrupted attempt.
+fn should_issue((certificate, _key): &(PathBuf, PathBuf), existing: Existing) -> Result<bool, TlsError> {
+    match existing {
+        Existing::Fail if certificate.exists() => {
+            Err(TlsError::Exists { path: certificate.clone(), advice: "pass --overwrite to replace it" })
+        }
+        Existing::Keep => Ok(!certificate.exists()),
+        Existing::Fail | Existing::Replace => Ok(true),
+    }
+}
+
+fn parameters(common_name: &str, names: Vec<String>, validity: Validity) -> Result<CertificateParams, TlsError> {
+    let mut params = CertificateParams::new(names)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.not_before = validity.not_before.into();
+    params.not_after = validity.not_after.into();
+    Ok(params)
+}
+
+fn check_host(host: &str) -> Result<(), TlsError> {
+    if host.parse::<IpAddr>().is_ok() || DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)).is_ok() {
+        return Ok(());
+    }
+    Err(TlsError::Argument(format!("invalid host {host:?}: expected a DNS name or an IP address, without a port")))
+}
+
+fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
+    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+    let blocks: Vec<_> = certificates.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec())).collect();
+    pem::encode_many_config(&blocks, config)
+}

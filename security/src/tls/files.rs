@@ -1,0 +1,130 @@
+//! Reads and writes the PEM files of a certificate directory. All functions block on disk I/O.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{ErrorKind, Read, Write};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+
+use super::{CertificateInfo, TlsError, provider};
+
+pub(crate) const NODE_CA: &str = "ca.crt";
+pub(crate) const CLIENT_CA: &str = "client-ca.crt";
+pub(crate) const NODE_CERTIFICATE: &str = "node.crt";
+pub(crate) const NODE_KEY: &str = "node.key";
+
+/// Permissions of a new certificate file.
+pub(crate) const PUBLIC: u32 = 0o644;
+/// Permissions of a new key file.
+pub(crate) const PRIVATE: u32 = 0o600;
+
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// The longest common name that X.509 allows (RFC 5280, appendix A.1).
+const USER_BYTES_MAX: usize = 64;
+
+/// Returns the paths of the certificate and of the key of `user`.
+pub(crate) fn client_paths(dir: &Path, user: &str) -> Result<(PathBuf, PathBuf), TlsError> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.@".contains(c);
+    if user.is_empty() || user.len() > USER_BYTES_MAX || !user.chars().all(is_allowed) {
+        return Err(TlsError::Argument(format!(
+            "invalid user name {user:?}: expected 1 to {USER_BYTES_MAX} letters, digits or characters of \"_-.@\""
+        )));
+    }
+    Ok((dir.join(format!("client.{user}.crt")), dir.join(format!("client.{user}.key"))))
+}
+
+/// The contents of a PEM file. It does not implement `Debug`, because it may hold a private key.
+#[derive(PartialEq, Eq)]
+pub(crate) struct PemFile {
+    pub(crate) path: PathBuf,
+    pub(crate) bytes: Vec<u8>,
+}
+
+impl PemFile {
+    /// Reads a file of certificates. `advice` says how to obtain the file if it is missing.
+    pub(crate) fn read(path: PathBuf, advice: &'static str) -> Result<Self, TlsError> {
+        let file = match File::open(&path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Err(TlsError::Missing { path, advice }),
+            file => file.map_err(TlsError::io("read", &path))?,
+        };
+        let mut bytes = Vec::new();
+        file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes).map_err(TlsError::io("read", &path))?;
+        if bytes.len() as u64 > FILE_BYTES_MAX {
+            return Err(TlsError::invalid(&path, "the file is larger than 1 MiB; expected PEM certificates or a key"));
+        }
+        Ok(Self { path, bytes })
+    }
+
+    /// Reads a private key, and rejects it if all users have access. Access for the group is allowed, because that is
+    /// how Kubernetes mounts a Secret for a process that does not run as root.
+    pub(crate) fn read_key(path: PathBuf, advice: &'static str) -> Result<Self, TlsError> {
+        let file = Self::read(path, advice)?;
+        let mode = fs::metadata(&file.path).map_err(TlsError::io("read", &file.path))?.permissions().mode() & 0o7777;
+        if mode & 0o007 != 0 {
+            return Err(TlsError::ExposedKey { path: file.path, mode });
+        }
+        Ok(file)
+    }
+
+    pub(crate) fn invalid(&self, problem: impl Into<String>) -> TlsError {
+        TlsError::invalid(&self.path, problem)
+    }
+
+    /// Returns the certificates in the file, of which there is at least one.
+    pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        match CertificateDer::pem_slice_iter(&self.bytes).collect::<Result<Vec<_>, _>>() {
+            Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+            _ => Err(self.invalid("expected one or more certificates in PEM format")),
+        }
+    }
+
+    /// Describes the certificates in the file, of which there is at least one.
+    pub(crate) fn describe(&self) -> Result<Vec<CertificateInfo>, TlsError> {
+        let name = self.path.file_name().unwrap_or_default().to_string_lossy();
+        self.certificates()?.iter().map(|der| CertificateInfo::parse(&name, der)).collect()
+    }
+
+    /// Returns the certificates in the file as trust anchors.
+    pub(crate) fn roots(&self) -> Result<RootCertStore, TlsError> {
+        let mut roots = RootCertStore::empty();
+        for certificate in self.certificates()? {
+            roots.add(certificate).map_err(|error| self.invalid(format!("not a usable CA certificate: {error}")))?;
+        }
+        Ok(roots)
+    }
+
+    /// Returns the first private key in the file. The parser's error is dropped, because it may quote the file.
+    pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
+        PrivateKeyDer::from_pem_slice(&self.bytes)
+            .map_err(|_| self.invalid("expected an unencrypted private key in PEM format"))
+    }
+
+    /// Combines the certificate chain in this file with its private key, and checks that they belong together.
+    pub(crate) fn with_key(&self, key: &Self) -> Result<CertifiedKey, TlsError> {
+        CertifiedKey::from_der(self.certificates()?, key.key()?, &provider()).map_err(|error| match error {
+            rustls::Error::InconsistentKeys(_) => key.invalid(format!("not the key of {}", self.path.display())),
+            rustls::Error::InvalidCertificate(_) => self.invalid(error.to_string()),
+            _ => key.invalid(error.to_string()),
+        })
+    }
+}
+
+/// Replaces the file at `path` atomically and durably, so that a node that polls it never reads a part of it.
+pub(crate) fn write(path: &Path, contents: &[u8], mode: u32) -> Result<(), TlsError> {
+    let mut temporary = path.as_os_str().to_owned();
+    temporary.push(".tmp");
+    let replace = || {
+        // An interrupted earlier write may have left the file behind, with other permissions.
+        let _ = fs::remove_file(&temporary);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;
+        file.write_all(contents)?;
+        file.sync_all()?;
+        fs::rename(&temporary, path)?;
+        File::open(path.with_file_name("."))?.sync_all()
+    };
+    replace().map_err(TlsError::io("write", path))
+}

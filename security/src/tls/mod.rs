@@ -1,0 +1,45 @@
+//! TLS 1.3 configuration for nodes and clients, loaded from a certificate directory.
+//!
+//! | file | contents | used by |
+//! |---|---|---|
+//! | `ca.crt` | the CAs that sign node certificates | nodes and clients |
+//! | `client-ca.crt` | the CAs that sign client certificates | nodes |
+//! | `node.crt`, `node.key` | the node's certificate, for serving and for connecting to peers | nodes |
+//! | `client.USER.crt`, `client.USER.key` | a certificate whose common name is `USER` | clients |
+//!
+//! All files are PEM. Nodes and clients have different CAs, so a client certificate can never open the peer port. A CA
+//! file may hold several certificates, which lets a CA be replaced without downtime.
+//!
+//! Session resumption is off. Connections are long-lived, and a resumed session would skip the check of a certificate
+//! that has expired since.
+
+mod certificate;
+mod client;
+mod error;
+pub(crate) mod files;
+mod node;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+
+pub use self::certificate::CertificateInfo;
+pub use self::client::{client_config, server_name};
+pub use self::error::TlsError;
+pub use self::node::{NodeTls, PeerProtocol, Port};
+
+/// ALPN identifier of HTTP/2, which gRPC uses.
+pub const ALPN_GRPC: &[u8] = b"h2";
+/// ALPN identifier of HTTP/1.1.
+pub const ALPN_HTTP: &[u8] = b"http/1.1";
+/// ALPN identifier of the Raft connection between nodes.
+pub const ALPN_RAFT: &[u8] = b"flotilla-raft";
+
+/// Returns the cryptography provider. It is passed explicitly, because rustls panics when it has to choose one in a
+/// program that links two.
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds and needs no other tools")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}

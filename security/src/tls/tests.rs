@@ -1,0 +1,239 @@
+//! Tests of certificates and TLS configurations, with handshakes in memory.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls::{CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConnection};
+use tempfile::TempDir;
+
+use super::*;
+use crate::authority::{Authority, Existing, Validity};
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// A CA, a node `n1.example`, and a client `alice`.
+struct Cluster {
+    root: TempDir,
+    authority: Authority,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let cluster = Self { authority: Authority::create(&root.path().join("ca"), 10 * DAY).unwrap(), root };
+        cluster.issue_node(Validity::from_now(DAY));
+        cluster.issue_client(Validity::from_now(DAY));
+        cluster
+    }
+
+    fn path(&self, relative: &str) -> PathBuf {
+        self.root.path().join(relative)
+    }
+
+    fn issue_node(&self, validity: Validity) {
+        let hosts = ["n1.example", "*.zone.example"];
+        self.authority.issue_node(&self.path("node"), &hosts, validity, Existing::Replace).unwrap();
+    }
+
+    fn issue_client(&self, validity: Validity) {
+        self.authority.issue_client(&self.path("client"), "alice", validity, Existing::Replace).unwrap();
+    }
+
+    fn node(&self) -> Arc<NodeTls> {
+        NodeTls::load(&self.path("node")).unwrap()
+    }
+
+    fn load_error(&self) -> String {
+        NodeTls::load(&self.path("node")).err().unwrap().to_string()
+    }
+
+    fn client(&self, user: Option<&str>) -> Arc<ClientConfig> {
+        client_config(&self.path("client"), user, ALPN_GRPC).unwrap()
+    }
+}
+
+fn expired() -> Validity {
+    Validity { not_before: SystemTime::now() - 2 * DAY, not_after: SystemTime::now() - DAY }
+}
+
+/// Runs a handshake to `address`. Returns the subject of the client's certificate, or the first error of either side.
+fn handshake_to(address: &str, client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Option<String>, Error> {
+    let mut client = Connection::from(ClientConnection::new(client, server_name(address).unwrap())?);
+    let mut server = Connection::from(ServerConnection::new(node.server_config(port))?);
+    let transfer = |from: &mut Connection, to: &mut Connection| {
+        let mut bytes = Vec::new();
+        while from.wants_write() {
+            from.write_tls(&mut bytes).unwrap();
+        }
+        let mut bytes = &bytes[..];
+        while !bytes.is_empty() {
+            to.read_tls(&mut bytes).unwrap();
+            to.process_new_packets()?;
+        }
+        Ok::<_, Error>(())
+    };
+    while server.is_handshaking() {
+        transfer(&mut client, &mut server)?;
+        transfer(&mut server, &mut client)?;
+    }
+    Ok(server.peer_certificates().map(|chain| CertificateInfo::parse("", &chain[0]).unwrap().subject))
+}
+
+fn handshake(client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Option<String>, Error> {
+    handshake_to("n1.example:1", client, node, port)
+}
+
+const UNKNOWN_ISSUER: Result<Option<String>, Error> = Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
+
+#[test]
+fn each_port_accepts_only_its_own_ca() {
+    let cluster = Cluster::new();
+    let node = cluster.node();
+    let peer = || node.peer_config(PeerProtocol::Grpc);
+    assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Client), Ok(Some("alice".to_owned())));
+    assert_eq!(handshake(cluster.client(None), &node, Port::Client), Ok(None));
+    assert_eq!(handshake(peer(), &node, Port::Peer), Ok(Some("node".to_owned())));
+    assert_eq!(handshake(cluster.client(None), &node, Port::Peer), Err(Error::NoCertificatesPresented));
+    assert_eq!(handshake(cluster.client(Some("alice")), &node, Port::Peer), UNKNOWN_ISSUER);
+    assert_eq!(handshake(peer(), &node, Port::Client), UNKNOWN_ISSUER);
+    assert_eq!(handshake(Cluster::new().client(None), &node, Port::Client), UNKNOWN_ISSUER);
+}
+
+#[test]
+fn client_checks_the_name_that_it_dialled() {
+    let cluster = Cluster::new();
+    let node = cluster.node();
+    for (address, valid) in [
+        ("a.zone.example:1", true),
+        ("localhost:1", true),
+        ("127.0.0.1:1", true),
+        ("[::1]:1", true),
+        ("n2.example:1", false),
+        ("a.b.zone.example:1", false),
+    ] {
+        assert_eq!(handshake_to(address, cluster.client(None), &node, Port::Client).is_ok(), valid, "{address}");
+        assert_eq!(node.is_valid_for(address), valid, "{address}");
+    }
+}
+
+#[test]
+fn expired_certificates_are_rejected() {
+    let cluster = Cluster::new();
+    cluster.issue_client(expired());
+    let error = handshake(cluster.client(Some("alice")), &cluster.node(), Port::Client).unwrap_err();
+    assert!(error.to_string().contains("expired"), "{error}");
+    cluster.issue_node(expired());
+    assert!(cluster.load_error().contains("has expired"));
+}
+
+#[test]
+fn cas_rotate_without_a_failed_handshake() {
+    let mut cluster = Cluster::new();
+    let (node, original) = (cluster.node(), cluster.client(Some("alice")));
+    let works = |cluster: &Cluster| {
+        node.reload().unwrap();
+        assert!(handshake(cluster.client(Some("alice")), &node, Port::Client).is_ok());
+    };
+    let trust_all = |cluster: &Cluster| {
+        for dir in ["node", "client"] {
+            cluster.authority.trust(&cluster.path(dir)).unwrap();
+            works(cluster);
+        }
+    };
+    cluster.authority.rotate(10 * DAY).unwrap();
+    trust_all(&cluster);
+    let old_certificate = cluster.client(Some("alice"));
+    cluster.issue_node(Validity::from_now(DAY));
+    works(&cluster);
+    cluster.issue_client(Validity::from_now(DAY));
+    works(&cluster);
+    assert!(handshake(Arc::clone(&old_certificate), &node, Port::Client).is_ok());
+    assert_eq!(cluster.authority.retire().unwrap(), 2);
+    trust_all(&cluster);
+    assert_eq!(handshake(old_certificate, &node, Port::Client), UNKNOWN_ISSUER);
+    assert_eq!(handshake(original, &node, Port::Client), UNKNOWN_ISSUER);
+    assert!(!node.reload().unwrap());
+}
+
+#[test]
+fn retired_bundle_is_not_copied_over_a_certificate_that_needs_the_old_ca() {
+    let mut cluster = Cluster::new();
+    cluster.authority.rotate(DAY).unwrap();
+    cluster.authority.retire().unwrap();
+    let error = cluster.authority.trust(&cluster.path("node")).unwrap_err();
+    assert!(error.to_string().contains("create-node --overwrite"), "{error}");
+    cluster.node();
+}
+
+#[test]
+fn bad_files_are_explained_and_the_old_ones_stay_in_use() {
+    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let node = cluster.node();
+    let cases = [
+        ("node.key", fs::read(other.path("node/node.key")).unwrap(), "not the key of"),
+        ("node.key", b"secret".to_vec(), "expected an unencrypted private key"),
+        ("node.crt", Vec::new(), "expected one or more certificates"),
+        ("ca.crt", fs::read(other.path("node/ca.crt")).unwrap(), "which is not in ca.crt"),
+        ("client-ca.crt", fs::read(cluster.path("node/ca.crt")).unwrap(), "could then act as a node"),
+    ];
+    for (file, contents, expected) in cases {
+        let path = cluster.path("node").join(file);
+        let good = fs::read(&path).unwrap();
+        fs::write(&path, contents).unwrap();
+        let error = node.reload().unwrap_err().to_string();
+        assert!(error.contains(expected), "{file}: {error}");
+        assert!(handshake(cluster.client(Some("alice")), &node, Port::Client).is_ok());
+        fs::write(&path, good).unwrap();
+    }
+}
+
+#[test]
+fn key_may_be_shared_with_the_group_but_not_with_everybody() {
+    let cluster = Cluster::new();
+    let key = cluster.path("node/node.key");
+    assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
+    fs::set_permissions(&key, Permissions::from_mode(0o440)).unwrap();
+    cluster.node();
+    fs::set_permissions(&key, Permissions::from_mode(0o644)).unwrap();
+    assert!(cluster.load_error().contains("chmod o="));
+}
+
+#[test]
+fn nothing_is_overwritten_unless_requested() {
+    let cluster = Cluster::new();
+    let snapshot = || ["ca/ca.key", "node/node.key"].map(|file| fs::read(cluster.path(file)).unwrap());
+    let issue = |existing| cluster.authority.issue_node(&cluster.path("node"), &[], Validity::from_now(DAY), existing);
+    let before = snapshot();
+    assert!(matches!(Authority::create(&cluster.path("ca"), DAY), Err(TlsError::Exists { .. })));
+    assert!(matches!(issue(Existing::Fail), Err(TlsError::Exists { .. })));
+    assert!(!issue(Existing::Keep).unwrap());
+    assert_eq!(snapshot(), before);
+}
+
+#[test]
+fn certificate_does_not_outlive_its_ca() {
+    let cluster = Cluster::new();
+    cluster.issue_node(Validity::from_now(Duration::MAX));
+    let [node, ca, _] = &cluster.node().certificates()[..] else { panic!("expected three certificates") };
+    assert_eq!((node.not_after, &node.issuer), (ca.not_after, &ca.subject));
+}
+
+#[test]
+fn names_are_validated() {
+    let (cluster, day) = (Cluster::new(), Validity::from_now(DAY));
+    for host in ["", "n1:26257", "two words", "*"] {
+        let issued = cluster.authority.issue_node(&cluster.path("new"), &[host], day, Existing::Fail);
+        assert!(matches!(issued, Err(TlsError::Argument(_))), "{host}");
+    }
+    let issued = cluster.authority.issue_client(Path::new("unused"), "../root", day, Existing::Fail);
+    assert!(matches!(issued, Err(TlsError::Argument(_))));
+    for extension in ["crt", "key"] {
+        let path = |user: &str| cluster.path(&format!("client/client.{user}.{extension}"));
+        fs::rename(path("alice"), path("root")).unwrap();
+    }
+    let error = client_config(&cluster.path("client"), Some("root"), ALPN_GRPC).unwrap_err();
+    assert!(error.to_string().contains("common name is \"alice\""), "{error}");
+}
