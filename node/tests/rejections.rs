@@ -37,6 +37,7 @@ fn handshake(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire:
         version: "test".to_owned(),
     };
     wire::Handshake {
+        gateway: false,
         cluster_id: cluster.clone(),
         store_uuid: uuid.to_vec().into(),
         store_id,

@@ -173,6 +173,15 @@ impl EventLog {
         (Self { router, node, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
     }
 
+    /// Returns the log of a gateway, like [`EventLog::new`]. All gateways record as [`NodeId::GATEWAY`], so each needs a
+    /// random `seed` to keep the keys of its events apart from those of the others.
+    #[must_use]
+    pub fn for_gateway(router: Router, seed: u64) -> (Self, EventWriter) {
+        let (log, writer) = Self::new(router, NodeId::GATEWAY);
+        log.sequence.store(seed, Ordering::Relaxed);
+        (log, writer)
+    }
+
     /// Returns the node on whose behalf this log records events.
     #[must_use]
     pub const fn node(&self) -> NodeId {

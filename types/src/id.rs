@@ -43,6 +43,17 @@ number! {
     /// whose id equals the node id.
     StoreId(u64), "s"
 }
+
+impl NodeId {
+    /// Stands for any gateway where a node id is required. Gateways have no ids, and those of nodes begin at 1.
+    pub const GATEWAY: Self = Self(0);
+}
+
+impl StoreId {
+    /// Stands for any gateway where a store id is required; see [`NodeId::GATEWAY`].
+    pub const GATEWAY: Self = Self(0);
+}
+
 number! {
     /// Identifies a range and its Raft group. Never reused.
     RangeId(u64), "r"

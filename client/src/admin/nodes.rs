@@ -17,7 +17,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn nodes(&self) -> Result<Vec<v1::Node>, Error> {
-        self.list_nodes(v1::NodesRequest { include_removed: false }).await
+        self.list_nodes(v1::NodesRequest { include_removed: false, for_discovery: false }).await
     }
 
     /// Lists the nodes of the cluster, and those that were removed from it.
@@ -25,7 +25,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn all_nodes(&self) -> Result<Vec<v1::Node>, Error> {
-        self.list_nodes(v1::NodesRequest { include_removed: true }).await
+        self.list_nodes(v1::NodesRequest { include_removed: true, for_discovery: false }).await
     }
 
     /// Checks whether every range keeps a quorum of live, up-to-date voters if these nodes are stopped now.

@@ -37,6 +37,7 @@ impl Admin for Node {
             replicas: 2,
             leaders: 1,
             timestamp: Some(world.now()),
+            gateway_address: None,
         }))
     }
 

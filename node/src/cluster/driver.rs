@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::placement::{Host, PlacementHandle, Runner};
-use flotilla_types::{Locality, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport, Term};
+use flotilla_types::{ClusterId, Locality, RangeDescriptor, RangeId, ReportCursor, StoreId, StoreReport, Term};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -26,7 +26,9 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// This node, as the runner sees it.
 #[derive(Clone)]
 pub(super) struct NodeHost {
-    store: StoreHandle,
+    cluster: ClusterId,
+    /// `None` on a gateway, which never hosts the driver.
+    store: Option<StoreHandle>,
     peers: Arc<Peers>,
     /// The connections of earlier polls. A poll takes its connection out and returns it only if it succeeds, so a
     /// connection that hangs or leads to an old address is not used again.
@@ -34,12 +36,12 @@ pub(super) struct NodeHost {
 }
 
 impl NodeHost {
-    pub(super) fn new(store: StoreHandle, peers: Arc<Peers>) -> Self {
-        Self { store, peers, connections: Arc::default() }
+    pub(super) fn new(cluster: ClusterId, store: Option<StoreHandle>, peers: Arc<Peers>) -> Self {
+        Self { cluster, store, peers, connections: Arc::default() }
     }
 
     async fn report(&self, store: StoreId, cursor: ReportCursor) -> Result<StoreReport, Status> {
-        if store == self.store.store() {
+        if self.store.as_ref().is_some_and(|local| local.store() == store) {
             return self.peers.report(cursor).await;
         }
         let open = lock(&self.connections).remove(&store);
@@ -47,7 +49,7 @@ impl NodeHost {
             Some(client) => client,
             None => self.peers.client(store).await?,
         };
-        let cluster_id = self.store.identity().cluster.0.to_vec().into();
+        let cluster_id = self.cluster.0.to_vec().into();
         let request = wire::ReportRequest { cluster_id, store_id: store.0, cursor: Some(cursor.into()) };
         let report = StoreReport::try_from(client.report(request).await?.into_inner());
         lock(&self.connections).insert(store, client);
@@ -59,7 +61,7 @@ impl Host for NodeHost {
     fn leadership(&self) -> BoxFuture<'static, Option<Term>> {
         let host = self.clone();
         Box::pin(async move {
-            let leading = host.store.inspect_range(RangeId::SYSTEM).await.filter(|status| status.leads);
+            let leading = host.store.as_ref()?.inspect_range(RangeId::SYSTEM).await.filter(|status| status.leads);
             if leading.is_none() {
                 lock(&host.connections).clear();
             }

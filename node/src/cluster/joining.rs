@@ -16,7 +16,7 @@ use futures::future::try_join_all;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Response, Status};
 
-use super::Cluster;
+use super::Registrar;
 use crate::lock::lock;
 use crate::peer::directory::Directory;
 use crate::peer::member::{Contact, Member};
@@ -222,11 +222,12 @@ async fn confirm_no_cluster(address: &str, proposed: ClusterId) -> Result<(), In
 /// Asks the nodes in `--join` for the current member addresses, for as long as this node cannot reach the registry or
 /// any peer. That happens if the peers changed their addresses or the saved peer directory was lost. The registry
 /// cannot help, because reading it requires reaching those peers.
-pub(super) async fn rediscover_peers(cluster: Arc<Cluster>, join: Vec<String>) {
-    let (local, directory) = (&cluster.local, &cluster.peers.directory);
+pub(super) async fn rediscover_peers(registrar: Arc<Registrar>, join: Vec<String>) {
+    let Registrar { cluster, local } = registrar.as_ref();
+    let directory = &cluster.peers.directory;
     let is_alone = || directory.members().len() > 1 && cluster.peers.reachable().is_empty();
     let mut backoff = BACKOFF_MIN;
-    while !join.is_empty() && (!cluster.registered.load(Ordering::Relaxed) || is_alone()) {
+    while !join.is_empty() && (!cluster.registry_current.load(Ordering::Relaxed) || is_alone()) {
         for address in join.iter().filter(|address| **address != local.contact.peer_address) {
             match request_root(address)
                 .await
@@ -244,7 +245,7 @@ pub(super) async fn rediscover_peers(cluster: Arc<Cluster>, join: Vec<String>) {
 }
 
 /// Returns the members in `response`, other than `local`, whose addresses this node should adopt.
-fn trusted_members(
+pub(super) fn trusted_members(
     response: wire::RootResponse,
     cluster: ClusterId,
     local: StoreId,
@@ -269,7 +270,7 @@ async fn request_join(address: &str, request: wire::JoinRequest) -> Result<wire:
 }
 
 /// Fetches the cluster ID, the members and the meta1 descriptor that the node at `address` knows.
-async fn request_root(address: &str) -> Result<wire::RootResponse, Status> {
+pub(super) async fn request_root(address: &str) -> Result<wire::RootResponse, Status> {
     with_timeout(async { PeerClient::new(connect(address).await?).root(wire::RootRequest {}).await }).await
 }
 

@@ -3,6 +3,7 @@
 //! - `joining` bootstraps a cluster or joins one.
 //! - `registry` is the authoritative list of nodes, a single record in the system range. Each node caches it in its
 //!   peer directory, and rereads it periodically and when an unknown node connects.
+//! - `gateway` finds the cluster and follows its members on behalf of a gateway, which runs none of the rest.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
 //! - `protections` polls the protected timestamps.
 //! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
@@ -10,6 +11,7 @@
 
 mod consistency;
 mod driver;
+mod gateway;
 mod joining;
 mod protections;
 mod range_worker;
@@ -36,6 +38,7 @@ use tonic::{Response, Status};
 
 use self::consistency::ConsistencyChecker;
 use self::driver::NodeHost;
+pub use self::gateway::find_cluster;
 use self::joining::rediscover_peers;
 pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 pub use self::range_worker::RangeWorker;
@@ -53,21 +56,28 @@ const REFRESH_PAUSE_MIN: Duration = Duration::from_millis(300);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// This node's view of its cluster. Handles join requests, and queries other nodes on behalf of the `Admin` service and
-/// the consistency checker.
+/// A node's or a gateway's view of its cluster. Queries the nodes on behalf of the `Admin` service and the consistency
+/// checker.
 pub struct Cluster {
     id: ClusterId,
-    local: Member,
     router: Router,
     peers: Arc<Peers>,
-    store: StoreHandle,
+    /// `None` on a gateway.
+    store: Option<StoreHandle>,
     system: System,
     /// Allocator of range IDs.
     ids: Arc<RangeIds>,
     placement: PlacementHandle,
     lifecycle: Arc<NodeLifecycle>,
-    /// Whether this node has recorded its current addresses in the registry since it started.
-    registered: AtomicBool,
+    /// On a node, whether it has recorded its current addresses in the registry since it started. On a gateway, whether
+    /// its latest read of the registry succeeded.
+    registry_current: AtomicBool,
+}
+
+/// Maintains the registry on a member: registers the member itself, and the nodes that join through it.
+struct Registrar {
+    cluster: Arc<Cluster>,
+    local: Member,
 }
 
 /// Settings of the cluster's background tasks.
@@ -93,31 +103,17 @@ impl Cluster {
         let identity = store.identity();
         let local = Member { store: identity.store, uuid: identity.uuid, contact };
         let mut tasks = JoinSet::new();
-        let system = System::start(router, store, &mut tasks);
+        let (cluster, runner) = Self::new(identity.cluster, Some(store), router, peers, &mut tasks);
+        let (system, lifecycle) = (cluster.system.clone(), Arc::clone(&cluster.lifecycle));
         let Contact { client_address, version, .. } = &local.contact;
         let message = format!("node {} started at {client_address}, version {version}", local.store.0);
         system.events.record(Event::new("node.started", message).with_store(local.store));
-        let (host, ids) = (Arc::new(NodeHost::new(store.clone(), Arc::clone(peers))), Arc::new(RangeIds::default()));
-        let (runner, placement) =
-            Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
-        let lifecycle = NodeLifecycle::new(&system, &placement, peers, store);
-        let cluster = Arc::new(Self {
-            id: identity.cluster,
-            local,
-            router: router.clone(),
-            peers: Arc::clone(peers),
-            store: store.clone(),
-            system: system.clone(),
-            ids,
-            placement,
-            lifecycle: Arc::clone(&lifecycle),
-            registered: AtomicBool::new(false),
-        });
-        peers.set_join_handler(Arc::clone(&cluster) as Arc<dyn JoinHandler>);
+        let registrar = Arc::new(Registrar { cluster: Arc::clone(&cluster), local });
+        peers.set_join_handler(Arc::clone(&registrar) as Arc<dyn JoinHandler>);
         tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone(), system.events.clone()));
         tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
-        tasks.spawn(Arc::clone(&cluster).follow_registry());
-        tasks.spawn(rediscover_peers(Arc::clone(&cluster), config.join));
+        tasks.spawn(Arc::clone(&registrar).follow_registry());
+        tasks.spawn(rediscover_peers(registrar, config.join));
         tasks.spawn(protections::poll(router.clone(), store.clone(), config.gc_interval));
         tasks.spawn(driver::run(runner, cluster.placement.clone(), Arc::clone(range_worker)));
         let checker = ConsistencyChecker {
@@ -127,11 +123,36 @@ impl Cluster {
             interval: Duration::ZERO,
         };
         tasks.spawn(checker.run());
-        tasks.spawn(Arc::clone(&lifecycle).run());
         let mut job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
         nodes::register_jobs(&mut job_runner, &(lifecycle as Arc<dyn DriverProgress>));
         system.run_jobs(job_runner, &mut tasks);
         (cluster, tasks)
+    }
+
+    /// Creates the parts that nodes and gateways share, and spawns their background tasks into `tasks`.
+    fn new(
+        id: ClusterId,
+        store: Option<&StoreHandle>,
+        router: &Router,
+        peers: &Arc<Peers>,
+        tasks: &mut JoinSet<()>,
+    ) -> (Arc<Self>, Runner) {
+        let system = System::start(router, store, tasks);
+        let host = Arc::new(NodeHost::new(id, store.cloned(), Arc::clone(peers)));
+        let ids = Arc::new(RangeIds::default());
+        let (runner, placement) =
+            Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
+        let lifecycle = NodeLifecycle::new(&system, &placement, peers);
+        tasks.spawn(Arc::clone(&lifecycle).run());
+        let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());
+        let registry_current = AtomicBool::new(false);
+        (Arc::new(Self { id, router, peers, store, system, ids, placement, lifecycle, registry_current }), runner)
+    }
+
+    /// Returns this node's store if its id is `store`.
+    #[must_use]
+    pub fn local(&self, store: StoreId) -> Option<&StoreHandle> {
+        self.store.as_ref().filter(|local| local.store() == store)
     }
 
     /// Returns this node's access to the cluster's settings, events and jobs.
@@ -164,7 +185,7 @@ impl Cluster {
     /// one.
     #[must_use]
     pub fn nodes(&self) -> Vec<(Member, bool)> {
-        let live = |member: &Member| member.store == self.local.store || self.peers.is_up(member.store);
+        let live = |member: &Member| self.local(member.store).is_some() || self.peers.is_up(member.store);
         self.peers.directory.all_members().into_iter().map(|member| (member.clone(), live(&member))).collect()
     }
 
@@ -194,8 +215,8 @@ impl Cluster {
         deadline: Duration,
     ) -> Result<ChunkedHash, String> {
         let timed_out = || format!("timed out waiting for the hash of {range} on {store}");
-        if store == self.local.store {
-            let chunked = self.store.hash(range, check, deadline).await;
+        if let Some(local) = self.local(store) {
+            let chunked = local.hash(range, check, deadline).await;
             return chunked.map(|chunked| (*chunked).clone()).ok_or_else(timed_out);
         }
         let request = wire::HashRequest { range_id: range.0, check_id: check.0 };
@@ -228,10 +249,10 @@ impl Cluster {
         inconsistent: Option<(ReplicaId, String)>,
         diverged: bool,
     ) -> Result<(), String> {
-        if store == self.local.store {
+        if let Some(local) = self.local(store) {
             match inconsistent {
-                Some((replica, message)) => self.store.quarantine(range, replica, message),
-                None => self.store.diverged(range, diverged),
+                Some((replica, message)) => local.quarantine(range, replica, message),
+                None => local.diverged(range, diverged),
             }
             return Ok(());
         }
@@ -270,16 +291,18 @@ impl Cluster {
         };
         self.peers.call(store, remaining, call).await.map_err(|status| status.message().to_owned())
     }
+}
 
+impl Registrar {
     /// Registers this node's addresses, then keeps the peer directory in sync with the registry.
     async fn follow_registry(self: Arc<Self>) {
-        let mut unknown = self.peers.unknown_callers();
+        let mut unknown = self.cluster.peers.unknown_callers();
         loop {
             match self.refresh().await {
-                Ok(()) => self.registered.store(true, Ordering::Relaxed),
+                Ok(()) => self.cluster.registry_current.store(true, Ordering::Relaxed),
                 Err(error) => tracing::info!(%error, "cannot reach the node registry; retrying"),
             }
-            if !self.registered.load(Ordering::Relaxed) {
+            if !self.cluster.registry_current.load(Ordering::Relaxed) {
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
@@ -287,7 +310,7 @@ impl Cluster {
                 () = tokio::time::sleep(REFRESH_INTERVAL) => {}
                 Ok(()) = unknown.changed() => {
                     let (caller, address) = unknown.borrow_and_update().clone();
-                    self.peers.handshake_with(caller, &address).await;
+                    self.cluster.peers.handshake_with(caller, &address).await;
                 }
             }
             tokio::time::sleep(REFRESH_PAUSE_MIN).await;
@@ -295,12 +318,12 @@ impl Cluster {
     }
 
     async fn refresh(&self) -> Result<(), RegistryError> {
-        let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
-        let registry = if self.registered.load(Ordering::Relaxed) {
-            Registry::read(&self.router, deadline).await?
+        let deadline = self.cluster.router.clock().mono() + REQUEST_TIMEOUT;
+        let registry = if self.cluster.registry_current.load(Ordering::Relaxed) {
+            Registry::read(&self.cluster.router, deadline).await?
         } else {
             let register = |registry: &mut Registry| registry.register(self.local.uuid, &self.local.contact);
-            let (registry, store) = Registry::update(&self.router, deadline, register).await?;
+            let (registry, store) = Registry::update(&self.cluster.router, deadline, register).await?;
             if store != self.local.store {
                 tracing::error!(
                     registered = %store, local = %self.local.store,
@@ -309,28 +332,28 @@ impl Cluster {
             }
             registry
         };
-        self.peers.directory.learn(registry.members);
+        self.cluster.peers.directory.learn(registry.members);
         Ok(())
     }
 }
 
 #[tonic::async_trait]
-impl JoinHandler for Cluster {
+impl JoinHandler for Registrar {
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
         let uuid = StoreUuid::try_from(&request.store_uuid[..]).map_err(|error| malformed(&error))?;
         let contact = request.contact.ok_or_else(|| Status::invalid_argument("join request has no contact"))?;
         let contact = Contact::try_from(contact).map_err(|error| malformed(&error))?;
-        check_offset(request.max_offset_ns, self.peers.max_offset())?;
-        self.peers.directory.check_not_removed(uuid).map_err(|removed| rejection(&removed.into()))?;
+        check_offset(request.max_offset_ns, self.cluster.peers.max_offset())?;
+        self.cluster.peers.directory.check_not_removed(uuid).map_err(|removed| rejection(&removed.into()))?;
         // A node never asks to join once it has created its store, so this request comes from a copy of the directory.
         // Accepting it would replace the member with an empty store that has forgotten its Raft votes.
-        if uuid == self.local.uuid || self.peers.directory.has_started(uuid) {
+        if uuid == self.local.uuid || self.cluster.peers.directory.has_started(uuid) {
             return Err(Status::failed_precondition(format!(
                 "store directory {uuid} already belongs to a member: the joining node's directory is a copy, or was \
                  restored from an older image or snapshot; start the node with an empty directory"
             )));
         }
-        let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
+        let deadline = self.cluster.router.clock().mono() + REQUEST_TIMEOUT;
         // If the registry is empty, this node bootstrapped the cluster and has not registered yet. Register it first,
         // so that the joining node does not get its store ID.
         let local = (self.local.uuid, &self.local.contact);
@@ -342,21 +365,21 @@ impl JoinHandler for Cluster {
             }
             registry.register(uuid, &contact)
         };
-        let (registry, store) = Registry::update(&self.router, deadline, register)
+        let (registry, store) = Registry::update(&self.cluster.router, deadline, register)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
         tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
         // A node repeats its request if the response was lost.
         if is_new {
             let message = format!("node {} joined the cluster from {}", store.0, contact.peer_address);
-            self.system.events.record(Event::new("node.joined", message).with_store(store));
+            self.cluster.system.events.record(Event::new("node.joined", message).with_store(store));
         }
-        self.peers.directory.learn(registry.members.clone());
+        self.cluster.peers.directory.learn(registry.members.clone());
         Ok(wire::JoinResponse {
-            cluster_id: self.id.0.to_vec().into(),
+            cluster_id: self.cluster.id.0.to_vec().into(),
             store_id: store.0,
             members: registry.members.iter().map(Into::into).collect(),
-            removed: self.peers.directory.removed().iter().map(|store| store.0).collect(),
+            removed: self.cluster.peers.directory.removed().iter().map(|store| store.0).collect(),
         })
     }
 }

@@ -48,8 +48,11 @@ pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
     connect_as(address, "flotilla").await
 }
 
-/// Opens a new gRPC connection to `peer`, on which every RPC identifies this node.
+/// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses the one that it has.
 pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Status> {
+    if let Some(shared) = peers.link(peer).and_then(|link| lock(&link.shared_channel).clone()) {
+        return Ok(shared);
+    }
     let address = address(peers, peer)?;
     match peers.local_node() {
         Some(local_node) => connect_as(&address, &local_node.user_agent()).await,

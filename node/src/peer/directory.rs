@@ -114,7 +114,8 @@ pub struct Directory {
     changed: watch::Sender<u64>,
     /// Notified only of removals, for which several tasks per peer wait.
     removals: watch::Sender<()>,
-    file: PathBuf,
+    /// `None` on a gateway.
+    file: Option<PathBuf>,
 }
 
 #[derive(Default)]
@@ -164,12 +165,18 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => State::default(),
             Err(error) => return Err(failed(error.to_string())),
         };
-        Ok(Arc::new(Self {
-            state: Mutex::new(state),
-            changed: watch::Sender::new(0),
-            removals: watch::Sender::new(()),
-            file,
-        }))
+        Ok(Self::new(state, Some(file)))
+    }
+
+    /// Returns an empty directory without a file, for a gateway.
+    #[must_use]
+    pub fn in_memory() -> Arc<Self> {
+        Self::new(State::default(), None)
+    }
+
+    fn new(state: State, file: Option<PathBuf>) -> Arc<Self> {
+        let (changed, removals) = (watch::Sender::new(0), watch::Sender::new(()));
+        Arc::new(Self { state: Mutex::new(state), changed, removals, file })
     }
 
     /// Merges members reported by the node registry or by a peer.
@@ -368,12 +375,13 @@ impl Directory {
     /// # Errors
     /// A disk operation failed. The file holds either the old or the new contents.
     pub fn save(&self) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
         let bytes = serde_json::to_vec_pretty(&self.to_file()).map_err(io::Error::other)?;
-        let temporary = self.file.with_extension("tmp");
+        let temporary = file.with_extension("tmp");
         fs::write(&temporary, bytes)?;
         fs::File::open(&temporary)?.sync_all()?;
-        fs::rename(&temporary, &self.file)?;
-        let dir = self.file.parent().unwrap_or_else(|| Path::new("."));
+        fs::rename(&temporary, file)?;
+        let dir = file.parent().unwrap_or_else(|| Path::new("."));
         fs::File::open(dir)?.sync_all()
     }
 

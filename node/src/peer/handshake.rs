@@ -70,6 +70,7 @@ pub(super) struct LocalNode {
 /// A peer whose handshake was accepted.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Caller {
+    /// [`StoreId::GATEWAY`] for a gateway.
     pub(super) store: StoreId,
     pub(super) boot: u32,
 }
@@ -87,7 +88,12 @@ impl LocalNode {
             max_offset_ns: nanoseconds(self.max_offset),
             called_store_id: target.0,
             recovered: self.recovered.0,
+            gateway: self.is_gateway(),
         }
+    }
+
+    pub(super) fn is_gateway(&self) -> bool {
+        self.identity.store == StoreId::GATEWAY
     }
 
     /// Returns the `user-agent` header that identifies this node in RPCs without a handshake.
@@ -113,7 +119,7 @@ impl LocalNode {
             )));
         }
         check_offset(handshake.max_offset_ns, self.max_offset)?;
-        let store = StoreId(handshake.store_id);
+        let store = if handshake.gateway { StoreId::GATEWAY } else { StoreId(handshake.store_id) };
         if store == self.identity.store && uuid == self.identity.uuid {
             return Err(Status::already_exists(format!(
                 "the caller claims to be {store}, which is this node: either it runs on a copy of this node's \
@@ -122,14 +128,11 @@ impl LocalNode {
         }
         // Record the handshake even if it was meant for another node. If both nodes have changed addresses, this is how
         // they find each other.
-        directory
-            .record_handshake(
-                Member { store, uuid, contact },
-                handshake.boot,
-                handshake.nonce,
-                LogSeq(handshake.recovered),
-            )
-            .map_err(|error| rejection(&error))?;
+        if !handshake.gateway {
+            let (member, recovered) = (Member { store, uuid, contact }, LogSeq(handshake.recovered));
+            let recorded = directory.record_handshake(member, handshake.boot, handshake.nonce, recovered);
+            recorded.map_err(|error| rejection(&error))?;
+        }
         let target = StoreId(handshake.called_store_id);
         if target != self.identity.store {
             return Err(Status::not_found(format!(

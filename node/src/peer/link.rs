@@ -13,6 +13,7 @@ use flotilla_range::message::{Envelope, RaftHeartbeat, RaftHeartbeatResponse};
 use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
 use prost::Message;
 use tokio::sync::{oneshot, watch};
+use tonic::transport::Channel;
 
 use super::outbox::{ByteSize, Outbox};
 use super::reachability::Reachability;
@@ -113,6 +114,8 @@ pub(super) struct Link {
     pub(super) reachability: Mutex<Reachability>,
     /// Notified when the peer connects to this node, which cuts the reconnect backoff short.
     pub(super) peer_connected: watch::Sender<()>,
+    /// On a gateway, the connection that carries its pings, while it is up. All other RPCs use it too.
+    pub(super) shared_channel: Mutex<Option<Channel>>,
     next_request: AtomicU64,
     /// Response channels of the forwarded requests that are queued or sent, by request id.
     waiting: Mutex<HashMap<u64, ResponseSender>>,
@@ -131,6 +134,7 @@ impl Link {
             liveness: Outbox::new(64, HEARTBEAT_BYTES_MAX),
             reachability: Mutex::new(Reachability::new(mono)),
             peer_connected: watch::Sender::default(),
+            shared_channel: Mutex::default(),
             next_request: AtomicU64::new(1),
             waiting: Mutex::default(),
             unacknowledged: Mutex::default(),

@@ -83,7 +83,7 @@ impl LocalityMetrics {
 
 impl PeerMetrics {
     pub(super) fn new(peer: StoreId, locality: LocalityMetrics) -> Self {
-        let peer = peer.0.to_string();
+        let peer = if peer == StoreId::GATEWAY { "gateway".to_owned() } else { peer.0.to_string() };
         let bytes_sent = |class| counter!("flotilla_peer_bytes_sent_total", "class" => class, "peer" => peer.clone());
         let class = |class: ConnectionClass| ClassMetrics {
             sent: counter!("flotilla_peer_frames_sent_total", "class" => class.name(), "peer" => peer.clone()),

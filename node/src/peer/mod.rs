@@ -20,6 +20,7 @@
 mod connection;
 pub(crate) mod convert;
 pub mod directory;
+mod gateway;
 mod handshake;
 mod link;
 mod listener;
@@ -325,7 +326,10 @@ impl Peers {
         let now = Timestamp::from(now);
         let wall = self.clock.readings().wall;
         let metrics = self.metrics(peer);
-        metrics.clock_offset.set(Duration::from_nanos(now.wall).as_secs_f64() - wall.as_secs_f64());
+        // A gateway has better measurements, from its pings.
+        if !self.is_gateway() {
+            metrics.clock_offset.set(Duration::from_nanos(now.wall).as_secs_f64() - wall.as_secs_f64());
+        }
         match self.clock.forward(now) {
             Ok(()) => true,
             Err(error) => {
@@ -367,12 +371,14 @@ impl Peers {
         let link = Arc::new(Link::new(peer, self.clock.mono()));
         self.links.insert(peer, Arc::clone(&link));
         let raft = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run);
-        let heartbeats = connection::maintain(
-            Arc::clone(self),
-            Arc::clone(&link),
-            ConnectionClass::Heartbeats,
-            connection::heartbeats,
-        );
+        let run = |peers: Arc<Self>, link| async move {
+            if peers.is_gateway() {
+                gateway::ping(peers, link).await
+            } else {
+                connection::heartbeats(peers, link).await
+            }
+        };
+        let heartbeats = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Heartbeats, run);
         self.spawn_until_removed(peer, raft);
         self.spawn_until_removed(peer, heartbeats);
         let peers = Arc::clone(self);
@@ -567,12 +573,11 @@ impl flotilla_kv::Transport for PeerNetwork {
     fn send(&self, to: StoreId, request: RangeRequest) -> BoxFuture<'static, Result<RangeReply, SendError>> {
         let peers = Arc::clone(&self.0);
         Box::pin(async move {
-            let Some(store) = peers.store() else {
-                return Err(SendError::NotSent("this node has no store yet".to_owned()));
-            };
-            if store.store() == to {
+            if let Some(store) = peers.store().filter(|store| store.store() == to) {
                 return store.request(request).await.map_err(SendError::Range);
             }
+            // Admission checks a gateway's clock too, but not for each step of a transaction or scan that is open.
+            peers.clock.verify().map_err(|unverified| SendError::NotSent(unverified.to_string()))?;
             let Some(link) = peers.link(to) else {
                 return Err(SendError::NotSent(format!("{to} is not a known peer")));
             };

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::{Caller, malformed, rejection};
 use super::metrics::ConnectionClass;
-use super::{Peers, convert};
+use super::{Peers, convert, gateway};
 use crate::store::StoreHandle;
 
 /// Time within which a caller must send its handshake.
@@ -52,6 +52,7 @@ async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
 #[tonic::async_trait]
 impl Peer for PeerService {
     type HeartbeatsStream = ResponseStream<wire::HeartbeatFrameResponse>;
+    type PingStream = ResponseStream<wire::GatewayPingResponse>;
     type ReplicasStream = ResponseStream<wire::ReplicasResponse>;
 
     async fn heartbeats(
@@ -112,6 +113,13 @@ impl Peer for PeerService {
             }
         });
         Ok(Response::new(Box::pin(begin.chain(rest))))
+    }
+
+    async fn ping(&self, request: Request<Streaming<wire::GatewayPing>>) -> Result<Response<Self::PingStream>, Status> {
+        let mut pings = request.into_inner();
+        let first = first_message(&mut pings).await?;
+        self.peers.admit(first.handshake)?;
+        Ok(Response::new(Box::pin(gateway::respond_to_pings(Arc::clone(&self.peers), first.sent_ns, pings))))
     }
 
     async fn snapshot(

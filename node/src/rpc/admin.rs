@@ -56,40 +56,46 @@ impl Admin for AdminService {
         match self.admission.context.init(settings.map_err(|error| system_status(&error))?).await {
             Ok(cluster) => Ok(Response::new(v1::InitResponse { cluster_id: Bytes::copy_from_slice(&cluster.0) })),
             Err(InitError::Already(text)) => Err(error_status(Reason::AlreadyInitialized, &text)),
+            Err(InitError::Gateway(text)) => Err(error_status(Reason::WrongState, &text)),
             Err(InitError::Failed(text)) => Err(error_status(Reason::NodeNotServing, &text)),
         }
     }
 
-    async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
+    async fn status(&self, _: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
         let context = &self.admission.context;
         let mut response = v1::StatusResponse {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             timestamp: context.timestamp().map(Into::into),
+            gateway_address: context.gateway_address().map(str::to_owned),
             ..Default::default()
         };
         let Some((cluster, node)) = context.identity() else { return Ok(Response::new(response)) };
         response.cluster_id = Bytes::copy_from_slice(&cluster.0);
         response.node_id = node.0;
         (response.replicas, response.leaders) = context.counts().await;
-        if let Some(router) = context.router() {
-            // Report this node's own status even if the other nodes cannot be listed.
-            let timeout = self.admission.timeout(request.metadata()).min(STATS_TIMEOUT);
-            if let Ok(mut nodes) = context.nodes(router.clock().mono() + timeout).await {
-                nodes.retain(|node| node.membership != Membership::Removed);
-                response.nodes = nodes.len() as u64;
-                response.nodes_live = nodes.iter().filter(|node| node.live).count() as u64;
-            }
-        }
+        // Every client calls this when it connects, so it must not contact other nodes.
+        let mut nodes = context.members();
+        nodes.retain(|node| node.membership != Membership::Removed);
+        response.nodes = nodes.len() as u64;
+        response.nodes_live = nodes.iter().filter(|node| node.live).count() as u64;
         Ok(Response::new(response))
     }
 
     async fn nodes(&self, request: Request<v1::NodesRequest>) -> RpcResult<v1::NodesResponse> {
         let admitted = self.admission.admit(Method::Admin, request.metadata())?;
-        if let Some(lifecycle) = self.admission.context.lifecycle() {
-            // After a failure, the list shows the memberships that were read last.
-            let _ = lifecycle.refresh(admitted.deadline.min(admitted.router.clock().mono() + MEMBERSHIP_TIMEOUT)).await;
-        }
-        let mut nodes = self.admission.context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?;
+        let context = &self.admission.context;
+        let mut nodes = match (request.get_ref().for_discovery, context.gateway_address()) {
+            (true, Some(_)) => Vec::new(),
+            (true, None) => context.members(),
+            (false, _) => {
+                let deadline = admitted.deadline.min(admitted.router.clock().mono() + MEMBERSHIP_TIMEOUT);
+                if let Some(lifecycle) = context.lifecycle() {
+                    // After a failure, the list shows the memberships that were read last.
+                    let _ = lifecycle.refresh(deadline).await;
+                }
+                context.nodes(admitted.deadline).await.map_err(|error| kv_status(&error))?
+            }
+        };
         nodes.retain(|node| request.get_ref().include_removed || node.membership != Membership::Removed);
         Ok(Response::new(v1::NodesResponse { nodes: nodes.into_iter().map(convert::node).collect() }))
     }

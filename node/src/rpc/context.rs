@@ -19,8 +19,11 @@ use crate::system::{CatalogCache, NodeLifecycle, System};
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
 /// clock.
 pub trait NodeContext: Send + Sync + 'static {
-    /// Returns the cluster ID and node ID, or `None` if the node does not belong to a cluster yet.
+    /// Returns the cluster ID and node ID, or `None` if the node does not belong to a cluster yet. On a gateway, the
+    /// node ID is [`NodeId::GATEWAY`].
     fn identity(&self) -> Option<(ClusterId, NodeId)>;
+    /// Returns the advertised address if this process is a gateway, and `None` on a node.
+    fn gateway_address(&self) -> Option<&str>;
     /// Returns the KV router, or `None` if the store is not open yet or the clock is not trusted.
     fn router(&self) -> Option<Router>;
     /// Returns the settings, events and jobs, or `None` if the store is not open yet.
@@ -38,7 +41,10 @@ pub trait NodeContext: Send + Sync + 'static {
     fn timestamp(&self) -> Option<Timestamp>;
     /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
     fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>>;
-    /// Lists the nodes of the cluster, including this one and those that were removed.
+    /// Lists the nodes of the cluster, including this one and those that were removed. Contacts none of them, and so
+    /// omits their counts. The list is empty if the store is not open yet.
+    fn members(&self) -> Vec<NodeView>;
+    /// Lists the same nodes as [`NodeContext::members`], with the counts of those that respond by `deadline`.
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>>;
     /// Returns the client address of `node`, or `None` if this node does not know it.
     fn client_address(&self, node: NodeId) -> Option<String>;
@@ -67,6 +73,9 @@ pub enum InitError {
     /// The node already belongs to a cluster, or is joining one.
     #[error("{0}")]
     Already(String),
+    /// The process is a gateway.
+    #[error("{0}")]
+    Gateway(String),
     /// Bootstrapping failed.
     #[error("{0}")]
     Failed(String),

@@ -1,5 +1,6 @@
 //! The implementation of [`NodeContext`], through which the gRPC services reach the rest of the node. It exists before
-//! the store does, so that the services can report the node's state during startup and shutdown.
+//! the store does, so that the services can report the node's state during startup and shutdown. A gateway uses
+//! the same implementation, and never gets a store.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -16,63 +17,60 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::member::Member;
 use crate::clock::{NodeClock, ticks};
 use crate::cluster::{Cluster, InitHandler, InitRejected};
 use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
-use crate::store::{Identity, StoreHandle};
+use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// Interval at which the status of the gRPC health service is updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_INITIALIZED: &str = "node is not initialized";
 
-/// The state of the node that is shared with its services. `components` is empty until the store is open.
+/// The state of a node or gateway that is shared with its services. `components` is empty until a node's store is open,
+/// or a gateway has found its cluster.
 pub(super) struct NodeState {
     clock: Arc<NodeClock>,
-    init_handler: Arc<InitHandler>,
+    role: Role,
     /// Set as soon as the node belongs to a cluster, before its store is open.
-    identity: OnceLock<Identity>,
+    identity: OnceLock<(ClusterId, NodeId)>,
     components: ArcSwapOption<Components>,
     stopping: AtomicBool,
     catalog: Arc<CatalogCache>,
 }
 
+/// What kind of process this is.
+pub(super) enum Role {
+    Node(Arc<InitHandler>),
+    /// A gateway, with its advertised address.
+    Gateway(String),
+}
+
 struct Components {
-    store: StoreHandle,
+    store: Option<StoreHandle>,
     router: Router,
     cluster: Arc<Cluster>,
 }
 
 impl NodeState {
-    pub(super) fn new(clock: Arc<NodeClock>, init_handler: InitHandler) -> Arc<Self> {
+    pub(super) fn new(clock: Arc<NodeClock>, role: Role) -> Arc<Self> {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
-        Arc::new(Self {
-            clock,
-            init_handler: Arc::new(init_handler),
-            identity,
-            components,
-            stopping,
-            catalog: CatalogCache::new(),
-        })
-    }
-
-    pub(super) fn init_handler(&self) -> &InitHandler {
-        &self.init_handler
+        Arc::new(Self { clock, role, identity, components, stopping, catalog: CatalogCache::new() })
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
-    pub(super) fn set_identity(&self, identity: Identity) {
+    pub(super) fn set_identity(&self, cluster: ClusterId, node: NodeId) {
         // The identity never changes, so a repeated call has no effect.
-        let _ = self.identity.set(identity);
-        self.init_handler.close(identity.cluster);
+        let _ = self.identity.set((cluster, node));
+        if let Role::Node(init_handler) = &self.role {
+            init_handler.close(cluster);
+        }
     }
 
     /// Makes the open store, the router and the cluster available to the services.
-    pub(super) fn set_member(&self, member: &Member) {
-        let Member { store, router, cluster, .. } = member;
-        let components = Components { store: store.clone(), router: router.clone(), cluster: Arc::clone(cluster) };
+    pub(super) fn set_components(&self, store: Option<&StoreHandle>, router: &Router, cluster: &Arc<Cluster>) {
+        let components = Components { store: store.cloned(), router: router.clone(), cluster: Arc::clone(cluster) };
         self.components.store(Some(Arc::new(components)));
     }
 
@@ -81,7 +79,22 @@ impl NodeState {
     }
 
     pub(super) fn store(&self) -> Option<StoreHandle> {
-        self.components.load().as_ref().map(|components| components.store.clone())
+        self.components.load().as_ref().and_then(|components| components.store.clone())
+    }
+
+    /// Returns the reason why clients should not use this gateway, or `None` if they should.
+    fn gateway_not_serving(&self) -> Option<String> {
+        if self.stopping.load(Ordering::Acquire) {
+            return Some("gateway is shutting down".to_owned());
+        }
+        let Some(components) = self.components.load_full() else {
+            let advice = "start the nodes in --join, and run `flotilla init` on one of them if the cluster is new";
+            return Some(format!("gateway has not found a cluster: {advice}"));
+        };
+        match self.clock.verify() {
+            Ok(()) => components.cluster.cannot_route(),
+            Err(unverified) => Some(format!("gateway is not serving: {unverified}")),
+        }
     }
 
     fn not_initialized<T: Send + 'static>() -> BoxFuture<'static, Result<T, String>> {
@@ -95,8 +108,14 @@ fn unavailable(message: String) -> KvError {
 
 impl NodeContext for NodeState {
     fn identity(&self) -> Option<(ClusterId, NodeId)> {
-        let identity = self.identity.get()?;
-        Some((identity.cluster, identity.store.into()))
+        self.identity.get().copied()
+    }
+
+    fn gateway_address(&self) -> Option<&str> {
+        match &self.role {
+            Role::Node(_) => None,
+            Role::Gateway(address) => Some(address),
+        }
     }
 
     /// Also returns `None` while the clock is not trusted: a transaction with a timestamp in the past would miss
@@ -121,6 +140,9 @@ impl NodeContext for NodeState {
     }
 
     fn not_serving(&self) -> Option<String> {
+        if matches!(self.role, Role::Gateway(_)) {
+            return self.gateway_not_serving();
+        }
         if self.stopping.load(Ordering::Acquire) {
             return Some("node is shutting down".to_owned());
         }
@@ -137,7 +159,7 @@ impl NodeContext for NodeState {
         if let Err(error) = self.clock.now() {
             return Some(format!("cannot read the clock: {error}"));
         }
-        match components.cluster.lifecycle().membership(components.store.store()) {
+        match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
             Membership::Active => None,
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
@@ -156,11 +178,19 @@ impl NodeContext for NodeState {
     }
 
     fn timestamp(&self) -> Option<Timestamp> {
-        self.clock.now().ok()
+        // Clients base their request ids on this.
+        self.clock.verify().ok().and_then(|()| self.clock.now().ok())
     }
 
     fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>> {
-        let init_handler = Arc::clone(&self.init_handler);
+        let Role::Node(init_handler) = &self.role else {
+            let error = match self.identity.get() {
+                Some((cluster, _)) => InitError::Already(format!("this gateway already serves cluster {cluster}")),
+                None => InitError::Gateway("a gateway cannot create a cluster; run `flotilla init` on a node".into()),
+            };
+            return Box::pin(async { Err(error) });
+        };
+        let init_handler = Arc::clone(init_handler);
         Box::pin(async move {
             init_handler.init(settings).await.map_err(|error| match error {
                 InitRejected::Member(_) | InitRejected::Joining => InitError::Already(error.to_string()),
@@ -169,24 +199,28 @@ impl NodeContext for NodeState {
         })
     }
 
+    fn members(&self) -> Vec<NodeView> {
+        let Some(components) = self.components.load_full() else { return Vec::new() };
+        let views = components.cluster.nodes().into_iter().map(|(member, live)| NodeView {
+            node: member.store.into(),
+            address: member.contact.client_address,
+            locality: member.contact.locality,
+            live,
+            membership: components.cluster.lifecycle().membership(member.store),
+            version: Some(member.contact.version),
+            counts: None,
+        });
+        views.collect()
+    }
+
     fn nodes(&self, deadline: Duration) -> BoxFuture<'static, Result<Vec<NodeView>, KvError>> {
         let (timeout, components) = (deadline.saturating_sub(self.clock.mono()), self.components.load_full());
+        let members = self.members();
         Box::pin(async move {
-            let components = components.ok_or_else(|| unavailable(NOT_INITIALIZED.to_owned()))?;
-            let views = components.cluster.nodes().into_iter().map(|(member, live)| {
-                let components = Arc::clone(&components);
-                async move {
-                    let counts = if live { counts(&components, member.store, timeout).await } else { None };
-                    NodeView {
-                        node: member.store.into(),
-                        address: member.contact.client_address,
-                        locality: member.contact.locality,
-                        live,
-                        membership: components.cluster.lifecycle().membership(member.store),
-                        version: Some(member.contact.version),
-                        counts,
-                    }
-                }
+            let components = &components.ok_or_else(|| unavailable(NOT_INITIALIZED.to_owned()))?;
+            let views = members.into_iter().map(|view| async move {
+                let counts = if view.live { counts(components, view.node.into(), timeout).await } else { None };
+                NodeView { counts, ..view }
             });
             Ok(futures::future::join_all(views).await)
         })
@@ -236,15 +270,15 @@ impl NodeContext for NodeState {
 
 /// Returns the number of replicas and of leaders on `store`, or `None` if it does not respond within `timeout`.
 async fn counts(components: &Components, store: StoreId, timeout: Duration) -> Option<(u64, u64)> {
-    if components.store.store() == store {
-        return tokio::time::timeout(timeout, components.store.counts()).await.ok();
+    if let Some(local) = components.cluster.local(store) {
+        return tokio::time::timeout(timeout, local.counts()).await.ok();
     }
     components.cluster.counts(store, timeout).await.ok()
 }
 
 async fn replicas(components: &Components, store: StoreId, deadline: Duration) -> Result<Vec<ReplicaView>, String> {
-    if components.store.store() == store {
-        let local = components.store.inspect().await.into_iter();
+    if let Some(local) = components.cluster.local(store) {
+        let local = local.inspect().await.into_iter();
         return Ok(local
             .map(|status| ReplicaView {
                 range: status.descriptor.range,

@@ -6,16 +6,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{Clock, Router, RouterConfig, Tasks, Transport};
+use flotilla_kv::{Clock, Router};
 use flotilla_storage::rocks::RocksOptions;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Key, StoreId};
-use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
+use super::routing::{BackgroundTasks, start_router};
 use super::{NodeError, run_blocking};
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, ClusterConfig, Membership, RangeWorker};
@@ -31,8 +30,6 @@ const FIRST_STORE: StoreId = StoreId(1);
 
 /// Interval at which the peer directory is saved even if no address has changed.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Maximum time that shutdown waits for open transactions to be rolled back.
-const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the system records with which a new cluster starts.
 pub(super) fn initial_records(settings: &[Assignment], clock: &dyn Clock) -> Vec<(Key, Bytes)> {
@@ -82,9 +79,8 @@ impl Member {
         peers: &Arc<Peers>,
     ) -> Result<Self, NodeError> {
         let range_worker = RangeWorker::new(Arc::clone(directory));
-        let network = PeerNetwork(Arc::clone(peers));
         let ports = Ports {
-            network: Arc::new(network.clone()),
+            network: Arc::new(PeerNetwork(Arc::clone(peers))),
             range_tasks: Arc::clone(&range_worker) as _,
             clock: Arc::clone(clock),
             runtime: Handle::current(),
@@ -92,11 +88,7 @@ impl Member {
         let store_config = store_config(config);
         let (owner, store) = run_blocking("start-store", move || Store::start(dir, store_config, ports)).await??;
         peers.attach(store.clone(), contact.clone());
-        let router_config = RouterConfig { seed: rand::random(), txn: config.txn, ..RouterConfig::default() };
-        let transport: Arc<dyn Transport> = Arc::new(network);
-        let background = Arc::new(BackgroundTasks::default());
-        let router =
-            Router::new(transport, Arc::clone(clock) as Arc<dyn Clock>, Arc::clone(&background) as _, router_config);
+        let (router, background) = start_router(peers, clock, config.txn);
         let cluster_config = ClusterConfig { gc_interval: config.gc.interval, join: config.join.clone() };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let stop_saver = CancellationToken::new();
@@ -121,36 +113,6 @@ impl Member {
             self.owner.close();
         })
         .await
-    }
-}
-
-/// Runs the router's background work, such as lock resolution. Each task finishes in bounded time, and all are
-/// cancelled when the node stops.
-#[derive(Default)]
-struct BackgroundTasks {
-    tasks: TaskTracker,
-    stop: CancellationToken,
-}
-
-impl BackgroundTasks {
-    /// Waits up to `ROLLBACK_TIMEOUT` for the tasks and cancels the rest. The newest tasks roll back the transactions
-    /// that the shutdown interrupted. Locks that they leave behind block other transactions for a few seconds.
-    async fn shutdown(&self) {
-        self.tasks.close();
-        if tokio::time::timeout(ROLLBACK_TIMEOUT, self.tasks.wait()).await.is_err() {
-            tracing::info!(
-                tasks = self.tasks.len(),
-                "shutting down with unresolved locks; other nodes will resolve them"
-            );
-        }
-        self.stop.cancel();
-    }
-}
-
-impl Tasks for BackgroundTasks {
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
     }
 }
 

@@ -11,6 +11,7 @@
 
 mod context;
 mod member;
+mod routing;
 
 use std::io;
 use std::net::SocketAddr;
@@ -27,9 +28,9 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::context::{NodeState, report_health};
+use self::context::{NodeState, Role, report_health};
 use self::member::Member;
-use crate::clock::NodeClock;
+use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::observability::http;
@@ -78,6 +79,9 @@ pub enum NodeError {
     /// The node was decommissioned and removed from its cluster. Exit code 7.
     #[error("{0}")]
     Removed(String),
+    /// A gateway's clock has disagreed with the nodes for too long. Exit code 6.
+    #[error(transparent)]
+    Clock(Unverified),
     /// The gRPC services could not be set up. Exit code 1.
     #[error(transparent)]
     Serve(#[from] ServeError),
@@ -95,6 +99,7 @@ impl NodeError {
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
             Self::Listen { .. } | Self::Serve(_) | Self::Thread(_) => 1,
+            Self::Clock(_) => 6,
             Self::Removed(_) => 7,
         }
     }
@@ -117,6 +122,7 @@ pub struct Node {
     addresses: [SocketAddr; 2],
     http: Option<SocketAddr>,
     context: Arc<NodeState>,
+    init_handler: Arc<InitHandler>,
     progress: watch::Receiver<Progress>,
     /// The task that makes the node a member and then owns the store until shutdown.
     lifecycle: JoinHandle<Result<(), NodeError>>,
@@ -167,10 +173,11 @@ impl Node {
         };
         let peers = Peers::new(Arc::clone(&directory), Arc::clone(&clock), message_bytes_max, on_fenced);
         let (init_handler, init_requests) = InitHandler::new();
-        let context = NodeState::new(Arc::clone(&clock), init_handler);
+        let init_handler = Arc::new(init_handler);
+        let context = NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)));
         if let Opened::Store(dir) = &opened {
             // Set the identity before the servers start, so that a member never reports that it has no cluster.
-            context.set_identity(dir.identity());
+            context.set_identity(dir.identity().cluster, dir.identity().store.into());
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
@@ -204,13 +211,21 @@ impl Node {
             let served = http::serve(http_listener, endpoints, stop_services.clone().cancelled_owned());
             services.push(spawn_server("HTTP", served));
         }
-        let lifecycle =
-            Lifecycle { config, contact, clock, directory, context: Arc::clone(&context), peers: Arc::clone(&peers) };
+        let lifecycle = Lifecycle {
+            config,
+            contact,
+            clock,
+            directory,
+            context: Arc::clone(&context),
+            init_handler: Arc::clone(&init_handler),
+            peers: Arc::clone(&peers),
+        };
         let lifecycle = tokio::spawn(lifecycle.run(opened, init_requests, progress_tx, fenced, stop_lifecycle.clone()));
         Ok(Self {
             addresses,
             http: http_address,
             context,
+            init_handler,
             progress,
             lifecycle,
             stop_lifecycle,
@@ -264,7 +279,7 @@ impl Node {
     /// Fails if a setting is invalid, and for the same reasons as [`Node::init`].
     pub async fn init_with(&self, settings: &[(&str, &str)]) -> Result<ClusterId, InitRejected> {
         let settings: Result<_, _> = settings.iter().map(|(name, value)| Assignment::set(name, value)).collect();
-        self.context.init_handler().init(settings.map_err(|error| InitRejected::Failed(error.to_string()))?).await
+        self.init_handler.init(settings.map_err(|error| InitRejected::Failed(error.to_string()))?).await
     }
 
     /// Returns the node's access to the cluster's settings, events and jobs, or `None` until it is a member.
@@ -324,6 +339,7 @@ struct Lifecycle {
     clock: Arc<NodeClock>,
     directory: Arc<Directory>,
     context: Arc<NodeState>,
+    init_handler: Arc<InitHandler>,
     peers: Arc<Peers>,
 }
 
@@ -359,8 +375,7 @@ impl Lifecycle {
         let (dir, init_reply) = match opened {
             Opened::Store(dir) => (dir, None),
             Opened::Fresh(fresh) => {
-                let Lifecycle { config, contact, directory, context, peers, .. } = self;
-                let init_handler = context.init_handler();
+                let Lifecycle { config, contact, directory, init_handler, peers, .. } = self;
                 let member = become_member(&fresh, contact, &config.join, peers, init_handler, init_requests);
                 let (membership, init) = tokio::select! {
                     member = member => member.map_err(NodeError::Removed)?,
@@ -374,7 +389,7 @@ impl Lifecycle {
             }
         };
         let cluster = dir.identity().cluster;
-        self.context.set_identity(dir.identity());
+        self.context.set_identity(cluster, dir.identity().store.into());
         let member = Member::start(dir, &self.config, &self.contact, &self.clock, &self.directory, &self.peers).await;
         if let Some(init_reply) = init_reply {
             let result = member.as_ref().map(|_| cluster).map_err(|error| InitRejected::Failed(error.to_string()));
@@ -383,7 +398,7 @@ impl Lifecycle {
         }
         let mut member = member?;
         member.spawn(Arc::clone(rpc::NodeContext::catalog(self.context.as_ref())).follow(member.router.clone()));
-        self.context.set_member(&member);
+        self.context.set_components(Some(&member.store), &member.router, &member.cluster);
         progress.send_replace(Progress::Member(cluster));
         let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
         let result = tokio::select! {

@@ -1,7 +1,8 @@
 //! This node's part in the lifecycle of nodes, whose rules are in [`flotilla_system::nodes`].
 //!
 //! Every node polls the memberships, and acts on them locally: it records removed stores in the peer directory, which
-//! cuts them off, and it adopts jobs only while it is active itself. After a restart it ends its own drain.
+//! cuts them off, and it adopts jobs only while it is active itself. After a restart it ends its own drain. A gateway
+//! only polls.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -38,26 +39,22 @@ pub struct NodeLifecycle {
     jobs: Jobs,
     placement: PlacementHandle,
     peers: Arc<Peers>,
-    store: StoreHandle,
+    /// `None` on a gateway.
+    store: Option<StoreHandle>,
     /// The newest memberships that this process has read.
     known: Mutex<Memberships>,
 }
 
 impl NodeLifecycle {
-    pub(crate) fn new(
-        system: &System,
-        placement: &PlacementHandle,
-        peers: &Arc<Peers>,
-        store: &StoreHandle,
-    ) -> Arc<Self> {
-        let System { router, jobs, events, .. } = system.clone();
+    pub(crate) fn new(system: &System, placement: &PlacementHandle, peers: &Arc<Peers>) -> Arc<Self> {
+        let System { router, jobs, events, store, .. } = system.clone();
         Arc::new(Self {
             nodes: Nodes::new(router.clone(), jobs.clone(), events),
             router,
             jobs,
             placement: placement.clone(),
             peers: Arc::clone(peers),
-            store: store.clone(),
+            store,
             known: Mutex::default(),
         })
     }
@@ -77,7 +74,12 @@ impl NodeLifecycle {
     /// Returns the highest boot count that this node has seen for `store`.
     #[must_use]
     pub fn boot(&self, store: StoreId) -> u32 {
-        if store == self.store.store() { self.store.boot() } else { self.peers.directory.boot(store) }
+        self.local(store).map_or_else(|| self.peers.directory.boot(store), StoreHandle::boot)
+    }
+
+    /// Returns this node's store if its id is `store`.
+    fn local(&self, store: StoreId) -> Option<&StoreHandle> {
+        self.store.as_ref().filter(|local| local.store() == store)
     }
 
     /// Reads the memberships and acts on them.
@@ -93,9 +95,10 @@ impl NodeLifecycle {
             self.peers.directory.learn_removed(known.removed());
             self.placement.wake();
         }
+        let Some(local) = &self.store else { return Ok(()) };
         // Some node must run jobs, or not even a drain could finish or be cancelled.
         let is_last_resort = || self.peers.reachable().into_iter().all(|store| known.of(store) != Membership::Active);
-        let own = known.of(self.store.store());
+        let own = known.of(local.store());
         self.jobs.set_adopting(own == Membership::Active || (own == Membership::Draining && is_last_resort()));
         Ok(())
     }
@@ -117,8 +120,8 @@ impl NodeLifecycle {
     /// connection must be up as well: it is not while the store is starting or its log disk is stalled, and it proves
     /// that the address still belongs to the store.
     async fn probe(&self, store: StoreId) -> Option<u64> {
-        if store == self.store.store() {
-            return tokio::time::timeout(PROBE_TIMEOUT, self.store.counts()).await.ok().map(|(_, leaders)| leaders);
+        if let Some(local) = self.local(store) {
+            return tokio::time::timeout(PROBE_TIMEOUT, local.counts()).await.ok().map(|(_, leaders)| leaders);
         }
         if !self.peers.is_up(store) {
             return None;
@@ -143,7 +146,8 @@ impl NodeLifecycle {
     async fn poll(&self) -> Result<(), SystemError> {
         let deadline = self.router.clock().mono() + REQUEST_TIMEOUT;
         self.refresh(deadline).await?;
-        let (store, boot) = (self.store.store(), self.store.boot());
+        let Some(local) = &self.store else { return Ok(()) };
+        let (store, boot) = (local.store(), local.boot());
         if lock(&self.known).was_drained_before(store, boot) {
             self.nodes.end_drain_after_restart(store, boot, deadline).await?;
             self.refresh(deadline).await?;
@@ -169,7 +173,7 @@ impl NodeLifecycle {
     async fn ask_driver(&self, store: StoreId, deadline: Duration) -> Result<Remaining, String> {
         // The poll keeps the cached leader of the system range current.
         let (_, driver) = self.router.cached_leader(&keys::SYSTEM).ok_or("its node is unknown")?;
-        if driver == self.store.store() {
+        if self.local(driver).is_some() {
             let status = self.placement.status(deadline).await.map_err(|error| error.to_string())?;
             return Remaining::on(&status, store).ok_or_else(|| "it has not heard from all nodes yet".to_owned());
         }

@@ -1,7 +1,8 @@
 //! Runs the cluster settings, the event log and the jobs of [`flotilla_system`] on this node.
 //!
 //! Every node polls the settings, writes its own events and runs jobs. The leader of the system range also deletes old
-//! events and finished jobs. None of this writes, or wakes a range, while the cluster is idle.
+//! events and finished jobs. None of this writes, or wakes a range, while the cluster is idle. A gateway has
+//! no store: it polls the settings and writes its events, and does nothing else.
 //!
 //! [`NodeLifecycle`] does the same for draining, decommissioning and removal, and [`CatalogCache`] for users and roles.
 
@@ -46,7 +47,8 @@ pub struct System {
     pub events: EventLog,
     /// The node's handle for creating and controlling jobs.
     pub jobs: Jobs,
-    store: StoreHandle,
+    /// `None` on a gateway.
+    store: Option<StoreHandle>,
     settings: watch::Sender<Option<ClusterSettings>>,
     /// The version of the applied settings. Locked while they are applied, so that all users see the same order.
     settings_version: Arc<Mutex<Option<u64>>>,
@@ -57,13 +59,16 @@ pub struct System {
 
 impl System {
     /// Spawns the background tasks into `tasks`, except for the job runner: see [`System::run_jobs`].
-    pub(crate) fn start(router: &Router, store: &StoreHandle, tasks: &mut JoinSet<()>) -> Self {
-        let (events, event_writer) = EventLog::new(router.clone(), store.store().into());
+    pub(crate) fn start(router: &Router, store: Option<&StoreHandle>, tasks: &mut JoinSet<()>) -> Self {
+        let (events, event_writer) = match store {
+            Some(store) => EventLog::new(router.clone(), store.store().into()),
+            None => EventLog::for_gateway(router.clone(), rand::random()),
+        };
         let system = Self {
             router: router.clone(),
             jobs: Jobs::new(router.clone(), events.clone()),
             events,
-            store: store.clone(),
+            store: store.cloned(),
             settings: watch::Sender::new(None),
             settings_version: Arc::default(),
             stop_jobs: CancellationToken::new(),
@@ -71,7 +76,9 @@ impl System {
         };
         tasks.spawn(system.writers.track_future(event_writer.run()));
         tasks.spawn(system.clone().poll_settings());
-        tasks.spawn(system.clone().trim_periodically());
+        if let Some(store) = store {
+            tasks.spawn(system.clone().trim_periodically(store.clone()));
+        }
         system
     }
 
@@ -91,7 +98,7 @@ impl System {
         let deadline = self.router.clock().mono() + SHUTDOWN_TIMEOUT;
         let finish = async {
             self.writers.wait().await;
-            self.jobs.release_leases(deadline).await
+            if self.store.is_some() { self.jobs.release_leases(deadline).await } else { Ok(()) }
         };
         if !matches!(tokio::time::timeout(SHUTDOWN_TIMEOUT, finish).await, Ok(Ok(()))) {
             tracing::debug!("the system range did not respond in time; events may be lost, and job leases will expire");
@@ -151,7 +158,9 @@ impl System {
         let settings = overrides.resolve()?;
         // With this cap, the locks of a transaction never hold back the GC threshold for longer than the TTL.
         self.router.cap_txn_age(settings.gc_ttl / 2);
-        self.store.apply_settings(settings.range());
+        if let Some(store) = &self.store {
+            store.apply_settings(settings.range());
+        }
         self.settings.send_replace(Some(settings));
         *version = Some(overrides.version);
         metrics::gauge!("flotilla_settings_version").set(overrides.version as f64);
@@ -160,10 +169,10 @@ impl System {
     }
 
     /// Trims the event log and the jobs every `TRIM_INTERVAL`, and when a setting has changed.
-    async fn trim_periodically(self) {
+    async fn trim_periodically(self, store: StoreHandle) {
         loop {
             let settings = self.wait_for_settings(|_| true).await;
-            if self.store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads)
+            if store.inspect_range(RangeId::SYSTEM).await.is_some_and(|status| status.leads)
                 && let Err(error) = self.trim(&settings).await
             {
                 tracing::info!(%error, "cannot delete old events and jobs; will retry");

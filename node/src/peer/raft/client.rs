@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use flotilla_kv::SendError;
+use flotilla_kv::{Clock as _, SendError};
 use flotilla_proto::internal as wire;
 use flotilla_types::{RangeError, RangeReply};
 use futures::{SinkExt as _, StreamExt as _};
@@ -55,6 +55,9 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -
         // If the clock cannot issue a timestamp, wait for one: closing the connection would fail all requests in
         // flight.
         frame.now = Some(peers.clock.wait_for_now().await.into());
+        if local_node.is_gateway() {
+            frame.physical_ns = peers.clock.physical().wall;
+        }
         if frame.number > 0 {
             link.sent(incarnation, frame.number, peers.clock.mono());
         }

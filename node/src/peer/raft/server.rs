@@ -8,7 +8,7 @@ use std::time::Duration;
 use flotilla_proto::convert::required;
 use flotilla_proto::internal as wire;
 use flotilla_range::message::PeerMessage;
-use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term};
+use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, StoreId, Term, Timestamp};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use prost::Message as _;
@@ -21,9 +21,10 @@ use tonic::Status;
 
 use super::{PREFACE, ProtoCodec, is_read_only};
 use crate::peer::connection::FRAME_BYTES;
+use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
 use crate::peer::link::RETRY_AFTER;
-use crate::peer::metrics::ConnectionClass;
+use crate::peer::metrics::{ConnectionClass, PeerMetrics};
 use crate::peer::outbox::{ByteSize, Outbox};
 use crate::peer::service::HANDSHAKE_TIMEOUT;
 use crate::peer::{Peers, clock_offset_error, convert};
@@ -98,13 +99,24 @@ async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader<'_>) -> Result<Conn
     };
     let timed_out = |_| Status::deadline_exceeded("timed out waiting for the caller's handshake");
     let first = timeout(HANDSHAKE_TIMEOUT, first).await.map_err(timed_out)??;
-    let caller = peers.admit(first.and_then(|frame| frame.handshake))?;
+    let handshake = first.and_then(|frame| frame.handshake);
+    let caller = peers.admit(handshake.clone())?;
     let store = peers.serving_store()?;
+    let gateway = handshake.and_then(|handshake| ConnectedGateway::of(peers, handshake));
     let responses = Outbox::new(RESPONSES_MAX, usize::MAX);
     let incarnation = responses.open();
     responses.push([Outgoing::Acknowledged { clock_ahead: false }]);
     let (last_received, last_acknowledged) = (AtomicU64::new(0), AtomicU64::new(0));
-    Ok(Connection { peers: Arc::clone(peers), store, caller, responses, incarnation, last_received, last_acknowledged })
+    Ok(Connection {
+        peers: Arc::clone(peers),
+        store,
+        caller,
+        gateway,
+        responses,
+        incarnation,
+        last_received,
+        last_acknowledged,
+    })
 }
 
 /// An item queued for sending to the caller.
@@ -130,6 +142,8 @@ struct Connection {
     peers: Arc<Peers>,
     store: StoreHandle,
     caller: Caller,
+    /// Set if the caller is a gateway.
+    gateway: Option<ConnectedGateway>,
     responses: Outbox<Outgoing>,
     /// The incarnation of `responses`.
     incarnation: u64,
@@ -171,8 +185,9 @@ impl Connection {
                 Ok(None) | Err(_) => return Ok(()),
             };
             self.peers.check_not_superseded(self.caller)?;
+            let (source, clock) = self.source_of(&frame);
             let admitted = self.handle_frame(frame, requests.len())?.into_iter();
-            requests.extend(admitted.map(|(id, request)| execute(self.store.clone(), self.caller.store, id, request)));
+            requests.extend(admitted.map(|(id, request)| self.execute(source, clock, id, request)));
             if !ack_pending {
                 ack_pending = true;
                 acknowledge.as_mut().reset(Instant::now() + ACK_DELAY);
@@ -199,7 +214,7 @@ impl Connection {
                     Outgoing::Reply(reply) => response.replies.push(*reply),
                 }
             }
-            self.peers.metrics(self.caller.store).raft_response_sent(&response);
+            self.metrics().raft_response_sent(&response);
             if to.send(&response).await.is_err() {
                 return;
             }
@@ -219,8 +234,9 @@ impl Connection {
     /// Delivers a frame's messages to the store, and returns the forwarded requests that were admitted. `in_flight` is
     /// the number of this peer's requests that are already executing.
     fn handle_frame(&self, frame: wire::RaftFrame, in_flight: usize) -> Result<Vec<(u64, RangeRequest)>, Status> {
-        self.peers.metrics(self.caller.store).class(ConnectionClass::Raft).received.increment(1);
-        let clock_ok = self.peers.forward_clock(self.caller.store, frame.now);
+        self.metrics().class(ConnectionClass::Raft).received.increment(1);
+        // A gateway's frame holds only requests, and `execute` forwards the clock for each of them.
+        let clock_ok = self.gateway.is_some() || self.peers.forward_clock(self.caller.store, frame.now);
         self.last_received.store(frame.number, Ordering::Relaxed);
         if !clock_ok {
             self.enqueue([Outgoing::Acknowledged { clock_ahead: true }])?;
@@ -267,15 +283,34 @@ impl Connection {
     fn reject(&self, id: u64, error: RangeError) -> Result<(), Status> {
         self.enqueue([reply(id, Err(error))])
     }
-}
 
-async fn execute(
-    store: StoreHandle,
-    gateway: StoreId,
-    id: u64,
-    request: RangeRequest,
-) -> (u64, Result<RangeReply, RangeError>) {
-    (id, store.request_from(gateway, request).await)
+    /// Returns the store to which the requests of `frame` are attributed, and its clock readings if a gateway sent it.
+    fn source_of(&self, frame: &wire::RaftFrame) -> (StoreId, Option<FrameClock>) {
+        let Some(gateway) = &self.gateway else { return (self.caller.store, None) };
+        // A frame without a timestamp is rejected as too far ahead.
+        let (now, physical) = (frame.now.map_or(Timestamp::MAX, Into::into), Timestamp::from_wall(frame.physical_ns));
+        (gateway.nearest_member(&self.peers), Some(FrameClock { now, physical }))
+    }
+
+    async fn execute(
+        &self,
+        source: StoreId,
+        clock: Option<FrameClock>,
+        id: u64,
+        request: RangeRequest,
+    ) -> (u64, Result<RangeReply, RangeError>) {
+        if let Some(clock) = clock
+            && !clock.forward(&self.peers.clock).await
+        {
+            return (id, Err(clock_offset_error(self.store.store())));
+        }
+        (id, self.store.request_from(source, request).await)
+    }
+
+    fn metrics(&self) -> Arc<PeerMetrics> {
+        let of_gateway = self.gateway.as_ref().map(|gateway| Arc::clone(&gateway.metrics));
+        of_gateway.unwrap_or_else(|| self.peers.metrics(self.caller.store))
+    }
 }
 
 /// Replaces the result of a read by a retryable error if the response queue is over its size limit. Results of writes

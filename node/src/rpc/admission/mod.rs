@@ -130,16 +130,19 @@ impl Admission {
     /// Returns the KV router, or an error that explains why the node is not serving.
     pub(crate) fn router(&self) -> Result<Router, Status> {
         self.context.router().ok_or_else(|| match self.context.identity() {
-            None => error_status(
+            None if self.context.gateway_address().is_none() => error_status(
                 Reason::NotInitialized,
                 "node is not initialized: run `flotilla init` once on one node of a new cluster",
             ),
-            Some(_) => not_serving(&self.context.not_serving().unwrap_or_else(|| "node is starting".to_owned())),
+            _ => not_serving(&self.context.not_serving().unwrap_or_else(|| "node is starting".to_owned())),
         })
     }
 
-    /// Returns a routing hint for the client if the cached leader of `key`'s range is another node.
+    /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives none.
     pub(crate) fn leader_hint(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
+        if self.context.gateway_address().is_some() {
+            return None;
+        }
         let (range, leader) = router.cached_leader(&keys::user(key?))?;
         let ((_, local), leader) = (self.context.identity()?, NodeId::from(leader));
         if leader == local {

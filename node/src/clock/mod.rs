@@ -3,15 +3,21 @@
 //! The clock issues no timestamp until the store has initialised it, and never issues one above the durable HLC upper
 //! bound (docs/design/leases.md, 1.3). Every message and response needs a timestamp, so a store that has just
 //! restarted, or whose log disk is stalled, cannot send anything. Such a store is called *unready*.
+//!
+//! A gateway has no store, and so no upper bound. It trusts its clock only while the nodes confirm it (verifier.rs).
+
+mod verifier;
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use flotilla_types::{ClockError, Hlc, Timestamp, nanoseconds};
+use flotilla_types::{ClockError, Hlc, StoreId, Timestamp, nanoseconds};
 use futures::future::BoxFuture;
 use tokio::sync::Notify;
 
+use self::verifier::ClockVerifier;
+pub use self::verifier::Unverified;
 use crate::lock::lock;
 
 /// Returns an interval for periodic tasks. All intervals share one origin, so their ticks coincide and wake an idle CPU
@@ -42,6 +48,8 @@ pub struct NodeClock {
     /// Notified when the upper bound rises.
     bound_raised: Notify,
     distrusted: AtomicBool,
+    /// Set only on a gateway.
+    verifier: Option<Mutex<ClockVerifier>>,
     /// Artificial offset added to the wall clock, in nanoseconds. Used by tests.
     skew_ns: AtomicI64,
 }
@@ -65,7 +73,17 @@ impl NodeClock {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
         let state = Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO });
         let (distrusted, skew_ns) = (AtomicBool::new(false), AtomicI64::new(0));
-        Self { state, origin: Instant::now(), bound_raised: Notify::new(), distrusted, skew_ns }
+        Self { state, origin: Instant::now(), bound_raised: Notify::new(), distrusted, verifier: None, skew_ns }
+    }
+
+    /// Creates the clock of a gateway. It is not trusted until [`NodeClock::record_sample`] has confirmed it.
+    ///
+    /// An upper bound protects leases and votes across a restart. A gateway has neither, so its clock is unbounded.
+    #[must_use]
+    pub fn for_gateway(max_offset: Duration) -> Self {
+        let clock = Self { verifier: Some(Mutex::new(ClockVerifier::new(max_offset))), ..Self::new(max_offset) };
+        clock.raise_bound(Timestamp::MAX);
+        clock
     }
 
     /// Restarts the HLC at `bound`, the upper bound persisted by the previous run, so that new timestamps exceed all
@@ -187,7 +205,30 @@ impl NodeClock {
     /// Returns whether requests may take their timestamps from this clock.
     #[must_use]
     pub fn is_trusted(&self) -> bool {
-        !self.distrusted.load(Ordering::Acquire)
+        !self.distrusted.load(Ordering::Acquire) && self.verify().is_ok()
+    }
+
+    /// Checks that the nodes have confirmed a gateway's clock. Always succeeds on a node.
+    ///
+    /// # Errors
+    /// Returns the reason why the gateway must not serve requests.
+    pub fn verify(&self) -> Result<(), Unverified> {
+        self.verifier.as_ref().map_or(Ok(()), |verifier| lock(verifier).check(self.physical_readings()))
+    }
+
+    /// Records on a gateway that `node` read `wall` from its clock, in response to a ping sent at the monotonic time
+    /// `sent_at`.
+    pub(crate) fn record_sample(&self, node: StoreId, sent_at: Duration, wall: Duration) {
+        if let Some(verifier) = &self.verifier {
+            lock(verifier).record(node, sent_at, wall, self.physical_readings());
+        }
+    }
+
+    /// Returns readings of the clock that timestamps come from, which is ahead of the wall clock after a step back.
+    fn physical_readings(&self) -> Readings {
+        let readings = self.readings();
+        let mut state = self.state();
+        Readings { wall: state.physical(readings), mono: state.updated_at }
     }
 
     /// Offsets the wall clock by `skew_ns` nanoseconds from now on. For tests.

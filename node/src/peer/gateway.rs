@@ -1,0 +1,193 @@
+//! Both ends of the connections from a gateway to a node (docs/design/cluster.md, "Gateways").
+//!
+//! ```text
+//!  gateway ══ Raft connection ══► node    forwarded requests only
+//!          ══ gRPC connection ══►         pings that sample the node's clock, and all other RPCs
+//! ```
+//!
+//! A gateway keeps exactly these two connections to each node, however many clients it has. A node never dials a
+//! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_kv::Clock as _;
+use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_storage::log::LogSeq;
+use flotilla_types::{ClusterId, Locality, StoreId, StoreUuid, Timestamp, nanoseconds};
+use futures::{Stream, StreamExt as _, stream};
+use metrics::{Gauge, gauge};
+use tokio::sync::watch;
+use tonic::{Status, Streaming};
+
+use super::handshake::LocalNode;
+use super::link::Link;
+use super::member::Contact;
+use super::metrics::{LocalityMetrics, PeerMetrics};
+use super::{Peers, connection};
+use crate::clock::NodeClock;
+use crate::lock::lock;
+use crate::store::Identity;
+
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Peers {
+    /// Starts connecting to the members of `cluster` as a gateway. Call this instead of [`Peers::attach`].
+    pub fn attach_gateway(self: &Arc<Self>, cluster: ClusterId, contact: Contact) {
+        let identity = Identity { cluster, uuid: StoreUuid(rand::random()), store: StoreId::GATEWAY };
+        let max_offset = self.clock.max_offset();
+        let local_node = LocalNode { identity, boot: 0, nonce: 0, recovered: LogSeq(0), contact, max_offset };
+        self.set_cluster(Some(cluster));
+        assert!(self.local_node.set(local_node).is_ok(), "the peer layer was attached twice");
+        self.spawn(Arc::clone(self).follow_directory());
+    }
+
+    /// Returns whether this process is a gateway.
+    pub(super) fn is_gateway(&self) -> bool {
+        self.local_node().is_some_and(LocalNode::is_gateway)
+    }
+}
+
+/// Connects to a node and pings it until the connection fails. Returns the cause.
+pub(super) async fn ping(peers: Arc<Peers>, link: Arc<Link>) -> Status {
+    let Err(cause) = ping_until_failure(&peers, &link).await;
+    *lock(&link.shared_channel) = None;
+    lock(&link.reachability).disconnected();
+    cause
+}
+
+async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::Infallible, Status> {
+    let channel = connection::channel(peers, link.peer).await?;
+    let handshake = peers.local_node().map(|local_node| local_node.handshake(link.peer));
+    let pings = stream::unfold((Arc::clone(&peers.clock), handshake), |(clock, handshake)| async move {
+        if handshake.is_none() {
+            tokio::time::sleep(PING_INTERVAL).await;
+        }
+        Some((wire::GatewayPing { handshake, sent_ns: nanoseconds(clock.mono()) }, (clock, None)))
+    });
+    let mut responses = PeerClient::new(channel.clone()).ping(pings).await?.into_inner();
+    *lock(&link.shared_channel) = Some(channel);
+    // The node is back, so the Raft connection need not wait for its backoff.
+    link.peer_connected.send_replace(());
+    while let Some(response) = responses.message().await? {
+        let (sent_at, now) = (Duration::from_nanos(response.sent_ns), peers.clock.readings());
+        let round_trip = now.mono.saturating_sub(sent_at);
+        lock(&link.reachability).responded(now.mono, Some(round_trip));
+        let metrics = peers.metrics(link.peer);
+        metrics.locality.round_trip.record(round_trip);
+        if let Some(wall) = response.wall_ns.map(Duration::from_nanos) {
+            metrics.clock_offset.set((wall + round_trip / 2).as_secs_f64() - now.wall.as_secs_f64());
+            peers.clock.record_sample(link.peer, sent_at, wall);
+        }
+    }
+    Err(Status::unavailable("the peer closed the stream"))
+}
+
+/// Returns the responses to a gateway's pings. The first ping, which was sent at `first_sent_ns`, has been read.
+pub(super) fn respond_to_pings(
+    peers: Arc<Peers>,
+    first_sent_ns: u64,
+    rest: Streaming<wire::GatewayPing>,
+) -> impl Stream<Item = Result<wire::GatewayPingResponse, Status>> {
+    let stop = peers.stop.clone().cancelled_owned();
+    let pings = stream::iter([Ok(first_sent_ns)]).chain(rest.map(|ping| ping.map(|ping| ping.sent_ns)));
+    pings.take_until(stop).map(move |sent_ns| {
+        // A store that cannot issue timestamps serves no requests, so it must not appear up.
+        peers.now().ok_or_else(|| Status::unavailable("this node is starting, or its log disk is stalled"))?;
+        let wall_ns = peers.clock.is_trusted().then(|| nanoseconds(peers.clock.readings().wall));
+        Ok(wire::GatewayPingResponse { sent_ns: sent_ns?, wall_ns })
+    })
+}
+
+/// A node's state for the Raft connection of one gateway.
+pub(super) struct ConnectedGateway {
+    pub(super) metrics: Arc<PeerMetrics>,
+    locality: Locality,
+    /// The member that is nearest to the gateway, and the changes of the directory since it was chosen.
+    nearest: Mutex<(StoreId, watch::Receiver<u64>)>,
+    connected: Gauge,
+}
+
+impl ConnectedGateway {
+    /// Returns the state for the caller of an accepted handshake, if that is a gateway.
+    pub(super) fn of(peers: &Peers, handshake: wire::Handshake) -> Option<Self> {
+        let contact = handshake.contact.filter(|_| handshake.gateway)?;
+        let locality = Contact::try_from(contact).ok()?.locality;
+        let traffic = LocalityMetrics::new(&peers.local_node()?.contact.locality, &locality);
+        let mut changes = peers.directory.watch();
+        changes.mark_changed();
+        let connected = gauge!("flotilla_gateways_connected");
+        connected.increment(1);
+        let metrics = Arc::new(PeerMetrics::new(StoreId::GATEWAY, traffic));
+        Some(Self { metrics, locality, nearest: Mutex::new((StoreId::GATEWAY, changes)), connected })
+    }
+
+    /// Returns the member to which the gateway's requests are attributed. The placement driver knows only the positions
+    /// of members, and needs one to move leaders towards their load.
+    pub(super) fn nearest_member(&self, peers: &Peers) -> StoreId {
+        let (nearest, changes) = &mut *lock(&self.nearest);
+        if changes.has_changed().unwrap_or(false) {
+            changes.mark_unchanged();
+            let members = peers.directory.members().into_iter();
+            let found = members.min_by_key(|member| member.contact.locality.diversity(&self.locality));
+            *nearest = found.map_or(*nearest, |member| member.store);
+        }
+        *nearest
+    }
+}
+
+impl Drop for ConnectedGateway {
+    fn drop(&mut self) {
+        self.connected.decrement(1);
+    }
+}
+
+/// The clock readings of a gateway's frame.
+///
+/// A node must forward its clock before it executes a request. A fast gateway would thereby push it ahead, until other
+/// nodes drop its messages and it suspends itself. The node therefore first waits until its own wall clock has nearly
+/// reached the gateway's (docs/design/leases.md, 1.7). Whatever the gateway's HLC is still ahead came from a node.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FrameClock {
+    pub(super) now: Timestamp,
+    pub(super) physical: Timestamp,
+}
+
+impl FrameClock {
+    /// Waits as described above, and forwards `clock`. Returns false if the frame's requests must be rejected.
+    pub(super) async fn forward(self, clock: &NodeClock) -> bool {
+        let (ahead, max_offset) = (self.physical.since(clock.physical()), clock.max_offset());
+        if ahead > max_offset {
+            return false;
+        }
+        // Well synchronized clocks differ by less than this allowance, so their requests never wait.
+        let wait = ahead.saturating_sub(max_offset / 50);
+        if !wait.is_zero() {
+            Box::pin(tokio::time::sleep(wait)).await;
+        }
+        clock.forward(self.now).is_ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MAX_OFFSET: Duration = Duration::from_millis(250);
+
+    #[tokio::test]
+    async fn fast_gateway_does_not_push_the_clock_of_a_node_ahead() {
+        let clock = NodeClock::new(MAX_OFFSET);
+        clock.raise_bound(Timestamp::MAX);
+        let ahead_by = |time| {
+            let physical = clock.physical().plus(time);
+            FrameClock { now: physical, physical }
+        };
+        let frame = ahead_by(MAX_OFFSET / 2);
+        assert!(frame.forward(&clock).await);
+        assert!(!ahead_by(Duration::from_secs(3600)).forward(&clock).await);
+        let now = clock.now().unwrap();
+        assert!(now > frame.now, "the request must execute above the gateway's timestamp");
+        assert!(now.since(clock.physical()) <= MAX_OFFSET / 50);
+    }
+}

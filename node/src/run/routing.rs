@@ -1,0 +1,57 @@
+//! The KV router and transaction coordinator, which nodes and gateways run alike.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_kv::{Router, RouterConfig, Tasks, TxnConfig};
+use futures::future::BoxFuture;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::clock::NodeClock;
+use crate::peer::{PeerNetwork, Peers};
+
+/// Maximum time that shutdown waits for open transactions to be rolled back.
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns a router that sends its requests through `peers`, and the owner of its background work.
+pub(super) fn start_router(
+    peers: &Arc<Peers>,
+    clock: &Arc<NodeClock>,
+    txn: TxnConfig,
+) -> (Router, Arc<BackgroundTasks>) {
+    // The seed keeps the request ids and transaction ids of this process apart from those of all others.
+    let config = RouterConfig { seed: rand::random(), txn, ..RouterConfig::default() };
+    let (transport, background) = (Arc::new(PeerNetwork(Arc::clone(peers))), Arc::new(BackgroundTasks::default()));
+    (Router::new(transport, Arc::clone(clock) as _, Arc::clone(&background) as _, config), background)
+}
+
+/// Runs the router's background work, such as lock resolution. Each task finishes in bounded time, and all are
+/// cancelled when the node stops.
+#[derive(Default)]
+pub(super) struct BackgroundTasks {
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl BackgroundTasks {
+    /// Waits up to `ROLLBACK_TIMEOUT` for the tasks and cancels the rest. The newest tasks roll back the transactions
+    /// that the shutdown interrupted. Locks that they leave behind block other transactions for a few seconds.
+    pub(super) async fn shutdown(&self) {
+        self.tasks.close();
+        if tokio::time::timeout(ROLLBACK_TIMEOUT, self.tasks.wait()).await.is_err() {
+            tracing::info!(
+                tasks = self.tasks.len(),
+                "shutting down with unresolved locks; other nodes will resolve them"
+            );
+        }
+        self.stop.cancel();
+    }
+}
+
+impl Tasks for BackgroundTasks {
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        let stop = self.stop.clone();
+        self.tasks.spawn(async move { stop.run_until_cancelled(task).await });
+    }
+}
