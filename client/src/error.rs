@@ -78,7 +78,8 @@ pub enum Error {
         /// A description of the problem.
         message: &'static str,
     },
-    /// The certificates cannot be loaded, or the client and the nodes do not accept each other's. No request was sent.
+    /// The certificates or the password cannot be loaded, the client and the nodes do not accept each other's
+    /// certificates, or a password would have been sent without TLS. No request was sent.
     #[error("{message}")]
     Tls {
         /// A description of the problem, and how to fix it.

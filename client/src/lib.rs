@@ -68,6 +68,7 @@
 //! # Security
 //!
 //! [`Options::secure`] connects with TLS and a client certificate from `flotilla cert create-client`.
+//! [`Options::with_password`] connects with TLS and logs in with a password.
 //! [`Options::insecure`] connects to nodes that run with `--insecure`.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -87,14 +88,16 @@ mod transport;
 mod txn;
 mod txn_handle;
 
+pub use admin::{Access, NewUser};
 pub use client::Client;
 pub use error::{Conflict, Error};
 /// The machine-readable reason of an [`Error::Rejected`]. Reasons are stable across versions.
 pub use flotilla_proto::reason::Reason;
 /// The generated protobuf messages and gRPC stubs of the public API.
 pub use flotilla_proto::v1 as messages;
+pub use flotilla_security::password::{Password, PasswordError};
 pub use kv::{Batch, Swap, Value};
-pub use options::{Options, Security};
+pub use options::{Credentials, Options, Security};
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};

@@ -3,7 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use flotilla_security::password::Password;
 use flotilla_types::Limits;
+
+use crate::error::Error;
 
 /// How a client protects its connections and proves who it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +23,15 @@ pub enum Security {
     Insecure,
 }
 
+/// The name and password with which a client logs in.
+#[derive(Debug, Clone)]
+pub struct Credentials {
+    /// The user's name.
+    pub user: String,
+    /// The user's password.
+    pub password: Password,
+}
+
 /// Client configuration for [`Client::connect`](crate::Client::connect).
 ///
 /// ```
@@ -33,6 +45,9 @@ pub enum Security {
 pub struct Options {
     /// Whether and how to use TLS.
     pub security: Security,
+    /// If set, the client logs in with this password, and logs in again whenever its token needs renewal. This requires
+    /// TLS. Default: none.
+    pub credentials: Option<Credentials>,
     /// Timeout for a request, including its retries. Writes are retried for at most one minute, because the cluster may
     /// not deduplicate older request ids. Default: 30 s.
     pub timeout: Duration,
@@ -71,6 +86,24 @@ impl Options {
         Self::new(Security::Tls { certs_dir: certs_dir.into(), user: Some(user.into()) })
     }
 
+    /// Returns the default options for connecting with TLS and logging in with a password. `certs_dir` needs to contain
+    /// only `ca.crt`.
+    #[must_use]
+    pub fn with_password(certs_dir: impl Into<PathBuf>, user: impl Into<String>, password: Password) -> Self {
+        let credentials = Some(Credentials { user: user.into(), password });
+        Self { credentials, ..Self::new(Security::Tls { certs_dir: certs_dir.into(), user: None }) }
+    }
+
+    /// Checks that a password may be sent.
+    pub(crate) fn check_encrypted(&self) -> Result<(), Error> {
+        if self.security == Security::Insecure {
+            let message =
+                "a password is never sent without TLS: start the nodes with --certs-dir, or omit the password";
+            return Err(Error::Tls { message: message.to_owned() });
+        }
+        Ok(())
+    }
+
     /// Returns the default options for connecting to nodes that run with `--insecure`.
     #[must_use]
     pub fn insecure() -> Self {
@@ -82,6 +115,7 @@ impl Options {
     pub fn new(security: Security) -> Self {
         Self {
             security,
+            credentials: None,
             timeout: Duration::from_secs(30),
             attempt_timeout: Duration::from_secs(5),
             connect_timeout: Duration::from_secs(2),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use flotilla_client::Connector;
+use flotilla_client::{Connector, Security};
 use procfs::process::{Process, Status};
 use procfs::{CurrentSI, KernelStats, ProcError, ProcResult};
 use prometheus_parse::{Labels, Scrape, Value};
@@ -180,7 +180,11 @@ fn ticks_to_seconds(ticks: u64) -> f64 {
 
 /// Fetches `/metrics`. With HTTP/1.0 the body is not chunked and ends when the connection closes.
 async fn fetch(address: &str, cluster: &ClusterArgs) -> std::io::Result<String> {
-    let security = cluster.security.security().map_err(std::io::Error::other)?;
+    let mut security = cluster.security.options().map_err(std::io::Error::other)?.security;
+    // A user who logs in with a password has no certificate, so use that of the built-in monitoring user.
+    if let Security::Tls { user: user @ None, .. } = &mut security {
+        *user = Some("metrics".to_owned());
+    }
     let connector = Connector::for_http(&security, TIMEOUT).await.map_err(std::io::Error::other)?;
     let mut stream = connector.connect(address).await.map_err(std::io::Error::other)?;
     stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;

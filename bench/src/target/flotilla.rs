@@ -42,7 +42,7 @@ impl Target for Client {
 }
 
 fn options(args: &ClusterArgs) -> Result<Options, TargetError> {
-    let mut options = Options::new(args.security.security()?);
+    let mut options = args.security.options()?;
     options.timeout = args.timeout;
     options.streams = !args.unary;
     options.wait_for_capacity = !args.no_wait;

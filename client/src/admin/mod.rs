@@ -5,6 +5,7 @@
 
 mod nodes;
 mod system;
+mod users;
 
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan};
 use tonic::Streaming;
 
+pub use self::users::{Access, NewUser};
 use crate::client::Client;
 use crate::error::Error;
 use crate::transport::failure::Failure;
@@ -41,7 +43,7 @@ impl Client {
             .collect();
         let node = self.shared.pool.first();
         let mut admin = admin_client(node.channel(), self.shared.options.message_bytes_max);
-        let mut request = tonic::Request::new(v1::InitRequest { settings });
+        let mut request = self.shared.pool.request(v1::InitRequest { settings });
         request.set_timeout(self.timeout());
         match admin.init(request).await {
             Ok(response) => Ok(response.into_inner().cluster_id),
@@ -92,7 +94,8 @@ impl Client {
         let node = self.shared.pool.at(address)?;
         let timeout = self.timeout().min(self.shared.options.attempt_timeout);
         let mut admin = admin_client(node.channel(), self.shared.options.message_bytes_max);
-        let mut request = tonic::Request::new(v1::TransactionsRequest { transactions_max });
+        self.shared.pool.log_in(&node, timeout).await.map_err(|failure| failure.error)?;
+        let mut request = self.shared.pool.request(v1::TransactionsRequest { transactions_max });
         request.set_timeout(timeout);
         match tokio::time::timeout(timeout, admin.transactions(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),

@@ -29,7 +29,7 @@ pub use failure::{Failure, Outcome};
 pub use placement::whatif::{PlannedLayout, Planner};
 
 use crate::{Client, Options};
-use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand};
+use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, User, UserCommand};
 use output::{Output, print_stderr};
 
 /// Timeout for reaching the first node. It is short so that a wrong address is reported quickly.
@@ -81,7 +81,13 @@ fn exit_status(outcome: Result<Outcome, Failure>) -> ExitCode {
 /// # Errors
 /// Returns a [`Failure`] if the command failed or its result is incomplete.
 pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Outcome, Failure> {
-    let common = command.common().clone();
+    let mut common = command.common().clone();
+    // For these commands, --password-file contains the new password and not the caller's.
+    let sets_password = matches!(
+        &command,
+        Command::User(User { command: UserCommand::Create { .. } | UserCommand::SetPassword { .. }, .. })
+    );
+    let new_password_file = common.security.password_file.take_if(|_| sets_password);
     // Node discovery pays off only for commands that send many requests. A decommission needs it, because it may remove
     // the node that --host names.
     let discover_nodes = matches!(
@@ -90,7 +96,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
     );
     let timeout = CONNECT_TIMEOUT.min(common.timeout);
-    let options = Options { timeout, discover_nodes, ..Options::new(common.security.security()?) };
+    let options = Options { timeout, discover_nodes, ..common.security.options()? };
     let client = Client::connect(common.host, options).await?.with_timeout(common.timeout);
     let mut output = Output { to, json: common.json };
     let outcome = match command {
@@ -105,6 +111,12 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         }
         Command::Debug(debug) => cluster::debug(&client, &debug.command, &mut output).await,
         Command::Settings(settings) => system::settings::run(&client, settings.command, &mut output).await,
+        Command::User(user) => {
+            system::users::user(&client, user.command, new_password_file.as_deref(), &mut output).await
+        }
+        Command::Role(role) => system::users::role(&client, role.command, &mut output).await,
+        Command::Grant(grant) => system::users::grant(&client, &grant.privilege, &grant.to, &mut output).await,
+        Command::Revoke(revoke) => system::users::revoke(&client, &revoke.privilege, &revoke.from, &mut output).await,
         Command::Jobs(jobs) => system::jobs::run(&client, jobs.command, &mut output).await,
         Command::Events(events) => system::events::run(&client, events, &mut output).await,
         Command::Init(init) => cluster::init(&client, &init.settings, &mut output).await,

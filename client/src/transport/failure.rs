@@ -87,6 +87,11 @@ impl Failure {
         Self { error, maybe_applied: true, next: Next::OtherNode, node_overloaded: false, node_healthy: false }
     }
 
+    /// Returns the failure for a request that was not sent, and that no retry can fix.
+    pub(crate) const fn permanent(error: Error) -> Self {
+        Self { error, maybe_applied: false, next: Next::GiveUp, node_overloaded: false, node_healthy: false }
+    }
+
     /// Returns whether the request or the response exceeded a gRPC message size limit.
     pub(crate) const fn is_too_large(&self) -> bool {
         matches!(self.error, Error::Failed { code: Code::OutOfRange, .. })

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  retry ──► pool ──► leaders    picks a node: the cached range leader, or round-robin
+//!    ├─────► login               obtains a token, if the client has a password
 //!    ├─────► window              limits the operations in flight to that node
 //!    ├─────► stream ──► grpc     sends the operation over the shared stream, or as a unary RPC
 //!    └─────► failure             classifies an error: was the request applied, and should it be retried?
@@ -15,6 +16,7 @@ pub(crate) mod connector;
 pub(crate) mod failure;
 pub(crate) mod grpc;
 mod leaders;
+mod login;
 pub(crate) mod pool;
 pub(crate) mod retry;
 mod stream;

@@ -15,12 +15,16 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_proto::v1;
+use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_types::milliseconds;
+use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
 use super::connector::Connector;
+use super::failure::Failure;
 use super::grpc::lazy_channel;
 use super::leaders::LeaderCache;
+use super::login::{Login, TokenId};
 use super::stream::SharedStream;
 use super::window::Window;
 use crate::error::Error;
@@ -133,6 +137,8 @@ pub(crate) struct Pool {
     leaders: LeaderCache<Arc<Node>>,
     /// The first seed node, which receives `init`.
     first: Arc<Node>,
+    /// Present if the client has a password.
+    login: Option<Login>,
 }
 
 impl Pool {
@@ -150,7 +156,32 @@ impl Pool {
         let cursor = AtomicUsize::new(rand::random_range(0..nodes.len()));
         let (options, leaders, seed_count) = (options.clone(), LeaderCache::default(), nodes.len());
         let nodes = RwLock::new(nodes);
-        Ok(Self { options, connector, began: Instant::now(), nodes, seed_count, cursor, leaders, first })
+        if options.credentials.is_some() {
+            options.check_encrypted()?;
+        }
+        let login = options.credentials.clone().map(Login::new);
+        Ok(Self { login, options, connector, began: Instant::now(), nodes, seed_count, cursor, leaders, first })
+    }
+
+    /// Returns the client's password and token, if it has a password.
+    pub(crate) const fn login(&self) -> Option<&Login> {
+        self.login.as_ref()
+    }
+
+    /// Returns the client's token, after logging in at `node` if necessary. Returns `None` if it has no password.
+    pub(crate) async fn log_in(&self, node: &Node, timeout: Duration) -> Result<Option<TokenId>, Failure> {
+        let Some(login) = &self.login else { return Ok(None) };
+        let call = |request| async move { AuthClient::new(node.channel()).login(request).await };
+        login.prepare(&node.address, call, timeout).await.map(Some)
+    }
+
+    /// Wraps `message` in a request that carries the client's token, if it has one.
+    pub(crate) fn request<M>(&self, message: M) -> Request<M> {
+        let mut request = Request::new(message);
+        if let Some(login) = &self.login {
+            login.attach(&mut request);
+        }
+        request
     }
 
     /// Returns the size limit for requests and responses.

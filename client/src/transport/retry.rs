@@ -151,6 +151,7 @@ where
     // The nodes with which a TLS handshake has failed in a way that retrying will not fix.
     let mut incompatible: Vec<Arc<Node>> = Vec::new();
     let mut attempt_timeout = policy.attempt_timeout;
+    let mut token_rejected = false;
     loop {
         let began = Instant::now();
         let left = deadline.saturating_duration_since(began);
@@ -162,13 +163,26 @@ where
         }
         let node = pool.pick(&tried, key);
         let timeout = attempt_timeout.min(left);
-        let failure = match attempt(Arc::clone(&node), timeout).await {
+        let (token, outcome) = match pool.log_in(&node, timeout).await {
+            Ok(None) => (None, attempt(Arc::clone(&node), timeout).await),
+            Ok(token) => (token, attempt(Arc::clone(&node), timeout.saturating_sub(began.elapsed())).await),
+            Err(failure) => (None, Err(failure)),
+        };
+        let mut failure = match outcome {
             Ok(response) => {
                 node.mark_healthy();
                 return Ok(Completed { response, ambiguous: maybe_applied, node });
             }
             Err(failure) => failure,
         };
+        // The token may have expired or been revoked while the password is still valid.
+        if let (Some(login), Some(token)) = (pool.login(), token)
+            && failure.error.reason() == Some(Reason::Unauthenticated)
+            && !std::mem::replace(&mut token_rejected, true)
+        {
+            login.reject(token);
+            failure.next = Next::Later(None);
+        }
         maybe_applied |= failure.maybe_applied && policy.safety != RetrySafety::Idempotent;
         if failure.node_healthy {
             node.mark_healthy();
@@ -234,7 +248,7 @@ where
     F: Fn(Channel, Request<M>) -> Fut,
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
-    let mut request = Request::new(message);
+    let mut request = pool.request(message);
     request.set_timeout(timeout);
     match tokio::time::timeout(with_grace(timeout), method(node.channel(), request)).await {
         Ok(Ok(response)) => {
@@ -283,6 +297,7 @@ async fn attempt_operation(
     let (bytes, bytes_max) = (operation.encoded_len(), pool.message_bytes_max());
     if node.has_streams() && !avoid_stream.load(Ordering::Relaxed) && bytes <= STREAM_OPERATION_BYTES_MAX {
         let response = node.stream.send(operation.clone(), timeout, || {
+            let request = pool.request(());
             // The pool owns the stream, so a strong reference would keep both alive forever.
             let pool = Arc::downgrade(pool);
             let on_leaders = move |leaders: Vec<RangeLeader>| {
@@ -290,7 +305,7 @@ async fn attempt_operation(
                     pool.record_leaders(leaders);
                 }
             };
-            (kv_client(node.channel(), bytes_max), on_leaders)
+            (kv_client(node.channel(), bytes_max), request, on_leaders)
         });
         match tokio::time::timeout(with_grace(timeout), response).await {
             Ok(Ok(Ok(Reply::Failure(failure)))) => return Err(Failure::from_stream(failure, &node.address)),

@@ -62,12 +62,13 @@ impl Drop for OpenStream {
 impl SharedStream {
     /// Queues an operation and returns a receiver for its result. Dropping the receiver abandons the operation.
     ///
-    /// If no stream is open, calls `connect` for a stub and for a callback that receives the node's leader hints.
+    /// If no stream is open, calls `connect` for a stub, for the request that opens the stream, and for a callback
+    /// that receives the node's leader hints.
     pub(crate) fn send<L: Fn(Vec<v1::RangeLeader>) + Send + 'static>(
         &self,
         operation: Operation,
         timeout: Duration,
-        connect: impl FnOnce() -> (KvClient<Channel>, L),
+        connect: impl FnOnce() -> (KvClient<Channel>, Request<()>, L),
     ) -> oneshot::Receiver<Outcome> {
         let (caller, result) = oneshot::channel();
         let mut opened = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -76,8 +77,8 @@ impl SharedStream {
             let shared = Arc::new(Shared::default());
             let end = StreamError { status: Status::cancelled("the stream was closed"), maybe_started: true };
             let reader = Reader { shared: Arc::clone(&shared), end };
-            let (kv, on_leaders) = connect();
-            let reading = read(reader, kv, on_leaders);
+            let (kv, request, on_leaders) = connect();
+            let reading = read(reader, kv, request, on_leaders);
             OpenStream { shared, reader: tokio::spawn(reading).abort_handle() }
         });
         opened.insert(usable).shared.push(operation, timeout, caller);
@@ -232,9 +233,14 @@ impl Drop for Reader {
 }
 
 /// Opens the stream and delivers results until it ends.
-async fn read(mut reader: Reader, mut kv: KvClient<Channel>, on_leaders: impl Fn(Vec<v1::RangeLeader>)) {
+async fn read(
+    mut reader: Reader,
+    mut kv: KvClient<Channel>,
+    request: Request<()>,
+    on_leaders: impl Fn(Vec<v1::RangeLeader>),
+) {
     let messages = RequestStream { shared: Arc::clone(&reader.shared), yielded: false };
-    let mut results = match kv.stream(messages).await {
+    let mut results = match kv.stream(request.map(|()| messages)).await {
         Ok(response) => response.into_inner(),
         Err(status) => return reader.end.status = status,
     };

@@ -66,11 +66,15 @@ struct TxnStream {
 
 impl TxnStream {
     /// Opens a stream, sends the `begin` step and waits for its response.
-    async fn open(mut kv: KvClient<Channel>, begin: v1::TxnRequest) -> Result<Response<Self>, Status> {
+    async fn open(mut kv: KvClient<Channel>, begin: tonic::Request<v1::TxnRequest>) -> Result<Response<Self>, Status> {
+        let (mut metadata, extensions, begin) = begin.into_parts();
+        // The timeout applies to this attempt to begin, and not to the whole transaction.
+        metadata.remove("grpc-timeout");
         // At most one step is in flight.
         let (requests, receiver) = mpsc::channel(1);
         requests.try_send(begin).map_err(|error| Status::internal(error.to_string()))?;
-        let mut responses = kv.txn(ReceiverStream::new(receiver)).await?.into_inner();
+        let request = tonic::Request::from_parts(metadata, extensions, ReceiverStream::new(receiver));
+        let mut responses = kv.txn(request).await?.into_inner();
         match responses.message().await?.and_then(|response| response.reply) {
             Some(Reply::Begun(_)) => Ok(Response::new(Self { requests, responses })),
             Some(Reply::Failure(failure)) => Err(status(&failure)),
@@ -112,10 +116,9 @@ impl Session {
         };
         let first = v1::TxnRequest { step: Some(Step::Begin(begin)), ..v1::TxnRequest::default() };
         let bounded = client.with_timeout(time_left(client, deadline));
-        let attempt = |kv, request: tonic::Request<_>| TxnStream::open(kv, request.into_inner());
         // Beginning a transaction has no side effects, so it can be retried on any node.
         let Completed { response: stream, node, .. } =
-            bounded.kv_completed(RetrySafety::Idempotent, first, attempt).await?;
+            bounded.kv_completed(RetrySafety::Idempotent, first, TxnStream::open).await?;
         Ok(Self {
             client: client.clone(),
             node,

@@ -3,9 +3,11 @@
 #![allow(missing_docs, reason = "flattened arguments and subcommands are documented on their types")]
 
 mod node;
+pub(super) mod password;
 mod placement;
 mod security;
 mod system;
+mod users;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -17,6 +19,7 @@ pub(super) use self::node::*;
 pub(super) use self::placement::*;
 pub use self::security::*;
 pub(super) use self::system::*;
+pub(super) use self::users::*;
 
 /// The subcommands that operate on a running cluster.
 #[derive(Debug, Clone, Subcommand)]
@@ -35,6 +38,14 @@ pub enum Command {
     Txn(Txn),
     /// Protect old versions from garbage collection, for backups and long-running reads.
     Protection(Protection),
+    /// Create, list and remove users, and set their passwords.
+    User(User),
+    /// Create, list and remove roles, and manage their members.
+    Role(Role),
+    /// Give a user or role access to keys.
+    Grant(Grant),
+    /// Take access to keys away from a user or role. Exits with status 1 if it has no direct grant on any of them.
+    Revoke(Revoke),
     /// Show and change the cluster settings.
     Settings(Settings),
     /// List, pause, resume and cancel long-running operations.
@@ -395,6 +406,10 @@ impl Command {
             Self::Protection(protection) => &protection.common,
             Self::Debug(debug) => &debug.common,
             Self::Settings(settings) => &settings.common,
+            Self::User(user) => &user.common,
+            Self::Role(role) => &role.common,
+            Self::Grant(grant) => &grant.common,
+            Self::Revoke(revoke) => &revoke.common,
             Self::Jobs(jobs) => &jobs.common,
             Self::Events(events) => &events.common,
             Self::Init(init) => &init.common,

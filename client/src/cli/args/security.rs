@@ -1,13 +1,17 @@
 //! The options that choose how a client connects, and the arguments of `flotilla cert`.
 
+use std::io::IsTerminal;
 use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand};
+use flotilla_security::password::Password;
 
+use super::password;
 use crate::error::Error;
-use crate::options::Security;
+use crate::options::{Options, Security};
 
 /// Whether and how a client uses TLS.
 #[derive(Debug, Clone, Default, Args)]
@@ -19,6 +23,14 @@ pub struct SecurityArgs {
     #[arg(long, env = "FLOTILLA_USER", global = true, default_value = "root", value_name = "NAME")]
     #[arg(help_heading = "Security")]
     pub user: String,
+    /// Log in with the password in this file instead of a certificate. Default: the variable FLOTILLA_PASSWORD, the
+    /// file in FLOTILLA_PASSWORD_FILE, or a prompt if the user has no certificate. For `user create` and
+    /// `user set-password`, this file contains the new password instead.
+    #[arg(long, global = true, value_name = "FILE", help_heading = "Security")]
+    pub password_file: Option<PathBuf>,
+    /// The password once it has been read, so that a program with many clients reads it or prompts only once.
+    #[arg(skip)]
+    pub password: Arc<OnceLock<Password>>,
     /// Connect without TLS, to nodes that run with --insecure.
     #[arg(long, env = "FLOTILLA_INSECURE", global = true, value_parser = BoolishValueParser::new())]
     #[arg(help_heading = "Security")]
@@ -26,7 +38,40 @@ pub struct SecurityArgs {
 }
 
 impl SecurityArgs {
-    /// Returns the SDK's equivalent of these options.
+    /// Returns the SDK's options for connecting as these options say. May block to read or prompt for a password.
+    ///
+    /// # Errors
+    /// Fails if the password cannot be read, and like [`SecurityArgs::security`].
+    pub fn options(&self) -> Result<Options, Error> {
+        let security = self.security()?;
+        let Some(password) = self.read_password().map_err(|message| Error::Tls { message })? else {
+            return Ok(Options::new(security));
+        };
+        let password = self.password.get_or_init(|| password).clone();
+        match security {
+            Security::Tls { certs_dir, .. } => Ok(Options::with_password(certs_dir, &self.user, password)),
+            Security::Insecure => {
+                let message = "a password cannot be used with --insecure: remove --password-file, and unset \
+                               FLOTILLA_PASSWORD and FLOTILLA_PASSWORD_FILE";
+                Err(Error::Tls { message: message.to_owned() })
+            }
+        }
+    }
+
+    fn read_password(&self) -> Result<Option<Password>, String> {
+        let given = match (self.password.get(), &self.password_file) {
+            (Some(known), _) => Some(known.clone()),
+            (None, Some(file)) => Some(password::from_file(file)?),
+            (None, None) => password::from_environment()?,
+        };
+        let lacks_certificate = |dir: &PathBuf| dir.is_dir() && !dir.join(format!("client.{}.crt", self.user)).exists();
+        if given.is_none() && self.certs_dir.as_ref().is_some_and(lacks_certificate) && std::io::stdin().is_terminal() {
+            return password::prompt(&format!("Password for {}: ", self.user)).map(Some);
+        }
+        Ok(given)
+    }
+
+    /// Returns the TLS settings for connecting with the user's certificate.
     ///
     /// # Errors
     /// Fails unless exactly one of `--certs-dir` and `--insecure` was given.

@@ -28,7 +28,7 @@ pub(crate) async fn run(
     }
 }
 
-fn key_span(span: &v1::KeySpan) -> KeySpan {
+pub(super) fn key_span(span: &v1::KeySpan) -> KeySpan {
     KeySpan { start: Key::new(span.start.clone()), end: span.end.clone().map_or(Key::MAX, Key::new) }
 }
 

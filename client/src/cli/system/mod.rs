@@ -1,8 +1,9 @@
-//! The commands `flotilla settings`, `jobs` and `events`.
+//! The commands `flotilla settings`, `jobs` and `events`, and those for users and roles.
 
 pub(super) mod events;
 pub(super) mod jobs;
 pub(super) mod settings;
+pub(super) mod users;
 
 use std::time::{Duration, UNIX_EPOCH};
 
