@@ -28,7 +28,7 @@ class Writer:
     `addresses()` returns the client addresses. `cli` is the command that runs `flotilla`, with any prefix that it needs.
     """
 
-    def __init__(self, addresses, cli=(BINARY,)):
+    def __init__(self, addresses, cli=("env", "FLOTILLA_INSECURE=true", BINARY)):
         self.addresses, self.cli = addresses, cli
         self.sent, self.acknowledged, self.failures = {}, set(), []
 
