@@ -43,6 +43,7 @@ mod read;
 mod replicas;
 mod router;
 mod send;
+mod trace;
 mod txn;
 mod write;
 
@@ -53,5 +54,6 @@ pub use ports::{Clock, SendError, Tasks, Transport};
 pub use protect::ProtectRequest;
 pub use read::{GetResult, ScanChunk, ScanRequest};
 pub use router::{Router, RouterConfig};
+pub use trace::{Attempt, Trace};
 pub use txn::{AsOf, Committed, LockWait, OpenTxn, Savepoint, Txn, TxnConfig, TxnHandle, TxnOptions, TxnResult};
 pub use write::DeleteResult;

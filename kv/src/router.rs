@@ -72,6 +72,8 @@ pub(crate) struct Shared {
     request_counter: AtomicU32,
     /// A limit on `TxnConfig::age_max`, in nanoseconds.
     txn_age_cap: AtomicU64,
+    /// See [`Router::slow_request_threshold`]. In nanoseconds.
+    slow_request_threshold: AtomicU64,
 }
 
 impl Router {
@@ -101,6 +103,7 @@ impl Router {
             cleanup_limiter,
             request_counter,
             txn_age_cap: AtomicU64::new(u64::MAX),
+            slow_request_threshold: AtomicU64::new(0),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -132,6 +135,18 @@ impl Router {
     /// Returns the maximum age of a transaction.
     pub(crate) fn txn_age_max(&self) -> Duration {
         self.shared.config.txn.age_max.min(Duration::from_nanos(self.shared.txn_age_cap.load(Ordering::Relaxed)))
+    }
+
+    /// Sets the duration from which callers should log the [`Trace`](crate::Trace) of a request. Zero means never.
+    pub fn set_slow_request_threshold(&self, threshold: Duration) {
+        self.shared.slow_request_threshold.store(nanoseconds(threshold), Ordering::Relaxed);
+    }
+
+    /// Returns the duration from which a request counts as slow, or `None` if none does, which is the initial state.
+    #[must_use]
+    pub fn slow_request_threshold(&self) -> Option<Duration> {
+        let nanos = self.shared.slow_request_threshold.load(Ordering::Relaxed);
+        (nanos > 0).then(|| Duration::from_nanos(nanos))
     }
 
     /// Sleeps for the next delay of `backoff`, with jitter from the router's seed.

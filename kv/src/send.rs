@@ -29,6 +29,7 @@ use smallvec::SmallVec;
 
 use crate::backoff::Backoff;
 use crate::router::Shared;
+use crate::trace::{self, Attempt};
 use crate::{KvError, RetryReason, Router, SendError};
 
 /// Network time allowed for a response, on top of the timeout that the replica is given for execution.
@@ -381,7 +382,8 @@ impl Router {
         };
         let timeout_max =
             if shared.replicas.is_unresponsive(store) { timeout_max.min(UNRESPONSIVE_TIMEOUT) } else { timeout_max };
-        let left = deadline.saturating_sub(shared.clock.mono());
+        let started = shared.clock.mono();
+        let left = deadline.saturating_sub(started);
         // Reserve some of the remaining time for the response, which tells the caller whether anything was applied.
         let (available, wait) = (left - (left / 8).min(RESPONSE_SLACK), left.min(timeout_max + RESPONSE_SLACK));
         let timeout = timeout_max.min(available);
@@ -389,10 +391,13 @@ impl Router {
         let request = RangeRequest { range: descriptor.range, timeout, command };
         let sent = shared.transport.send(store, request);
         let timer = shared.clock.sleep(wait);
-        match select(sent, timer).await {
+        let response = match select(sent, timer).await {
             Either::Left((response, _)) => response,
             Either::Right(_) => Err(SendError::Lost(format!("{store} did not respond within {wait:?}"))),
-        }
+        };
+        let duration = shared.clock.mono().saturating_sub(started);
+        trace::record_attempt(Attempt { range: descriptor.range, store, duration }, response.as_ref().err());
+        response
     }
 
     /// Updates the routing state after a failed attempt and decides how to continue.
@@ -506,6 +511,7 @@ impl Router {
     /// Sleeps for `time`, or until `deadline` if that comes first.
     pub(crate) async fn pause(&self, time: Duration, deadline: Duration) {
         let left = deadline.saturating_sub(self.shared.clock.mono());
+        trace::record_backoff(time.min(left));
         self.shared.clock.sleep(time.min(left)).await;
     }
 

@@ -1,6 +1,7 @@
 //! The `flotilla.v1.Kv` service. Each method admits and validates the request, calls the KV router, and converts the
 //! result into a response.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,7 +40,8 @@ impl KvService {
         let admitted = self.admission.admit(method, request.metadata())?;
         let request = request.into_inner();
         let leader = self.admission.leader_hint(&admitted.router, key(&request));
-        let mut response = Response::new(execute(&self.admission, &admitted, request).await?);
+        let work = pin!(execute(&self.admission, &admitted, request));
+        let mut response = Response::new(admitted.traced(method.name()).run(work).await?);
         if let Some(leader) = leader {
             leader.write_to(response.metadata_mut());
         }
@@ -66,13 +68,16 @@ impl Kv for KvService {
         let delete = request.into_inner();
         admitted.wait_for_token(delete.causality_token).await?;
         let span = self.admission.user_span(&delete.start, delete.end.as_ref())?;
-        let id = admitted.request_id(delete.request_id.as_ref())?;
-        let deleted = if delete.resumable {
-            admitted.router.delete_range(id, span, delete.keys_max, admitted.deadline).await
-        } else {
-            admitted.router.delete_range_atomically(id, span, delete.keys_max, admitted.deadline).await
-        };
-        let deleted = deleted.map_err(|error| kv_status(&error))?;
+        let work = pin!(async {
+            let id = admitted.request_id(delete.request_id.as_ref())?;
+            let deleted = if delete.resumable {
+                admitted.router.delete_range(id, span, delete.keys_max, admitted.deadline).await
+            } else {
+                admitted.router.delete_range_atomically(id, span, delete.keys_max, admitted.deadline).await
+            };
+            deleted.map_err(|error| kv_status(&error))
+        });
+        let deleted = admitted.traced(Method::DeleteRange.name()).run(work).await?;
         let resume = deleted.resume.as_ref().map(user_body).transpose()?;
         let timestamp = Some(deleted.timestamp.into());
         Ok(Response::new(v1::DeleteRangeResponse { keys: deleted.keys, resume, timestamp }))
@@ -130,7 +135,8 @@ impl Kv for KvService {
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::OutcomeResponse> {
         let admitted = self.admission.admit(Method::Outcome, request.metadata())?;
-        txn::outcome(&admitted, &request.get_ref().handle).await.map(Response::new)
+        let work = pin!(txn::outcome(&admitted, &request.get_ref().handle));
+        admitted.traced(Method::Outcome.name()).run(work).await.map(Response::new)
     }
 }
 
@@ -146,8 +152,9 @@ async fn send_chunks(
     let mut rows: u64 = 0;
     loop {
         let deadline = admitted.router.clock().mono() + timeout;
+        let scan = pin!(admitted.router.scan(next.clone(), deadline));
         let chunk = tokio::select! {
-            chunk = admitted.router.scan(next.clone(), deadline) => chunk,
+            chunk = admitted.traced(Method::Scan.name()).run(scan) => chunk,
             () = sender.closed() => return,
         };
         let chunk = match chunk {

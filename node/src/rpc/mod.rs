@@ -28,6 +28,7 @@ mod serve;
 mod status;
 mod stream;
 mod system;
+mod trace;
 mod txn;
 
 use std::sync::Arc;

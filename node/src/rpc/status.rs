@@ -63,8 +63,17 @@ pub(crate) fn attempt_status(reason: Reason, text: &str) -> Status {
     with_details(reason, text, None, HashMap::new())
 }
 
+/// Creates the error counter of every reason at zero, so that alerts see the first error.
+pub(crate) fn register_error_counters() {
+    Reason::ALL.iter().for_each(|reason| errors(*reason).increment(0));
+}
+
+fn errors(reason: Reason) -> metrics::Counter {
+    metrics::counter!("flotilla_request_errors_total", "reason" => reason.as_str())
+}
+
 fn build(reason: Reason, text: &str, retry_after: Option<Duration>, metadata: HashMap<String, String>) -> Status {
-    metrics::counter!("flotilla_request_errors_total", "reason" => reason.as_str()).increment(1);
+    errors(reason).increment(1);
     with_details(reason, text, retry_after, metadata)
 }
 

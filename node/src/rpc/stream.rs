@@ -12,7 +12,7 @@
 //! The drawback is that operations stall, and keep their admission slots, while the client does not read responses.
 //! Operations that may hold locks in several ranges run in their own tasks, so that they cannot block other clients.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
@@ -309,8 +309,13 @@ async fn execute_in_task(admission: Arc<Admission>, admitted: Admitted, operatio
     done.unwrap_or_else(|error| Err(error_status(Reason::Internal, &format!("operation task failed: {error}"))))
 }
 
-/// Executes one operation. The large futures are boxed to keep this future small for the common operations.
 async fn execute(admission: &Admission, admitted: &Admitted, operation: Operation) -> Result<Reply, Status> {
+    let traced = admitted.traced(method(&operation).name());
+    traced.run(pin!(dispatch(admission, admitted, operation))).await
+}
+
+/// Executes one operation. The large futures are boxed to keep this future small for the common operations.
+async fn dispatch(admission: &Admission, admitted: &Admitted, operation: Operation) -> Result<Reply, Status> {
     Ok(match operation {
         Operation::Get(request) => Reply::Get(operations::get(admission, admitted, request).await?),
         Operation::Put(request) => Reply::Put(operations::put(admission, admitted, request).await?),

@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +23,7 @@ use super::admission::{Admission, Admitted, not_serving};
 use super::kv::scan_response;
 use super::status::{error_status, kv_status, reason};
 use super::stream::decode_error;
+use super::trace::Traced;
 
 const HANDLE_VERSION: u8 = 1;
 /// Maximum number of open savepoints per transaction.
@@ -135,7 +137,7 @@ pub(super) async fn serve(
         };
         let is_commit = matches!(request.step, Some(Step::Commit(_)));
         let reply = tokio::select! {
-            reply = session.step(request) => reply,
+            reply = session.traced_step(request) => reply,
             reply = steps.read_ahead() => reply,
             () = sender.closed() => return,
             () = stop.cancelled(), if !is_commit => break not_serving("node is shutting down"),
@@ -161,7 +163,31 @@ pub(super) async fn serve(
     drop(sender.send(Err(ended)).await);
 }
 
+/// Returns the name of a step in spans and in the slow-request log.
+const fn step_name(step: Option<&Step>) -> &'static str {
+    match step {
+        Some(Step::Begin(_)) => "txn.begin",
+        Some(Step::Get(_)) => "txn.get",
+        Some(Step::Put(_)) => "txn.put",
+        Some(Step::Delete(_)) => "txn.delete",
+        Some(Step::Scan(_)) => "txn.scan",
+        Some(Step::DeleteRange(_)) => "txn.delete_range",
+        Some(Step::CompareAndSet(_)) => "txn.compare_and_set",
+        Some(Step::Increment(_)) => "txn.increment",
+        Some(Step::Savepoint(_) | Step::RollbackTo(_) | Step::Release(_)) => "txn.savepoint",
+        Some(Step::Commit(_)) => "txn.commit",
+        Some(Step::Rollback(_)) => "txn.rollback",
+        None => "txn",
+    }
+}
+
 impl Session {
+    async fn traced_step(&mut self, request: v1::TxnRequest) -> Result<Reply, StepError> {
+        let (router, txn) = (self.admitted.router.clone(), self.txn.as_ref().map(Txn::id));
+        let traced = Traced { router: &router, operation: step_name(request.step.as_ref()), txn };
+        traced.run(pin!(self.step(request))).await
+    }
+
     async fn step(&mut self, request: v1::TxnRequest) -> Result<Reply, StepError> {
         let wait = Wait::from(parse_enum::<v1::WaitPolicy>(request.wait, "wait")?);
         let timeout = match request.timeout_ms {

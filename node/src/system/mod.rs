@@ -158,6 +158,7 @@ impl System {
         let settings = overrides.resolve()?;
         // With this cap, the locks of a transaction never hold back the GC threshold for longer than the TTL.
         self.router.cap_txn_age(settings.gc_ttl / 2);
+        self.router.set_slow_request_threshold(settings.slow_request_threshold);
         if let Some(store) = &self.store {
             store.apply_settings(settings.range());
         }

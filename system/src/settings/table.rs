@@ -78,6 +78,10 @@ settings! {
     /// How long the record of a finished job is kept.
     "jobs.retention" => jobs_retention: Duration = days(14), Some(Duration::from_secs(1)..=days(3650));
 
+    /// The duration from which a key-value request or a step of a transaction is logged as slow. 0s disables this log.
+    "log.slow_request_threshold" => slow_request_threshold: Duration = Duration::from_secs(1),
+        Some(Duration::ZERO..=minutes(60));
+
     /// Whether leaders are moved to even out datacenters and nodes. Leaders leave slow, draining and disallowed nodes
     /// in any case.
     "placement.balance_leaders" => balance_leaders: bool = true, None;

@@ -18,7 +18,7 @@ use flotilla_kv::Router;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1::RangeLeader;
 use flotilla_types::{Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
-use metrics::{Gauge, Histogram};
+use metrics::{Counter, Gauge, Histogram};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -27,7 +27,8 @@ use tonic::metadata::MetadataMap;
 
 use self::limiter::ConcurrencyLimiter;
 use super::context::NodeContext;
-use super::status::{error_status, kv_status, overloaded};
+use super::status::{error_status, kv_status, overloaded, register_error_counters};
+use super::trace::{Traced, record_request_id};
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
@@ -215,7 +216,9 @@ impl Admission {
     /// large or the memory is exhausted.
     pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let permit = Arc::clone(&self.memory).try_acquire_many_owned(self.units(bytes)?);
-        permit.map_err(|_| overloaded("write memory is exhausted (--request-memory)", RETRY_AFTER))
+        let permit = permit.map_err(|_| overloaded("write memory is exhausted (--request-memory)", RETRY_AFTER))?;
+        self.metrics.write_bytes.increment(bytes as u64);
+        Ok(permit)
     }
 
     /// Reserves memory for a write of an interactive transaction, waiting up to the shorter of `wait_max` and
@@ -230,6 +233,7 @@ impl Admission {
         wait_max: Duration,
     ) -> Result<Option<OwnedSemaphorePermit>, Status> {
         let units = self.units(bytes)?;
+        self.metrics.write_bytes.increment(bytes as u64);
         let try_reserve = || Arc::clone(&self.memory).try_acquire_many_owned(units).ok();
         if let Some(permit) = try_reserve() {
             return Ok(Some(permit));
@@ -355,11 +359,17 @@ impl Admitted {
 
     /// Parses the client's request ID, or generates one if the client sent none.
     pub(crate) fn request_id(&self, given: Option<&Bytes>) -> Result<RequestId, Status> {
-        match given {
+        let id = match given {
             Some(bytes) => RequestId::try_from(&bytes[..])
                 .map_err(|error| error_status(Reason::Invalid, &format!("request_id: {error}"))),
             None => self.router.request_id().map_err(|error| kv_status(&error)),
-        }
+        };
+        id.inspect(|id| record_request_id(*id))
+    }
+
+    /// Returns the means to run one `operation` of this request in a tracing span.
+    pub(crate) fn traced(&self, operation: &'static str) -> Traced<'_> {
+        Traced { router: &self.router, operation, txn: None }
     }
 }
 
@@ -395,18 +405,25 @@ impl Method {
         (Self::Outcome, "outcome"),
         (Self::Admin, "admin"),
     ];
+
+    pub(crate) const fn name(self) -> &'static str {
+        Self::ALL[self as usize].1
+    }
 }
 
 /// Metric handles, resolved once because every request updates them. `seconds` is indexed by [`Method`].
 struct Metrics {
     seconds: [Histogram; Method::ALL.len()],
     in_flight: Gauge,
+    write_bytes: Counter,
 }
 
 impl Metrics {
     fn new() -> Self {
         let seconds = Method::ALL.map(|(_, name)| metrics::histogram!("flotilla_request_seconds", "method" => name));
-        Self { seconds, in_flight: metrics::gauge!("flotilla_requests_in_flight") }
+        register_error_counters();
+        let write_bytes = metrics::counter!("flotilla_request_write_bytes_total");
+        Self { seconds, in_flight: metrics::gauge!("flotilla_requests_in_flight"), write_bytes }
     }
 }
 

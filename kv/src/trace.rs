@@ -1,0 +1,137 @@
+//! Records what the router does for one request, so that a slow request can be explained.
+//!
+//! [`Trace::collect`] puts a trace into a thread-local variable for the duration of each poll of the request's future,
+//! and the retry loop adds to it. This needs no allocation and no extra parameter. Work in other tasks, such as
+//! heartbeats and lock cleanup, is not recorded. A trace contains no keys and no values.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::time::Duration;
+
+use flotilla_types::{RangeError, RangeId, RequestId, StoreId, TxnRejection};
+
+use crate::SendError;
+
+thread_local! {
+    /// The trace of the request that this thread is polling, if any.
+    static CURRENT: RefCell<Option<Trace>> = const { RefCell::new(None) };
+}
+
+/// A summary of the router's work for one request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Trace {
+    /// The id of the request, if it is a write.
+    pub request_id: Option<RequestId>,
+    /// The number of messages that were sent to replicas, including range lookups and retries.
+    pub attempts: u32,
+    /// The attempt that took longest.
+    pub slowest: Option<Attempt>,
+    /// The total time spent in backoff between attempts.
+    pub backoff: Duration,
+    /// Why the latest failed attempt failed, such as `lock_wait` or `no_response`.
+    pub last_failure: Option<&'static str>,
+}
+
+/// One attempt to execute a command at a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Attempt {
+    /// The replica's range.
+    pub range: RangeId,
+    /// The replica's store.
+    pub store: StoreId,
+    /// The time until the response or the timeout. It includes waits for latches and locks at the replica.
+    pub duration: Duration,
+}
+
+impl Trace {
+    /// Runs `request` and returns its output with its trace.
+    pub async fn collect<F: Future>(mut request: Pin<&mut F>) -> (F::Output, Self) {
+        let mut trace = Some(Self::default());
+        let output = poll_fn(|context| {
+            let outer = CURRENT.replace(trace.take());
+            let poll = request.as_mut().poll(context);
+            trace = CURRENT.replace(outer);
+            poll
+        })
+        .await;
+        (output, trace.unwrap_or_default())
+    }
+
+    /// Sets the request id of the trace that is being collected, if any.
+    pub fn set_request_id(id: RequestId) {
+        update(|trace| trace.request_id = Some(id));
+    }
+}
+
+fn update(change: impl FnOnce(&mut Trace)) {
+    CURRENT.with_borrow_mut(|trace| trace.as_mut().map(change));
+}
+
+pub(crate) fn record_attempt(attempt: Attempt, error: Option<&SendError>) {
+    let failure = error.map(failure_name);
+    let Attempt { range, store, duration } = attempt;
+    tracing::debug!(target: "request", %range, %store, ?duration, failure, "attempt finished");
+    update(|trace| {
+        trace.attempts = trace.attempts.saturating_add(1);
+        trace.last_failure = failure.or(trace.last_failure);
+        if trace.slowest.is_none_or(|slowest| slowest.duration < duration) {
+            trace.slowest = Some(attempt);
+        }
+    });
+}
+
+pub(crate) fn record_backoff(duration: Duration) {
+    update(|trace| trace.backoff += duration);
+}
+
+/// Classifies an error. Its message is not used, because that may quote a key.
+const fn failure_name(error: &SendError) -> &'static str {
+    match error {
+        SendError::NotSent(_) => "not_connected",
+        SendError::Lost(_) => "no_response",
+        SendError::Range(error) => match error {
+            RangeError::NotLeaseholder { .. } => "not_leaseholder",
+            RangeError::RangeNotFound { .. } | RangeError::RangeMismatch { .. } => "range_moved",
+            RangeError::StoreNotServing { .. } => "store_not_serving",
+            RangeError::RangeUnavailable { .. } => "range_unavailable",
+            RangeError::Overloaded { .. } => "overloaded",
+            RangeError::Ambiguous { .. } => "not_committed",
+            RangeError::DeadlineExceeded { .. } => "queued",
+            RangeError::Txn(TxnRejection::LockTimeout(_) | TxnRejection::LockHeld(_)) => "lock_wait",
+            RangeError::Txn(_) | RangeError::Uncertain { .. } => "conflict",
+            _ => "rejected",
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::channel::oneshot;
+    use futures::executor::block_on;
+    use futures::future::join;
+
+    use super::*;
+
+    #[test]
+    fn interleaved_requests_have_separate_traces() {
+        let attempt = |n| Attempt { range: RangeId(n), store: StoreId(1), duration: Duration::from_secs(n) };
+        let (resume, resumed) = oneshot::channel();
+        let first = pin!(async {
+            record_attempt(attempt(2), Some(&SendError::Lost(String::new())));
+            resumed.await.unwrap();
+            record_attempt(attempt(1), None);
+        });
+        let second = pin!(async {
+            record_backoff(Duration::from_secs(3));
+            resume.send(()).unwrap();
+        });
+        let (((), first), ((), second)) = block_on(join(Trace::collect(first), Trace::collect(second)));
+        let (slowest, last_failure) = (Some(attempt(2)), Some("no_response"));
+        assert_eq!(first, Trace { attempts: 2, slowest, last_failure, ..Trace::default() });
+        assert_eq!(second, Trace { backoff: Duration::from_secs(3), ..Trace::default() });
+        assert_eq!(CURRENT.take(), None);
+    }
+}
