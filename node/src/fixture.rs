@@ -1,5 +1,8 @@
 //! Fixtures shared by the unit tests of this crate.
 
+use std::io::{Read as _, Seek as _};
+use std::sync::Arc;
+
 use flotilla_types::{
     Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
 };
@@ -14,4 +17,15 @@ pub(crate) fn range_on(stores: u64) -> RangeDescriptor {
         replicas: (1..=stores).map(replica).collect(),
         next_replica: ReplicaId(stores + 1),
     }
+}
+
+/// Returns the lines that `run` logs on this thread, each starting with its level.
+pub(crate) fn capture_log(run: impl FnOnce()) -> Vec<String> {
+    let mut file = Arc::new(tempfile::tempfile().unwrap());
+    let logger = tracing_subscriber::fmt().with_writer(Arc::clone(&file));
+    tracing::subscriber::with_default(logger.without_time().with_target(false).with_ansi(false).finish(), run);
+    let mut text = String::new();
+    file.rewind().unwrap();
+    file.read_to_string(&mut text).unwrap();
+    text.lines().map(|line| line.trim().to_owned()).collect()
 }

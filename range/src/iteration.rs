@@ -47,6 +47,8 @@ pub(crate) struct IterationOutput {
     pub(crate) replies: Vec<Effect>,
     /// The ranges that applied entries.
     pub(crate) applied: Vec<RangeId>,
+    /// The number of entries that those ranges applied.
+    pub(crate) entries_applied: u64,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
     /// The value of the engine's `time_spent` at which the read budget is exhausted, once the budget has started.
@@ -122,6 +124,9 @@ impl IterationOutput {
         ingests.for_each(|_| flushes.count_change());
         effects.extend(self.effects);
         effects.extend(self.replies);
+        if self.entries_applied > 0 {
+            effects.push(Effect::Count("flotilla_entries_applied_total", self.entries_applied));
+        }
         effects
     }
 }

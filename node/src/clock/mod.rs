@@ -47,6 +47,8 @@ pub struct NodeClock {
     origin: Instant,
     /// Notified when the upper bound rises.
     bound_raised: Notify,
+    /// Whether the upper bound has been raised since the process started.
+    started: AtomicBool,
     distrusted: AtomicBool,
     /// Set only on a gateway.
     verifier: Option<Mutex<ClockVerifier>>,
@@ -73,7 +75,15 @@ impl NodeClock {
         let hlc = Hlc::starting_at(Timestamp::ZERO, max_offset);
         let state = Mutex::new(State { hlc, physical: Duration::ZERO, updated_at: Duration::ZERO });
         let (distrusted, skew_ns) = (AtomicBool::new(false), AtomicI64::new(0));
-        Self { state, origin: Instant::now(), bound_raised: Notify::new(), distrusted, verifier: None, skew_ns }
+        Self {
+            state,
+            origin: Instant::now(),
+            bound_raised: Notify::new(),
+            started: AtomicBool::new(false),
+            distrusted,
+            verifier: None,
+            skew_ns,
+        }
     }
 
     /// Creates the clock of a gateway. It is not trusted until [`NodeClock::record_sample`] has confirmed it.
@@ -141,7 +151,14 @@ impl NodeClock {
     /// Raises the HLC upper bound. `bound` must already be durable.
     pub fn raise_bound(&self, bound: Timestamp) {
         self.state().hlc.raise_bound(bound);
+        self.started.store(true, Ordering::Relaxed);
         self.bound_raised.notify_waiters();
+    }
+
+    /// Explains to an operator why [`NodeClock::now`] has failed.
+    #[must_use]
+    pub fn unready_reason(&self) -> &'static str {
+        if self.started.load(Ordering::Relaxed) { "the store's Raft log is stalled" } else { "the store is starting" }
     }
 
     /// Returns the durable HLC upper bound.

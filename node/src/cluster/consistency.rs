@@ -121,6 +121,8 @@ impl Schedule {
 impl ConsistencyChecker {
     /// Runs checks at the interval that the cluster settings give, until the task is aborted.
     pub(super) async fn run(mut self) {
+        // An alert on the increase of a counter would miss the first event of a series that did not exist before.
+        metrics::counter!("flotilla_range_checks_total", "result" => label(&CheckOutcome::NoMajority)).increment(0);
         let mut schedule = Schedule::default();
         loop {
             let current = self.interval;

@@ -5,6 +5,7 @@
 //!   peer directory, and rereads it periodically and when an unknown node connects.
 //! - `gateway` finds the cluster and follows its members on behalf of a gateway, which runs none of the rest.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
+//! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
 //! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
 //!   system range.
@@ -13,6 +14,7 @@ mod consistency;
 mod driver;
 mod gateway;
 mod joining;
+mod monitor;
 mod protections;
 mod range_worker;
 mod registry;
@@ -102,6 +104,8 @@ impl Cluster {
     ) -> (Arc<Self>, JoinSet<()>) {
         let identity = store.identity();
         let local = Member { store: identity.store, uuid: identity.uuid, contact };
+        let (node, locality) = (local.store.0.to_string(), local.contact.locality.to_string());
+        metrics::gauge!("flotilla_node_info", "node" => node, "locality" => locality).set(1.0);
         let mut tasks = JoinSet::new();
         let (cluster, runner) = Self::new(identity.cluster, Some(store), router, peers, &mut tasks);
         let (system, lifecycle) = (cluster.system.clone(), Arc::clone(&cluster.lifecycle));
@@ -144,6 +148,7 @@ impl Cluster {
             Runner::new(host, router.clone(), system.events.clone(), Arc::clone(&ids), rand::random());
         let lifecycle = NodeLifecycle::new(&system, &placement, peers);
         tasks.spawn(Arc::clone(&lifecycle).run());
+        tasks.spawn(monitor::run(store.cloned(), Arc::clone(peers)));
         let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());
         let registry_current = AtomicBool::new(false);
         (Arc::new(Self { id, router, peers, store, system, ids, placement, lifecycle, registry_current }), runner)

@@ -173,6 +173,8 @@ pub(super) async fn heartbeats(peers: Arc<Peers>, link: Arc<Link>) -> Status {
 }
 
 async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Status {
+    // The handshake needs a timestamp, which a store that is starting cannot issue yet.
+    peers.clock.wait_for_now().await;
     let mut client = match client(peers, link.peer).await {
         Ok(client) => client,
         Err(status) => return status,
@@ -200,6 +202,7 @@ async fn heartbeats_until_failure(peers: &Arc<Peers>, link: &Arc<Link>) -> Statu
             () = peers.stop.cancelled() => return Status::cancelled("this node is stopping"),
         };
         match response {
+            Ok(Some(response)) if response.shutting_down => link.on_shutdown_notice(peers.clock.mono()),
             Ok(Some(response)) => {
                 let mono = peers.clock.mono();
                 let sent_at = (response.ping_sent_ns != 0).then(|| Duration::from_nanos(response.ping_sent_ns));

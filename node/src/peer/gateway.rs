@@ -70,6 +70,10 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     // The node is back, so the Raft connection need not wait for its backoff.
     link.peer_connected.send_replace(());
     while let Some(response) = responses.message().await? {
+        if response.shutting_down {
+            link.on_shutdown_notice(peers.clock.mono());
+            continue;
+        }
         let (sent_at, now) = (Duration::from_nanos(response.sent_ns), peers.clock.readings());
         let round_trip = now.mono.saturating_sub(sent_at);
         lock(&link.reachability).responded(now.mono, Some(round_trip));
@@ -93,9 +97,9 @@ pub(super) fn respond_to_pings(
     let pings = stream::iter([Ok(first_sent_ns)]).chain(rest.map(|ping| ping.map(|ping| ping.sent_ns)));
     pings.take_until(stop).map(move |sent_ns| {
         // A store that cannot issue timestamps serves no requests, so it must not appear up.
-        peers.now().ok_or_else(|| Status::unavailable("this node is starting, or its log disk is stalled"))?;
+        peers.now().ok_or_else(|| Status::unavailable(peers.clock.unready_reason()))?;
         let wall_ns = peers.clock.is_trusted().then(|| nanoseconds(peers.clock.readings().wall));
-        Ok(wire::GatewayPingResponse { sent_ns: sent_ns?, wall_ns })
+        Ok(wire::GatewayPingResponse { sent_ns: sent_ns?, wall_ns, shutting_down: false })
     })
 }
 

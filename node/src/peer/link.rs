@@ -147,6 +147,14 @@ impl Link {
         lock(&self.reachability).is_up()
     }
 
+    /// Records that the peer has announced a graceful shutdown.
+    pub(super) fn on_shutdown_notice(&self, mono: Duration) {
+        tracing::info!(peer = %self.peer, "peer is shutting down");
+        let mut reachability = lock(&self.reachability);
+        reachability.responded(mono, None);
+        reachability.expect_absence();
+    }
+
     /// Returns whether the peer should be reported as unreachable now, and if so records the report.
     pub(super) fn report_due(&self, mono: Duration) -> bool {
         let mut reported_at = lock(&self.reported_at);

@@ -68,6 +68,7 @@ use crate::store::StoreHandle;
 
 pub(crate) use self::connection::connect;
 pub(crate) use self::handshake::{Fence, check_offset, malformed, rejection};
+pub(crate) use self::reachability::Absence;
 
 /// Timeout for a unary RPC to a peer.
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -103,6 +104,8 @@ pub struct Peers {
     root_lookup: Mutex<Option<CancellationToken>>,
     runtime: Handle,
     tasks: TaskTracker,
+    /// Cancelled by [`Peers::announce_shutdown`].
+    shutting_down: CancellationToken,
     stop: CancellationToken,
     /// Maximum size of a gRPC message or Raft frame.
     message_bytes_max: usize,
@@ -135,6 +138,7 @@ impl Peers {
             root_lookup: Mutex::default(),
             runtime: Handle::current(),
             tasks: TaskTracker::new(),
+            shutting_down: CancellationToken::new(),
             stop: CancellationToken::new(),
             message_bytes_max,
         })
@@ -171,6 +175,11 @@ impl Peers {
         let _ = self.join_handler.set(join_handler);
     }
 
+    /// Tells the peers that this node is shutting down on purpose, so that they do not warn about its absence.
+    pub fn announce_shutdown(&self) {
+        self.shutting_down.cancel();
+    }
+
     /// Closes all connections and waits for their tasks to exit.
     pub async fn close(&self) {
         self.stop.cancel();
@@ -200,6 +209,15 @@ impl Peers {
         let mono = self.clock.mono();
         let links = self.directory.members().into_iter().filter_map(|member| self.link(member.store));
         links.map(|link| lock(&link.reachability).status(link.peer, mono)).collect()
+    }
+
+    /// Returns the members to which no heartbeat connection is established, ordered by store id.
+    pub(crate) fn absences(&self) -> Vec<Absence> {
+        let mono = self.clock.mono();
+        let absences = self.links.iter().filter_map(|link| lock(&link.reachability).absence(link.peer, mono));
+        let mut absences: Vec<_> = absences.collect();
+        absences.sort_unstable_by_key(|absence| absence.peer);
+        absences
     }
 
     /// Subscribes to the store ids and addresses of callers that are not in the directory.

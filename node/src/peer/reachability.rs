@@ -18,11 +18,23 @@ pub(super) struct Reachability {
     /// When the peer last responded. Until it does, when this process learned of the peer.
     last_response: Duration,
     round_trip: Option<Duration>,
+    /// See [`Absence::expected`].
+    absence_expected: bool,
+}
+
+/// A peer that this node cannot reach.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Absence {
+    pub(crate) peer: StoreId,
+    /// The time since the peer last responded, or else since this process learned of it.
+    pub(crate) duration: Duration,
+    /// Whether the peer may just be starting: it has never responded, or has announced a graceful shutdown.
+    pub(crate) expected: bool,
 }
 
 impl Reachability {
     pub(super) const fn new(mono: Duration) -> Self {
-        Self { up: false, last_response: mono, round_trip: None }
+        Self { up: false, last_response: mono, round_trip: None, absence_expected: true }
     }
 
     pub(super) const fn is_up(&self) -> bool {
@@ -31,6 +43,8 @@ impl Reachability {
 
     /// Records a response. `round_trip` is the time since the ping that it echoes, if it echoes one.
     pub(super) fn responded(&mut self, mono: Duration, round_trip: Option<Duration>) {
+        // An announced shutdown holds until the peer responds on a new connection.
+        self.absence_expected &= self.up;
         (self.up, self.last_response) = (true, mono);
         if let Some(sample) = round_trip {
             let smoothed = self.round_trip.unwrap_or(sample);
@@ -41,6 +55,16 @@ impl Reachability {
     /// Records that the connection failed or could not be established. The round-trip time is kept.
     pub(super) const fn disconnected(&mut self) {
         self.up = false;
+    }
+
+    /// Records that the peer has announced a graceful shutdown.
+    pub(super) const fn expect_absence(&mut self) {
+        self.absence_expected = true;
+    }
+
+    pub(super) fn absence(&self, peer: StoreId, mono: Duration) -> Option<Absence> {
+        let duration = self.status(peer, mono).unreachable_for?;
+        Some(Absence { peer, duration, expected: self.absence_expected })
     }
 
     pub(super) fn status(&self, store: StoreId, mono: Duration) -> PeerStatus {
@@ -64,6 +88,23 @@ mod tests {
         assert_eq!(peer.status(PEER, at(6)).unreachable_for, None);
         peer.disconnected();
         assert_eq!(peer.status(PEER, at(12)).unreachable_for, Some(at(7)));
+    }
+
+    #[test]
+    fn absence_is_expected_before_the_first_response_and_after_an_announced_shutdown() {
+        let mut peer = Reachability::new(Duration::ZERO);
+        let expected = |peer: &Reachability| peer.absence(PEER, Duration::ZERO).map(|absence| absence.expected);
+        assert_eq!(expected(&peer), Some(true));
+        for announced in [false, true, false] {
+            peer.responded(Duration::ZERO, None);
+            if announced {
+                peer.expect_absence();
+            }
+            peer.responded(Duration::ZERO, None);
+            assert_eq!(expected(&peer), None);
+            peer.disconnected();
+            assert_eq!(expected(&peer), Some(announced));
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_server::Peer, snapshot_part::Part};
@@ -11,7 +12,8 @@ use flotilla_range::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use flotilla_range::raft::Support as _;
 use flotilla_storage::log::LogSeq;
 use flotilla_types::{CheckId, RangeDescriptor, RangeId, ReplicaId, ReportCursor, StoreId, StoreReport, Timestamp};
-use futures::{Stream, StreamExt, stream};
+use futures::{FutureExt as _, Stream, StreamExt, stream};
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::handshake::{Caller, malformed, rejection};
@@ -49,6 +51,19 @@ async fn first_message<T>(stream: &mut Streaming<T>) -> Result<T, Status> {
     first.ok_or_else(|| Status::invalid_argument("the stream ended before the handshake"))
 }
 
+/// Adds `notice` to `responses` when `shutting_down` is cancelled. The stream still ends with `responses`.
+fn with_shutdown_notice<T: Clone + Send + 'static>(
+    mut responses: ResponseStream<T>,
+    notice: T,
+    shutting_down: CancellationToken,
+) -> ResponseStream<T> {
+    let mut shutting_down = Box::pin(shutting_down.cancelled_owned().fuse());
+    Box::pin(stream::poll_fn(move |context| match shutting_down.poll_unpin(context) {
+        Poll::Ready(()) => Poll::Ready(Some(Ok(notice.clone()))),
+        Poll::Pending => responses.as_mut().poll_next(context),
+    }))
+}
+
 #[tonic::async_trait]
 impl Peer for PeerService {
     type HeartbeatsStream = ResponseStream<wire::HeartbeatFrameResponse>;
@@ -64,8 +79,7 @@ impl Peer for PeerService {
         let caller = self.peers.admit(opening.handshake)?;
         let store = self.peers.serving_store()?;
         let peers = Arc::clone(&self.peers);
-        let stalled = || Status::unavailable("this node is starting, or its log disk is stalled");
-        peers.now().ok_or_else(stalled)?;
+        peers.now().ok_or_else(|| Status::unavailable(peers.clock.unready_reason()))?;
         // Respond once immediately to confirm the stream, and afterwards only to a ping or when a frame is dropped.
         let begin = stream::iter([Ok(wire::HeartbeatFrameResponse { now: peers.now(), ..Default::default() })]);
         let rest = stream::unfold((peers, store, frames), move |(peers, store, mut frames)| async move {
@@ -87,7 +101,7 @@ impl Peer for PeerService {
                 }
                 // A store whose clock issues no timestamps cannot support its peers, so it must not appear up.
                 if peers.now().is_none() {
-                    return Some((Err(stalled()), (peers, store, frames)));
+                    return Some((Err(Status::unavailable(peers.clock.unready_reason())), (peers, store, frames)));
                 }
                 peers.metrics(caller.store).class(ConnectionClass::Heartbeats).received.increment(1);
                 let ping_sent_ns = frame.ping_sent_ns;
@@ -101,25 +115,34 @@ impl Peer for PeerService {
                         .filter(HeartbeatResponse::has_clock_sample);
                     replies.for_each(|reply| store.peer_is_ahead(caller.store, reply));
                     let clock_ahead = frame.now.is_some_and(|now| peers.is_ahead(now.into()));
-                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead, ping_sent_ns };
+                    let response = wire::HeartbeatFrameResponse {
+                        now: peers.now(),
+                        clock_ahead,
+                        ping_sent_ns,
+                        shutting_down: false,
+                    };
                     return Some((Ok(response), (peers, store, frames)));
                 }
                 peers.directory.record_synced(caller.store, caller.boot, LogSeq(frame.synced));
                 deliver_heartbeats(&store, caller, frame);
                 if ping_sent_ns != 0 {
-                    let response = wire::HeartbeatFrameResponse { now: peers.now(), clock_ahead: false, ping_sent_ns };
+                    let response =
+                        wire::HeartbeatFrameResponse { now: peers.now(), ping_sent_ns, ..Default::default() };
                     return Some((Ok(response), (peers, store, frames)));
                 }
             }
         });
-        Ok(Response::new(Box::pin(begin.chain(rest))))
+        let notice = wire::HeartbeatFrameResponse { shutting_down: true, ..Default::default() };
+        Ok(Response::new(with_shutdown_notice(Box::pin(begin.chain(rest)), notice, self.peers.shutting_down.clone())))
     }
 
     async fn ping(&self, request: Request<Streaming<wire::GatewayPing>>) -> Result<Response<Self::PingStream>, Status> {
         let mut pings = request.into_inner();
         let first = first_message(&mut pings).await?;
         self.peers.admit(first.handshake)?;
-        Ok(Response::new(Box::pin(gateway::respond_to_pings(Arc::clone(&self.peers), first.sent_ns, pings))))
+        let responses = Box::pin(gateway::respond_to_pings(Arc::clone(&self.peers), first.sent_ns, pings));
+        let notice = wire::GatewayPingResponse { shutting_down: true, ..Default::default() };
+        Ok(Response::new(with_shutdown_notice(responses, notice, self.peers.shutting_down.clone())))
     }
 
     async fn snapshot(
@@ -263,7 +286,7 @@ impl Peers {
     /// Validates a caller's handshake. Success cuts this node's reconnect backoff to the caller short.
     pub(super) fn admit(&self, handshake: Option<wire::Handshake>) -> Result<Caller, Status> {
         let local_node =
-            self.local_node().ok_or_else(|| Status::unavailable("this node belongs to no cluster yet; retry later"))?;
+            self.local_node().ok_or_else(|| Status::unavailable("the node's store has not started yet"))?;
         let from = StoreId(handshake.as_ref().map_or(0, |handshake| handshake.store_id));
         let contact = handshake.as_ref().and_then(|handshake| handshake.contact.clone()).unwrap_or_default();
         let caller = local_node.admit(handshake, &self.directory);

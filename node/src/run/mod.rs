@@ -309,6 +309,7 @@ impl Node {
     /// Returns the error that stopped the node, if it had already failed.
     pub async fn stop(self) -> Result<(), NodeError> {
         self.context.set_stopping();
+        self.peers.announce_shutdown();
         if let Some(store) = self.context.store() {
             let deadline = store.clock().mono() + DRAIN_TIMEOUT;
             if !store.drain(deadline).await {

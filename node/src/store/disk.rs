@@ -125,6 +125,8 @@ impl DiskMonitor {
     fn classify(&self, space: Space, low_space: bool) -> io::Result<DiskState> {
         gauge!("flotilla_disk_free_bytes").set(space.free as f64);
         let threshold = watermark(space.total, self.reserve_bytes);
+        gauge!("flotilla_disk_capacity_bytes").set(space.total as f64);
+        gauge!("flotilla_disk_watermark_bytes").set(threshold as f64);
         if space.free < self.reserve_bytes / 4 {
             if !self.reserve.is_held() {
                 return Ok(DiskState::Full);

@@ -21,6 +21,7 @@ use tokio::sync::oneshot;
 use super::disk::Space;
 use super::liveness::LivenessMailbox;
 use super::log::WriteTimer;
+use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::{Mailbox, Query, QueuedRequest};
 use super::snapshot::receive::{IncomingSnapshot, ReceiveManager};
 use super::startup::identity::Identity;
@@ -50,6 +51,9 @@ pub(crate) struct Shared {
     /// The disk space at the latest check.
     pub(crate) space: Arc<Mutex<Space>>,
     pub(crate) write_timer: Arc<WriteTimer>,
+    /// Number of raftstore iterations so far.
+    pub(crate) iterations: Arc<AtomicU64>,
+    pub(crate) leaderless: Arc<Mutex<Leaderless>>,
     /// Whether the store is suspended because its clock is not trusted.
     pub(crate) suspended: Arc<AtomicBool>,
     /// Whether [`StoreHandle::drain`] has been called.
@@ -59,6 +63,17 @@ pub(crate) struct Shared {
     /// Number of peers' messages dropped because the raftstore's mailbox was full.
     pub(crate) dropped: Counter,
     pub(crate) dropped_liveness: Counter,
+}
+
+/// Shows whether the store's threads and replicas are making progress.
+#[derive(Debug, Default)]
+pub(crate) struct StoreProgress {
+    /// How long the current write of the Raft log has taken so far, or zero if there is none.
+    pub(crate) log_write: Duration,
+    /// Number of raftstore iterations so far.
+    pub(crate) iterations: u64,
+    /// Updated every second while the raftstore runs.
+    pub(crate) leaderless: Leaderless,
 }
 
 impl StoreHandle {
@@ -207,6 +222,15 @@ impl StoreHandle {
             disk_full: self.is_disk_full(),
             log_sync: shared.write_timer.recent_mean(Instant::now()),
             declines_leadership: shared.draining.load(Ordering::Relaxed) || shared.suspended.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Returns the store's progress without waiting for any of its threads.
+    pub(crate) fn progress(&self) -> StoreProgress {
+        StoreProgress {
+            log_write: self.shared.write_timer.elapsed(),
+            iterations: self.shared.iterations.load(Ordering::Relaxed),
+            leaderless: lock(&self.shared.leaderless).clone(),
         }
     }
 

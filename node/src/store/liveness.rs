@@ -262,7 +262,7 @@ impl LivenessLoop {
         }
         match verdict {
             ClockVerdict::Trusted if self.suspended.load(Ordering::Relaxed) => {
-                tracing::warn!("the clock is trusted again; store resumed");
+                tracing::info!("the clock is trusted again; store resumed");
                 self.set_suspended(false);
             }
             ClockVerdict::Suspended(reason) if !self.suspended.load(Ordering::Relaxed) => {

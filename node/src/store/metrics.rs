@@ -23,6 +23,8 @@ pub(crate) struct RaftStoreMetrics {
     /// Total time from entering the mailbox to the response.
     pub(crate) write: Histogram,
     pub(crate) applied_bytes: Counter,
+    /// Size of the entries submitted to the Raft log.
+    pub(crate) appended_bytes: Counter,
     /// Number of iterations skipped because the store was unready: its clock could not issue a timestamp.
     pub(crate) unready_iterations: Counter,
     /// Number of peers' messages dropped in such iterations.
@@ -30,6 +32,7 @@ pub(crate) struct RaftStoreMetrics {
     pub(crate) replicas: Gauge,
     pub(crate) leaders: Gauge,
     pub(crate) asleep: Gauge,
+    pub(crate) leaderless: Gauge,
     /// Number of remote voters that lag far behind in ranges led by this store.
     pub(crate) lagging_voters: Gauge,
     /// How close the engine is to a write stall, in percent.
@@ -60,11 +63,13 @@ impl RaftStoreMetrics {
             apply: step("apply"),
             write: step("total"),
             applied_bytes: counter!("flotilla_engine_written_bytes_total"),
+            appended_bytes: counter!("flotilla_log_appended_bytes_total"),
             unready_iterations: counter!("flotilla_raftstore_unready_iterations_total"),
             unready_dropped: dropped("unready"),
             replicas: gauge!("flotilla_replicas"),
             leaders: gauge!("flotilla_leaders"),
             asleep: gauge!("flotilla_replicas_asleep"),
+            leaderless: gauge!("flotilla_replicas_leaderless"),
             lagging_voters: gauge!("flotilla_replicas_behind"),
             backlog: gauge!("flotilla_engine_backlog_percent"),
             gc_versions: counter!("flotilla_gc_versions_collected_total"),

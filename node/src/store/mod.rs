@@ -37,6 +37,9 @@ pub use config::StoreConfig;
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
 pub use fatal::{Failure, OnFailure};
 pub use handle::StoreHandle;
+pub(crate) use handle::StoreProgress;
+#[cfg(test)]
+pub(crate) use raftstore::leaderless::Leaderless;
 pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
 pub use startup::boot::StartError;
 pub use startup::dir::{DirError, Opened, StoreDir};

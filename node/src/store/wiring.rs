@@ -20,6 +20,7 @@ use super::liveness::{LivenessLoop, LivenessMailbox};
 use super::log::{LogReader, WriteTimer};
 use super::metrics;
 use super::raftstore::event_loop::RaftStoreLoop;
+use super::raftstore::leaderless::Leaderless;
 use super::raftstore::mailbox::Mailbox;
 use super::raftstore::responses::ResponseDispatcher;
 use super::snapshot::receive::ReceiveManager;
@@ -58,6 +59,7 @@ pub(crate) struct Wiring {
     space: Arc<Mutex<Space>>,
     /// Whether the store is suspended because its clock is not trusted.
     suspended: Arc<AtomicBool>,
+    leaderless: Arc<Mutex<Leaderless>>,
 }
 
 impl Wiring {
@@ -92,6 +94,7 @@ impl Wiring {
             low_space: Arc::default(),
             space: Arc::clone(&booted.disk.latest),
             suspended: Arc::default(),
+            leaderless: Arc::default(),
         };
         Ok((wiring, liveness))
     }
@@ -134,6 +137,8 @@ impl Wiring {
             space: Arc::clone(&self.space),
             write_timer: Arc::clone(&self.write_timer),
             suspended: Arc::clone(&self.suspended),
+            iterations: Arc::clone(&self.iterations),
+            leaderless: Arc::clone(&self.leaderless),
             draining: AtomicBool::new(false),
             incoming: ArcSwapOption::new(Some(incoming)),
             dropped: metrics::dropped("raftstore"),
@@ -180,6 +185,7 @@ impl Wiring {
             flush,
             iterations: Arc::clone(&self.iterations),
             on_failure: self.config.on_failure.clone(),
+            leaderless: Arc::clone(&self.leaderless),
             metrics: metrics::RaftStoreMetrics::new(),
             responses: ResponseDispatcher::start(&self.ports.runtime),
         }

@@ -521,6 +521,7 @@ impl RaftStore {
         if let Some(role) = ready.role {
             replica.role_changed(ctx, role, &mut out.effects);
             if role.role == Role::Leader {
+                out.effects.push(Effect::Count("flotilla_leader_changes_total", 1));
                 out.effects.push(Effect::PublishDescriptor { descriptor: Box::new(replica.descriptor().clone()) });
             }
         }
@@ -549,6 +550,7 @@ impl RaftStore {
                 (entries.len(), None)
             });
             entries = &entries[count..];
+            out.entries_applied += count as u64;
             let descriptor_changed = replica.descriptor().generation != generation;
             if let Some(child) = child {
                 self.create_split_child(ctx, range, *child, engine, out);
@@ -764,6 +766,22 @@ impl RaftStore {
             others.filter(|voter| !leader.has_caught_up(voter.replica)).count()
         });
         awake.sum::<usize>() + self.sleep.lagging_voters()
+    }
+
+    /// Returns the ranges whose replica on this store has no working leader: it supports none, or is itself a leader
+    /// that no quorum of stores supports. Quarantined replicas are left out. The call wakes no range, and visits only
+    /// the ranges that are awake or leaderless.
+    pub fn leaderless(&self, support: &dyn Support) -> impl Iterator<Item = RangeId> {
+        let store = self.replicas.store();
+        let has_leader = move |replica: &Replica| match replica.group().role().role {
+            Role::Leader => {
+                replica.descriptor().is_quorum(|voter| voter.store == store || support.is_supported_by(voter.store))
+            }
+            Role::Follower => replica.group().lead_support().is_some_and(|lead| support.supports(lead.leader_store)),
+            Role::Candidate => false,
+        };
+        let is_leaderless = move |range: &RangeId| self.replicas.get_healthy(*range).is_some_and(|r| !has_leader(r));
+        self.sleep.awake().filter(is_leaderless).chain(self.sleep.awaiting_election())
     }
 
     /// Returns the number of ranges that a drain still waits for. These have a voter on another store, and are either

@@ -198,6 +198,11 @@ impl SleepTracker {
         self.awake.iter().copied()
     }
 
+    /// Returns the followers that have lost their leader, and sleep on because they could not win an election.
+    pub(super) fn awaiting_election(&self) -> impl Iterator<Item = RangeId> {
+        self.sleepers.awaiting_election()
+    }
+
     pub(super) fn asleep_count(&self) -> usize {
         self.sleepers.len()
     }

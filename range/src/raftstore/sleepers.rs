@@ -209,6 +209,10 @@ impl Sleepers {
         }
     }
 
+    pub(super) fn awaiting_election(&self) -> impl Iterator<Item = RangeId> {
+        self.awaiting_election.values().flat_map(|(_, ranges)| ranges).copied()
+    }
+
     pub(super) fn len(&self) -> usize {
         self.group_of.len()
     }

@@ -59,6 +59,8 @@ impl Runner {
     /// Runs until the future is dropped. A step of the driver can take up to a second in a very large cluster, and
     /// blocks the polling thread meanwhile.
     pub async fn run(&mut self) {
+        // Every node exports the gauge, so that its sum is 0 and not absent when no node runs the driver.
+        metrics::gauge!("flotilla_placement_driver").set(0.0);
         loop {
             let (term, request) = self.wait_for_leadership().await;
             tracing::info!(term = term.0, "placement driver started on this node");

@@ -14,8 +14,8 @@
 //! until the HLC upper bound rises.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
@@ -28,13 +28,15 @@ use flotilla_storage::log::LogOp;
 use flotilla_storage::rocks::PointReader;
 use flotilla_storage::writer::{LogWriter, Submission};
 use flotilla_types::{CLOSED_TIMESTAMP_LAG, Command, RangeError, StoreId};
-use metrics::Counter;
+use metrics::{Counter, Histogram};
 use tokio::sync::oneshot;
 
 use super::callers::{Callers, RangeResult, WriteSample};
+use super::leaderless::{Leaderless, LeaderlessTracker};
 use super::mailbox::{Batch, Mailbox, Query, QueuedRequest};
 use super::responses::ResponseDispatcher;
 use crate::clock::NodeClock;
+use crate::lock::lock;
 use crate::ports::{Network, Push, RangeTasks};
 use crate::store::fatal::{Failure, OnFailure};
 use crate::store::liveness::LivenessMailbox;
@@ -51,6 +53,8 @@ const ITERATION_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const APPENDS_MAX: u64 = 512;
 /// Interval between updates of the replica, GC and lock gauges.
 const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between searches for replicas without a leader.
+const LEADERLESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reads of the engine's backlog. It is short enough that several memtables cannot fill up unnoticed.
 const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// The store counts as CPU-bound if requests wait in the mailbox for longer than this on average.
@@ -75,6 +79,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) background: Background,
     pub(crate) flush: FlushRequests,
     pub(crate) iterations: Arc<AtomicU64>,
+    pub(crate) leaderless: Arc<Mutex<Leaderless>>,
     pub(crate) on_failure: OnFailure,
     pub(crate) metrics: RaftStoreMetrics,
     pub(crate) responses: ResponseDispatcher,
@@ -95,8 +100,12 @@ struct LoopState {
     /// `sends` and `replies` collect the output of one iteration, and are empty between iterations.
     sends: Vec<(StoreId, PeerMessage)>,
     replies: Vec<(CallerId, RangeResult)>,
-    /// Cached handles for `Effect::Count`, which is emitted for every proposal.
+    /// Cached handles for `Effect::Count` and `Effect::Timing`, which are emitted for every proposal.
     counters: BTreeMap<&'static str, Counter>,
+    histograms: BTreeMap<&'static str, Histogram>,
+    leaderless: LeaderlessTracker,
+    /// When `leaderless` was last updated.
+    leaderless_at: Instant,
     /// Callers that wait until all leaderships have been transferred.
     draining: Vec<oneshot::Sender<()>>,
     /// When the gauges were last updated.
@@ -138,6 +147,9 @@ impl RaftStoreLoop {
             sends: Vec::new(),
             replies: Vec::new(),
             counters: BTreeMap::new(),
+            histograms: BTreeMap::new(),
+            leaderless: LeaderlessTracker::default(),
+            leaderless_at: now,
             draining: Vec::new(),
             gauges_at: now,
             backlog_at: now,
@@ -239,7 +251,7 @@ impl RaftStoreLoop {
         self.metrics.unready_dropped.increment(batch.messages.len() as u64);
         batch.messages.clear();
         for queued in batch.requests.drain(..) {
-            let reason = "the store is starting, or its log disk is stalled".to_owned();
+            let reason = self.clock.unready_reason().to_owned();
             let _ = queued.sender.send(Err(RangeError::StoreNotServing { store: self.store, reason }));
         }
         for query in batch.queries.drain(..) {
@@ -321,7 +333,9 @@ impl RaftStoreLoop {
                 Effect::Count(name, by) => {
                     state.counters.entry(name).or_insert_with(|| metrics::counter!(name)).increment(by);
                 }
-                Effect::Timing(name, time) => metrics::histogram!(name).record(time),
+                Effect::Timing(name, time) => {
+                    state.histograms.entry(name).or_insert_with(|| metrics::histogram!(name)).record(time);
+                }
             }
         }
         if !state.sends.is_empty() {
@@ -348,6 +362,8 @@ impl RaftStoreLoop {
         state: &mut LoopState,
     ) -> Result<(), Failure> {
         state.submitted = seq;
+        let entries = ops.iter().flat_map(|op| if let LogOp::Append { entries, .. } = op { &entries[..] } else { &[] });
+        self.metrics.appended_bytes.increment(entries.map(|entry| entry.data.len() as u64).sum());
         let sample = state.sample.as_mut().filter(|sample| {
             let in_range = |op: &LogOp| matches!(op, LogOp::Append { range, .. } if *range == sample.range);
             sample.submitted.is_none() && ops.iter().any(in_range)
@@ -396,6 +412,13 @@ impl RaftStoreLoop {
 
     /// Runs periodic work: updates gauges, schedules space reclamation, and completes drains.
     fn run_periodic(&self, state: &mut LoopState) {
+        if state.leaderless_at.elapsed() >= LEADERLESS_INTERVAL {
+            state.leaderless_at = Instant::now();
+            let view = self.view.load_full();
+            let leaderless = state.leaderless.update(self.raftstore.leaderless(view.as_ref()), self.clock.mono());
+            self.metrics.leaderless.set(leaderless.count as f64);
+            *lock(&self.leaderless) = leaderless;
+        }
         if state.gauges_at.elapsed() >= GAUGE_INTERVAL {
             state.gauges_at = Instant::now();
             self.background.poll();

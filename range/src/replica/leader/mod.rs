@@ -52,7 +52,7 @@ use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
 use self::metered_reader::MeteredReader;
-use self::proposals::{EntryBuilder, Proposal, Proposals};
+use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::Sequencer;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
@@ -391,6 +391,7 @@ impl Leader {
             Ok((pos, reply)) => {
                 let proposal = Proposal { caller: Some(pending.caller), latch, reply, deadline: pending.deadline };
                 self.proposals.insert(pos, ctx.mono, vec![proposal]);
+                effects.push(Effect::Count("flotilla_proposals_total", 1));
                 true
             }
             Err(error) => {
@@ -445,7 +446,11 @@ impl Leader {
         accepted: bool,
         replies: &mut Vec<Effect>,
     ) {
-        let Some((term, proposals)) = self.proposals.remove(pos.index) else { return };
+        let Some(ProposedEntry { term, proposed_at, proposals }) = self.proposals.remove(pos.index) else { return };
+        if term == pos.term {
+            replies.push(Effect::Count("flotilla_proposals_committed_total", 1));
+            replies.push(Effect::Timing("flotilla_proposal_commit_seconds", ctx.mono.saturating_sub(proposed_at)));
+        }
         if self.proposals.is_empty() {
             self.sequencer.release_batch();
         }

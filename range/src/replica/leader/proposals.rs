@@ -64,10 +64,11 @@ impl EntryBuilder {
     }
 }
 
-struct ProposedEntry {
-    term: Term,
-    proposed_at: Duration,
-    proposals: Vec<Proposal>,
+/// The commands of one Raft entry, with the term and the monotonic time at which they were proposed.
+pub(super) struct ProposedEntry {
+    pub(super) term: Term,
+    pub(super) proposed_at: Duration,
+    pub(super) proposals: Vec<Proposal>,
 }
 
 /// The proposed commands, by the index of their entry.
@@ -93,9 +94,9 @@ impl Proposals {
         assert!(replaced.is_none(), "two entries were proposed at {pos:?}");
     }
 
-    /// Removes the commands proposed at `index`, and returns them with the term in which they were proposed.
-    pub(super) fn remove(&mut self, index: LogIndex) -> Option<(Term, Vec<Proposal>)> {
-        self.entries.remove(&index).map(|entry| (entry.term, entry.proposals))
+    /// Removes and returns the commands proposed at `index`.
+    pub(super) fn remove(&mut self, index: LogIndex) -> Option<ProposedEntry> {
+        self.entries.remove(&index)
     }
 
     /// Returns all callers that still wait for a reply.
