@@ -10,6 +10,7 @@ mod binary;
 mod bulk_load;
 mod cluster;
 mod lifecycle;
+mod logging;
 mod placement;
 mod protect;
 mod rejections;

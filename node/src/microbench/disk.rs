@@ -16,7 +16,7 @@ use flotilla_types::{Key, LogIndex, RangeId, ReplicaId, StoreUuid, Term, Timesta
 use serde::Serialize;
 
 use super::MicrobenchError;
-use crate::observability::http::cpu_seconds;
+use crate::observability::process::cpu_seconds;
 use crate::store::StoreConfig;
 
 /// Size of one write, in bytes: a 256-byte value plus its key, request ID and timestamp.

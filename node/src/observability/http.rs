@@ -2,7 +2,7 @@
 //! profiling is enabled.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -11,11 +11,11 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
-use procfs::process::Process;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::net::TcpListener;
 
+use super::process;
 use super::profile::{self, ProfileError};
+use super::reference::{METRICS, Metric, MetricType};
 
 /// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
 /// until the next scrape.
@@ -54,10 +54,27 @@ pub struct Endpoints {
 /// Fails if a recorder is already installed.
 pub fn install_metrics() -> Result<PrometheusHandle, BuildError> {
     let seconds = Matcher::Suffix("_seconds".to_owned());
-    PrometheusBuilder::new()
+    let handle = PrometheusBuilder::new()
         .set_buckets_for_metric(seconds, &SECONDS_BUCKETS)?
         .set_buckets(&COUNT_BUCKETS)?
-        .install_recorder()
+        .install_recorder()?;
+    METRICS.iter().filter(|metric| !metric.name.starts_with("process_")).for_each(describe);
+    metrics::gauge!("flotilla_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
+    LazyLock::force(&process::STARTED_AT);
+    Ok(handle)
+}
+
+/// Registers the help text of a metric. A counter without labels is also created at zero, because Prometheus cannot
+/// compute the increase that the first event of a new series causes.
+fn describe(Metric { name, metric_type, labels, help }: &'static Metric) {
+    match metric_type {
+        MetricType::Counter => metrics::describe_counter!(*name, help.as_str()),
+        MetricType::Gauge => metrics::describe_gauge!(*name, help.as_str()),
+        MetricType::Histogram => metrics::describe_histogram!(*name, help.as_str()),
+    }
+    if *metric_type == MetricType::Counter && labels.is_empty() {
+        metrics::counter!(*name).increment(0);
+    }
 }
 
 /// Serves the endpoints on `listener` until `stop` resolves.
@@ -95,7 +112,7 @@ async fn get_metrics(State(endpoints): State<Endpoints>) -> Response {
     };
     (endpoints.update_gauges)();
     let mut text = metrics.render();
-    text.push_str(&process_metrics());
+    text.push_str(&process::render());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
 
@@ -125,30 +142,6 @@ fn profile_duration(query: &str) -> Option<Duration> {
     (1..=profile::DURATION_MAX.as_secs()).contains(&seconds).then(|| Duration::from_secs(seconds))
 }
 
-/// Renders the CPU and memory usage of the process under the standard Prometheus metric names.
-fn process_metrics() -> String {
-    let mut text = String::new();
-    let mut sample = |name: &str, kind: &str, value: f64| {
-        text.push_str(&format!("# TYPE {name} {kind}\n{name} {value}\n"));
-    };
-    sample("process_cpu_seconds_total", "counter", cpu_seconds());
-    if let Some(bytes) = resident_bytes() {
-        sample("process_resident_memory_bytes", "gauge", bytes);
-    }
-    text
-}
-
-/// Returns the user plus system CPU time of this process, in seconds.
-pub(crate) fn cpu_seconds() -> f64 {
-    let used = clock_gettime(ClockId::ProcessCPUTime);
-    Duration::new(used.tv_sec.unsigned_abs(), u32::try_from(used.tv_nsec).unwrap_or_default()).as_secs_f64()
-}
-
-fn resident_bytes() -> Option<f64> {
-    let statm = Process::myself().and_then(|process| process.statm()).ok()?;
-    Some((statm.resident * procfs::page_size()) as f64)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -160,14 +153,5 @@ mod tests {
         for invalid in ["seconds=", "seconds=0", "seconds=-1", "seconds=1e3", "seconds=301"] {
             assert_eq!(profile_duration(invalid), None, "{invalid}");
         }
-    }
-
-    #[test]
-    fn process_metrics_include_cpu_and_memory() {
-        let text = process_metrics();
-        assert!(
-            text.contains("process_cpu_seconds_total ") && text.contains("process_resident_memory_bytes "),
-            "{text}"
-        );
     }
 }

@@ -2,4 +2,6 @@
 
 pub mod http;
 pub mod logs;
+pub(crate) mod process;
 mod profile;
+pub mod reference;
