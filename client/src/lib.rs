@@ -88,6 +88,7 @@ mod transport;
 mod txn;
 mod txn_handle;
 
+pub use admin::readiness::{Readiness, readiness};
 pub use admin::{Access, NewUser};
 pub use client::Client;
 pub use error::{Conflict, Error};

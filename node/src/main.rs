@@ -11,7 +11,7 @@
 //! | 1 | any failure not listed below |
 //! | 2 | invalid command line |
 //! | 3 | the store directory cannot be used |
-//! | 4 | a write or fsync of the Raft log failed |
+//! | 4 | a disk operation failed, now or in an earlier run whose fault has not been cleared |
 //! | 5 | the disk is full |
 //! | 6 | the system clock is unusable |
 //! | 7 | the node was decommissioned and removed from the cluster |
@@ -22,7 +22,6 @@ use std::io::{ErrorKind, Read, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
 use flotilla_node::config::{LogFormat, NodeConfig, SchedPolicy, StartArgs};
@@ -31,6 +30,7 @@ use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
 use flotilla_node::run::{Node, NodeError, Progress};
+use flotilla_node::store::StoreCommand;
 use flotilla_storage::scheduling;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
@@ -64,6 +64,9 @@ struct Cli {
 enum Command {
     /// Start a node.
     Start(Box<StartArgs>),
+    /// Work on the store directory of a stopped node.
+    #[command(subcommand)]
+    Store(StoreCommand),
     /// Run a cluster on this machine, kill a datacenter under load, and verify that no write is lost.
     Demo(DemoArgs),
     /// Create, list and rotate TLS certificates.
@@ -93,6 +96,13 @@ fn main() -> ExitCode {
     };
     let status = match cli.command {
         Command::Start(args) => start(&runtime, *args, policy),
+        Command::Store(command) => match command.run() {
+            Ok(text) => {
+                let _ = writeln!(std::io::stdout(), "{text}");
+                ExitCode::SUCCESS
+            }
+            Err(error) => fail(&error.to_string(), 2),
+        },
         Command::Demo(args) => {
             logs::start_quiet();
             runtime.block_on(demo::run(args))
@@ -103,7 +113,12 @@ fn main() -> ExitCode {
         },
         Command::Cert(command) => flotilla_client::cli::run_cert(command),
         Command::Completion { shell } => print_completion(shell),
-        Command::Client(command) => runtime.block_on(flotilla_client::cli::run(command, plan_topology)),
+        Command::Client(command) => {
+            let status = runtime.block_on(flotilla_client::cli::run(command, plan_topology));
+            // Waiting for a DNS lookup that hangs would exceed the command's --timeout.
+            runtime.shutdown_background();
+            return status;
+        }
     };
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     status
@@ -146,14 +161,14 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
         Ok(metrics) => metrics,
         Err(error) => return fail(&format!("cannot install the metrics recorder: {error}"), 1),
     };
-    let (cache, joins) = (ByteSize(config.cache_bytes), !config.join.is_empty());
+    config.memory.publish();
+    let joins = !config.join.is_empty();
     let result = runtime.block_on(async {
         let mut node = Node::start(config, Some(metrics)).await?;
         tracing::info!(
             clients = %node.client_address(),
             peers = %node.peer_address(),
             http = node.http_address().map(tracing::field::display),
-            %cache,
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
         );

@@ -11,6 +11,7 @@ mod bulk_load;
 mod cluster;
 mod lifecycle;
 mod logging;
+mod orchestration;
 mod placement;
 mod protect;
 mod rejections;

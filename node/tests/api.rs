@@ -179,14 +179,15 @@ async fn health_endpoints_report_whether_node_serves() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(serving);
-    let page = http_get(&server, "/healthz").await;
+    let page = http_get(&server, "/readyz").await;
     assert!(page.starts_with("HTTP/1.0 200") || page.starts_with("HTTP/1.1 200"), "{page}");
     assert!(http_get(&server, "/debug/pprof/profile").await.contains("404"), "profiling is off by default");
     server.node.stop().await.unwrap();
 
     let fresh = start(|config| config.profiling = true).await;
     assert!(http_get(&fresh, "/debug/pprof/profile?seconds=0").await.contains("400"));
-    let page = http_get(&fresh, "/healthz").await;
+    assert!(http_get(&fresh, "/healthz").await.contains(" 200 "), "the process is alive before init");
+    let page = http_get(&fresh, "/readyz").await;
     assert!(page.contains("503") && page.contains("flotilla init"), "{page}");
     fresh.node.stop().await.unwrap();
 }

@@ -287,7 +287,7 @@ async fn change_replicas_works_while_another_node_hangs() {
 
 /// Overwrites the newest version of `key` directly in a stopped store's RocksDB, bypassing Raft.
 fn corrupt_value(dir: &Path, key: &[u8], to: &[u8]) {
-    let options = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+    let options = RocksOptions::with_cache(8 << 20);
     let engine = RocksEngine::open(&dir.join("kv"), options).unwrap();
     let key = keys::user(key);
     let version = mvcc::newest(&engine, &key).unwrap().expect("the replica holds it");

@@ -19,11 +19,11 @@ use crate::test_node::{single_node_client, wait_for_membership};
 
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("timed out waiting for {what}"))
 }
 
-async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     soon(what, async {
         loop {
             if let Some(found) = poll().await {
@@ -41,14 +41,14 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reason: Reason, 
 }
 
 /// Nodes by id. Replicas are not balanced, so they stay on the first three nodes until a test moves them.
-struct Cluster {
+pub(crate) struct Cluster {
     dirs: Vec<TempDir>,
-    running: BTreeMap<u64, Node>,
+    pub(crate) running: BTreeMap<u64, Node>,
 }
 
 impl Cluster {
     /// Starts three nodes, and waits until each has a voter of every range.
-    async fn of_three() -> Self {
+    pub(crate) async fn of_three() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let first = Node::start(NodeConfig::local(dir.path().to_owned()), None).await.unwrap();
         first.init_with(&[("placement.balance_replicas", "false")]).await.unwrap();
@@ -60,7 +60,7 @@ impl Cluster {
         cluster
     }
 
-    fn config(&self, id: u64) -> NodeConfig {
+    pub(crate) fn config(&self, id: u64) -> NodeConfig {
         let mut config = NodeConfig::local(self.dirs[id as usize - 1].path().to_owned());
         config.join = self.running.values().map(|node| node.peer_address().to_string()).collect();
         config.http = Some("127.0.0.1:0".to_owned());
@@ -76,11 +76,11 @@ impl Cluster {
         self.start_with(id, config).await;
     }
 
-    async fn restart(&mut self, id: u64) {
+    pub(crate) async fn restart(&mut self, id: u64) {
         self.start_with(id, self.config(id)).await;
     }
 
-    async fn start_with(&mut self, id: u64, config: NodeConfig) {
+    pub(crate) async fn start_with(&mut self, id: u64, config: NodeConfig) {
         let node = Node::start(config, None).await.unwrap();
         wait_for_membership(&node).await;
         self.running.insert(id, node);
@@ -91,7 +91,7 @@ impl Cluster {
         }
     }
 
-    async fn stop(&mut self, id: u64) {
+    pub(crate) async fn stop(&mut self, id: u64) {
         self.running.remove(&id).unwrap().stop().await.unwrap();
     }
 
@@ -100,7 +100,7 @@ impl Cluster {
         tokio::spawn(assert_ends_as_removed(self.running.remove(&id).unwrap()))
     }
 
-    async fn client(&self) -> Client {
+    pub(crate) async fn client(&self) -> Client {
         let client =
             Client::connect(self.running.values().map(|node| node.client_address().to_string()), Options::insecure())
                 .await;
@@ -119,7 +119,7 @@ impl Cluster {
         eventually(&format!("all voters on {stores:?}"), all_placed).await;
     }
 
-    async fn shut_down(self) {
+    pub(crate) async fn shut_down(self) {
         for node in self.running.into_values().rev() {
             node.stop().await.unwrap();
         }
@@ -133,7 +133,7 @@ async fn assert_ends_as_removed(mut node: Node) {
 }
 
 /// Runs a client command against `host`. Returns the exit code, and standard error followed by standard output.
-async fn flotilla(host: std::net::SocketAddr, line: &str) -> (i32, String) {
+pub(crate) async fn flotilla(host: std::net::SocketAddr, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
     command.args(line.split(' ')).args(["--insecure", "--host", &host.to_string(), "--timeout=60s"]).kill_on_drop(true);
     let output = soon(line, command.output()).await.unwrap();
@@ -154,7 +154,7 @@ async fn start_decommission(client: &Client, node: u64, force: bool) -> u64 {
 
 async fn health(node: &Node) -> String {
     let mut stream = TcpStream::connect(node.http_address().unwrap()).await.unwrap();
-    stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await.unwrap();
+    stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await.unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).await.unwrap();
     response
@@ -162,7 +162,7 @@ async fn health(node: &Node) -> String {
 
 /// Increments a counter and writes a key in a transaction until `stop` is cancelled. No request may fail, and each must
 /// take effect once.
-async fn traffic(client: Client, key: String, stop: CancellationToken) -> i64 {
+pub(crate) async fn traffic(client: Client, key: String, stop: CancellationToken) -> i64 {
     let mut count = 0;
     while !stop.is_cancelled() {
         count += 1;

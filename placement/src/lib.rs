@@ -54,4 +54,5 @@ pub use protocol::{Action, Command, CommandError, Event, Notice, NoticeKind, Ope
 pub use snapshot::{ClusterSnapshot, RangeSnapshot, StoreSnapshot};
 pub use status::{
     Blocked, DatacenterStatus, HotRange, OperatorStatus, RangeCounts, Status, StoreStatus, Totals, UnsatisfiablePolicy,
+    VoterProgress,
 };

@@ -141,3 +141,14 @@ pub struct HotRange {
     /// Where the range can be split, or why it cannot, if it exceeds a threshold.
     pub split: Option<SplitAdvice>,
 }
+
+/// The ranges in which a store has a voter, by whether that voter would count towards a quorum if another node stopped.
+///
+/// Ranges whose live voters are no quorum are in neither list, because they can elect no leader to catch up with.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct VoterProgress {
+    /// The ranges whose leader is the voter, or reports it as up to date.
+    pub caught_up: Vec<RangeId>,
+    /// The ranges in which the voter lags, needs a snapshot or is quarantined, and those that have no leader yet.
+    pub behind: Vec<RangeId>,
+}

@@ -15,6 +15,9 @@ pub const DOMAIN: &str = "flotilla";
 /// request's range.
 pub const NODE_WIDE: &str = "node_wide";
 
+/// The binary metadata key under which a gRPC health check response carries the reason for `NOT_SERVING`, as UTF-8.
+pub const NOT_READY_HEADER: &str = "flotilla-not-ready-bin";
+
 /// A reason string that this version does not recognise.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("'{0}' is not an error reason known to this version")]

@@ -22,7 +22,7 @@ use flotilla_types::{
 const RANGE: RangeId = RangeId(7);
 
 fn open(dir: &Path) -> RocksEngine {
-    RocksEngine::open(dir, RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 }).unwrap()
+    RocksEngine::open(dir, RocksOptions::with_cache(8 << 20)).unwrap()
 }
 
 fn user(n: u32) -> Key {

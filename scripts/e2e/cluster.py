@@ -148,11 +148,11 @@ class Process:
         return self.child.poll() is not None
 
     def is_serving(self):
-        """Returns whether /healthz reports success. Raises `Failed` if the process has exited."""
+        """Returns whether /readyz reports success. Raises `Failed` if the process has exited."""
         if self.has_exited():
             raise Failed(f"node {self.number} exited with status {self.child.returncode}; see {self.log}")
         try:
-            with urllib.request.urlopen(f"http://{self.http}/healthz", timeout=2) as response:
+            with urllib.request.urlopen(f"http://{self.http}/readyz", timeout=2) as response:
                 return response.status == 200
         except (urllib.error.URLError, OSError):
             return False

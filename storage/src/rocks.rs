@@ -34,15 +34,15 @@ use point_reader::Stopwatch;
 const MIB: usize = 1 << 20;
 /// Number of L0 files at which RocksDB starts to stall writes.
 const L0_SLOWDOWN_FILES: u16 = 36;
-/// Maximum number of memtables. RocksDB starts to stall writes at one less.
-const MEMTABLES_MAX: u16 = 24;
 /// Pending compaction bytes at which RocksDB starts to stall writes. This is very high because RocksDB estimates them
 /// from the target level sizes, so that a Raft snapshot ingested into an upper level counts about 15 times.
 const PENDING_COMPACTION_SLOWDOWN_BYTES: u64 = 4 << 40;
-/// Size of one memtable. Inserts get slower as the skip list outgrows the CPU caches, so memtables are kept small.
-const MEMTABLE_BYTES: usize = 16 * MIB;
-/// Number of memtables that are merged into one L0 file by a flush.
-const MEMTABLES_PER_FLUSH: u16 = 4;
+/// Maximum size of one memtable. Inserts get slower as the skip list outgrows the CPU caches.
+const MEMTABLE_BYTES_MAX: usize = 16 * MIB;
+/// Minimum number of memtables, so that the backlog rises in steps that admission control can act on.
+const MEMTABLES_MIN: usize = 8;
+/// Maximum number of memtables that are merged into one L0 file by a flush.
+const MEMTABLES_PER_FLUSH_MAX: u16 = 4;
 /// Number of L0 files that triggers a compaction. Each L0 compaction rewrites the overlapping part of the base level,
 /// so a higher value reduces write amplification, but every read has to check all L0 files.
 const L0_COMPACTION_FILES: u16 = 12;
@@ -60,8 +60,23 @@ const CHANGE_OVERHEAD_BYTES: usize = 12;
 pub struct RocksOptions {
     /// Size of the block cache in bytes.
     pub cache_bytes: usize,
+    /// Total size of the memtables in bytes. RocksDB starts to stall writes when all but one are full.
+    pub memtable_bytes: usize,
     /// Maximum number of concurrent flushes and compactions. At least two are used.
     pub background_jobs: i32,
+}
+
+impl RocksOptions {
+    /// Returns options with the given block cache size, ample memtables and two background jobs.
+    #[must_use]
+    pub const fn with_cache(cache_bytes: usize) -> Self {
+        Self { cache_bytes, memtable_bytes: 384 * MIB, background_jobs: 2 }
+    }
+
+    /// Returns the maximum number of memtables.
+    fn memtables(&self) -> u16 {
+        u16::try_from(self.memtable_bytes.div_ceil(MEMTABLE_BYTES_MAX).max(MEMTABLES_MIN)).unwrap_or(u16::MAX)
+    }
 }
 
 /// The on-disk KV engine, backed by RocksDB.
@@ -75,6 +90,7 @@ pub struct RocksEngine {
     options: Arc<Options>,
     /// Whether the L0 compaction trigger is currently set to its value for low write load.
     compacts_early: AtomicBool,
+    memtables_max: u16,
 }
 
 impl RocksEngine {
@@ -94,7 +110,14 @@ impl RocksEngine {
         table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
-        Ok(Self { db: Arc::new(db), gc, files, options: Arc::new(options), compacts_early: AtomicBool::new(false) })
+        Ok(Self {
+            db: Arc::new(db),
+            gc,
+            files,
+            options: Arc::new(options),
+            compacts_early: AtomicBool::new(false),
+            memtables_max: config.memtables(),
+        })
     }
 
     /// Creates a reader of the live state for a thread that performs many point lookups.
@@ -158,12 +181,13 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // This gives at least ten bits per version, unless versions are very small. Every put updates the filter, so it
     // should fit in the CPU cache.
     options.set_memtable_prefix_bloom_ratio(0.02);
-    options.set_write_buffer_size(MEMTABLE_BYTES);
+    options.set_write_buffer_size(config.memtable_bytes / usize::from(config.memtables()));
     // An idle node's memtables are nearly empty, so they should not allocate 1 MiB arena blocks.
     options.set_arena_block_size(128 << 10);
-    options.set_max_write_buffer_number(i32::from(MEMTABLES_MAX));
-    options.set_min_write_buffer_number_to_merge(i32::from(MEMTABLES_PER_FLUSH));
-    options.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(384 * MIB, false));
+    options.set_max_write_buffer_number(i32::from(config.memtables()));
+    // A flush must start long before the backlog makes the store reject writes.
+    options.set_min_write_buffer_number_to_merge(i32::from((config.memtables() / 4).min(MEMTABLES_PER_FLUSH_MAX)));
+    options.set_write_buffer_manager(&WriteBufferManager::new_write_buffer_manager(config.memtable_bytes, false));
     options.set_level_zero_file_num_compaction_trigger(i32::from(L0_COMPACTION_FILES));
     options.set_level_zero_slowdown_writes_trigger(i32::from(L0_SLOWDOWN_FILES));
     options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN_BYTES as usize);
@@ -377,7 +401,7 @@ impl Engine for RocksEngine {
     fn backlog(&self) -> u8 {
         let percent = |value: u64, limit: u64| value.saturating_mul(100) / limit;
         let files = percent(self.l0_files(), L0_SLOWDOWN_FILES.into());
-        let memtables = percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(MEMTABLES_MAX) - 1);
+        let memtables = percent(self.property("rocksdb.num-immutable-mem-table"), u64::from(self.memtables_max) - 1);
         let bytes =
             percent(self.property("rocksdb.estimate-pending-compaction-bytes"), PENDING_COMPACTION_SLOWDOWN_BYTES);
         u8::try_from(files.max(memtables).max(bytes)).unwrap_or(u8::MAX)

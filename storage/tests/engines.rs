@@ -18,7 +18,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-const OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+const OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 
 fn small_key(random: &mut StdRng) -> Key {
     let length = random.random_range(1..4);

@@ -12,7 +12,7 @@ use flotilla_storage::{SstFile, keys};
 use flotilla_types::{Key, KeySpan, Timestamp};
 use proptest::prelude::*;
 
-const OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+const OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 const KEYS: u8 = 6;
 
 const fn at(wall: u64) -> Timestamp {

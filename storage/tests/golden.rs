@@ -25,7 +25,7 @@ use flotilla_types::{
 
 const VERSION: &str = "v2";
 const STORE: StoreUuid = StoreUuid([7; 16]);
-const OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+const OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 const CASES: [&str; 4] = ["clean", "mid-split", "mid-snapshot", "torn"];
 
 fn golden(version: &str) -> PathBuf {

@@ -4,6 +4,7 @@
 //! receives `Error::Ambiguous` and has to inspect the range.
 
 mod nodes;
+pub(crate) mod readiness;
 mod system;
 mod users;
 

@@ -1,4 +1,4 @@
-//! The commands `flotilla init`, `status`, `range` and `debug`.
+//! The commands `flotilla status`, `range` and `debug`.
 
 use std::collections::BTreeSet;
 
@@ -8,30 +8,9 @@ use serde_json::{Value, json};
 
 use super::args::{DebugCommand, Encoding, RangeCommand};
 use super::failure::{Failure, Outcome};
-use super::output::{Output, counted, print_stderr};
+use super::output::{Output, counted};
 use super::placement::ranges;
-use crate::{Client, Error, Reason};
-
-pub(crate) async fn init(
-    client: &Client,
-    settings: &[(String, String)],
-    output: &mut Output<'_>,
-) -> Result<Outcome, Failure> {
-    let settings: Vec<_> = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let id = match client.init_with(&settings).await {
-        // An orchestrator may run the command several times, and must be able to tell that from a failure.
-        Err(error) if error.reason() == Some(Reason::AlreadyInitialized) => {
-            if !settings.is_empty() {
-                print_stderr("warning: --set applies only to a new cluster; use `flotilla settings set`");
-            }
-            output.result(&json!({ "created": false }), || "the cluster is already initialized".to_owned())?;
-            return Ok(Outcome::Done);
-        }
-        result => cluster_id(&result?)?.ok_or(Error::BadResponse { message: "the cluster id is missing" })?,
-    };
-    output.result(&json!({ "created": true, "cluster_id": id }), || format!("initialized cluster {id}"))?;
-    Ok(Outcome::Done)
-}
+use crate::{Client, Error};
 
 pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let status = client.status().await?;
@@ -209,7 +188,7 @@ fn hash_object(range: u64, hash: &v1::ReplicaHash) -> Value {
     })
 }
 
-fn cluster_id(bytes: &[u8]) -> Result<Option<String>, Failure> {
+pub(super) fn cluster_id(bytes: &[u8]) -> Result<Option<String>, Failure> {
     if bytes.is_empty() {
         return Ok(None);
     }

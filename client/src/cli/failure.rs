@@ -1,6 +1,7 @@
 //! Command outcomes and errors, with their exit statuses and hints for the user.
 
 use std::io;
+use std::time::Duration;
 
 use flotilla_proto::reason::Reason;
 use thiserror::Error;
@@ -34,6 +35,14 @@ pub enum Failure {
         action: String,
         /// The underlying error.
         error: io::Error,
+    },
+    /// A wait ended without success.
+    #[error("gave up after {}: {reason}", humantime::format_duration(*.waited))]
+    TimedOut {
+        /// The time that was allowed.
+        waited: Duration,
+        /// What the command was still waiting for.
+        reason: String,
     },
     /// An import stopped before the end of its input.
     #[error("{0}")]
@@ -111,7 +120,12 @@ impl Failure {
                 reason: Reason::Unauthenticated | Reason::PermissionDenied,
                 ..
             }) => 3,
-            Self::Usage(_) | Self::Cluster(_) | Self::Certificate(_) | Self::File { .. } | Self::Stopped(_) => 2,
+            Self::Usage(_)
+            | Self::Cluster(_)
+            | Self::Certificate(_)
+            | Self::File { .. }
+            | Self::TimedOut { .. }
+            | Self::Stopped(_) => 2,
             Self::Closed => 0,
             Self::Data(_) => 1,
         }

@@ -17,6 +17,7 @@ mod placement;
 mod progress;
 mod protection;
 mod rows;
+mod startup;
 mod system;
 mod txn;
 
@@ -96,31 +97,45 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
     );
     let timeout = CONNECT_TIMEOUT.min(common.timeout);
-    let options = Options { timeout, discover_nodes, ..common.security.options()? };
-    let client = Client::connect(common.host, options).await?.with_timeout(common.timeout);
+    // `ready` needs no credentials, so it must not prompt for a password.
+    let defaults = match &command {
+        Command::Ready(_) => Options::new(common.security.security()?),
+        _ => common.security.options()?,
+    };
+    let options = Options { timeout, discover_nodes, ..defaults };
+    let connect = || async {
+        Client::connect(&common.host, options.clone()).await.map(|client| client.with_timeout(common.timeout))
+    };
     let mut output = Output { to, json: common.json };
     let outcome = match command {
-        Command::Kv(kv) => kv::run(&client, kv, &mut output).await,
-        Command::Node(node) => node::run(&client, node.command, &mut output).await,
-        Command::Range(range) => cluster::range(&client, range.encoding, range.command, &mut output).await,
-        Command::Placement(placement) => placement::run(&client, placement.command, &mut output).await,
-        Command::Policy(policy) => placement::policy::run(&client, policy.encoding, policy.command, &mut output).await,
-        Command::Txn(txn) => txn::run(&client, &txn.command, &mut output).await,
+        Command::Kv(kv) => kv::run(&connect().await?, kv, &mut output).await,
+        Command::Node(node) => node::run(&connect().await?, node.command, &mut output).await,
+        Command::Range(range) => cluster::range(&connect().await?, range.encoding, range.command, &mut output).await,
+        Command::Placement(placement) => placement::run(&connect().await?, placement.command, &mut output).await,
+        Command::Policy(policy) => {
+            placement::policy::run(&connect().await?, policy.encoding, policy.command, &mut output).await
+        }
+        Command::Txn(txn) => txn::run(&connect().await?, &txn.command, &mut output).await,
         Command::Protection(protection) => {
-            protection::run(&client, protection.encoding, protection.command, &mut output).await
+            protection::run(&connect().await?, protection.encoding, protection.command, &mut output).await
         }
-        Command::Debug(debug) => cluster::debug(&client, &debug.command, &mut output).await,
-        Command::Settings(settings) => system::settings::run(&client, settings.command, &mut output).await,
+        Command::Debug(debug) => cluster::debug(&connect().await?, &debug.command, &mut output).await,
+        Command::Settings(settings) => system::settings::run(&connect().await?, settings.command, &mut output).await,
+        Command::Jobs(jobs) => system::jobs::run(&connect().await?, jobs.command, &mut output).await,
+        Command::Events(events) => system::events::run(&connect().await?, events, &mut output).await,
+        Command::Init(init) => startup::init(&init, &options, &mut output).await,
+        Command::Ready(ready) => startup::ready(&ready, &options, &mut output).await,
+        Command::Status(_) => cluster::status(&connect().await?, &mut output).await,
         Command::User(user) => {
-            system::users::user(&client, user.command, new_password_file.as_deref(), &mut output).await
+            system::users::user(&connect().await?, user.command, new_password_file.as_deref(), &mut output).await
         }
-        Command::Role(role) => system::users::role(&client, role.command, &mut output).await,
-        Command::Grant(grant) => system::users::grant(&client, &grant.privilege, &grant.to, &mut output).await,
-        Command::Revoke(revoke) => system::users::revoke(&client, &revoke.privilege, &revoke.from, &mut output).await,
-        Command::Jobs(jobs) => system::jobs::run(&client, jobs.command, &mut output).await,
-        Command::Events(events) => system::events::run(&client, events, &mut output).await,
-        Command::Init(init) => cluster::init(&client, &init.settings, &mut output).await,
-        Command::Status(_) => cluster::status(&client, &mut output).await,
+        Command::Role(role) => system::users::role(&connect().await?, role.command, &mut output).await,
+        Command::Grant(grant) => {
+            system::users::grant(&connect().await?, &grant.privilege, &grant.to, &mut output).await
+        }
+        Command::Revoke(revoke) => {
+            system::users::revoke(&connect().await?, &revoke.privilege, &revoke.from, &mut output).await
+        }
     };
     let outcome = outcome?;
     match failure::printed(output.to.flush()) {

@@ -34,10 +34,10 @@ pub enum InitRejected {
     /// The node already belongs to this cluster.
     #[error("node already belongs to cluster {0}; run `flotilla init` only once per cluster")]
     Member(ClusterId),
-    /// The node is joining a cluster, or a node in `--join` has one or is bootstrapping one.
-    #[error("node is joining the cluster that a node in --join already has or is creating; no init is needed")]
+    /// The node is joining a cluster, or a node in `--join` has one.
+    #[error("node is joining the cluster that a node in --join already has; no init is needed")]
     Joining,
-    /// Bootstrapping failed, for example because of a disk error or a shutdown.
+    /// No cluster was created, for example because a node in `--join` is down. The request may be repeated.
     #[error("cannot initialize the cluster: {0}")]
     Failed(String),
 }
@@ -46,6 +46,8 @@ pub enum InitRejected {
 pub struct InitRequest {
     /// The cluster settings that are in effect from the start.
     pub settings: Vec<Assignment>,
+    /// Maximum wait for the nodes in `--join`.
+    pub timeout: Duration,
     /// Receives the result.
     pub reply: oneshot::Sender<Result<ClusterId, InitRejected>>,
 }
@@ -69,13 +71,14 @@ impl InitHandler {
         (Self { state: Mutex::new(InitState::Open(sender)) }, requests)
     }
 
-    /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
+    /// Bootstraps a new cluster with this node as its first member and `settings` in effect. Waits for the nodes in
+    /// `--join` for `timeout`, but at most ten seconds.
     ///
     /// # Errors
     /// Fails if the node already belongs to a cluster or is joining one, or if bootstrapping fails.
-    pub async fn init(&self, settings: Vec<Assignment>) -> Result<ClusterId, InitRejected> {
+    pub async fn init(&self, settings: Vec<Assignment>, timeout: Duration) -> Result<ClusterId, InitRejected> {
         let (reply, outcome) = oneshot::channel();
-        let sent = self.sender()?.try_send(InitRequest { settings, reply });
+        let sent = self.sender()?.try_send(InitRequest { settings, timeout: timeout.min(JOIN_TIMEOUT), reply });
         sent.map_err(|_| InitRejected::Failed("another init is in progress".to_owned()))?;
         outcome.await.unwrap_or_else(|_| {
             // The request was dropped, perhaps because the node has joined a cluster meanwhile. If so, report that.
@@ -182,7 +185,7 @@ async fn await_init(
         // then sees the other.
         peers.set_cluster(Some(cluster));
         let others = join.iter().filter(|address| **address != local.peer_address);
-        match try_join_all(others.map(|address| confirm_no_cluster(address, cluster))).await {
+        match try_join_all(others.map(|address| confirm_no_cluster(address, cluster, init.timeout))).await {
             Ok(_) => return (cluster, init),
             Err(error) => {
                 peers.set_cluster(None);
@@ -196,27 +199,32 @@ async fn await_init(
 
 /// Waits until the node at `address` confirms that it has no cluster. Retries because the node may still be starting,
 /// and fails on timeout because an unreachable node may have one.
-async fn confirm_no_cluster(address: &str, proposed: ClusterId) -> Result<(), InitRejected> {
+async fn confirm_no_cluster(address: &str, proposed: ClusterId, timeout: Duration) -> Result<(), InitRejected> {
+    let unreachable = |cause: &str| {
+        format!(
+            "no Flotilla node responds at {address} ({cause}), so it may already have a cluster; start that node \
+             first, or remove it from --join (which takes peer addresses, not client addresses)"
+        )
+    };
+    let concurrent = || format!("the node at {address} is being initialized too; retry");
+    let mut obstacle = unreachable("timed out");
     let confirmed = async {
         loop {
-            match request_root(address).await {
+            obstacle = match request_root(address).await {
                 // Our own cluster ID means that the address leads back to this node.
                 Ok(other) if other.cluster_id.is_empty() || other.cluster_id == proposed.0[..] => return Ok(()),
+                Ok(other) if !other.members.is_empty() => return Err(InitRejected::Joining),
                 // A node that is only about to bootstrap has no members yet. Among such nodes, the lowest cluster ID
-                // wins.
-                Ok(other) if !other.members.is_empty() || other.cluster_id < proposed.0[..] => {
-                    return Err(InitRejected::Joining);
-                }
-                _ => tokio::time::sleep(BACKOFF_MIN).await,
-            }
+                // wins. The winner may still fail, so the others must not report that a cluster exists.
+                Ok(other) if other.cluster_id < proposed.0[..] => return Err(InitRejected::Failed(concurrent())),
+                Ok(_) => concurrent(),
+                Err(status) => unreachable(status.message()),
+            };
+            tokio::time::sleep(BACKOFF_MIN).await;
         }
     };
-    tokio::time::timeout(JOIN_TIMEOUT, confirmed).await.unwrap_or_else(|_| {
-        Err(InitRejected::Failed(format!(
-            "no Flotilla node responds at {address}, so it may already have a cluster; start that node first, or \
-             remove it from --join (which takes peer addresses, not client addresses)"
-        )))
-    })
+    let result = tokio::time::timeout(timeout, confirmed).await;
+    result.unwrap_or(Err(InitRejected::Failed(obstacle)))
 }
 
 /// Asks the nodes in `--join` for the current member addresses, for as long as this node cannot reach the registry or

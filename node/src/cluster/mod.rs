@@ -4,12 +4,14 @@
 //! - `registry` is the authoritative list of nodes, a single record in the system range. Each node caches it in its
 //!   peer directory, and rereads it periodically and when an unknown node connects.
 //! - `gateway` finds the cluster and follows its members on behalf of a gateway, which runs none of the rest.
+//! - `catch_up` decides when a node that has just started has caught up.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
 //! - `driver` (placement) and `consistency` (replica checksums) are active only on the node that leads the
 //!   system range.
 
+mod catch_up;
 mod consistency;
 mod driver;
 mod gateway;
@@ -38,6 +40,7 @@ use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
+use self::catch_up::CatchUp;
 use self::consistency::ConsistencyChecker;
 use self::driver::NodeHost;
 pub use self::gateway::find_cluster;
@@ -47,7 +50,7 @@ pub use self::range_worker::RangeWorker;
 pub use self::registry::{Registry, RegistryError};
 use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
-use crate::peer::{JoinHandler, Peers, check_offset, malformed, rejection};
+use crate::peer::{ClusterHandler, Peers, check_offset, malformed, rejection};
 use crate::store::StoreHandle;
 use crate::system::{NodeLifecycle, System};
 
@@ -71,6 +74,8 @@ pub struct Cluster {
     ids: Arc<RangeIds>,
     placement: PlacementHandle,
     lifecycle: Arc<NodeLifecycle>,
+    /// Unused on a gateway.
+    catch_up: Arc<CatchUp>,
     /// On a node, whether it has recorded its current addresses in the registry since it started. On a gateway, whether
     /// its latest read of the registry succeeded.
     registry_current: AtomicBool,
@@ -113,7 +118,7 @@ impl Cluster {
         let message = format!("node {} started at {client_address}, version {version}", local.store.0);
         system.events.record(Event::new("node.started", message).with_store(local.store));
         let registrar = Arc::new(Registrar { cluster: Arc::clone(&cluster), local });
-        peers.set_join_handler(Arc::clone(&registrar) as Arc<dyn JoinHandler>);
+        peers.set_cluster_handler(Arc::clone(&registrar) as Arc<dyn ClusterHandler>);
         tasks.spawn(Arc::clone(range_worker).run(router.clone(), store.clone(), system.events.clone()));
         tasks.spawn(Arc::clone(range_worker).run_pushes(router.clone(), store.clone()));
         tasks.spawn(Arc::clone(&registrar).follow_registry());
@@ -127,6 +132,7 @@ impl Cluster {
             interval: Duration::ZERO,
         };
         tasks.spawn(checker.run());
+        tasks.spawn(Arc::clone(&cluster.catch_up).run(identity.store, Arc::clone(&lifecycle)));
         let mut job_runner = JobRunner::new(system.jobs.clone(), RunnerConfig::default());
         nodes::register_jobs(&mut job_runner, &(lifecycle as Arc<dyn DriverProgress>));
         system.run_jobs(job_runner, &mut tasks);
@@ -149,9 +155,13 @@ impl Cluster {
         let lifecycle = NodeLifecycle::new(&system, &placement, peers);
         tasks.spawn(Arc::clone(&lifecycle).run());
         tasks.spawn(monitor::run(store.cloned(), Arc::clone(peers)));
+        let catch_up = CatchUp::new(router, peers, &placement);
         let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());
         let registry_current = AtomicBool::new(false);
-        (Arc::new(Self { id, router, peers, store, system, ids, placement, lifecycle, registry_current }), runner)
+        (
+            Arc::new(Self { id, router, peers, store, system, ids, placement, lifecycle, catch_up, registry_current }),
+            runner,
+        )
     }
 
     /// Returns this node's store if its id is `store`.
@@ -176,6 +186,12 @@ impl Cluster {
     #[must_use]
     pub const fn lifecycle(&self) -> &Arc<NodeLifecycle> {
         &self.lifecycle
+    }
+
+    /// Returns what this node's replicas wait for after its start, or `None` once they have caught up.
+    #[must_use]
+    pub fn catching_up(&self) -> Option<String> {
+        self.catch_up.waiting_for()
     }
 
     /// Opens a gRPC connection to the peer port of the node that hosts `store`.
@@ -343,7 +359,16 @@ impl Registrar {
 }
 
 #[tonic::async_trait]
-impl JoinHandler for Registrar {
+impl ClusterHandler for Registrar {
+    async fn catch_up(&self, request: wire::CatchUpRequest) -> Result<wire::CatchUpResponse, Status> {
+        self.cluster.catch_up.respond(request).await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
+    async fn refresh_memberships(&self) -> Result<(), Status> {
+        let deadline = self.cluster.router.clock().mono() + REQUEST_TIMEOUT;
+        self.cluster.lifecycle.refresh(deadline).await.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
         let uuid = StoreUuid::try_from(&request.store_uuid[..]).map_err(|error| malformed(&error))?;
         let contact = request.contact.ok_or_else(|| Status::invalid_argument("join request has no contact"))?;

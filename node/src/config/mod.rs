@@ -3,8 +3,11 @@
 //! [`StartArgs`] holds the raw options of `flotilla start`; its doc comments are the `--help` text. Converting it into
 //! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
 
+mod memory;
+mod shutdown;
+
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytesize::ByteSize;
@@ -15,12 +18,14 @@ use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
 use flotilla_types::{Limits, Locality};
 use humantime::parse_duration;
-use procfs::ProcessCGroup;
-use procfs::process::Process;
 use thiserror::Error;
 
+use self::memory::bytes;
+pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
+pub use self::shutdown::{FaultArgs, ShutdownArgs};
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
+use crate::store::FaultMarkers;
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
 /// one network round trip and two slow fsyncs (docs/design/leases.md, section 2).
@@ -31,8 +36,6 @@ const SUPPORT_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// Minimum of `--max-offset`. Clock readings jitter by a few milliseconds, and a change of half the maximum offset is
 /// treated as a clock jump (docs/design/leases.md, 1.4).
 const MAX_OFFSET_MIN: Duration = Duration::from_millis(10);
-/// Minimum of `--cache`, in bytes. RocksDB needs space for its index blocks and a working set of data blocks.
-const CACHE_MIN: u64 = 8 << 20;
 
 /// Options of `flotilla start`. Each can also be set through the environment variable `FLOTILLA_<NAME>`.
 #[derive(Debug, Clone, Args)]
@@ -57,10 +60,13 @@ pub struct StartArgs {
     /// Address that other nodes should use to reach this node. Default: the --peer-listen address.
     #[arg(long, env = "FLOTILLA_PEER_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub peer_advertise: Option<String>,
-    /// Address of the HTTP server for /metrics and /healthz.
+    /// Address of the HTTP server for /metrics, /healthz and /readyz.
     #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
     pub http: String,
+    /// Address that others should use to reach this node's HTTP server. Default: the --http address.
+    #[arg(long, env = "FLOTILLA_HTTP_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
+    pub http_advertise: Option<String>,
     /// Serve CPU profiles at /debug/pprof/profile on the --http address. The endpoint is not authenticated.
     #[arg(long, env = "FLOTILLA_PROFILING", help_heading = "Process")]
     pub profiling: bool,
@@ -72,8 +78,11 @@ pub struct StartArgs {
     /// across localities.
     #[arg(long, env = "FLOTILLA_LOCALITY", value_name = "TIERS", default_value = "")]
     pub locality: Locality,
-    /// Size of the RocksDB block cache. Default: 1/8 of the machine's memory, or of the cgroup limit if that is lower.
-    #[arg(long, env = "FLOTILLA_CACHE", value_name = "SIZE", help_heading = "Storage")]
+    /// The memory budget.
+    #[command(flatten)]
+    pub memory: MemoryArgs,
+    /// Size of the RocksDB block cache. Default: 1/8 of --memory.
+    #[arg(long, env = "FLOTILLA_CACHE", value_name = "SIZE", help_heading = "Memory")]
     pub cache: Option<ByteSize>,
     /// Disk space reserved so that the Raft log stays writable when the disk fills up. Default: derived from the disk
     /// size.
@@ -136,14 +145,16 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT")]
     #[arg(default_value_t = 4096, help_heading = "Request limits")]
     pub requests_max: usize,
-    /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error.
-    #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE")]
-    #[arg(default_value = "256MiB", help_heading = "Request limits")]
-    pub request_memory: ByteSize,
     /// Timeout for requests that do not set a deadline.
     #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
     #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
     pub request_timeout: Duration,
+    /// The behaviour at shutdown.
+    #[command(flatten)]
+    pub shutdown: ShutdownArgs,
+    /// The disk fault marker.
+    #[command(flatten)]
+    pub fault: FaultArgs,
     /// Format of the log messages on standard error.
     #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = "Process")]
     pub log_format: LogFormat,
@@ -224,14 +235,20 @@ pub struct NodeConfig {
     pub peer_advertise: Option<String>,
     /// Address of the HTTP server for metrics and health checks. `None` disables the server.
     pub http: Option<String>,
+    /// Advertised address of the HTTP server. `None` advertises the bound `http` address.
+    pub http_advertise: Option<String>,
     /// Whether the HTTP server offers CPU profiles.
     pub profiling: bool,
     /// Peer addresses through which this node finds its cluster.
     pub join: Vec<String>,
     /// Failure domains of this node, largest first.
     pub locality: Locality,
-    /// Size of the RocksDB block cache, in bytes.
-    pub cache_bytes: u64,
+    /// The memory budget. Its share for requests takes effect through `admission`.
+    pub memory: MemoryBudget,
+    /// How long [`Node::stop`](crate::run::Node::stop) keeps serving after the node has become not ready.
+    pub drain_wait: Duration,
+    /// The second directory for the disk fault marker, and the fault to clear.
+    pub fault: FaultArgs,
     /// Disk space reserved for the Raft log, in bytes. `None` derives it from the disk size.
     pub reserve_bytes: Option<u64>,
     /// Support duration and heartbeat interval of store liveness.
@@ -303,6 +320,12 @@ pub enum ConfigError {
         /// The value that was given.
         value: String,
     },
+    /// The memory options cannot be satisfied.
+    #[error(transparent)]
+    Memory(#[from] MemoryError),
+    /// The second copy of the disk fault marker would be in the store directory.
+    #[error("--fault-marker-dir must be outside the --store directory, and should be on another disk")]
+    FaultMarkerDir,
     /// The named option is zero.
     #[error("--{0} must be greater than zero")]
     Zero(&'static str),
@@ -344,6 +367,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             return Err(ConfigError::Insecure);
         }
         args.removed.reject()?;
+        let memory = args.memory.node_budget(args.cache)?;
         let join: Vec<String> =
             args.join.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect();
         let config = Self {
@@ -353,10 +377,13 @@ impl TryFrom<StartArgs> for NodeConfig {
             peer_listen: args.peer_listen,
             peer_advertise: args.peer_advertise,
             http: Some(args.http),
+            http_advertise: args.http_advertise,
             profiling: args.profiling,
             join,
             locality: args.locality,
-            cache_bytes: args.cache.map_or_else(default_cache, |size| size.as_u64()),
+            memory,
+            drain_wait: args.shutdown.drain_wait,
+            fault: args.fault,
             reserve_bytes: args.disk_reserve.map(|size| size.as_u64()),
             liveness: LivenessConfig {
                 support_duration: args.support_duration,
@@ -378,7 +405,7 @@ impl TryFrom<StartArgs> for NodeConfig {
             admission: AdmissionConfig {
                 limits: limits(args.key_max, args.value_max, args.request_max)?,
                 in_flight_max: args.requests_max,
-                in_flight_bytes_max: bytes(args.request_memory),
+                in_flight_bytes_max: memory.requests,
                 timeout: args.request_timeout,
             },
             clock_skew_ms: args.clock_skew_ms,
@@ -401,10 +428,13 @@ impl NodeConfig {
             peer_listen: any.clone(),
             peer_advertise: None,
             http: Some(any),
+            http_advertise: None,
             profiling: false,
             join: Vec::new(),
             locality: Locality::default(),
-            cache_bytes: 64 << 20,
+            memory: MemoryBudget { block_cache: 64 << 20, ..MemoryBudget::for_node(4 << 30) },
+            drain_wait: Duration::ZERO,
+            fault: FaultArgs::default(),
             reserve_bytes: Some(64 << 20),
             liveness: LivenessConfig::default(),
             max_offset: Duration::from_millis(250),
@@ -414,6 +444,12 @@ impl NodeConfig {
             admission: AdmissionConfig::default(),
             clock_skew_ms: 0,
         }
+    }
+
+    /// Returns the directories of this node's disk fault markers.
+    #[must_use]
+    pub fn fault_markers(&self) -> FaultMarkers {
+        FaultMarkers::new(self.store.clone(), self.fault.fault_marker_dir.clone())
     }
 
     /// Checks each setting, and the constraints between settings.
@@ -448,9 +484,8 @@ impl NodeConfig {
         if self.admission.in_flight_max == 0 {
             return Err(ConfigError::Zero("requests-max"));
         }
-        if self.cache_bytes < CACHE_MIN {
-            let reason = "it must be at least 8 MiB";
-            return Err(ConfigError::Size { option: "cache", given: ByteSize(self.cache_bytes), reason });
+        if self.fault.fault_marker_dir.as_ref().is_some_and(|dir| dir.starts_with(&self.store)) {
+            return Err(ConfigError::FaultMarkerDir);
         }
         // Listen addresses may use port 0, which lets the kernel choose. Advertised and join addresses may not.
         check_address("listen", &self.listen, 0)?;
@@ -458,6 +493,7 @@ impl NodeConfig {
         self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
         self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
         self.peer_advertise.iter().try_for_each(|given| check_address("peer-advertise", given, 1))?;
+        self.http_advertise.iter().try_for_each(|given| check_address("http-advertise", given, 1))?;
         self.join.iter().try_for_each(|given| check_address("join", given, 1))?;
         check_reachable("listen", &self.listen, "advertise", self.advertise.as_ref())?;
         check_reachable("peer-listen", &self.peer_listen, "peer-advertise", self.peer_advertise.as_ref())
@@ -477,37 +513,6 @@ fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, C
         return reject("key-max", key, "it must be between 1 B and 64 KiB");
     }
     Ok(Limits { key_bytes: bytes(key), value_bytes: bytes(value), request_bytes: bytes(request), ..Limits::default() })
-}
-
-/// Returns the default block cache size: 1/8 of the memory available to this process. The fraction is small because the
-/// machine may also run other programs, or several nodes.
-fn default_cache() -> u64 {
-    let machine = rustix::system::sysinfo();
-    let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram);
-    let groups = Process::myself().and_then(|process| process.cgroups()).map_or_else(|_| Vec::new(), |groups| groups.0);
-    // Without a limit, the file contains "max" (cgroup v2), which does not parse, or a huge number (cgroup v1).
-    let limits = limit_files(&groups).filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
-    (limits.fold(machine, u64::min) / 8).max(CACHE_MIN)
-}
-
-/// Returns the files that may hold a memory limit for a process in `groups`: the file of each cgroup and of all its
-/// ancestors (cgroups(7)). The root is included because a container may see the host's path for its cgroup while that
-/// cgroup is mounted at the root.
-fn limit_files(groups: &[ProcessCGroup]) -> impl Iterator<Item = PathBuf> {
-    let files = |group: &ProcessCGroup| {
-        let (root, file) = match &group.controllers[..] {
-            [] => ("/sys/fs/cgroup", "memory.max"),
-            [controller] if controller == "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        let ancestors = Path::new(group.pathname.trim_start_matches('/')).ancestors();
-        Some(ancestors.map(|path| Path::new(root).join(path).join(file)).collect::<Vec<_>>())
-    };
-    groups.iter().filter_map(files).flatten()
-}
-
-fn bytes(size: ByteSize) -> usize {
-    usize::try_from(size.as_u64()).unwrap_or(usize::MAX)
 }
 
 fn check_address(option: &'static str, given: &str, port_min: u16) -> Result<(), ConfigError> {
@@ -535,7 +540,6 @@ fn check_reachable(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use procfs::{FromBufRead, ProcessCGroups};
 
     use super::*;
 
@@ -577,30 +581,13 @@ mod tests {
     }
 
     #[test]
-    fn memory_limits_of_ancestor_cgroups_apply() {
-        let files = |text: &str| {
-            let groups = ProcessCGroups::from_buf_read(text.as_bytes()).unwrap();
-            limit_files(&groups.0).map(|file| file.display().to_string()).collect::<Vec<_>>()
-        };
-        let unified = [
-            "/sys/fs/cgroup/a.slice/b.service/memory.max",
-            "/sys/fs/cgroup/a.slice/memory.max",
-            "/sys/fs/cgroup/memory.max",
-        ];
-        assert_eq!(files("0::/a.slice/b.service\n"), unified);
-        let legacy = ["/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-        assert_eq!(files("5:memory:/a\n4:cpu,cpuacct:/a\n"), legacy);
-        assert!(files("").is_empty());
-        assert!(default_cache() >= CACHE_MIN);
-    }
-
-    #[test]
     fn invalid_settings_are_rejected() {
         let error = parse("--insecure --support-duration 1s").unwrap_err();
         assert!(matches!(error, ConfigError::SupportTooShort { .. }));
         assert!(error.to_string().contains("at least 2.85s"), "{error}");
         assert!(matches!(parse("--insecure --support-duration 20s").unwrap_err(), ConfigError::SupportDuration(_)));
-        assert!(matches!(parse("--insecure --cache 1KiB").unwrap_err(), ConfigError::Size { option: "cache", .. }));
+        assert!(matches!(parse("--insecure --cache 1KiB").unwrap_err(), ConfigError::Memory(_)));
+        assert_eq!(parse("--insecure --fault-marker-dir /tmp/x/y").unwrap_err(), ConfigError::FaultMarkerDir);
         assert!(matches!(parse("--insecure --request-max 1GiB").unwrap_err(), ConfigError::Size { .. }));
         assert_eq!(parse("--insecure --gc-interval 0s").unwrap_err(), ConfigError::Zero("gc-interval"));
         assert_eq!(parse("--insecure --max-offset 0s").unwrap_err(), ConfigError::MaxOffset(Duration::ZERO));

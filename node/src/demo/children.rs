@@ -223,11 +223,11 @@ fn free_ports(count: usize) -> std::io::Result<Vec<Ports>> {
     Ok(addresses.chunks_exact(3).map(node).collect())
 }
 
-/// Returns whether `/healthz` responds with status 200.
+/// Returns whether `/readyz` responds with status 200.
 async fn healthy(address: &str) -> bool {
     let poll = async {
         let mut stream = TcpStream::connect(address).await?;
-        stream.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").await?;
+        stream.write_all(b"GET /readyz HTTP/1.0\r\n\r\n").await?;
         let mut response = String::new();
         stream.take(4096).read_to_string(&mut response).await?;
         std::io::Result::Ok(response)

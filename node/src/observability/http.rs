@@ -1,5 +1,8 @@
-//! The node's HTTP server: `/metrics` in the Prometheus text format, `/healthz`, and `/debug/pprof/profile` if
-//! profiling is enabled.
+//! The node's HTTP server: `/metrics` in the Prometheus text format, the probes `/healthz` and `/readyz`, and
+//! `/debug/pprof/profile` if profiling is enabled.
+//!
+//! `/healthz` shows only that the process is alive, and succeeds even before `init`. `/readyz` succeeds while the
+//! process should receive clients, and otherwise fails with the reason.
 
 use std::future::Future;
 use std::sync::{Arc, LazyLock};
@@ -30,7 +33,7 @@ const COUNT_BUCKETS: [f64; 13] = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0,
 /// Duration of a profile if the request has no `seconds` parameter. Matches the default of Go's `net/http/pprof`.
 const DEFAULT_PROFILE_SECONDS: u64 = 30;
 
-/// Returns the reason why the node is not serving, or `None` if it is healthy.
+/// Returns the reason why the process is not ready, or `None` if it is.
 pub type HealthCheck = Arc<dyn Fn() -> Option<String> + Send + Sync>;
 /// Updates the gauges that are only computed at scrape time.
 pub type UpdateGauges = Arc<dyn Fn() + Send + Sync>;
@@ -40,7 +43,7 @@ pub type UpdateGauges = Arc<dyn Fn() + Send + Sync>;
 pub struct Endpoints {
     /// Renders the metrics of the process. With `None`, `/metrics` returns 404.
     pub metrics: Option<PrometheusHandle>,
-    /// Backs `/healthz`.
+    /// Backs `/readyz` and the gauge `flotilla_ready`.
     pub health_check: HealthCheck,
     /// Called before each scrape of `/metrics`.
     pub update_gauges: UpdateGauges,
@@ -87,7 +90,10 @@ pub async fn serve(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
     let upkeep = endpoints.metrics.clone();
-    let mut routes = Router::new().route("/metrics", get(get_metrics)).route("/healthz", get(get_health));
+    let mut routes = Router::new()
+        .route("/metrics", get(get_metrics))
+        .route("/healthz", get(|| async { "ok\n" }))
+        .route("/readyz", get(get_readiness));
     if endpoints.profiling {
         routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
@@ -111,12 +117,13 @@ async fn get_metrics(State(endpoints): State<Endpoints>) -> Response {
         return (StatusCode::NOT_FOUND, "metrics are not enabled in this process\n").into_response();
     };
     (endpoints.update_gauges)();
+    metrics::gauge!("flotilla_ready").set(u8::from((endpoints.health_check)().is_none()));
     let mut text = metrics.render();
     text.push_str(&process::render());
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4")], text).into_response()
 }
 
-async fn get_health(State(endpoints): State<Endpoints>) -> Response {
+async fn get_readiness(State(endpoints): State<Endpoints>) -> Response {
     match (endpoints.health_check)() {
         None => "ok\n".into_response(),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response(),

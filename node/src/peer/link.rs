@@ -22,10 +22,8 @@ use crate::lock::lock;
 /// Maximum number of items queued for the Raft connection: several rounds of messages from all ranges of a busy store.
 /// Raft resends dropped messages.
 const RAFT_ITEMS_MAX: usize = 16 << 10;
-/// Maximum size of that queue, which bounds the memory that a slow peer can tie up.
-const RAFT_BYTES_MAX: usize = 64 << 20;
-/// Queue size above which requests are no longer forwarded. The remainder is reserved for Raft messages.
-const REQUESTS_BYTES_MAX: usize = RAFT_BYTES_MAX / 2;
+/// Default size limit of that queue, which bounds the memory that a slow peer can tie up.
+pub(super) const RAFT_BYTES_DEFAULT: usize = 64 << 20;
 /// Retry delay suggested for a request that is rejected as overloaded.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Maximum number of queued heartbeat batches: enough for two rounds from all awake ranges.
@@ -108,6 +106,8 @@ impl Unacknowledged {
 pub(super) struct Link {
     pub(super) peer: StoreId,
     pub(super) raft: Outbox<RaftItem>,
+    /// Size of `raft` above which requests are no longer forwarded. The remainder is reserved for Raft messages.
+    requests_bytes_max: usize,
     pub(super) heartbeats: Outbox<HeartbeatItem>,
     /// Store liveness messages, which are sent ahead of Raft heartbeats.
     pub(super) liveness: Outbox<HeartbeatItem>,
@@ -125,11 +125,13 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// Creates the link to a peer that became known at the monotonic time `mono`.
-    pub(super) fn new(peer: StoreId, mono: Duration) -> Self {
+    /// Creates the link to a peer that became known at the monotonic time `mono`. `raft_bytes_max` limits the queue of
+    /// the Raft connection.
+    pub(super) fn new(peer: StoreId, raft_bytes_max: usize, mono: Duration) -> Self {
         Self {
             peer,
-            raft: Outbox::new(RAFT_ITEMS_MAX, RAFT_BYTES_MAX),
+            raft: Outbox::new(RAFT_ITEMS_MAX, raft_bytes_max),
+            requests_bytes_max: raft_bytes_max / 2,
             heartbeats: Outbox::new(HEARTBEAT_ITEMS_MAX, HEARTBEAT_BYTES_MAX),
             liveness: Outbox::new(64, HEARTBEAT_BYTES_MAX),
             reachability: Mutex::new(Reachability::new(mono)),
@@ -175,7 +177,7 @@ impl Link {
         let (response, outcome) = oneshot::channel();
         lock(&self.waiting).insert(id, response);
         let request = ForwardedRequest { id, request: Some((&request).into()) };
-        if self.raft.queued().1 > REQUESTS_BYTES_MAX {
+        if self.raft.queued().1 > self.requests_bytes_max {
             let error =
                 RangeError::Overloaded { queue: "the send queue to the leaseholder".into(), retry_after: RETRY_AFTER };
             self.complete(id, Err(SendError::Range(error)));
@@ -293,7 +295,7 @@ mod tests {
 
     #[tokio::test]
     async fn unsent_and_ambiguous_requests_fail_differently() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         let (_pending, outcome) = link.forward(request());
         assert!(matches!(outcome.await.unwrap(), Err(SendError::NotSent(_))), "no connection");
         let incarnation = link.open_raft();
@@ -308,7 +310,7 @@ mod tests {
 
     #[tokio::test]
     async fn response_completes_its_request_and_late_response_is_ignored() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
         let (pending, outcome) = link.forward(request());
         let error = RangeError::DeadlineExceeded { range: RangeId(1) };
@@ -323,7 +325,7 @@ mod tests {
 
     #[tokio::test]
     async fn failing_pending_requests_keeps_the_connection_open() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         link.open_raft();
         let (_first, outcome) = link.forward(request());
         link.fail_pending("silent");
@@ -335,7 +337,7 @@ mod tests {
 
     #[test]
     fn wait_is_measured_from_the_oldest_unacknowledged_frame() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         let at = Duration::from_millis;
         let incarnation = link.open_raft();
         (1..=3).for_each(|n| link.sent(incarnation, n, at(n * 10)));
@@ -347,7 +349,7 @@ mod tests {
 
     #[test]
     fn wait_carries_over_connections_that_get_stuck() {
-        let (link, at) = (Link::new(StoreId(2), Duration::ZERO), Duration::from_secs);
+        let (link, at) = (Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO), Duration::from_secs);
         let send_at = |seconds| {
             let incarnation = link.open_raft();
             link.acknowledged(0);
@@ -376,7 +378,7 @@ mod tests {
 
     #[test]
     fn frames_of_an_earlier_connection_are_ignored() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         let previous = link.open_raft();
         link.on_raft_failure("reset");
         link.sent(previous, 5_000_000, Duration::ZERO);
@@ -390,7 +392,7 @@ mod tests {
 
     #[tokio::test]
     async fn frame_takes_requests_up_to_its_size_limit() {
-        let link = Link::new(StoreId(2), Duration::ZERO);
+        let link = Link::new(StoreId(2), RAFT_BYTES_DEFAULT, Duration::ZERO);
         let incarnation = link.open_raft();
         let put = |value: usize| {
             let write = Write::Put { key: Key::new(&b"\x10k"[..]), value: vec![0; value].into() };

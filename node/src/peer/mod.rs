@@ -34,6 +34,7 @@ mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -76,11 +77,15 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// store may hang.
 const ROOT_REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Handles requests from nodes that want to join the cluster.
+/// Handles the requests of other nodes that concern the cluster rather than this node's store.
 #[tonic::async_trait]
-pub trait JoinHandler: Send + Sync + 'static {
+pub trait ClusterHandler: Send + Sync + 'static {
     /// Adds the requesting node to the cluster.
     async fn join(&self, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status>;
+    /// Returns how far the voters of a store have caught up, if this node runs the placement driver.
+    async fn catch_up(&self, request: wire::CatchUpRequest) -> Result<wire::CatchUpResponse, Status>;
+    /// Reads the memberships of all nodes, and acts on them.
+    async fn refresh_memberships(&self) -> Result<(), Status>;
 }
 
 /// The node's peer layer. It maintains the connections to all other nodes, accepts theirs, and owns the tasks that
@@ -95,7 +100,7 @@ pub struct Peers {
     metrics: DashMap<StoreId, Arc<PeerMetrics>>,
     local_node: OnceLock<LocalNode>,
     store: OnceLock<StoreHandle>,
-    join_handler: OnceLock<Arc<dyn JoinHandler>>,
+    cluster_handler: OnceLock<Arc<dyn ClusterHandler>>,
     on_fenced: Box<dyn Fn(&str) + Send + Sync>,
     /// Store id and advertised address of the latest caller that was not in the directory.
     unknown_caller: watch::Sender<(StoreId, String)>,
@@ -109,6 +114,8 @@ pub struct Peers {
     stop: CancellationToken,
     /// Maximum size of a gRPC message or Raft frame.
     message_bytes_max: usize,
+    /// Size limit of each queue of Raft messages, requests or responses to a peer.
+    queue_bytes_max: AtomicUsize,
 }
 
 impl Peers {
@@ -131,7 +138,7 @@ impl Peers {
             metrics: DashMap::new(),
             local_node: OnceLock::new(),
             store: OnceLock::new(),
-            join_handler: OnceLock::new(),
+            cluster_handler: OnceLock::new(),
             on_fenced: Box::new(on_fenced),
             unknown_caller: watch::Sender::default(),
             rejections: RejectionLog::default(),
@@ -141,7 +148,17 @@ impl Peers {
             shutting_down: CancellationToken::new(),
             stop: CancellationToken::new(),
             message_bytes_max,
+            queue_bytes_max: AtomicUsize::new(link::RAFT_BYTES_DEFAULT),
         })
+    }
+
+    /// Limits each send queue and response queue to `bytes`. Call it before any connection is made.
+    pub fn set_queue_bytes(&self, bytes: usize) {
+        self.queue_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    fn queue_bytes_max(&self) -> usize {
+        self.queue_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Sets the cluster id that this node reports to others: the cluster that it belongs to or is about to initialise.
@@ -171,8 +188,8 @@ impl Peers {
     }
 
     /// Installs the handler for join requests.
-    pub fn set_join_handler(&self, join_handler: Arc<dyn JoinHandler>) {
-        let _ = self.join_handler.set(join_handler);
+    pub fn set_cluster_handler(&self, cluster_handler: Arc<dyn ClusterHandler>) {
+        let _ = self.cluster_handler.set(cluster_handler);
     }
 
     /// Tells the peers that this node is shutting down on purpose, so that they do not warn about its absence.
@@ -300,9 +317,9 @@ impl Peers {
         self.store.get().cloned()
     }
 
-    fn join_handler(&self) -> Result<Arc<dyn JoinHandler>, Status> {
+    fn cluster_handler(&self) -> Result<Arc<dyn ClusterHandler>, Status> {
         let reason = "this node belongs to no cluster yet; to create one, run 'flotilla init' once on one node";
-        self.join_handler.get().cloned().ok_or_else(|| Status::failed_precondition(reason))
+        self.cluster_handler.get().cloned().ok_or_else(|| Status::failed_precondition(reason))
     }
 
     fn stopping(&self) -> bool {
@@ -386,7 +403,7 @@ impl Peers {
         if self.local_node().is_none_or(|local| local.identity.store == peer) || self.links.contains_key(&peer) {
             return;
         }
-        let link = Arc::new(Link::new(peer, self.clock.mono()));
+        let link = Arc::new(Link::new(peer, self.queue_bytes_max(), self.clock.mono()));
         self.links.insert(peer, Arc::clone(&link));
         let raft = connection::maintain(Arc::clone(self), Arc::clone(&link), ConnectionClass::Raft, raft::client::run);
         let run = |peers: Arc<Self>, link| async move {

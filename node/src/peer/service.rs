@@ -176,7 +176,18 @@ impl Peer for PeerService {
     }
 
     async fn join(&self, request: Request<wire::JoinRequest>) -> Result<Response<wire::JoinResponse>, Status> {
-        self.peers.join_handler()?.join(request.into_inner()).await.map(Response::new)
+        self.peers.cluster_handler()?.join(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn catch_up(
+        &self,
+        request: Request<wire::CatchUpRequest>,
+    ) -> Result<Response<wire::CatchUpResponse>, Status> {
+        self.peers.cluster_handler()?.catch_up(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn refresh_memberships(&self, _: Request<wire::Empty>) -> Result<Response<wire::Empty>, Status> {
+        self.peers.cluster_handler()?.refresh_memberships().await.map(|()| Response::new(wire::Empty {}))
     }
 
     async fn root(&self, _: Request<wire::RootRequest>) -> Result<Response<wire::RootResponse>, Status> {

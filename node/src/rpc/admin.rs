@@ -51,9 +51,10 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
+        let timeout = self.admission.timeout(request.metadata());
         let settings = request.into_inner().settings;
         let settings: Result<_, _> = settings.iter().map(|one| Assignment::set(&one.name, &one.value)).collect();
-        match self.admission.context.init(settings.map_err(|error| system_status(&error))?).await {
+        match self.admission.context.init(settings.map_err(|error| system_status(&error))?, timeout).await {
             Ok(cluster) => Ok(Response::new(v1::InitResponse { cluster_id: Bytes::copy_from_slice(&cluster.0) })),
             Err(InitError::Already(text)) => Err(error_status(Reason::AlreadyInitialized, &text)),
             Err(InitError::Gateway(text)) => Err(error_status(Reason::WrongState, &text)),

@@ -32,15 +32,16 @@ pub trait NodeContext: Send + Sync + 'static {
     fn catalog(&self) -> &Arc<CatalogCache>;
     /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
-    /// Returns the reason why clients should not use the node, or `None` if they should. A draining or decommissioning
-    /// node has a reason, but still serves requests.
+    /// Returns the reason why the node is not ready, or `None` if it is. This backs `/readyz` and the gRPC health
+    /// service. A node that is catching up, draining or decommissioning has a reason, but still serves requests.
     fn not_serving(&self) -> Option<String>;
     /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;
     /// Returns the current HLC timestamp, or `None` if the clock cannot be read.
     fn timestamp(&self) -> Option<Timestamp>;
-    /// Bootstraps a new cluster with this node as its first member and `settings` in effect.
-    fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>>;
+    /// Bootstraps a new cluster with this node as its first member and `settings` in effect. `timeout` limits the wait
+    /// for the nodes in `--join`.
+    fn init(&self, settings: Vec<Assignment>, timeout: Duration) -> BoxFuture<'static, Result<ClusterId, InitError>>;
     /// Lists the nodes of the cluster, including this one and those that were removed. Contacts none of them, and so
     /// omits their counts. The list is empty if the store is not open yet.
     fn members(&self) -> Vec<NodeView>;

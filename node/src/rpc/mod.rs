@@ -18,6 +18,7 @@ mod admission;
 mod context;
 mod convert;
 mod driver;
+mod health;
 mod kv;
 mod nodes;
 mod operations;
@@ -34,14 +35,15 @@ mod txn;
 use std::sync::Arc;
 use std::time::Duration;
 
-use flotilla_proto::v1::admin_server::{self, AdminServer};
-use flotilla_proto::v1::kv_server::{self, KvServer};
+use flotilla_proto::v1::admin_server::AdminServer;
+use flotilla_proto::v1::kv_server::KvServer;
 use flotilla_proto::v1::nodes_server::NodesServer;
 use flotilla_proto::v1::placement_server::PlacementServer;
-use flotilla_proto::v1::system_server::{self, SystemServer};
+use flotilla_proto::v1::system_server::SystemServer;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
 pub use context::{InitError, NodeContext, NodeView, ReplicaView};
@@ -52,6 +54,7 @@ pub use serve::serve;
 use admin::AdminService;
 use admission::Admission;
 use driver::DriverRouter;
+use health::HealthService;
 use kv::KvService;
 use nodes::NodesService;
 use placement::PlacementService;
@@ -75,17 +78,12 @@ pub enum ServeError {
     Reflection(#[from] tonic_reflection::server::Error),
 }
 
-/// Handle for setting the status that the gRPC health service reports.
-pub type Health = tonic_health::server::HealthReporter;
-
 /// The gRPC services of a node.
 pub struct Services {
     /// The services of the client port.
     pub clients: GrpcRouter,
     /// The services for the peer port, which handle the requests that other nodes forward to the placement driver.
     pub forwarded: Routes,
-    /// Sets the status that the health service reports.
-    pub health: Health,
 }
 
 /// Builds the gRPC services. Cancelling `stop` ends the long-lived streams.
@@ -98,6 +96,7 @@ pub async fn services(
     stop: CancellationToken,
 ) -> Result<Services, ServeError> {
     let max = config.limits.message_bytes();
+    let health = HealthServer::new(HealthService { context: Arc::clone(&context), stop: stop.clone() });
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
@@ -110,10 +109,6 @@ pub async fn services(
     let forwarded = Routes::new(placement(false)).add_service(nodes(false));
     let (placement, nodes) = (placement(true), nodes(true));
     let admin = AdminServer::new(AdminService { admission });
-    let (reporter, health) = tonic_health::server::health_reporter();
-    reporter.set_not_serving::<KvServer<KvService>>().await;
-    reporter.set_serving::<AdminServer<AdminService>>().await;
-    reporter.set_serving::<SystemServer<SystemService>>().await;
     let describe = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(flotilla_proto::v1::DESCRIPTOR_SET)
@@ -129,25 +124,5 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok(Services { clients: GrpcRouter { kv, others }, forwarded, health: reporter })
-}
-
-/// Sets the health status of the `Kv` service and of the server as a whole.
-pub async fn report_serving(health: &Health, serving: bool) {
-    if serving {
-        health.set_serving::<KvServer<KvService>>().await;
-        health.set_service_status("", tonic_health::ServingStatus::Serving).await;
-    } else {
-        health.set_not_serving::<KvServer<KvService>>().await;
-        health.set_service_status("", tonic_health::ServingStatus::NotServing).await;
-    }
-}
-
-/// Reports `NOT_SERVING` and ends all health watch streams, which would otherwise keep their connections open during
-/// shutdown.
-pub async fn report_shutdown(mut health: Health) {
-    report_serving(&health, false).await;
-    for service in ["", kv_server::SERVICE_NAME, admin_server::SERVICE_NAME, system_server::SERVICE_NAME] {
-        health.clear_service_status(service).await;
-    }
+    Ok(Services { clients: GrpcRouter { kv, others }, forwarded })
 }

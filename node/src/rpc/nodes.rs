@@ -115,7 +115,7 @@ impl NodesService {
         Ok(snapshot)
     }
 
-    /// Converts the result of a transition, and lets this node and its driver act on it without waiting for a poll.
+    /// Converts the result of a transition, and lets the driver and the nodes concerned act on it at once.
     async fn changed(
         &self,
         changes: Result<Vec<NodeChange>, SystemError>,
@@ -123,7 +123,9 @@ impl NodesService {
     ) -> Result<Vec<v1::NodeChange>, Status> {
         let changes = changes.map_err(nodes_status)?;
         // The transition has been committed. If this read fails, the next poll makes up for it.
-        let _ = self.lifecycle()?.refresh(deadline).await;
+        let lifecycle = self.lifecycle()?;
+        let _ = lifecycle.refresh(deadline).await;
+        lifecycle.announce(changes.iter().map(|change| change.store).collect()).await;
         let convert = |change: NodeChange| v1::NodeChange {
             node_id: change.store.0,
             membership: convert::membership(change.membership).into(),

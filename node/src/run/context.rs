@@ -13,18 +13,15 @@ use flotilla_system::placement::PlacementHandle;
 use flotilla_system::settings::Assignment;
 use flotilla_types::{CheckId, ClusterId, LogIndex, NodeId, RangeId, ReplicaHash, StoreId, Term, Timestamp};
 use futures::future::BoxFuture;
-use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::clock::{NodeClock, ticks};
+use crate::clock::NodeClock;
 use crate::cluster::{Cluster, InitHandler, InitRejected};
-use crate::rpc::{self, Health, InitError, NodeContext, NodeView, ReplicaView};
+use crate::rpc::{InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
-/// Interval at which the status of the gRPC health service is updated.
-const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const NOT_INITIALIZED: &str = "node is not initialized";
 
 /// The state of a node or gateway that is shared with its services. `components` is empty until a node's store is open,
@@ -160,7 +157,9 @@ impl NodeContext for NodeState {
             return Some(format!("cannot read the clock: {error}"));
         }
         match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
-            Membership::Active => None,
+            Membership::Active => components.cluster.catching_up().or_else(|| {
+                (!self.catalog.current().is_loaded()).then(|| "waiting to read the users and roles".to_owned())
+            }),
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
             Membership::Removed => Some("node was removed from the cluster".to_owned()),
@@ -182,7 +181,7 @@ impl NodeContext for NodeState {
         self.clock.verify().ok().and_then(|()| self.clock.now().ok())
     }
 
-    fn init(&self, settings: Vec<Assignment>) -> BoxFuture<'static, Result<ClusterId, InitError>> {
+    fn init(&self, settings: Vec<Assignment>, timeout: Duration) -> BoxFuture<'static, Result<ClusterId, InitError>> {
         let Role::Node(init_handler) = &self.role else {
             let error = match self.identity.get() {
                 Some((cluster, _)) => InitError::Already(format!("this gateway already serves cluster {cluster}")),
@@ -192,7 +191,7 @@ impl NodeContext for NodeState {
         };
         let init_handler = Arc::clone(init_handler);
         Box::pin(async move {
-            init_handler.init(settings).await.map_err(|error| match error {
+            init_handler.init(settings, timeout).await.map_err(|error| match error {
                 InitRejected::Member(_) | InitRejected::Joining => InitError::Already(error.to_string()),
                 InitRejected::Failed(_) => InitError::Failed(error.to_string()),
             })
@@ -299,21 +298,4 @@ async fn replicas(components: &Components, store: StoreId, deadline: Duration) -
             bytes: replica.bytes,
         })
         .collect())
-}
-
-/// Keeps the gRPC health service up to date until `stop` is cancelled.
-pub(super) async fn report_health(context: Arc<NodeState>, health: Health, stop: CancellationToken) {
-    let mut reported = None;
-    let mut interval = ticks(REPORT_INTERVAL);
-    loop {
-        tokio::select! {
-            _ = interval.tick() => {}
-            () = stop.cancelled() => return rpc::report_shutdown(health).await,
-        }
-        let serving = context.not_serving().is_none();
-        if reported != Some(serving) {
-            rpc::report_serving(&health, serving).await;
-            reported = Some(serving);
-        }
-    }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_kv::{Clock, Router};
+use flotilla_range::raft::GroupConfig;
 use flotilla_storage::rocks::RocksOptions;
 use flotilla_system::settings::{self, Assignment};
 use flotilla_types::{Key, StoreId};
@@ -23,7 +24,7 @@ use crate::peer::directory::Directory;
 use crate::peer::member::Contact;
 use crate::peer::{PeerNetwork, Peers};
 use crate::ports::Ports;
-use crate::store::{DirError, FreshDir, Store, StoreConfig, StoreDir, StoreHandle};
+use crate::store::{DirError, FreshDir, OnFailure, StartError, Store, StoreConfig, StoreDir, StoreHandle};
 
 /// ID of the store that bootstraps a cluster. This store holds all ranges until other nodes join.
 const FIRST_STORE: StoreId = StoreId(1);
@@ -85,8 +86,15 @@ impl Member {
             clock: Arc::clone(clock),
             runtime: Handle::current(),
         };
-        let store_config = store_config(config);
-        let (owner, store) = run_blocking("start-store", move || Store::start(dir, store_config, ports)).await??;
+        let (store_config, markers) = (store_config(config), config.fault_markers());
+        let start = move || {
+            let started = Store::start(dir, store_config, ports);
+            if let Some(cause) = started.as_ref().err().and_then(StartError::disk_fault) {
+                markers.record(&cause);
+            }
+            started
+        };
+        let (owner, store) = run_blocking("start-store", start).await??;
         peers.attach(store.clone(), contact.clone());
         let (router, background) = start_router(peers, clock, config.txn);
         let cluster_config = ClusterConfig { gc_interval: config.gc.interval, join: config.join.clone() };
@@ -118,9 +126,12 @@ impl Member {
 
 fn store_config(config: &NodeConfig) -> StoreConfig {
     let defaults = StoreConfig::default();
-    let cache_bytes = usize::try_from(config.cache_bytes).unwrap_or(usize::MAX);
+    let memory = &config.memory;
     StoreConfig {
-        engine: RocksOptions { cache_bytes, ..defaults.engine },
+        engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
+        group: GroupConfig { store_cache_bytes_max: memory.entry_cache, ..GroupConfig::default() },
+        mailbox_bytes: memory.mailbox,
+        on_failure: OnFailure::exit_with_markers(config.fault_markers()),
         liveness: config.liveness,
         gc: config.gc,
         log_priority: config.raft_log_priority,

@@ -6,7 +6,7 @@
 //!               ─► start the store ─► attach peers ─► KV router ─► cluster tasks ─► serve data
 //! ```
 //!
-//! All ports accept connections before the store is open. Until then, the gRPC services and `/healthz` report what the
+//! All ports accept connections before the store is open. Until then, the gRPC services and `/readyz` report what the
 //! node is waiting for, and the peer port reports the node's cluster, if it has one.
 
 mod context;
@@ -28,7 +28,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use self::context::{NodeState, Role, report_health};
+use self::context::{NodeState, Role};
 use self::member::Member;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, become_member};
@@ -38,7 +38,7 @@ use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
 use crate::rpc::{self, ServeError};
-use crate::store::{DirError, Opened, StartError, StoreDir};
+use crate::store::{DirError, FaultError, Opened, StartError, StoreDir};
 use crate::system::{CatalogCache, System};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
@@ -67,6 +67,9 @@ pub enum NodeError {
     /// The data directory cannot be used. Exit code 3.
     #[error(transparent)]
     Dir(#[from] DirError),
+    /// The node stopped for a disk fault earlier. The exit code is that of the [`FaultError`].
+    #[error(transparent)]
+    Fault(#[from] FaultError),
     /// The saved peer directory is corrupt. Exit code 3.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
@@ -97,6 +100,7 @@ impl NodeError {
         match self {
             Self::Config(_) => 2,
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
+            Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
             Self::Listen { .. } | Self::Serve(_) | Self::Thread(_) => 1,
             Self::Clock(_) => 6,
@@ -130,6 +134,7 @@ pub struct Node {
     services: Vec<JoinHandle<()>>,
     stop_services: CancellationToken,
     peers: Arc<Peers>,
+    drain_wait: Duration,
 }
 
 impl Node {
@@ -137,8 +142,8 @@ impl Node {
     /// [`Node::progress`]. To export metrics, install the recorder first and pass its handle.
     ///
     /// # Errors
-    /// Fails if the configuration is invalid, an address cannot be bound, the data directory cannot be used, or the
-    /// node knows that it was removed from its cluster.
+    /// Fails if the configuration is invalid, an address cannot be bound, the data directory cannot be used, a disk
+    /// fault has not been cleared, or the node knows that it was removed from its cluster.
     pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
         let client_listener = listen("clients", &config.listen).await?;
@@ -147,8 +152,10 @@ impl Node {
             Some(address) => Some(listen("HTTP", address).await?),
             None => None,
         };
-        let store_path = config.store.clone();
+        let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
+        let (markers, clear_fault) = (config.fault_markers(), config.fault.clear_fault.clone());
         let (opened, directory) = run_blocking("open-store", move || -> Result<_, NodeError> {
+            markers.check(clear_fault.as_deref())?;
             let opened = StoreDir::open(&store_path)?;
             Ok((opened, Directory::open(&store_path)?))
         })
@@ -172,6 +179,7 @@ impl Node {
             fenced_tx.send_replace(Some(reason.to_owned()));
         };
         let peers = Peers::new(Arc::clone(&directory), Arc::clone(&clock), message_bytes_max, on_fenced);
+        peers.set_queue_bytes(config.memory.peer_queue);
         let (init_handler, init_requests) = InitHandler::new();
         let init_handler = Arc::new(init_handler);
         let context = NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)));
@@ -183,7 +191,7 @@ impl Node {
 
         let stop_services = CancellationToken::new();
         let rpc_context = Arc::clone(&context) as Arc<dyn rpc::NodeContext>;
-        let rpc::Services { clients: routes, forwarded, health } =
+        let rpc::Services { clients: routes, forwarded } =
             rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
         let mut services = vec![
             tokio::spawn(rpc::serve(
@@ -192,7 +200,6 @@ impl Node {
                 stop_services.clone().cancelled_owned(),
             )),
             spawn_server("peers", serve_peers(Arc::clone(&peers), peer_listener, forwarded, stop_services.clone())),
-            tokio::spawn(report_health(Arc::clone(&context), health, stop_services.clone())),
         ];
         if let Some(http_listener) = http_listener {
             let health_check: http::HealthCheck = {
@@ -232,6 +239,7 @@ impl Node {
             services,
             stop_services,
             peers,
+            drain_wait,
         })
     }
 
@@ -259,6 +267,12 @@ impl Node {
         rpc::NodeContext::identity(self.context.as_ref()).is_some()
     }
 
+    /// Returns the reason why the node is not ready, or `None` if it is. `/readyz` reports the same.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<String> {
+        rpc::NodeContext::not_serving(self.context.as_ref())
+    }
+
     /// Returns a receiver that tracks the node's lifecycle stage.
     #[must_use]
     pub fn progress(&self) -> watch::Receiver<Progress> {
@@ -279,7 +293,8 @@ impl Node {
     /// Fails if a setting is invalid, and for the same reasons as [`Node::init`].
     pub async fn init_with(&self, settings: &[(&str, &str)]) -> Result<ClusterId, InitRejected> {
         let settings: Result<_, _> = settings.iter().map(|(name, value)| Assignment::set(name, value)).collect();
-        self.init_handler.init(settings.map_err(|error| InitRejected::Failed(error.to_string()))?).await
+        let settings = settings.map_err(|error| InitRejected::Failed(error.to_string()))?;
+        self.init_handler.init(settings, Duration::MAX).await
     }
 
     /// Returns the node's access to the cluster's settings, events and jobs, or `None` until it is a member.
@@ -302,13 +317,18 @@ impl Node {
         let _ = self.progress.wait_for(has_ended).await;
     }
 
-    /// Shuts down gracefully: transfers leaderships, finishes the requests in flight, then flushes and closes the
-    /// store.
+    /// Shuts down gracefully: reports that the node is not ready, keeps serving for [`NodeConfig::drain_wait`],
+    /// transfers leaderships, finishes the requests in flight, then flushes and closes the store.
     ///
     /// # Errors
     /// Returns the error that stopped the node, if it had already failed.
     pub async fn stop(self) -> Result<(), NodeError> {
         self.context.set_stopping();
+        // A node that has no store never had clients, and one that has failed must not continue to serve them.
+        let is_member = matches!(*self.progress.borrow(), Progress::Member(_));
+        if is_member {
+            tokio::time::sleep(self.drain_wait).await;
+        }
         self.peers.announce_shutdown();
         if let Some(store) = self.context.store() {
             let deadline = store.clock().mono() + DRAIN_TIMEOUT;
@@ -456,7 +476,7 @@ fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<So
         client_address: advertise(&config.advertise, client),
         peer_address: advertise(&config.peer_advertise, peer),
         // The field is mandatory, so a node without an HTTP server advertises its client port instead.
-        http_address: http.unwrap_or(client).to_string(),
+        http_address: advertise(&config.http_advertise, http.unwrap_or(client)),
         locality: config.locality.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
     }

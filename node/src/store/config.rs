@@ -15,13 +15,15 @@ use super::fatal::OnFailure;
 /// The settings of a store.
 #[derive(Clone)]
 pub struct StoreConfig {
-    /// RocksDB block cache size and background job count.
+    /// RocksDB memory sizes and background job count.
     pub engine: RocksOptions,
     /// Support duration and heartbeat interval of store liveness. Must be the same on every store.
     pub liveness: LivenessConfig,
     /// Raft settings for all ranges. The timing fields are overridden from `liveness` and the clock, and a seed of 0 is
     /// replaced by a random one.
     pub group: GroupConfig,
+    /// Maximum total size of the requests and messages that wait for the raftstore, in bytes.
+    pub mailbox_bytes: usize,
     /// MVCC garbage collection settings.
     pub gc: GcConfig,
     /// Scheduling priority of the log writer thread.
@@ -43,11 +45,12 @@ impl Default for StoreConfig {
         let cores = std::thread::available_parallelism().map_or(2, std::num::NonZero::get);
         Self {
             engine: RocksOptions {
-                cache_bytes: 256 << 20,
                 background_jobs: i32::try_from((cores / 2).clamp(2, 8)).unwrap_or(2),
+                ..RocksOptions::with_cache(256 << 20)
             },
             liveness: LivenessConfig::default(),
             group: GroupConfig::default(),
+            mailbox_bytes: 160 << 20,
             gc: GcConfig::default(),
             log_priority: LogPriority::default(),
             snapshot_bytes_per_second: 32 << 20,

@@ -4,13 +4,15 @@
 use std::fmt;
 use std::io::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use flotilla_storage::engine::EngineError;
 use flotilla_storage::exit;
 use flotilla_storage::log::LogFatal;
 use thiserror::Error;
+
+use super::fault_marker::{FaultMarkers, WRITE_TIMEOUT};
 
 /// Time allowed for logging the failure before the process exits regardless.
 const LOG_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,7 +32,7 @@ pub enum Failure {
     /// The clock disagreed with a majority of peers for too long. Exit code 6.
     #[error("the clock has disagreed with a majority of peers for ten minutes ({0}); correct it and restart the node")]
     Clock(String),
-    /// A store thread panicked. Exit code 4.
+    /// A store thread panicked. Exit code 1: the disk is not suspect, so a restart is as safe as after a crash.
     #[error("thread '{thread}' panicked; this is a bug, please report it: {message}")]
     Panic {
         /// The thread's name.
@@ -41,11 +43,22 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the failed disk operation, if the failure is a disk fault. Corrupt data counts as one. A full disk does
+    /// not, because it loses nothing, and the next start checks the free space.
+    fn disk_fault(&self) -> Option<String> {
+        match self {
+            Self::Log(error) => Some(error.to_string()),
+            Self::Engine(error) => Some(error.to_string()),
+            Self::DiskFull | Self::Clock(_) | Self::Panic { .. } => None,
+        }
+    }
+
     /// Returns the process exit code for this failure.
     #[must_use]
     pub const fn exit_code(&self) -> i32 {
         match self {
-            Self::Log(_) | Self::Engine(_) | Self::Panic { .. } => 4,
+            Self::Log(_) | Self::Engine(_) => 4,
+            Self::Panic { .. } => 1,
             Self::DiskFull => 5,
             Self::Clock(_) => 6,
         }
@@ -81,6 +94,12 @@ impl OnFailure {
         Self(Arc::new(handler))
     }
 
+    /// Returns a handler that exits the process, after recording a disk fault in `markers`.
+    #[must_use]
+    pub fn exit_with_markers(markers: FaultMarkers) -> Self {
+        Self::new(move |failure| exit_process(&failure, Some(&markers)))
+    }
+
     pub(crate) fn report(&self, failure: impl Into<Failure>) {
         (self.0)(failure.into());
     }
@@ -88,24 +107,33 @@ impl OnFailure {
 
 impl Default for OnFailure {
     fn default() -> Self {
-        Self::new(|failure| {
-            let code = failure.exit_code();
-            // The watchdog ends the process even if logging blocks, for example on a full pipe.
-            let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
-                std::thread::sleep(LOG_TIMEOUT);
-                exit::immediately(code)
-            });
-            if watchdog.is_err() {
-                exit::immediately(code);
-            }
-            let _ = catch_unwind(AssertUnwindSafe(|| {
-                tracing::error!(%failure, "fatal store failure");
-                // Also write to stderr, in case logging is disabled or filtered.
-                let _ = writeln!(std::io::stderr(), "error: fatal store failure: {failure}");
-            }));
-            exit::immediately(code)
-        })
+        Self::new(|failure| exit_process(&failure, None))
     }
+}
+
+/// Ends the process. Only the first failure counts, and later callers block: they report consequences of the first.
+fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
+    static FIRST: Once = Once::new();
+    FIRST.call_once(|| {
+        let code = failure.exit_code();
+        // The watchdog ends the process even if logging blocks, for example on a full pipe.
+        let watchdog = std::thread::Builder::new().name("exit".to_owned()).spawn(move || {
+            std::thread::sleep(WRITE_TIMEOUT + LOG_TIMEOUT);
+            exit::immediately(code)
+        });
+        if watchdog.is_err() {
+            exit::immediately(code);
+        }
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            if let Some((markers, cause)) = markers.zip(failure.disk_fault()) {
+                markers.record(&cause);
+            }
+            tracing::error!(%failure, "fatal store failure");
+            // Also write to stderr, in case logging is disabled or filtered.
+            let _ = writeln!(std::io::stderr(), "error: fatal store failure: {failure}");
+        }));
+        exit::immediately(code)
+    });
 }
 
 impl fmt::Debug for OnFailure {

@@ -15,9 +15,11 @@
 //! effects on the disk and the network. Once the store has started, it never blocks a tokio thread. Every queue is
 //! bounded, and [`Store`] owns every thread and joins it on close.
 
+mod command;
 mod config;
 mod disk;
 mod fatal;
+mod fault_marker;
 mod handle;
 mod liveness;
 mod log;
@@ -33,9 +35,11 @@ use std::thread::JoinHandle;
 
 use flotilla_storage::writer::LogWriter;
 
+pub use command::StoreCommand;
 pub use config::StoreConfig;
 pub use disk::{RealSpace, Space, SpaceProbe, default_reserve};
 pub use fatal::{Failure, OnFailure};
+pub use fault_marker::{Fault, FaultError, FaultMarkers};
 pub use handle::StoreHandle;
 pub(crate) use handle::StoreProgress;
 #[cfg(test)]

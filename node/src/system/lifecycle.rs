@@ -17,7 +17,7 @@ use flotilla_system::jobs::Jobs;
 use flotilla_system::nodes::{DriverProgress, Memberships, Nodes, Remaining};
 use flotilla_system::placement::PlacementHandle;
 use flotilla_types::{StoreId, keys};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::{StreamExt as _, stream};
 
 use super::System;
@@ -101,6 +101,14 @@ impl NodeLifecycle {
         let own = known.of(local.store());
         self.jobs.set_adopting(own == Membership::Active || (own == Membership::Draining && is_last_resort()));
         Ok(())
+    }
+
+    /// Makes the nodes of `stores` read their changed memberships, so that their readiness reflects the change when this
+    /// returns. A node that does not respond within the poll interval learns of it from its own poll.
+    pub async fn announce(&self, stores: Vec<StoreId>) {
+        let refresh = |mut client: PeerClient<_>| async move { client.refresh_memberships(wire::Empty {}).await };
+        let reachable = stores.into_iter().filter(|store| self.peers.is_up(*store));
+        join_all(reachable.map(|store| self.peers.call(store, POLL_INTERVAL, refresh))).await;
     }
 
     /// Marks the stores of `snapshot` that do not respond right now as suspect. The driver notices a failure only after

@@ -28,7 +28,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns a configuration with short liveness intervals, so that tests finish quickly.
 pub fn config() -> StoreConfig {
     StoreConfig {
-        engine: RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 },
+        engine: RocksOptions::with_cache(8 << 20),
         liveness: LivenessConfig {
             support_duration: Duration::from_millis(1200),
             heartbeat_interval: Duration::from_millis(200),

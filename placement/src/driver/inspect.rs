@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_types::SplitAdvice;
+use flotilla_types::{SplitAdvice, StoreId};
 
 use crate::view::{Range, View};
 use crate::{
     ClusterSnapshot, DatacenterStatus, HotRange, Membership, Notice, NoticeKind, RangeSnapshot, StoreSnapshot,
-    StoreStatus, Totals, UnsatisfiablePolicy,
+    StoreStatus, Totals, UnsatisfiablePolicy, VoterProgress,
 };
 
 pub(super) fn stores(view: &View) -> Vec<StoreStatus> {
@@ -65,11 +65,7 @@ pub(super) fn snapshot(view: &View) -> ClusterSnapshot {
         policy: range.policy.0 as usize,
         leader: view.live_leader(range),
         successors: range.successors.to_vec(),
-        lagging: {
-            let details = range.details();
-            let is_behind = |store: &_| details.lagging.contains(store) || details.initializing.contains(store);
-            range.stores().filter(|store| is_behind(store) || range.is_unhealthy_on(*store)).collect()
-        },
+        lagging: range.stores().filter(|store| range.is_behind_on(*store)).collect(),
         size_bytes: range.size_bytes,
         load: range.load,
         gateways: range.details().gateways.clone(),
@@ -85,6 +81,19 @@ pub(super) fn snapshot(view: &View) -> ClusterSnapshot {
         policies: view.policies.iter().map(|(_, rules)| rules.policy.clone()).collect(),
         round_trips: view.stores.round_trips(),
     }
+}
+
+pub(super) fn voter_progress(view: &View, store: StoreId) -> VoterProgress {
+    let votes = |range: &&Range| {
+        let replica = range.descriptor.on_store(store);
+        replica.is_some_and(|replica| replica.kind.votes_incoming() || replica.kind.votes_outgoing())
+    };
+    let mut progress = VoterProgress::default();
+    for range in view.ranges().iter().filter(votes).filter(|range| view.has_quorum(range)) {
+        let is_caught_up = view.live_leader(range).is_some() && !range.is_behind_on(store);
+        if is_caught_up { &mut progress.caught_up } else { &mut progress.behind }.push(range.descriptor.range);
+    }
+    progress
 }
 
 /// Returns the notice for a range that exceeds a threshold and that no split would help.

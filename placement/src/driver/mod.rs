@@ -26,7 +26,9 @@ use flotilla_types::{KeySpan, RangeId, ReplicaId, StoreId, StoreReport};
 use self::polling::Poller;
 use self::scheduler::Scheduler;
 use crate::view::View;
-use crate::{Action, ClusterSnapshot, Config, Event, HotRange, Notice, NoticeKind, RangeCounts, Settings, Status};
+use crate::{
+    Action, ClusterSnapshot, Config, Event, HotRange, Notice, NoticeKind, RangeCounts, Settings, Status, VoterProgress,
+};
 
 /// The pause between rounds while there is work to do, and otherwise.
 const ROUND_PAUSE_BUSY: Duration = Duration::from_millis(100);
@@ -157,6 +159,19 @@ impl Driver {
     #[must_use]
     pub fn snapshot(&self) -> ClusterSnapshot {
         inspect::snapshot(&self.view)
+    }
+
+    /// Returns how far the voters on `store` have caught up, `uptime` after that store started. Takes time in
+    /// proportion to the number of ranges.
+    ///
+    /// Returns `None` until the view is current: the store is up, and every live store has reported since its start. An
+    /// older report could show a voter as up to date that has missed writes since.
+    #[must_use]
+    pub fn voter_progress(&self, store: StoreId, uptime: Duration, now: Duration) -> Option<VoterProgress> {
+        let is_up = self.view.is_live(store) && !self.view.stores.get(store).health.declines_leadership;
+        let mut live = self.view.stores.iter().filter(|store| store.state.is_live());
+        let is_current = live.all(|store| self.poller.has_reported_since(store.id, now.saturating_sub(uptime)));
+        (self.is_ready() && is_up && is_current).then(|| inspect::voter_progress(&self.view, store))
     }
 
     fn is_ready(&self) -> bool {

@@ -51,6 +51,8 @@ struct Polled {
     /// When the last report arrived, and for how long the store had then been unable to reach which others.
     reported_at: Option<Duration>,
     unreachable: Vec<(StoreId, Duration)>,
+    /// When the last report arrived that left no changes for a further page.
+    complete_at: Option<Duration>,
     is_slow: bool,
     /// Since when the store's sync time has contradicted `is_slow`.
     speed_changed_at: Option<Duration>,
@@ -130,7 +132,9 @@ impl Poller {
             _ => POLL_INTERVAL_BUSY,
         };
         (polled.cursor, polled.due) = (changes.cursor, Some(now + pause));
-        polled.has_been_polled |= !changes.more;
+        if !changes.more {
+            (polled.has_been_polled, polled.complete_at) = (true, Some(now));
+        }
         (polled.last_poll_failed, polled.reported_at) = (false, Some(now));
         polled.unreachable = report.peers.iter().filter_map(|peer| Some((peer.store, peer.unreachable_for?))).collect();
         true
@@ -146,6 +150,11 @@ impl Poller {
     /// Returns whether every store has reported all its ranges or has failed to respond.
     pub(super) fn has_polled_all_stores(&self) -> bool {
         self.stores.values().all(|polled| polled.has_been_polled)
+    }
+
+    /// Returns whether a report that left no changes pending has arrived from `store` at or after `since`.
+    pub(super) fn has_reported_since(&self, store: StoreId, since: Duration) -> bool {
+        self.stores.get(&store).and_then(|polled| polled.complete_at).is_some_and(|at| at >= since)
     }
 
     /// Returns whether a store failed so recently that the leaders in the view may still be out of date.

@@ -1,4 +1,4 @@
-//! Sequences of events that once left the driver stuck. The simulator found them.
+//! Sequences of events that once left the driver stuck, which the simulator found, and queries of the view.
 
 use flotilla_types::{
     Generation, Key, RangeChanges, RangeDescriptor, RangeReport, ReplicaDescriptor, ReplicaKind, StoreHealth, Term,
@@ -15,6 +15,10 @@ struct Harness {
     descriptor: RangeDescriptor,
     /// The store that reports the range, and its term.
     leader: (StoreId, Term),
+    /// The stores that the leader reports as lagging.
+    lagging: Vec<StoreId>,
+    /// The stores whose polls fail.
+    down: Vec<StoreId>,
 }
 
 impl Harness {
@@ -40,6 +44,8 @@ impl Harness {
             now: Duration::ZERO,
             descriptor,
             leader: (StoreId(1), Term(5)),
+            lagging: Vec::new(),
+            down: Vec::new(),
         };
         harness.step(vec![Event::Config(Box::new(config))]);
         harness
@@ -52,6 +58,7 @@ impl Harness {
             for action in self.driver.step(std::mem::take(&mut events), self.now) {
                 match action {
                     Action::ReadDescriptors => events.push(Event::Descriptors(Some(vec![self.descriptor.clone()]))),
+                    Action::Poll { store, .. } if self.down.contains(&store) => events.push(Event::PollFailed(store)),
                     Action::Poll { store, .. } => events.push(Event::Report(Box::new(self.report(store)))),
                     Action::Send { operator, command, .. } => commands.push((operator, command)),
                     Action::Record(_) => {}
@@ -71,7 +78,7 @@ impl Harness {
             load: None,
             gateways: Vec::new(),
             successors: Vec::new(),
-            lagging: Vec::new(),
+            lagging: self.lagging.clone(),
             split: None,
             is_diverged: false,
         });
@@ -126,4 +133,26 @@ fn decommission_lowers_fault_tolerance_if_the_policy_demands_it() {
     let commands = harness.run_seconds(3);
     let [(_, Command::ChangeReplicas { target, .. })] = &commands[..] else { panic!("no replacement: {commands:?}") };
     assert_eq!(target.voters[..], [5, 2, 3].map(StoreId));
+}
+
+#[test]
+fn voter_progress_needs_reports_from_after_the_restart() {
+    let mut harness = Harness::new(Membership::Active, Policy::default());
+    harness.run_seconds(3);
+    let started = harness.now + Duration::from_millis(1);
+    // The numbers of ranges that are caught up and behind.
+    let progress = |harness: &Harness, store| {
+        let found = harness.driver.voter_progress(StoreId(store), harness.now - started, harness.now)?;
+        Some((found.caught_up.len(), found.behind.len()))
+    };
+    (harness.now, harness.lagging) = (started, vec![StoreId(3)]);
+    assert_eq!(progress(&harness, 3), None, "the last report shows the voter as up to date");
+    harness.run_seconds(2);
+    assert_eq!([2, 3, 4].map(|store| progress(&harness, store)), [Some((1, 0)), Some((0, 1)), Some((0, 0))]);
+    harness.down = vec![StoreId(1)];
+    harness.run_seconds(6);
+    assert_eq!((progress(&harness, 1), progress(&harness, 2)), (None, Some((0, 1))), "the range has no leader");
+    harness.down.push(StoreId(2));
+    harness.run_seconds(6);
+    assert_eq!(progress(&harness, 3), Some((0, 0)), "a range without a quorum is not waited for");
 }

@@ -160,11 +160,12 @@ impl View {
         });
         if is_new {
             let Range { leader, size_bytes, load, ref successors, .. } = *self.range(parent);
-            let successors = successors.clone();
+            // A replica that lags has not applied the split, so it lacks the right half as well.
+            let (successors, lagging) = (successors.clone(), self.range(parent).details().lagging.clone());
             self.update(child, |range| {
                 (range.size_bytes, range.load, range.successors) = (size_bytes, load, successors);
                 range.leader = leader.filter(|leader| range.is_on(*leader));
-                range.edit_details(|details| details.is_unmeasured = true);
+                range.edit_details(|details| (details.is_unmeasured, details.lagging) = (true, lagging));
             });
         }
     }

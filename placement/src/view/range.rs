@@ -144,6 +144,12 @@ impl Range {
         !unhealthy.is_empty() && self.descriptor.on_store(store).is_some_and(|found| unhealthy.contains(&found.replica))
     }
 
+    /// Returns whether the replica on `store` lags, waits for a snapshot, or is quarantined or diverged.
+    pub(crate) fn is_behind_on(&self, store: StoreId) -> bool {
+        let details = self.details();
+        details.lagging.contains(&store) || details.initializing.contains(&store) || self.is_unhealthy_on(store)
+    }
+
     pub(crate) fn has_operator(&self) -> bool {
         self.details().intent.is_some()
     }

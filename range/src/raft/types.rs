@@ -56,6 +56,8 @@ pub struct GroupConfig {
     pub uncommitted_bytes_max: u64,
     /// Maximum bytes of entries that a leader caches for lagging followers.
     pub cache_bytes_max: usize,
+    /// Maximum bytes of entries that all groups of a store cache together.
+    pub store_cache_bytes_max: usize,
 }
 
 impl Default for GroupConfig {
@@ -74,6 +76,7 @@ impl Default for GroupConfig {
             committed_bytes_max: 4 << 20,
             uncommitted_bytes_max: 32 << 20,
             cache_bytes_max: 4 << 20,
+            store_cache_bytes_max: 256 << 20,
         }
     }
 }

@@ -8,15 +8,14 @@ use flotilla_types::RangeId;
 
 use crate::util::hash::RangeMap;
 
-/// The total size of all entry caches, in bytes.
-const BUDGET: usize = 256 << 20;
-
 /// Sizes are rounded down to a multiple of this, so that small changes do not update the index.
 const GRANULARITY: usize = 4 << 10;
 
 /// Tracks the size of each group's entry cache.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct CacheBudget {
+    /// The limit on `total`.
+    budget: usize,
     /// The sum of all recorded sizes, in bytes.
     total: usize,
     sizes: BTreeSet<(usize, RangeId)>,
@@ -24,6 +23,11 @@ pub(super) struct CacheBudget {
 }
 
 impl CacheBudget {
+    /// Creates a budget of `budget` bytes for all caches together.
+    pub(super) fn new(budget: usize) -> Self {
+        Self { budget, total: 0, sizes: BTreeSet::new(), by_range: RangeMap::default() }
+    }
+
     /// Records the size of a group's cache. Pass 0 when the group is destroyed.
     pub(super) fn record(&mut self, range: RangeId, bytes: usize) {
         let bytes = bytes / GRANULARITY * GRANULARITY;
@@ -43,7 +47,7 @@ impl CacheBudget {
     /// A cache may be unable to evict anything. If it still counted, it would be chosen forever and smaller caches
     /// never would.
     pub(super) fn next_to_evict(&mut self) -> Option<RangeId> {
-        let range = self.sizes.last().filter(|_| self.total > BUDGET).map(|(_, range)| *range)?;
+        let range = self.sizes.last().filter(|_| self.total > self.budget).map(|(_, range)| *range)?;
         self.record(range, 0);
         Some(range)
     }
@@ -53,9 +57,11 @@ impl CacheBudget {
 mod tests {
     use super::*;
 
+    const BUDGET: usize = 256 << 20;
+
     #[test]
     fn largest_cache_is_evicted_first() {
-        let mut budget = CacheBudget::default();
+        let mut budget = CacheBudget::new(BUDGET);
         budget.record(RangeId(1), BUDGET / 2);
         budget.record(RangeId(2), BUDGET / 4);
         assert_eq!(budget.next_to_evict(), None);
@@ -67,7 +73,7 @@ mod tests {
 
     #[test]
     fn cache_that_cannot_evict_does_not_shield_others() {
-        let mut budget = CacheBudget::default();
+        let mut budget = CacheBudget::new(BUDGET);
         budget.record(RangeId(2), BUDGET / 2 + GRANULARITY);
         budget.record(RangeId(3), BUDGET / 2);
         for _ in 0..2 {

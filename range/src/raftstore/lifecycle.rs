@@ -56,6 +56,7 @@ impl RaftStore {
         let found = boot::find(engine, log.as_ref(), heads)?;
         let mut store = Self {
             sleep: SleepTracker::new(config.store, config.group.heartbeat_interval),
+            cache_budget: CacheBudget::new(config.group.store_cache_bytes_max),
             replicas: ReplicaTable::new(config.store, config.group, log),
             scheduler: Scheduler::default(),
             appends: LogAppends::default(),
@@ -65,7 +66,6 @@ impl RaftStore {
             pending_splits: PendingSplits::default(),
             destroyer: Destroyer::new(mono),
             truncator: LogTruncator::default(),
-            cache_budget: CacheBudget::default(),
             gc: MvccGc::new(config.gc, mono),
             reporter: Reporter::new(config.boot, mono),
         };

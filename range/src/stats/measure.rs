@@ -299,7 +299,7 @@ mod tests {
     #[test]
     fn only_a_flushed_range_within_the_limit_is_extrapolated() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(dir.path(), RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 }).unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
         let bytes = write(&engine, (0..8000).map(|number| (number, 1, 1000)));
         let first = |limit, unflushed| measured(&engine, &MeasureJob { unflushed: Some(unflushed), ..job(limit) });
         assert_eq!(first(u64::MAX, bytes), Measurement { bytes, bytes_read: bytes, advice: None });
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn range_that_begins_with_garbage_is_not_extrapolated() {
         let dir = tempfile::tempdir().unwrap();
-        let engine = RocksEngine::open(dir.path(), RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 }).unwrap();
+        let engine = RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap();
         write(&engine, (0..2000).flat_map(|number| [(number, 1, 1000), (number, 2, 0)]));
         let bytes = write(&engine, (2000..6000).map(|number| (number, 1, 1000)));
         engine.flush().unwrap();

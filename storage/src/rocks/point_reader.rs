@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn bounded_lookups_return_the_same_results() {
         let dir = tempfile::tempdir().unwrap();
-        let options = RocksOptions { cache_bytes: 1 << 20, background_jobs: 2 };
+        let options = RocksOptions::with_cache(1 << 20);
         let engine = Arc::new(RocksEngine::open(dir.path(), options).unwrap());
         let mut batch = WriteBatch::default();
         let key = |name: u8| Key::new(vec![name]);
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn every_kind_of_read_adds_to_the_time_spent() {
         let dir = tempfile::tempdir().unwrap();
-        let options = RocksOptions { cache_bytes: 1 << 20, background_jobs: 2 };
+        let options = RocksOptions::with_cache(1 << 20);
         let point_reader = Arc::new(RocksEngine::open(dir.path(), options).unwrap()).point_reader();
         let reads: [&dyn Fn() -> bool; 3] =
             [&|| point_reader.get(b"a").is_ok(), &|| point_reader.cursor(b"a", b"b").seek(b"a").is_ok(), &|| {

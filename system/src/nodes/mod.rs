@@ -30,6 +30,6 @@ mod record;
 mod transitions;
 
 pub use self::jobs::register_jobs;
-pub use self::progress::{DriverProgress, Remaining};
+pub use self::progress::{DriverProgress, Remaining, some_ranges};
 pub use self::record::{Memberships, read};
 pub use self::transitions::{Check, NodeChange, Nodes, check_known};

@@ -86,7 +86,8 @@ fn first_gap(ranges: &[RangeDescriptor]) -> Option<Key> {
 }
 
 /// Describes `count` ranges by the first few of `examples`, such as `7 ranges (1, 2, 3, 4, 5, ...)`.
-pub(super) fn some_ranges(count: u64, examples: &[RangeId]) -> String {
+#[must_use]
+pub fn some_ranges(count: u64, examples: &[RangeId]) -> String {
     let mut ids: Vec<String> = examples.iter().take(EXAMPLES_MAX).map(|range| range.0.to_string()).collect();
     if count > ids.len() as u64 {
         ids.push("...".to_owned());

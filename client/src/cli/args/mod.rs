@@ -54,8 +54,14 @@ pub enum Command {
     Events(Events),
     /// Run diagnostics.
     Debug(Debug),
-    /// Initialize a new cluster. Run this once, against one of its started nodes.
+    /// Initialize a new cluster through one of its nodes. Succeeds without a change if the cluster exists.
+    ///
+    /// Waits up to --timeout for the first --host, and for all nodes in its --join.
     Init(Init),
+    /// Check whether the node or gateway at --host is ready. Exits with status 1 if it is not.
+    ///
+    /// Reports the same state as /readyz. Needs no credentials other than ca.crt.
+    Ready(Ready),
     /// Show a summary of the cluster, as seen by one node.
     Status(CommonOnly),
 }
@@ -413,6 +419,7 @@ impl Command {
             Self::Jobs(jobs) => &jobs.common,
             Self::Events(events) => &events.common,
             Self::Init(init) => &init.common,
+            Self::Ready(ready) => &ready.common,
             Self::Status(plain) => &plain.common,
         }
     }

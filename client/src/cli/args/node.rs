@@ -1,4 +1,4 @@
-//! The arguments of `flotilla node`.
+//! The arguments of `flotilla node` and `flotilla ready`.
 
 use std::time::Duration;
 
@@ -69,4 +69,15 @@ pub enum NodeCommand {
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<u64>,
     },
+}
+
+/// The arguments of `flotilla ready`.
+#[derive(Debug, Clone, Args)]
+pub struct Ready {
+    #[command(flatten)]
+    pub common: Common,
+    /// Repeat the check until it succeeds, for at most this long (for example 30s, 1h). Default TIME: 10m.
+    #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true, default_missing_value = "10m")]
+    #[arg(value_parser = humantime::parse_duration)]
+    pub wait: Option<Duration>,
 }

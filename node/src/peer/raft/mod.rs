@@ -139,7 +139,7 @@ mod tests {
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
         tokio::spawn(serve(Arc::clone(&there), listener, tonic::service::Routes::default()));
-        let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2), Duration::ZERO)));
+        let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO)));
         let status = call().await;
         assert!(status.message().contains("not known") && Fence::of(&status).is_none(), "{status}");
         let copy = LocalNode::local(1, 1).member();

@@ -32,9 +32,6 @@ use crate::store::StoreHandle;
 
 /// Maximum number of forwarded requests in flight from one peer, including those whose responses are still queued.
 const REQUESTS_MAX: usize = 4096;
-/// Limit on the size of the responses queued for one peer. Above it, new requests are rejected and the results of reads
-/// in flight are replaced by a retryable error.
-const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of queued responses, including rejections. Only a peer that has stopped reading reaches it, and its
 /// connection is then closed.
 const RESPONSES_MAX: usize = 4 * REQUESTS_MAX;
@@ -166,7 +163,8 @@ impl Connection {
                 Some(first) = requests.next() => {
                     // One raftstore iteration completes many requests, so collect all that are ready.
                     let others = std::iter::from_fn(|| requests.next().now_or_never().flatten());
-                    let full = self.responses.queued().1 >= RESPONSE_BYTES_MAX;
+                    // While the queue is full, the results of reads are replaced by a retryable error.
+                    let full = self.responses.queued().1 >= self.peers.queue_bytes_max();
                     let ready = std::iter::once(first).chain(others);
                     self.enqueue(ready.map(|(id, result)| reply(id, shed_if_full(result, full))))?;
                     continue;
@@ -263,8 +261,11 @@ impl Connection {
             self.store.deliver(self.caller.store, messages);
         }
         let (unsent, unsent_bytes) = self.responses.queued();
-        let capacity =
-            if unsent_bytes < RESPONSE_BYTES_MAX { REQUESTS_MAX.saturating_sub(in_flight + unsent) } else { 0 };
+        let capacity = if unsent_bytes < self.peers.queue_bytes_max() {
+            REQUESTS_MAX.saturating_sub(in_flight + unsent)
+        } else {
+            0
+        };
         let mut admitted = Vec::with_capacity(frame.requests.len());
         for wire::ForwardedRequest { id, request } in frame.requests {
             if admitted.len() >= capacity {

@@ -25,12 +25,8 @@ use crate::lock::lock;
 
 /// Maximum number of queued requests.
 const REQUESTS_MAX: usize = 16 << 10;
-/// Maximum total size of queued requests: enough for four requests of the largest size.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of queued messages from peers.
 const MESSAGES_MAX: usize = 64 << 10;
-/// Maximum total size of queued messages: enough for the largest append and one iteration's worth of other messages.
-const MESSAGE_BYTES_MAX: usize = 96 << 20;
 /// Maximum number of queued status queries.
 const QUERIES_MAX: usize = 64;
 /// Retry delay suggested to a rejected caller. It spans several iterations.
@@ -135,6 +131,9 @@ impl Batch {
 /// The raftstore's input queue, with many producers and one consumer.
 pub(crate) struct Mailbox {
     store: StoreId,
+    /// Size limits of the two queues. An empty queue accepts an item of any size, which could otherwise never pass.
+    request_bytes_max: usize,
+    message_bytes_max: usize,
     state: Mutex<State>,
     filled: Condvar,
 }
@@ -154,8 +153,11 @@ struct State {
 pub(crate) struct Closed;
 
 impl Mailbox {
-    pub(crate) fn new(store: StoreId) -> Self {
-        Self { store, state: Mutex::default(), filled: Condvar::new() }
+    /// Creates a mailbox whose queues hold `bytes_max` together. Messages get the larger part, because they carry the
+    /// writes of all other nodes.
+    pub(crate) fn new(store: StoreId, bytes_max: usize) -> Self {
+        let (request_bytes_max, message_bytes_max) = (bytes_max / 5 * 2, bytes_max / 5 * 3);
+        Self { store, request_bytes_max, message_bytes_max, state: Mutex::default(), filled: Condvar::new() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -251,7 +253,8 @@ impl Mailbox {
         }
         for message in messages {
             let (batch, bytes) = (&mut state.batch, message_size(&message));
-            if batch.messages.len() >= MESSAGES_MAX || batch.message_bytes + bytes > MESSAGE_BYTES_MAX {
+            let fits = batch.messages.is_empty() || batch.message_bytes + bytes <= self.message_bytes_max;
+            if batch.messages.len() >= MESSAGES_MAX || !fits {
                 dropped += 1;
                 continue;
             }
@@ -270,7 +273,8 @@ impl Mailbox {
             return Err(self.stopped());
         }
         let batch = &mut state.batch;
-        if batch.requests.len() >= REQUESTS_MAX || batch.request_bytes + bytes > REQUEST_BYTES_MAX {
+        let fits = batch.requests.is_empty() || batch.request_bytes + bytes <= self.request_bytes_max;
+        if batch.requests.len() >= REQUESTS_MAX || !fits {
             return Err(RangeError::Overloaded { queue: "the store's request queue".into(), retry_after: RETRY_AFTER });
         }
         batch.request_bytes += bytes;
@@ -383,7 +387,7 @@ mod tests {
 
     #[test]
     fn internal_events_coalesce() {
-        let mailbox = Mailbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1), 160 << 20);
         mailbox.persisted(AppendSeq(4));
         mailbox.persisted(AppendSeq(3));
         mailbox.support(vec![(StoreId(2), 7)], true);
@@ -402,7 +406,7 @@ mod tests {
 
     #[test]
     fn messages_over_the_limit_are_dropped_and_counted() {
-        let mailbox = Mailbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1), 160 << 20);
         let many = vec![PeerMessage::RaftHeartbeats(Vec::new()); MESSAGES_MAX + 3];
         assert_eq!(mailbox.messages(StoreId(2), many), 3);
         let mut batch = Batch::default();
@@ -417,7 +421,7 @@ mod tests {
 
     #[test]
     fn closed_mailbox_drains_before_reporting_closed() {
-        let mailbox = Mailbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1), 160 << 20);
         mailbox.notify();
         mailbox.close();
         let mut batch = Batch::default();
@@ -429,7 +433,7 @@ mod tests {
 
     #[test]
     fn waiting_thread_is_woken() {
-        let mailbox = Mailbox::new(StoreId(1));
+        let mailbox = Mailbox::new(StoreId(1), 160 << 20);
         std::thread::scope(|scope| {
             scope.spawn(|| mailbox.notify());
             let started = Instant::now();

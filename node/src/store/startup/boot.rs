@@ -69,6 +69,15 @@ pub enum StartError {
 }
 
 impl StartError {
+    /// Returns the failed disk operation, if the cause is a disk fault.
+    pub(crate) fn disk_fault(&self) -> Option<String> {
+        match self {
+            Self::Log(error) if self.exit_code() == 4 => Some(error.to_string()),
+            Self::Engine(error) if self.exit_code() == 4 => Some(error.to_string()),
+            _ => None,
+        }
+    }
+
     /// Returns the process exit code for this error.
     #[must_use]
     pub const fn exit_code(&self) -> i32 {

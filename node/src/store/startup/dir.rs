@@ -10,6 +10,8 @@
 //! reserve  disk space that is released when the disk fills up
 //! ```
 //!
+//! A file `DISK_FAULT.<id>` keeps the node from starting (see `fault_marker`).
+//!
 //! A directory is never repaired, and unknown files are never overwritten. Each error states what was found and what
 //! the operator can do (docs/design/durability.md, "Startup").
 

@@ -18,7 +18,7 @@ use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
 /// Minimal RocksDB settings, sufficient for writing the five empty initial ranges.
-const BOOTSTRAP_OPTIONS: RocksOptions = RocksOptions { cache_bytes: 8 << 20, background_jobs: 2 };
+const BOOTSTRAP_OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 
 /// A locked directory that holds no store yet. Its UUID survives restarts, which makes joining a cluster idempotent.
 #[derive(Debug)]

@@ -285,7 +285,7 @@ mod tests {
             engine: Arc::new(MemoryEngine::new()),
             log: Arc::new(MemoryLog::default()),
             write_timer: Arc::default(),
-            mailbox: Arc::new(Mailbox::new(StoreId(1))),
+            mailbox: Arc::new(Mailbox::new(StoreId(1), 160 << 20)),
             marks: Arc::default(),
             boot: 1,
             on_failure: OnFailure::default(),

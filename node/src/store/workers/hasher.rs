@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn hash_without_a_waiter_is_abandoned() {
-        let (hashes, mailbox, (_stop, stopped)) = (Arc::default(), Arc::new(Mailbox::new(StoreId(1))), bounded(0));
+        let (hashes, mailbox, (_stop, stopped)) =
+            (Arc::default(), Arc::new(Mailbox::new(StoreId(1), 160 << 20)), bounded(0));
         let (queue, hasher) = Hasher::new(RateLimiter::new(u64::MAX), Arc::clone(&hashes), mailbox, stopped);
         let mut awaited = hashes.get(RangeId(7), CheckId(2));
         for check in [1, 2] {

@@ -1,0 +1,303 @@
+//! The memory budget of a process, and its division among the components that hold memory.
+//!
+//! Each component gets a fixed fraction of the budget and enforces its own limit, by evicting or by rejecting work.
+//! Except for the block cache, the shares stop growing at sizes beyond which they gain nothing, all of which a budget
+//! of 4 GiB reaches. The rest of the budget is *headroom*, for the memory that no limit covers:
+//!
+//! - the program, thread stacks and the allocator's free pages;
+//! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
+//! - compactions, and the few snapshots in transit;
+//! - connections, messages that are being decoded, results of reads, and the locks of open transactions.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use bytesize::ByteSize;
+use clap::Args;
+use procfs::ProcessCGroup;
+use procfs::process::Process;
+use thiserror::Error;
+
+const MIB: usize = 1 << 20;
+const NODE_BUDGET_MIN: usize = 256 * MIB;
+const GATEWAY_BUDGET_MIN: usize = 64 * MIB;
+/// RocksDB needs space for its index blocks and a working set of data blocks.
+const CACHE_MIN: usize = 8 * MIB;
+/// Explicit sizes must leave a third of the budget as headroom, or this much if that is less.
+const HEADROOM_AMPLE: usize = 512 * MIB;
+/// Queues to peers are bounded one by one, and fill up only while a peer is slow. The budget covers this many full
+/// ones: the send queue and the response queue of two peers.
+const FULL_PEER_QUEUES: usize = 4;
+
+/// The options that size the memory of a node or a gateway.
+#[derive(Debug, Clone, Args)]
+pub struct MemoryArgs {
+    /// Memory budget of the whole process, from which the sizes of all caches and queues are derived. Default: the
+    /// memory limit of the container or cgroup, or else the machine's memory.
+    #[arg(long, env = "FLOTILLA_MEMORY", value_name = "SIZE", help_heading = "Memory")]
+    pub memory: Option<ByteSize>,
+    /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error. Default: 1/16 of
+    /// --memory on a node and 1/8 on a gateway, at most 256MiB.
+    #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", help_heading = "Memory")]
+    pub request_memory: Option<ByteSize>,
+}
+
+/// The reason why the memory options cannot be satisfied.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum MemoryError {
+    /// The budget is too small to run in.
+    #[error(
+        "the memory budget of {} is too small: at least {} is needed; raise --memory or the container's memory limit",
+        size(*.budget), size(*.minimum)
+    )]
+    TooSmall {
+        /// The budget, in bytes.
+        budget: usize,
+        /// The smallest possible budget, in bytes.
+        minimum: usize,
+    },
+    /// The process would be killed before it reached its budget.
+    #[error(
+        "--memory {} exceeds the {} that the machine or the container provides; lower or omit the option",
+        size(*.budget), size(*.available)
+    )]
+    Unavailable {
+        /// The budget, in bytes.
+        budget: usize,
+        /// The memory of the machine, or the cgroup limit if that is lower, in bytes.
+        available: usize,
+    },
+    /// The explicit sizes leave too little headroom.
+    #[error(
+        "the caches and queues need {} and the rest of the process at least {}, which exceeds the memory budget of {}; \
+         lower --cache or --request-memory, or raise --memory",
+        size(*.assigned), size(*.headroom), size(*.budget)
+    )]
+    Exceeded {
+        /// The sum of all shares, in bytes.
+        assigned: usize,
+        /// The smallest allowed headroom, in bytes.
+        headroom: usize,
+        /// The budget, in bytes.
+        budget: usize,
+    },
+    /// The block cache is too small.
+    #[error("--cache {} is out of range: it must be at least {}", size(*.0), size(CACHE_MIN))]
+    Cache(usize),
+}
+
+/// A memory budget and its shares, in bytes. The shares of the store are zero on a gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MemoryBudget {
+    /// The budget of the whole process.
+    pub total: usize,
+    /// RocksDB's block cache, which also holds the index and filter blocks.
+    pub block_cache: usize,
+    /// RocksDB's memtables.
+    pub memtables: usize,
+    /// The Raft entry caches of all replicas.
+    pub entry_cache: usize,
+    /// The requests and messages that wait for the raftstore.
+    pub mailbox: usize,
+    /// The keys and values of the clients' writes in flight.
+    pub requests: usize,
+    /// One send queue or response queue to one peer.
+    pub peer_queue: usize,
+}
+
+impl MemoryArgs {
+    /// Returns the budget of a node. `cache` overrides the size of the block cache.
+    ///
+    /// # Errors
+    /// See [`MemoryError`].
+    pub fn node_budget(&self, cache: Option<ByteSize>) -> Result<MemoryBudget, MemoryError> {
+        self.node_budget_within(cache, available())
+    }
+
+    /// Returns the budget of a gateway.
+    ///
+    /// # Errors
+    /// See [`MemoryError`].
+    pub fn gateway_budget(&self) -> Result<MemoryBudget, MemoryError> {
+        self.with_overrides(MemoryBudget::for_gateway(self.total(GATEWAY_BUDGET_MIN, available())?))
+    }
+
+    fn node_budget_within(&self, cache: Option<ByteSize>, available: usize) -> Result<MemoryBudget, MemoryError> {
+        let derived = MemoryBudget::for_node(self.total(NODE_BUDGET_MIN, available)?);
+        let block_cache = cache.map_or(derived.block_cache, bytes);
+        if block_cache < CACHE_MIN {
+            return Err(MemoryError::Cache(block_cache));
+        }
+        self.with_overrides(MemoryBudget { block_cache, ..derived })
+    }
+
+    fn total(&self, minimum: usize, available: usize) -> Result<usize, MemoryError> {
+        match self.memory.map_or(available, bytes) {
+            budget if budget < minimum => Err(MemoryError::TooSmall { budget, minimum }),
+            budget if budget > available => Err(MemoryError::Unavailable { budget, available }),
+            budget => Ok(budget),
+        }
+    }
+
+    fn with_overrides(&self, derived: MemoryBudget) -> Result<MemoryBudget, MemoryError> {
+        let budget = MemoryBudget { requests: self.request_memory.map_or(derived.requests, bytes), ..derived };
+        let headroom = (budget.total / 3).min(HEADROOM_AMPLE);
+        if budget.headroom() < headroom {
+            return Err(MemoryError::Exceeded { assigned: budget.assigned(), headroom, budget: budget.total });
+        }
+        Ok(budget)
+    }
+}
+
+impl MemoryBudget {
+    /// Divides `total` bytes among the components of a node.
+    #[must_use]
+    pub fn for_node(total: usize) -> Self {
+        Self {
+            total,
+            // The fraction is small because the page cache holds the same data compressed, and because the machine may
+            // run other programs, or several nodes.
+            block_cache: total / 8,
+            memtables: (total / 8).min(384 * MIB),
+            entry_cache: (total / 16).min(256 * MIB),
+            mailbox: (total / 16).min(160 * MIB),
+            requests: (total / 16).min(256 * MIB),
+            peer_queue: (total / 8).min(256 * MIB) / FULL_PEER_QUEUES,
+        }
+    }
+
+    /// Divides `total` bytes among the components of a gateway.
+    #[must_use]
+    pub fn for_gateway(total: usize) -> Self {
+        let requests = (total / 8).min(256 * MIB);
+        Self { block_cache: 0, memtables: 0, entry_cache: 0, mailbox: 0, requests, ..Self::for_node(total) }
+    }
+
+    /// Logs the shares, and exports them as `flotilla_memory_budget_bytes`.
+    pub fn publish(&self) {
+        tracing::info!("memory budget: {self}");
+        for (component, share) in self.components() {
+            metrics::gauge!("flotilla_memory_budget_bytes", "component" => component).set(share as f64);
+        }
+    }
+
+    /// Returns the name and size of each share that is not zero, and the headroom. They add up to `total`.
+    fn components(&self) -> impl Iterator<Item = (&'static str, usize)> {
+        self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
+    }
+
+    const fn shares(&self) -> [(&'static str, usize); 6] {
+        [
+            ("block_cache", self.block_cache),
+            ("memtables", self.memtables),
+            ("entry_cache", self.entry_cache),
+            ("mailbox", self.mailbox),
+            ("requests", self.requests),
+            ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
+        ]
+    }
+
+    fn assigned(&self) -> usize {
+        self.shares().iter().fold(0, |sum, (_, share)| sum.saturating_add(*share))
+    }
+
+    fn headroom(&self) -> usize {
+        self.total.saturating_sub(self.assigned())
+    }
+}
+
+impl fmt::Display for MemoryBudget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shares: Vec<_> = self.components().map(|(name, share)| format!("{name} {}", size(share))).collect();
+        write!(f, "{} ({})", size(self.total), shares.join(", "))
+    }
+}
+
+/// Converts a size to bytes, saturating.
+pub(super) fn bytes(size: ByteSize) -> usize {
+    usize::try_from(size.as_u64()).unwrap_or(usize::MAX)
+}
+
+const fn size(bytes: usize) -> ByteSize {
+    ByteSize(bytes as u64)
+}
+
+/// Returns the machine's memory, or the lowest limit of this process's cgroups if that is lower, in bytes.
+fn available() -> usize {
+    let machine = rustix::system::sysinfo();
+    let machine = u64::from(machine.mem_unit).saturating_mul(machine.totalram);
+    let groups = Process::myself().and_then(|process| process.cgroups()).map_or_else(|_| Vec::new(), |groups| groups.0);
+    // Without a limit, the file contains "max" (cgroup v2), which does not parse, or a huge number (cgroup v1).
+    let limits = limit_files(&groups).filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
+    bytes(ByteSize(limits.fold(machine, u64::min)))
+}
+
+/// Returns the files that may hold a memory limit for a process in `groups`: the file of each cgroup and of all its
+/// ancestors (cgroups(7)). The root is included because a container may see the host's path for its cgroup while that
+/// cgroup is mounted at the root.
+fn limit_files(groups: &[ProcessCGroup]) -> impl Iterator<Item = PathBuf> {
+    let files = |group: &ProcessCGroup| {
+        let (root, file) = match &group.controllers[..] {
+            [] => ("/sys/fs/cgroup", "memory.max"),
+            [controller] if controller == "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let ancestors = Path::new(group.pathname.trim_start_matches('/')).ancestors();
+        Some(ancestors.map(|path| Path::new(root).join(path).join(file)).collect::<Vec<_>>())
+    };
+    groups.iter().filter_map(files).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use procfs::{FromBufRead, ProcessCGroups};
+
+    use super::*;
+
+    /// Returns the budget for `--memory`, `--cache` and `--request-memory` under a limit. All sizes are in MiB.
+    fn budget(limit: usize, [memory, cache, requests]: [Option<u64>; 3]) -> Result<MemoryBudget, MemoryError> {
+        let args = MemoryArgs { memory: memory.map(ByteSize::mib), request_memory: requests.map(ByteSize::mib) };
+        args.node_budget_within(cache.map(ByteSize::mib), limit * MIB)
+    }
+
+    #[test]
+    fn shares_follow_the_limit_and_add_up_to_it() {
+        let mebibytes = |limit| -> Vec<_> {
+            budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
+        };
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 16, 32, 112]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 32, 64, 224]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 256, 256, 56_032]);
+        assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 48 * MIB);
+    }
+
+    #[test]
+    fn explicit_sizes_override_shares_within_the_budget() {
+        let fits = budget(512, [None, Some(100), Some(40)]).unwrap();
+        assert_eq!((fits.block_cache, fits.requests), (100 * MIB, 40 * MIB));
+        assert!(budget(65_536, [None, Some(60_000), None]).is_ok());
+        assert!(matches!(budget(512, [None, Some(256), None]), Err(MemoryError::Exceeded { .. })));
+        assert!(matches!(budget(512, [None, None, Some(1 << 30)]), Err(MemoryError::Exceeded { .. })));
+        assert!(matches!(budget(128, [None; 3]), Err(MemoryError::TooSmall { .. })));
+        assert!(matches!(budget(512, [Some(1024), None, None]), Err(MemoryError::Unavailable { .. })));
+        assert_eq!(budget(512, [None, Some(1), None]), Err(MemoryError::Cache(MIB)));
+    }
+
+    #[test]
+    fn memory_limits_of_ancestor_cgroups_apply() {
+        let files = |text: &str| {
+            let groups = ProcessCGroups::from_buf_read(text.as_bytes()).unwrap();
+            limit_files(&groups.0).map(|file| file.display().to_string()).collect::<Vec<_>>()
+        };
+        let unified = [
+            "/sys/fs/cgroup/a.slice/b.service/memory.max",
+            "/sys/fs/cgroup/a.slice/memory.max",
+            "/sys/fs/cgroup/memory.max",
+        ];
+        assert_eq!(files("0::/a.slice/b.service\n"), unified);
+        let legacy = ["/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
+        assert_eq!(files("5:memory:/a\n4:cpu,cpuacct:/a\n"), legacy);
+        assert!(files("").is_empty());
+    }
+}

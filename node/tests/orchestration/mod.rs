@@ -1,0 +1,5 @@
+//! Tests of what an orchestrator relies on: readiness, rolling restarts, a repeatable `init`, and the disk fault marker.
+
+mod disk_fault;
+mod init;
+mod rolling_restart;

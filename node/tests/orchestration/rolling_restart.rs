@@ -1,0 +1,138 @@
+//! A rolling restart that is gated by readiness, under traffic that passes through a load balancer.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use flotilla_client::{Client, Options, Readiness, readiness};
+use flotilla_node::config::NodeConfig;
+use flotilla_types::keys;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::lifecycle::{Cluster, eventually, flotilla, traffic};
+use crate::test_node::single_node_client;
+
+/// Starts a TCP proxy. `route` receives the first byte of a connection and returns its target, or `None` to close it.
+async fn proxy<F>(tasks: &mut JoinSet<()>, route: impl Fn(u8) -> F + Clone + Send + 'static) -> String
+where
+    F: Future<Output = Option<SocketAddr>> + Send,
+{
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tasks.spawn(async move {
+        while let Ok((mut from, _)) = listener.accept().await {
+            let route = route.clone();
+            tokio::spawn(async move {
+                let mut first = [0];
+                from.peek(&mut first).await.ok()?;
+                let target = route(first[0]);
+                let mut to = TcpStream::connect(target.await?).await.ok()?;
+                from.set_nodelay(true).and(to.set_nodelay(true)).ok()?;
+                copy_bidirectional(&mut from, &mut to).await.ok()
+            });
+        }
+    });
+    address
+}
+
+async fn is_ready(address: SocketAddr) -> bool {
+    matches!(readiness(&address.to_string(), &Options::insecure()).await, Ok(Readiness::Ready))
+}
+
+async fn wait_until_ready(cluster: &Cluster, id: u64) {
+    let (code, text) = flotilla(cluster.running[&id].client_address(), "ready --wait=2m").await;
+    assert!(code == 0 && text.ends_with("is ready\n"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
+    let mut cluster = Cluster::of_three().await;
+    for id in 1..=3 {
+        wait_until_ready(&cluster, id).await;
+    }
+    // The load balancer prefers the highest id, so the client is connected to each node that is about to stop.
+    let backends: BTreeMap<_, _> = cluster.running.iter().map(|(id, node)| (*id, node.client_address())).collect();
+    let (backends, mut proxies) = (Arc::new(Mutex::new(backends)), JoinSet::new());
+    let listed = Arc::clone(&backends);
+    let balancer = proxy(&mut proxies, move |_| {
+        let backends: Vec<_> = listed.lock().unwrap().values().rev().copied().collect();
+        async move {
+            for backend in backends {
+                if is_ready(backend).await {
+                    return Some(backend);
+                }
+            }
+            None
+        }
+    });
+    let mut options = Options::insecure();
+    options.discover_nodes = false;
+    let client = Client::connect([balancer.await], options).await.unwrap().with_timeout(Duration::from_secs(60));
+    let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
+    for key in ["a", "b"] {
+        writers.spawn(traffic(client.clone(), key.to_owned(), stop.clone()));
+    }
+
+    // Node 3 misses a split, so it has no replica at all of the new range.
+    cluster.stop(3).await;
+    let admin = single_node_client(&cluster.running[&1]).await;
+    let new_range = admin.split(&keys::user(b"b")).await.unwrap().right.unwrap().range_id;
+
+    // It returns behind a proxy that passes gRPC, whose preface begins with `P`, but no Raft connection.
+    let (blocked, target) = (Arc::new(AtomicBool::new(true)), Arc::new(Mutex::new(None)));
+    let (is_blocked, current_target) = (Arc::clone(&blocked), Arc::clone(&target));
+    let filter = proxy(&mut proxies, move |first| {
+        let passes = first == b'P' || !is_blocked.load(Ordering::Relaxed);
+        std::future::ready(current_target.lock().unwrap().filter(|_| passes))
+    });
+    let config = NodeConfig { peer_advertise: Some(filter.await), ..cluster.config(3) };
+    let node = flotilla_node::run::Node::start(config, None).await.unwrap();
+    *target.lock().unwrap() = Some(node.peer_address());
+    let waits_for_replicas = async || {
+        let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
+        (reason.contains("catch up") && reason.contains(&new_range.to_string())).then_some(())
+    };
+    eventually("the node to wait for its replicas", waits_for_replicas).await;
+    let (code, text) = flotilla(node.client_address(), "ready").await;
+    assert!(code == 1 && text.contains("catch up"), "{text}");
+    assert!(!admin.can_stop(&[2]).await.unwrap().safe);
+    blocked.store(false, Ordering::Relaxed);
+    cluster.running.insert(3, node);
+    wait_until_ready(&cluster, 3).await;
+
+    for id in [2, 1] {
+        cluster.stop(id).await;
+        cluster.restart(id).await;
+        backends.lock().unwrap().insert(id, cluster.running[&id].client_address());
+        wait_until_ready(&cluster, id).await;
+    }
+    stop.cancel();
+    assert!(writers.join_all().await.iter().all(|count| *count > 0));
+
+    let third = cluster.running[&3].client_address();
+    let admin = single_node_client(&cluster.running[&1]).await;
+    admin.drain_node(3, true).await.unwrap();
+    assert!(!is_ready(third).await, "a node is not ready from the moment that its drain is acknowledged");
+    admin.recommission_nodes(&[3]).await.unwrap();
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    assert!(is_ready(third).await, "readiness does not depend on other nodes once the node has caught up");
+    cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopping_node_is_not_ready_but_serves_during_the_drain_wait() {
+    let server = crate::test_node::cluster(|config| config.drain_wait = Duration::from_secs(3600)).await;
+    let (address, client) = (server.node.client_address(), single_node_client(&server.node).await);
+    eventually("the node to be ready", async || is_ready(address).await.then_some(())).await;
+    let stopping = tokio::spawn(server.node.stop());
+    eventually("the node to be not ready", async || (!is_ready(address).await).then_some(())).await;
+    client.put("key", "value").await.unwrap();
+    assert!(!stopping.is_finished());
+    stopping.abort();
+}
