@@ -17,9 +17,10 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::error::Error;
-use crate::options::{Options, TIMEOUT_MAX};
+use crate::options::{Discovery, Options, TIMEOUT_MAX};
 use crate::request_id::RequestIdGenerator;
 use crate::transport::connector::Connector;
+use crate::transport::discovery;
 use crate::transport::grpc::{admin_client, kv_client};
 use crate::transport::pool::Pool;
 use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, execute};
@@ -58,7 +59,8 @@ impl Drop for Shared {
 impl Client {
     /// Connects to a cluster.
     ///
-    /// `addresses` are the client addresses (`host:port`) of one or more nodes. The other nodes are discovered.
+    /// `addresses` are the client addresses (`host:port`) of one or more nodes, gateways or load balancers.
+    /// [`Options::discovery`] decides whether the client also connects to other nodes.
     ///
     /// # Errors
     /// [`Error::BadEndpoint`] if an address is invalid or none is given. [`Error::Tls`] if the certificates cannot be
@@ -72,8 +74,8 @@ impl Client {
         let pool = Arc::new(Pool::new(&addresses, &options, connector)?);
         let request_ids = Arc::new(RequestIdGenerator::new());
         request_ids.observe(status(&pool, &options, options.timeout).await?.timestamp.as_ref());
-        let discovery = options.discover_nodes.then(|| {
-            let task = discover_nodes(Arc::clone(&pool), options.clone());
+        let discovery = (options.discovery != Discovery::Never).then(|| {
+            let task = discovery::run(Arc::clone(&pool), options.clone());
             tokio::spawn(task).abort_handle()
         });
         let timeout = options.timeout.min(TIMEOUT_MAX);
@@ -111,6 +113,11 @@ impl Client {
     #[must_use]
     pub const fn timeout(&self) -> Duration {
         self.timeout
+    }
+
+    /// Returns whether [`Options::discovery`] lets this client connect to the addresses that the nodes advertise.
+    pub(crate) async fn reaches_nodes_directly(&self) -> Result<bool, Error> {
+        discovery::refresh(&self.shared.pool, &self.shared.options, self.timeout).await
     }
 
     /// Returns whether this clone came from [`Client::resuming`], so that its writes may already have been applied.
@@ -282,22 +289,4 @@ async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1:
     let bytes_max = options.message_bytes_max;
     let attempt = |channel, request| async move { admin_client(channel, bytes_max).status(request).await };
     Ok(call(pool, options, policy, v1::StatusRequest {}, attempt).await?.response)
-}
-
-/// Refreshes the pool's node list periodically until the client is dropped. Errors are ignored: requests report their
-/// own.
-async fn discover_nodes(pool: Arc<Pool>, options: Options) {
-    let bytes_max = options.message_bytes_max;
-    let (timeout, attempt_timeout) = (options.discovery_interval, options.attempt_timeout);
-    let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
-    loop {
-        let response = call(&pool, &options, policy, v1::NodesRequest::default(), |channel, request| async move {
-            admin_client(channel, bytes_max).nodes(request).await
-        });
-        if let Ok(Completed { response, .. }) = response.await {
-            let addresses = response.nodes.into_iter().map(|node| node.address);
-            pool.refresh(&addresses.filter(|address| !address.is_empty()).collect::<Vec<_>>());
-        }
-        tokio::time::sleep(options.discovery_interval).await;
-    }
 }

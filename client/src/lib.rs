@@ -65,6 +65,8 @@
 //! discovers, and fails over when a node does not respond. It caches the range leaders that nodes report, and sends
 //! operations directly to the leader. Concurrent small operations share one gRPC stream per node.
 //!
+//! A client that is given gateways, a load balancer or a forwarded port uses only those; see [`Discovery`].
+//!
 //! # Security
 //!
 //! [`Options::secure`] connects with TLS and a client certificate from `flotilla cert create-client`.
@@ -98,7 +100,7 @@ pub use flotilla_proto::reason::Reason;
 pub use flotilla_proto::v1 as messages;
 pub use flotilla_security::password::{Password, PasswordError};
 pub use kv::{Batch, Swap, Value};
-pub use options::{Credentials, Options, Security};
+pub use options::{Credentials, Discovery, Options, Security};
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};

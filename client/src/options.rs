@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::ValueEnum;
 use flotilla_security::password::Password;
 use flotilla_types::Limits;
 
@@ -30,6 +31,19 @@ pub struct Credentials {
     pub user: String,
     /// The user's password.
     pub password: Password,
+}
+
+/// Whether a client connects to nodes other than those passed to [`Client::connect`](crate::Client::connect). It never
+/// learns of any from a gateway.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum Discovery {
+    /// Only if a given address is one that a node advertises, and so not a load balancer or a forwarded port.
+    #[default]
+    Auto,
+    /// Also if the given addresses are those of a load balancer.
+    Always,
+    /// Use only the given addresses.
+    Never,
 }
 
 /// Client configuration for [`Client::connect`](crate::Client::connect).
@@ -70,8 +84,8 @@ pub struct Options {
     /// `OVERLOADED` and a retry delay. Turn this off in a service with open-loop load, where waiting requests would
     /// pile up. Default: true.
     pub wait_for_capacity: bool,
-    /// Whether to discover and use nodes other than those passed to `connect`. Default: true.
-    pub discover_nodes: bool,
+    /// Whether to discover and use nodes other than those passed to `connect`. Default: [`Discovery::Auto`].
+    pub discovery: Discovery,
     /// Interval between refreshes of the node list. Default: 30 s.
     pub discovery_interval: Duration,
     /// Size limit for requests and responses, in bytes. Raise it if the cluster's size limits were raised. Default:
@@ -124,7 +138,7 @@ impl Options {
             backoff_min: Duration::from_millis(10),
             backoff_max: Duration::from_millis(500),
             wait_for_capacity: true,
-            discover_nodes: true,
+            discovery: Discovery::Auto,
             discovery_interval: Duration::from_secs(30),
             message_bytes_max: Limits::default().message_bytes(),
         }

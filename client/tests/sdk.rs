@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_client::{Batch, Client, Error, Reason, ScanOptions, Span, Swap, TxnOptions};
+use flotilla_client::{Batch, Client, Discovery, Error, Reason, ScanOptions, Span, Swap, TxnOptions};
 use flotilla_types::RequestId;
 
 use crate::fake::{CLUSTER_SECONDS, Cluster, Fault, RETRY_AFTER, options};
@@ -250,7 +250,7 @@ async fn overloaded_node_is_throttled_locally(streams: bool) {
 async fn client_fails_over_to_discovered_nodes(streams: bool) {
     let mut cluster = Cluster::start_for(3, streams).await;
     let mut with_learning = cluster.options();
-    with_learning.discover_nodes = true;
+    with_learning.discovery = Discovery::Auto;
     let client = Client::connect([cluster.addresses[0].clone()], with_learning).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     let spread = |cluster: &Cluster| cluster.world().requests.iter().any(|(node, ..)| *node == 2);
@@ -272,7 +272,7 @@ async fn client_fails_over_to_discovered_nodes(streams: bool) {
 async fn removed_nodes_are_dropped_unless_they_are_seeds() {
     let cluster = Cluster::start(3).await;
     let mut with_learning = cluster.options();
-    with_learning.discover_nodes = true;
+    with_learning.discovery = Discovery::Auto;
     with_learning.discovery_interval = Duration::from_millis(200);
     let client = Client::connect([cluster.addresses[0].clone()], with_learning).await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use flotilla_client::cli::{Command, Outcome, execute};
-use flotilla_client::{Client, Options, TxnOptions};
+use flotilla_client::{Client, Discovery, Options, TxnOptions};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::observability::http::install_metrics;
 use flotilla_node::run::{Node, Progress};
@@ -91,7 +91,7 @@ async fn start(dir: &std::path::Path, join: &[&Node], metrics: PrometheusHandle)
 /// Returns a client that talks only to `node`, which is therefore the gateway of its transactions.
 async fn client(node: &Node) -> Client {
     let mut options = Options::insecure();
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     Client::connect([node.client_address().to_string()], options).await.unwrap().with_timeout(TIMEOUT)
 }
 

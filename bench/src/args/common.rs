@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use flotilla_client::Discovery;
 use flotilla_client::cli::SecurityArgs;
 use serde::{Serialize, Serializer};
 
@@ -83,13 +84,17 @@ impl RunArgs {
 /// How to connect to the cluster and where to read its metrics.
 #[derive(Debug, Clone, Default, Args, Serialize)]
 pub(crate) struct ClusterArgs {
-    /// Client addresses of the nodes, as comma-separated host:port pairs.
+    /// Client addresses of the nodes or gateways, as comma-separated host:port pairs.
     #[arg(long, env = "FLOTILLA_HOST", value_delimiter = ',', default_value = "127.0.0.1:26257")]
     #[serde(skip)]
     pub(crate) host: Vec<String>,
     #[command(flatten)]
     #[serde(skip)]
     pub(crate) security: SecurityArgs,
+    /// Whether to connect to nodes other than those in --host.
+    #[arg(long, env = "FLOTILLA_DISCOVERY", value_enum, default_value_t, value_name = "WHEN")]
+    #[serde(skip)]
+    pub(crate) discovery: Discovery,
     /// HTTP addresses of all nodes, comma-separated. CPU time, fsync counts and write-path timings are read from their
     /// /metrics endpoints.
     #[arg(long, value_delimiter = ',')]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use flotilla_client::Discovery;
 use flotilla_client::cli::SecurityArgs;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
@@ -121,6 +122,7 @@ impl Servers {
     pub(crate) fn args(&self) -> ClusterArgs {
         let running = || self.nodes.iter().filter(|node| node.child.is_some());
         ClusterArgs {
+            discovery: Discovery::Auto,
             host: running().map(|node| node.ports.client.clone()).collect(),
             http: running().map(|node| node.ports.http.clone()).collect(),
             server_pids: running().filter_map(|node| node.child.as_ref()?.id()).collect(),

@@ -1,7 +1,7 @@
 //! The Flotilla target, which uses the Rust SDK.
 
 use bytes::Bytes;
-use flotilla_client::{Batch, Client, Options, ScanOptions, Span};
+use flotilla_client::{Batch, Client, Discovery, Options, ScanOptions, Span};
 
 use super::api::Target;
 use crate::args::ClusterArgs;
@@ -16,7 +16,7 @@ impl Target for Client {
 
     async fn open_one(address: &str, args: &ClusterArgs) -> Result<Self, TargetError> {
         let mut options = options(args)?;
-        options.discover_nodes = false;
+        options.discovery = Discovery::Never;
         Ok(Self::connect([address], options).await?)
     }
 
@@ -44,6 +44,7 @@ impl Target for Client {
 fn options(args: &ClusterArgs) -> Result<Options, TargetError> {
     let mut options = args.security.options()?;
     options.timeout = args.timeout;
+    options.discovery = args.discovery;
     options.streams = !args.unary;
     options.wait_for_capacity = !args.no_wait;
     options.attempt_timeout = options.attempt_timeout.min(args.timeout);

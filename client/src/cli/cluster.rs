@@ -19,15 +19,21 @@ pub(crate) async fn status(client: &Client, output: &mut Output<'_>) -> Result<O
         "cluster_id": id,
         "version": status.version,
         "node_id": status.node_id,
+        "gateway_address": status.gateway_address,
         "nodes": status.nodes,
         "nodes_live": status.nodes_live,
         "replicas": status.replicas,
         "leaders": status.leaders,
         "timestamp": status.timestamp.map(|t| crate::client::timestamp(Some(&t)).to_string()),
     });
-    output.result(&result, || match &id {
-        None => format!("version {}, not initialized: run `flotilla init`", status.version),
-        Some(id) => format!(
+    output.result(&result, || match (&id, &status.gateway_address) {
+        (None, None) => format!("version {}, not initialized: run `flotilla init`", status.version),
+        (None, Some(_)) => format!("version {}, a gateway that has not found a cluster yet", status.version),
+        (Some(id), Some(address)) => format!(
+            "cluster   {id}\nnodes     {} of {} live\ngateway   {address} (not a node), version {}",
+            status.nodes_live, status.nodes, status.version
+        ),
+        (Some(id), None) => format!(
             "cluster   {id}\nnodes     {} of {} live\n\
              gateway   node {}, version {}\nreplicas  {} on this node, {}",
             status.nodes_live,

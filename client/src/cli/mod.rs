@@ -29,7 +29,7 @@ pub use args::{Cert, Command, Common, SecurityArgs};
 pub use failure::{Failure, Outcome};
 pub use placement::whatif::{PlannedLayout, Planner};
 
-use crate::{Client, Options};
+use crate::{Client, Discovery, Options};
 use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, User, UserCommand};
 use output::{Output, print_stderr};
 
@@ -90,19 +90,21 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
     );
     let new_password_file = common.security.password_file.take_if(|_| sets_password);
     // Node discovery pays off only for commands that send many requests. A decommission needs it, because it may remove
-    // the node that --host names.
-    let discover_nodes = matches!(
+    // the node that --host names, and `txn` because it queries every node.
+    let needs_discovery = matches!(
         &command,
         Command::Kv(Kv { command: KvCommand::Import(_) | KvCommand::Export(_), .. })
             | Command::Node(Node { command: NodeCommand::Decommission { .. }, .. })
+            | Command::Txn(_)
     );
+    let discovery = if needs_discovery { common.discovery } else { Discovery::Never };
     let timeout = CONNECT_TIMEOUT.min(common.timeout);
     // `ready` needs no credentials, so it must not prompt for a password.
     let defaults = match &command {
         Command::Ready(_) => Options::new(common.security.security()?),
         _ => common.security.options()?,
     };
-    let options = Options { timeout, discover_nodes, ..defaults };
+    let options = Options { timeout, discovery, ..defaults };
     let connect = || async {
         Client::connect(&common.host, options.clone()).await.map(|client| client.with_timeout(common.timeout))
     };

@@ -1,7 +1,8 @@
 //! `flotilla txn`: lists open transactions.
 //!
 //! Each node knows only the transactions that it coordinates and the lock waits in the ranges that it leads. The
-//! command queries all nodes and joins their responses.
+//! command queries all nodes and joins their responses. If it was given gateways or a load balancer, it queries only
+//! those.
 
 use flotilla_proto::v1;
 use flotilla_types::{Key, TxnId};
@@ -11,17 +12,24 @@ use tokio::task::JoinSet;
 use super::args::TxnCommand;
 use super::cluster::cell;
 use super::failure::{Failure, Outcome};
-use super::output::Output;
+use super::output::{Output, print_stderr};
 use crate::{Client, Error};
 
 pub(crate) async fn run(client: &Client, command: &TxnCommand, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let TxnCommand::Ls { node, limit } = command;
-    let NodeResponses { responses, unresponsive } = query_all_nodes(client, *limit).await?;
+    let NodeResponses { responses, unresponsive } = if client.reaches_nodes_directly().await? {
+        query_all_nodes(client, *limit).await?
+    } else {
+        print_stderr("note: listing only what the --host addresses know; for all nodes, give the address of a node");
+        query_seeds(client, *limit).await?
+    };
     if let Some(node) = node
         && responses.iter().all(|response| response.node_id != *node)
         && unresponsive.iter().all(|(unresponsive, _)| unresponsive != node)
     {
-        return Err(Failure::Usage(format!("node {node} is not in the cluster; see `flotilla node ls`")));
+        return Err(Failure::Usage(format!(
+            "node {node} is not in the cluster, or was not queried; see `flotilla node ls`"
+        )));
     }
     let waits: Vec<&v1::LockWait> = responses.iter().flat_map(|response| &response.waits).collect();
     let mut open: Vec<(u64, &v1::OpenTransaction)> = responses
@@ -57,6 +65,14 @@ struct NodeResponses {
     responses: Vec<v1::TransactionsResponse>,
     /// Pairs of a node id and an error message.
     unresponsive: Vec<(u64, String)>,
+}
+
+async fn query_seeds(client: &Client, limit: u64) -> Result<NodeResponses, Error> {
+    let mut responses = Vec::new();
+    for address in client.shared.pool.seeds() {
+        responses.push(client.transactions(&address, limit).await?);
+    }
+    Ok(NodeResponses { responses, unresponsive: Vec::new() })
 }
 
 async fn query_all_nodes(client: &Client, limit: u64) -> Result<NodeResponses, Error> {

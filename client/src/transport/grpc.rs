@@ -26,7 +26,7 @@ pub(super) fn lazy_channel(endpoint: Endpoint, connector: &Connector) -> Channel
         .http2_keep_alive_interval(KEEPALIVE)
         .keep_alive_timeout(KEEPALIVE)
         .keep_alive_while_idle(true)
-        .connect_with_connector_lazy(connector.for_new_channel())
+        .connect_with_connector_lazy(connector.clone())
 }
 
 /// Returns a stub of the Kv service that accepts messages of up to `bytes_max` bytes in both directions.

@@ -8,11 +8,14 @@
 //!    └─────► failure             classifies an error: was the request applied, and should it be retried?
 //! ```
 //!
+//! `discovery` adds the other nodes to the pool, unless the client was given a gateway or a load balancer.
+//!
 //! The layer reports a write as not applied only if every attempt was either not sent or rejected by a node. Any
 //! other failure is ambiguous.
 
 pub mod connection;
 pub(crate) mod connector;
+pub(crate) mod discovery;
 pub(crate) mod failure;
 pub(crate) mod grpc;
 mod leaders;

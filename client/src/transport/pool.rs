@@ -8,6 +8,9 @@
 //! consecutive failure. Then a single request probes it, and a response closes the breaker. Exclusion is only a
 //! preference: a retry goes to an excluded node that the request has not tried yet before it returns to one that it has
 //! tried (see [`Pool::pick`]).
+//!
+//! A "node" here is any address, which may be that of a gateway or a load balancer. A load balancer chooses its target
+//! when a connection opens, so a failure also replaces the connections (see [`Node::reconnect`]).
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -28,7 +31,7 @@ use super::login::{Login, TokenId};
 use super::stream::SharedStream;
 use super::window::Window;
 use crate::error::Error;
-use crate::options::Options;
+use crate::options::{Discovery, Options};
 
 /// Exclusion period after a node's first failure. It is short so that a restarted node is soon used again.
 const EXCLUSION_MIN: Duration = Duration::from_millis(100);
@@ -47,7 +50,11 @@ pub(crate) struct Node {
     /// implement `Kv.Stream`. A node failure restores the initial value, because the node may restart with a newer
     /// version.
     has_streams: AtomicBool,
-    channels: Vec<Channel>,
+    endpoint: Endpoint,
+    /// One for each channel. They outlive the channels, because they remember why a connection was rejected.
+    connectors: Vec<Connector>,
+    /// The channels, and when they were created.
+    channels: RwLock<(Vec<Channel>, Instant)>,
     /// Round-robin position in `channels`.
     cursor: AtomicUsize,
     /// Number of consecutive failures. 0 means that the circuit breaker is closed.
@@ -66,13 +73,16 @@ impl Node {
             return Err(invalid());
         }
         let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|_| invalid())?;
-        let channel = |_| lazy_channel(endpoint.clone(), connector);
-        let channels = (0..options.connections_per_node.max(1)).map(channel).collect();
+        let connectors: Vec<_> =
+            (0..options.connections_per_node.max(1)).map(|_| connector.for_new_channel()).collect();
+        let channels = RwLock::new(new_channels(&endpoint, &connectors));
         Ok(Self {
             address: bare.to_owned(),
             stream: SharedStream::default(),
             window: Window::new(options),
             has_streams: AtomicBool::new(options.streams),
+            endpoint,
+            connectors,
             channels,
             cursor: AtomicUsize::new(0),
             failures: AtomicU32::new(0),
@@ -83,7 +93,24 @@ impl Node {
     /// Returns one of the node's channels, round-robin.
     pub(crate) fn channel(&self) -> Channel {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
-        self.channels[cursor % self.channels.len()].clone()
+        let (channels, _) = &*self.channels.read().unwrap_or_else(PoisonError::into_inner);
+        channels[cursor % channels.len()].clone()
+    }
+
+    /// Makes later requests open new connections, after the failure of an attempt that began at `began`. Requests in
+    /// flight finish on the old ones.
+    ///
+    /// Does nothing if the connections were replaced since `began`, so that the many requests that fail together cause
+    /// only one replacement.
+    pub(crate) fn reconnect(&self, began: Instant) {
+        let mut channels = self.channels.write().unwrap_or_else(PoisonError::into_inner);
+        if channels.1 > began {
+            return;
+        }
+        *channels = new_channels(&self.endpoint, &self.connectors);
+        // Opening a stream takes the two locks in the opposite order.
+        drop(channels);
+        self.stream.retire();
     }
 
     /// Returns whether operations may use the shared stream.
@@ -123,6 +150,10 @@ impl Node {
     }
 }
 
+fn new_channels(endpoint: &Endpoint, connectors: &[Connector]) -> (Vec<Channel>, Instant) {
+    (connectors.iter().map(|connector| lazy_channel(endpoint.clone(), connector)).collect(), Instant::now())
+}
+
 /// The nodes known to one client.
 pub(crate) struct Pool {
     options: Options,
@@ -132,6 +163,8 @@ pub(crate) struct Pool {
     nodes: RwLock<Vec<Arc<Node>>>,
     /// The number of seed nodes, which the application passed to `connect`. They are never removed.
     seed_count: usize,
+    /// Whether nodes other than the seeds may be added. Once set, it stays set: the seeds may leave the cluster.
+    discovers: AtomicBool,
     /// Round-robin position in `nodes`.
     cursor: AtomicUsize,
     leaders: LeaderCache<Arc<Node>>,
@@ -155,12 +188,23 @@ impl Pool {
         // Start at a random node, so that clients that start together spread out.
         let cursor = AtomicUsize::new(rand::random_range(0..nodes.len()));
         let (options, leaders, seed_count) = (options.clone(), LeaderCache::default(), nodes.len());
-        let nodes = RwLock::new(nodes);
+        let (nodes, discovers) = (RwLock::new(nodes), AtomicBool::new(options.discovery == Discovery::Always));
         if options.credentials.is_some() {
             options.check_encrypted()?;
         }
         let login = options.credentials.clone().map(Login::new);
-        Ok(Self { login, options, connector, began: Instant::now(), nodes, seed_count, cursor, leaders, first })
+        Ok(Self {
+            login,
+            options,
+            connector,
+            began: Instant::now(),
+            nodes,
+            seed_count,
+            discovers,
+            cursor,
+            leaders,
+            first,
+        })
     }
 
     /// Returns the client's password and token, if it has a password.
@@ -199,6 +243,16 @@ impl Pool {
         self.read().len()
     }
 
+    /// Returns the addresses of the seed nodes.
+    pub(crate) fn seeds(&self) -> Vec<String> {
+        self.read()[..self.seed_count].iter().map(|node| node.address.clone()).collect()
+    }
+
+    /// Returns whether nodes other than the seeds may be added.
+    pub(crate) fn discovers(&self) -> bool {
+        self.discovers.load(Ordering::Relaxed)
+    }
+
     /// Adds a discovered node. An invalid address is ignored, since the seed nodes still work.
     pub(crate) fn add(&self, address: &str) {
         if self.read().iter().any(|node| node.address == address) {
@@ -213,8 +267,9 @@ impl Pool {
     }
 
     /// Replaces the discovered nodes with `addresses`, the cluster's full node list. This drops nodes that were removed
-    /// or have changed their address.
+    /// or have changed their address. From now on, leader hints may add nodes too.
     pub(crate) fn refresh(&self, addresses: &[String]) {
+        self.discovers.store(true, Ordering::Relaxed);
         addresses.iter().for_each(|address| self.add(address));
         let mut nodes = self.nodes.write().unwrap_or_else(PoisonError::into_inner);
         let discovered = nodes.split_off(self.seed_count);
@@ -227,10 +282,10 @@ impl Pool {
         }
     }
 
-    /// Caches the range leaders that a node reported. If discovery is off, leaders outside the pool are ignored.
+    /// Caches the range leaders that a node reported. Without discovery, leaders outside the pool are ignored.
     pub(crate) fn record_leaders(&self, leaders: impl IntoIterator<Item = v1::RangeLeader>) {
         for v1::RangeLeader { start, end, address } in leaders {
-            if self.options.discover_nodes {
+            if self.discovers() {
                 self.add(&address);
             }
             let node = self.read().iter().find(|node| node.address == address).cloned();

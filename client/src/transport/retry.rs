@@ -200,6 +200,7 @@ where
             Next::GiveUp => return Err(final_error(policy.safety, maybe_applied, failure.error)),
             Next::OtherNode => {
                 pool.mark_failed(&node);
+                node.reconnect(began);
                 if matches!(failure.error, Error::Tls { .. }) && !incompatible.iter().any(|n| Arc::ptr_eq(n, &node)) {
                     incompatible.push(Arc::clone(&node));
                 }
@@ -214,6 +215,10 @@ where
             Next::Later(after) => backoff.pause(after),
             Next::Elsewhere(after) => {
                 pool.evict_leader(key, &node);
+                // Behind a load balancer, only a new connection can lead elsewhere.
+                if pool.len() == 1 && failure.error.reason() == Some(Reason::RangeUnavailable) {
+                    node.reconnect(began);
+                }
                 tried.push(node);
                 backoff.pause(after)
             }

@@ -50,12 +50,13 @@ pub(crate) struct SharedStream(Mutex<Option<OpenStream>>);
 
 struct OpenStream {
     shared: Arc<Shared>,
-    reader: AbortHandle,
+    /// `None` once the stream is retired. Its reader then ends together with the stream.
+    reader: Option<AbortHandle>,
 }
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.reader.abort();
+        self.reader.iter().for_each(AbortHandle::abort);
     }
 }
 
@@ -79,10 +80,22 @@ impl SharedStream {
             let reader = Reader { shared: Arc::clone(&shared), end };
             let (kv, request, on_leaders) = connect();
             let reading = read(reader, kv, request, on_leaders);
-            OpenStream { shared, reader: tokio::spawn(reading).abort_handle() }
+            OpenStream { shared, reader: Some(tokio::spawn(reading).abort_handle()) }
         });
         opened.insert(usable).shared.push(operation, timeout, caller);
         result
+    }
+
+    /// Makes the next operation open a new stream. The current one ends after the results of its operations, or with
+    /// its connection, which keepalive pings close if the node hangs.
+    pub(crate) fn retire(&self) {
+        let Some(mut opened) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
+        opened.reader = None;
+        let mut state = opened.shared.state();
+        state.retired = true;
+        if let Some(waker) = state.waker.take() {
+            waker.wake();
+        }
     }
 }
 
@@ -100,6 +113,8 @@ struct State {
     waker: Option<Waker>,
     /// Whether the stream has ended, so that it accepts no more operations.
     ended: bool,
+    /// Whether the request stream should end once the queue is empty.
+    retired: bool,
 }
 
 impl State {
@@ -197,7 +212,7 @@ impl Stream for RequestStream {
         let shared = Arc::clone(&self.shared);
         let mut state = shared.state();
         // hyper polls the request stream from a task of its own, which holds the connection open until the stream ends.
-        if state.ended {
+        if state.ended || (state.retired && state.queue.is_empty()) {
             return Poll::Ready(None);
         }
         if state.queue.is_empty() {
@@ -212,7 +227,8 @@ impl Stream for RequestStream {
         }
         let operations = state.take_batch();
         if operations.is_empty() {
-            state.waker = Some(context.waker().clone());
+            // All callers have given up. Poll again, which ends the stream or waits for operations.
+            context.waker().wake_by_ref();
             return Poll::Pending;
         }
         Poll::Ready(Some(v1::StreamRequest { operations }))

@@ -204,6 +204,7 @@ impl Session {
     fn stream_failed(&mut self, failure: Failure) -> Error {
         if !failure.node_healthy {
             self.client.shared.pool.mark_failed(&self.node);
+            self.node.reconnect(self.began);
         }
         self.retryable = failure.next != Next::GiveUp;
         self.terminate(failure.error)

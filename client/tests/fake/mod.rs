@@ -16,7 +16,7 @@ use bytes::Bytes;
 use flotilla_client::messages as v1;
 use flotilla_client::messages::admin_server::AdminServer;
 use flotilla_client::messages::kv_server::KvServer;
-use flotilla_client::{Client, Options, Reason};
+use flotilla_client::{Client, Discovery, Options, Reason};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -208,7 +208,7 @@ pub fn options() -> Options {
     let mut options = Options::insecure();
     options.timeout = Duration::from_secs(30);
     options.attempt_timeout = Duration::from_secs(3);
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     options
 }
 

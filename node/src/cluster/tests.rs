@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Client, Options};
+use flotilla_client::{Client, Discovery, Options};
 use flotilla_proto::v1::{Range, ReplicaDescriptor, ReplicaKind};
 use flotilla_types::KeySpan;
 use futures::future::join_all;
@@ -26,7 +26,7 @@ async fn wait_for_live_nodes(node: &Node, count: usize) {
     tokio::time::timeout(TIMEOUT, member).await.unwrap().unwrap();
     // Query only this node, because the others may reach more peers.
     let mut options = Options::insecure();
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     let client = Client::connect([node.client_address().to_string()], options).await.unwrap();
     let start = Instant::now();
     loop {

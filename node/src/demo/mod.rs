@@ -18,7 +18,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use flotilla_client::{Client, Error as ClientError, Options, messages};
+use flotilla_client::{Client, Discovery, Error as ClientError, Options, messages};
 use thiserror::Error;
 
 use children::{ChildError, Children};
@@ -250,7 +250,7 @@ where
 /// Returns a client that talks only to the node at `address`.
 async fn single_node_client(address: &str) -> Result<Client, DemoError> {
     let mut options = Options::insecure();
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     Client::connect([address.to_owned()], options).await.map_err(failed("connect to a node"))
 }
 

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use flotilla_client::{Client, Options, Readiness, readiness};
+use flotilla_client::{Client, Discovery, Options, Readiness, readiness};
 use flotilla_node::config::NodeConfig;
 use flotilla_types::keys;
 use tokio::io::copy_bidirectional;
@@ -71,7 +71,7 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
         }
     });
     let mut options = Options::insecure();
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     let client = Client::connect([balancer.await], options).await.unwrap().with_timeout(Duration::from_secs(60));
     let (stop, mut writers) = (CancellationToken::new(), JoinSet::new());
     for key in ["a", "b"] {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_client::{Client, Options};
+use flotilla_client::{Client, Discovery, Options};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, Progress};
 use flotilla_proto::reason::{DOMAIN, Reason};
@@ -78,7 +78,7 @@ pub async fn wait_for_membership(node: &Node) {
 /// Returns an SDK client that talks only to `node`.
 pub async fn single_node_client(node: &Node) -> Client {
     let mut options = Options::insecure();
-    options.discover_nodes = false;
+    options.discovery = Discovery::Never;
     Client::connect([node.client_address().to_string()], options).await.unwrap()
 }
 

@@ -15,6 +15,8 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use flotilla_types::{RequestId, Timestamp};
 
+use crate::Discovery;
+
 pub(super) use self::node::*;
 pub(super) use self::placement::*;
 pub use self::security::*;
@@ -69,9 +71,12 @@ pub enum Command {
 /// Connection and output options. They may appear at any position after the command name.
 #[derive(Debug, Clone, Args)]
 pub struct Common {
-    /// Client addresses of one or more nodes, as comma-separated host:port pairs.
+    /// Client addresses of one or more nodes or gateways, as comma-separated host:port pairs.
     #[arg(long, env = "FLOTILLA_HOST", global = true, value_delimiter = ',', default_value = "127.0.0.1:26257")]
     pub host: Vec<String>,
+    /// Whether to connect to nodes other than those in --host. Only some commands need to.
+    #[arg(long, env = "FLOTILLA_DISCOVERY", global = true, value_enum, default_value_t, value_name = "WHEN")]
+    pub discovery: Discovery,
     /// Print JSON, one document per line, instead of text.
     #[arg(long, global = true)]
     pub json: bool,
@@ -321,7 +326,7 @@ pub enum TxnCommand {
     /// List open transactions, oldest first, with the locks that they wait for. Exits with status 1 if the list is
     /// incomplete.
     Ls {
-        /// List only transactions whose gateway is the node with this id. Default: all nodes.
+        /// List only transactions that the node with this id coordinates; 0 for gateways. Default: all nodes.
         #[arg(long)]
         node: Option<u64>,
         /// Maximum number of transactions per node; 0 for the node's default limit.
