@@ -20,13 +20,13 @@ use rocksdb::{
     DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, Options, ReadOptions, ReadTier,
     SliceTransform, Snapshot, SstFileWriter, WriteBatch as RocksBatch, WriteBufferManager, WriteOptions,
 };
-use rustix::process::{Resource, getrlimit};
 use self_cell::self_cell;
 
 use crate::engine::{Change, Cursor, Engine, EngineError, EngineMemory, Reader, SstBuilder, WriteBatch};
 use crate::gc::{Collector, GcThresholds, SnapshotGuard};
 use crate::keys;
 use crate::keys::PhysicalSpan;
+use crate::open_files;
 
 pub use point_reader::PointReader;
 use point_reader::Stopwatch;
@@ -50,8 +50,6 @@ const L0_COMPACTION_FILES: u16 = 12;
 const L0_COMPACTION_FILES_LOW_LOAD: u16 = 4;
 /// The name of the RocksDB option that sets the L0 compaction trigger.
 const L0_TRIGGER_OPTION: &str = "level0_file_num_compaction_trigger";
-/// File descriptor limit from which RocksDB keeps all SSTs open. This many 64 MiB files hold 4 TiB.
-const AMPLE_OPEN_FILES: u64 = 65_536;
 /// Upper bound on RocksDB's encoding overhead in bytes, per change and once per write batch.
 const CHANGE_OVERHEAD_BYTES: usize = 12;
 
@@ -204,7 +202,7 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // Most data is in the bottommost level, and in a small store L0 compacts directly into it. Zstandard saves a little
     // space there but needs several times the CPU: a fifth of a node's CPU time under heavy writes.
     options.set_bottommost_compression_type(lz4);
-    options.set_max_open_files(open_files());
+    options.set_max_open_files(open_files::table_cache_files(open_files::limit()));
     options.set_paranoid_checks(true);
     options.set_write_dbid_to_manifest(true);
     options.set_periodic_compaction_seconds(7 * 24 * 3600);
@@ -215,15 +213,6 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     // Each subcompaction has its own compaction filter, and their boundary could fall between two versions of a key.
     options.set_max_subcompactions(1);
     Ok(options)
-}
-
-/// Returns RocksDB's `max_open_files`: unlimited (-1) if the process's file descriptor limit is high, otherwise half of
-/// that limit. Connections and the Raft log need the other half.
-fn open_files() -> i32 {
-    match getrlimit(Resource::Nofile).current {
-        Some(allowed) if allowed < AMPLE_OPEN_FILES => i32::try_from(allowed / 2).unwrap_or(-1),
-        _ => -1,
-    }
 }
 
 /// Creates the GC filter for each compaction. Flushes are not filtered.

@@ -8,8 +8,8 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use flotilla_storage::engine::EngineError;
-use flotilla_storage::exit;
 use flotilla_storage::log::LogFatal;
+use flotilla_storage::{exit, open_files};
 use thiserror::Error;
 
 use super::fault_marker::{FaultMarkers, WRITE_TIMEOUT};
@@ -29,6 +29,9 @@ pub enum Failure {
     /// The disk is full. Exit code 5.
     #[error("the disk is full; free some space and restart the node (no acknowledged write was lost)")]
     DiskFull,
+    /// The process or the system has no file descriptor left. The disk is not at fault. Exit code 1.
+    #[error("{0}; the disk is not at fault: raise the limit on open files (`ulimit -n`, fs.file-max) and restart")]
+    OpenFiles(String),
     /// The clock disagreed with a majority of peers for too long. Exit code 6.
     #[error("the clock has disagreed with a majority of peers for ten minutes ({0}); correct it and restart the node")]
     Clock(String),
@@ -58,7 +61,7 @@ impl Failure {
     pub const fn exit_code(&self) -> i32 {
         match self {
             Self::Log(_) | Self::Engine(_) => 4,
-            Self::Panic { .. } => 1,
+            Self::Panic { .. } | Self::OpenFiles(_) => 1,
             Self::DiskFull => 5,
             Self::Clock(_) => 6,
         }
@@ -69,6 +72,7 @@ impl From<EngineError> for Failure {
     fn from(error: EngineError) -> Self {
         match error {
             EngineError::DiskFull => Self::DiskFull,
+            error if open_files::is_exhausted(&error.to_string()) => Self::OpenFiles(error.to_string()),
             error => Self::Engine(error),
         }
     }
@@ -78,6 +82,7 @@ impl From<LogFatal> for Failure {
     fn from(error: LogFatal) -> Self {
         match error {
             LogFatal::DiskFull => Self::DiskFull,
+            error if open_files::is_exhausted(&error.to_string()) => Self::OpenFiles(error.to_string()),
             error => Self::Log(error),
         }
     }
@@ -139,5 +144,21 @@ fn exit_process(failure: &Failure, markers: Option<&FaultMarkers>) {
 impl fmt::Debug for OnFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OnFailure")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rustix::io::Errno;
+
+    use super::*;
+
+    #[test]
+    fn lack_of_descriptors_is_not_a_disk_fault() {
+        for (errno, exit_code) in [(Errno::MFILE, 1), (Errno::NFILE, 1), (Errno::IO, 4)] {
+            let cause = std::io::Error::from(errno).to_string();
+            assert_eq!(Failure::from(LogFatal::Io(cause.clone())).exit_code(), exit_code);
+            assert_eq!(Failure::from(EngineError::Io { action: "flush", cause }).exit_code(), exit_code);
+        }
     }
 }

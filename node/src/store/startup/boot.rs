@@ -8,6 +8,7 @@ use flotilla_range::liveness::RestoreError;
 use flotilla_range::raftstore::boot::BootError;
 use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::log::{LogBatch, LogFatal, LogOp, LogSeq, LogStore, MetaKey};
+use flotilla_storage::open_files;
 use flotilla_storage::raft_log::{EngineLog, Tail};
 use flotilla_storage::reserve::Reserve;
 use flotilla_storage::rocks::{PointReader, RocksEngine};
@@ -58,7 +59,7 @@ pub enum StartError {
     /// A store-local record, such as the boot count, is corrupt.
     #[error("{0}; start the node with an empty directory to join again")]
     Record(#[from] RecordError),
-    /// A thread could not be spawned, or the free disk space could not be read.
+    /// A thread could not be spawned, the free disk space could not be read, or no file descriptor was left.
     #[error("{action}: {source}")]
     System {
         /// The operation that failed.
@@ -91,6 +92,15 @@ impl StartError {
     }
 }
 
+/// Wraps an error of the Raft log or the engine as `disk_fault`, unless its cause is a lack of file descriptors.
+fn or_open_files<E: ToString>(error: E, disk_fault: fn(E) -> StartError) -> StartError {
+    let message = error.to_string();
+    if !open_files::is_exhausted(&message) {
+        return disk_fault(error);
+    }
+    StartError::System { action: "raise the limit on open files", source: std::io::Error::other(message) }
+}
+
 /// The opened and validated engines of a store.
 pub(crate) struct Booted {
     pub(crate) engine: Arc<dyn Engine>,
@@ -111,8 +121,9 @@ pub(crate) fn open(dir: &StoreDir, config: &StoreConfig) -> Result<Booted, Start
     if disk.before_boot().map_err(system)? == DiskState::Full {
         return Err(full());
     }
-    let log_error = |error| if error == LogFatal::DiskFull { full() } else { StartError::Log(error) };
-    let engine_error = |error| if error == EngineError::DiskFull { full() } else { StartError::Engine(error) };
+    let log_error = |error| if error == LogFatal::DiskFull { full() } else { or_open_files(error, StartError::Log) };
+    let engine_error =
+        |error| if error == EngineError::DiskFull { full() } else { or_open_files(error, StartError::Engine) };
     let identity = dir.identity();
     let (log, tail) = EngineLog::open(&dir.path().join("log"), identity.uuid).map_err(log_error)?;
     if let Tail::Lost { found, synced } = tail {
