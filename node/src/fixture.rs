@@ -7,6 +7,14 @@ use flotilla_types::{
     Generation, KeySpan, RangeDescriptor, RangeId, ReplicaDescriptor, ReplicaId, ReplicaKind, StoreId,
 };
 
+use crate::listener::{ConnectionLimits, FileBudget, Listener, Port, Sockets};
+
+/// Returns a plaintext listener on an ephemeral loopback port.
+pub(crate) async fn local_listener(port: Port) -> Listener {
+    let sockets = Sockets::open(None, ConnectionLimits::default(), FileBudget::for_node(1024).unwrap()).await.unwrap();
+    sockets.bind(port, "127.0.0.1:0").await.unwrap()
+}
+
 /// Returns the descriptor of range 7, which spans all keys and has a voter on each of the stores `1..=stores`.
 pub(crate) fn range_on(stores: u64) -> RangeDescriptor {
     let replica = |n| ReplicaDescriptor { replica: ReplicaId(n), store: StoreId(n), kind: ReplicaKind::Voter };

@@ -11,6 +11,7 @@
 //!
 //! # Main types
 //! - [`run::Node`] starts and stops a node, given a [`config::NodeConfig`]. Start reading there.
+//! - [`listener`] accepts the connections of all ports, and applies TLS and the connection limits.
 //! - [`rpc`] has the public gRPC services and admission control.
 //! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
 //! - [`peer::Peers`] holds the connections to other nodes.
@@ -32,6 +33,7 @@ pub mod config;
 pub mod demo;
 #[cfg(test)]
 mod fixture;
+pub mod listener;
 mod lock;
 pub mod microbench;
 pub mod observability;

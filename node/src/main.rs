@@ -9,7 +9,7 @@
 //! |---|---|
 //! | 0 | clean shutdown |
 //! | 1 | any failure not listed below |
-//! | 2 | invalid command line |
+//! | 2 | invalid command line or certificates, or a limit on open files that is too low |
 //! | 3 | the store directory cannot be used |
 //! | 4 | a disk operation failed, now or in an earlier run whose fault has not been cleared |
 //! | 5 | the disk is full |

@@ -10,6 +10,7 @@ mod binary;
 mod bulk_load;
 mod cluster;
 mod lifecycle;
+mod listener;
 mod logging;
 mod orchestration;
 mod placement;

@@ -21,9 +21,10 @@ fn assert_fails(output: &Output, status: i32, expected: &str) {
 }
 
 #[test]
-fn start_requires_insecure_flag() {
+fn start_requires_certificates_or_insecure_flag() {
     let dir = tempfile::tempdir().unwrap();
     assert_fails(&start(dir.path(), &[]), 2, "--insecure");
+    assert_fails(&start(dir.path(), &["--certs-dir", "/nowhere"]), 2, "flotilla cert create-node");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no files were created");
 }
 

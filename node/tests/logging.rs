@@ -55,11 +55,13 @@ impl Process {
         eventually(start, || async { self.lines().into_iter().find(|line| message(line).starts_with(start)) }).await
     }
 
-    /// Returns the sorted messages of all warnings and errors, each up to its first semicolon.
+    /// Returns the sorted messages of all warnings and errors except the one about `--insecure`, each up to its first
+    /// semicolon.
     fn warnings(&self) -> Vec<String> {
         let lines = self.lines();
         let severe = lines.iter().filter(|line| line["level"] == "WARN" || line["level"] == "ERROR");
         let mut messages: Vec<_> = severe.map(|line| message(line).split(';').next().unwrap().to_owned()).collect();
+        messages.retain(|message| !message.starts_with("running with --insecure"));
         messages.sort();
         messages
     }

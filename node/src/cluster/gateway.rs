@@ -54,8 +54,8 @@ pub async fn find_cluster(join: &[String], peers: &Peers) -> ClusterId {
     }
 }
 
-async fn request_members(address: &str, _peers: &Peers) -> Result<wire::RootResponse, Status> {
-    let response = tokio::time::timeout(TIMEOUT, request_root(address)).await;
+async fn request_members(address: &str, peers: &Peers) -> Result<wire::RootResponse, Status> {
+    let response = tokio::time::timeout(TIMEOUT, request_root(&peers.dialer, address)).await;
     response.unwrap_or_else(|_| Err(Status::unavailable("request timed out")))
 }
 

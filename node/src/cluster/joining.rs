@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tonic::{Response, Status};
 
 use super::Registrar;
+use crate::listener::Dialer;
 use crate::lock::lock;
 use crate::peer::directory::Directory;
 use crate::peer::member::{Contact, Member};
@@ -152,7 +153,10 @@ async fn join_cluster(
                 contact: Some(local.into()),
                 max_offset_ns: nanoseconds(peers.max_offset()),
             };
-            match request_join(address, request).await.and_then(|response| accept_join_response(response, peers)) {
+            match request_join(&peers.dialer, address, request)
+                .await
+                .and_then(|response| accept_join_response(response, peers))
+            {
                 Ok(membership) => {
                     handler.set_joining();
                     return Ok(membership);
@@ -185,7 +189,9 @@ async fn await_init(
         // then sees the other.
         peers.set_cluster(Some(cluster));
         let others = join.iter().filter(|address| **address != local.peer_address);
-        match try_join_all(others.map(|address| confirm_no_cluster(address, cluster, init.timeout))).await {
+        match try_join_all(others.map(|address| confirm_no_cluster(&peers.dialer, address, cluster, init.timeout)))
+            .await
+        {
             Ok(_) => return (cluster, init),
             Err(error) => {
                 peers.set_cluster(None);
@@ -199,7 +205,12 @@ async fn await_init(
 
 /// Waits until the node at `address` confirms that it has no cluster. Retries because the node may still be starting,
 /// and fails on timeout because an unreachable node may have one.
-async fn confirm_no_cluster(address: &str, proposed: ClusterId, timeout: Duration) -> Result<(), InitRejected> {
+async fn confirm_no_cluster(
+    dialer: &Dialer,
+    address: &str,
+    proposed: ClusterId,
+    timeout: Duration,
+) -> Result<(), InitRejected> {
     let unreachable = |cause: &str| {
         format!(
             "no Flotilla node responds at {address} ({cause}), so it may already have a cluster; start that node \
@@ -210,7 +221,7 @@ async fn confirm_no_cluster(address: &str, proposed: ClusterId, timeout: Duratio
     let mut obstacle = unreachable("timed out");
     let confirmed = async {
         loop {
-            obstacle = match request_root(address).await {
+            obstacle = match request_root(dialer, address).await {
                 // Our own cluster ID means that the address leads back to this node.
                 Ok(other) if other.cluster_id.is_empty() || other.cluster_id == proposed.0[..] => return Ok(()),
                 Ok(other) if !other.members.is_empty() => return Err(InitRejected::Joining),
@@ -237,7 +248,7 @@ pub(super) async fn rediscover_peers(registrar: Arc<Registrar>, join: Vec<String
     let mut backoff = BACKOFF_MIN;
     while !join.is_empty() && (!cluster.registry_current.load(Ordering::Relaxed) || is_alone()) {
         for address in join.iter().filter(|address| **address != local.contact.peer_address) {
-            match request_root(address)
+            match request_root(&cluster.peers.dialer, address)
                 .await
                 .and_then(|response| trusted_members(response, cluster.id, local.store, directory))
             {
@@ -273,13 +284,17 @@ fn members(members: Vec<wire::Member>) -> Result<Vec<Member>, Status> {
     members.into_iter().map(Member::try_from).collect::<Result<Vec<_>, _>>().map_err(|error| malformed(&error))
 }
 
-async fn request_join(address: &str, request: wire::JoinRequest) -> Result<wire::JoinResponse, Status> {
-    with_timeout(async { PeerClient::new(connect(address).await?).join(request).await }).await
+async fn request_join(
+    dialer: &Dialer,
+    address: &str,
+    request: wire::JoinRequest,
+) -> Result<wire::JoinResponse, Status> {
+    with_timeout(async { PeerClient::new(connect(dialer, address).await?).join(request).await }).await
 }
 
 /// Fetches the cluster ID, the members and the meta1 descriptor that the node at `address` knows.
-pub(super) async fn request_root(address: &str) -> Result<wire::RootResponse, Status> {
-    with_timeout(async { PeerClient::new(connect(address).await?).root(wire::RootRequest {}).await }).await
+pub(super) async fn request_root(dialer: &Dialer, address: &str) -> Result<wire::RootResponse, Status> {
+    with_timeout(async { PeerClient::new(connect(dialer, address).await?).root(wire::RootRequest {}).await }).await
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {

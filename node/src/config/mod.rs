@@ -3,6 +3,7 @@
 //! [`StartArgs`] holds the raw options of `flotilla start`; its doc comments are the `--help` text. Converting it into
 //! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
 
+mod listener;
 mod memory;
 mod shutdown;
 
@@ -20,9 +21,11 @@ use flotilla_types::{Limits, Locality};
 use humantime::parse_duration;
 use thiserror::Error;
 
+pub use self::listener::ListenerArgs;
 use self::memory::bytes;
 pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
+use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
 use crate::store::FaultMarkers;
@@ -43,9 +46,9 @@ pub struct StartArgs {
     /// Data directory. Must be empty, or the directory that this node used before.
     #[arg(long, env = "FLOTILLA_STORE", value_name = "DIR")]
     pub store: PathBuf,
-    /// Run without encryption or authentication. Required, because TLS is not implemented yet.
-    #[arg(long, env = "FLOTILLA_INSECURE")]
-    pub insecure: bool,
+    /// TLS and connection limits.
+    #[command(flatten)]
+    pub listener: ListenerArgs,
     /// Address to listen on for client connections (gRPC).
     #[arg(long, env = "FLOTILLA_LISTEN", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26257", help_heading = "Network")]
@@ -53,7 +56,7 @@ pub struct StartArgs {
     /// Address that clients should use to reach this node. Default: the --listen address.
     #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub advertise: Option<String>,
-    /// Address to listen on for connections from other nodes. Peers are not authenticated, so use a private network.
+    /// Address to listen on for connections from other nodes.
     #[arg(long, env = "FLOTILLA_PEER_LISTEN", value_name = "ADDR")]
     #[arg(default_value = "127.0.0.1:26258", help_heading = "Network")]
     pub peer_listen: String,
@@ -225,6 +228,10 @@ pub enum LogFormat {
 pub struct NodeConfig {
     /// Data directory of the store.
     pub store: PathBuf,
+    /// Directory with the node's certificates. `None` disables TLS and authentication on all ports.
+    pub certs_dir: Option<PathBuf>,
+    /// Limits on the connections of all ports.
+    pub connections: ConnectionLimits,
     /// Address to listen on for clients.
     pub listen: String,
     /// Address advertised to clients. `None` advertises the bound `listen` address.
@@ -270,12 +277,15 @@ pub struct NodeConfig {
 /// An invalid configuration. `flotilla start` exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ConfigError {
-    /// `--insecure` was not given.
+    /// Neither `--certs-dir` nor `--insecure` was given.
     #[error(
-        "TLS is not implemented yet, so anyone who can reach this node's ports can read and write all data; pass \
-         --insecure to accept this, and keep the peer port on a private network"
+        "--certs-dir is required: create certificates with `flotilla cert create-ca` and `flotilla cert create-node`; \
+         for a trial, pass --insecure instead, which lets anyone who can reach a port read and write all data"
     )]
-    Insecure,
+    NoCertificates,
+    /// Both `--certs-dir` and `--insecure` were given.
+    #[error("--certs-dir and --insecure exclude each other; also check FLOTILLA_CERTS_DIR and FLOTILLA_INSECURE")]
+    InsecureWithCertificates,
     /// The support duration is outside the allowed range.
     #[error(
         "--support-duration {0:?} is out of range: it must be between {min:?} and {max:?}",
@@ -363,15 +373,15 @@ impl TryFrom<StartArgs> for NodeConfig {
     type Error = ConfigError;
 
     fn try_from(args: StartArgs) -> Result<Self, ConfigError> {
-        if !args.insecure {
-            return Err(ConfigError::Insecure);
-        }
+        let (certs_dir, connections) = args.listener.into_parts()?;
         args.removed.reject()?;
         let memory = args.memory.node_budget(args.cache)?;
         let join: Vec<String> =
             args.join.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect();
         let config = Self {
             store: args.store,
+            certs_dir,
+            connections,
             listen: args.listen,
             advertise: args.advertise,
             peer_listen: args.peer_listen,
@@ -423,6 +433,8 @@ impl NodeConfig {
         let any = "127.0.0.1:0".to_owned();
         Self {
             store,
+            certs_dir: None,
+            connections: ConnectionLimits::default(),
             listen: any.clone(),
             advertise: None,
             peer_listen: any.clone(),
@@ -557,7 +569,9 @@ mod tests {
     #[test]
     fn defaults_are_valid_with_insecure_flag() {
         assert!(parse("--insecure").is_ok());
-        assert_eq!(parse("").unwrap_err(), ConfigError::Insecure);
+        assert_eq!(parse("").unwrap_err(), ConfigError::NoCertificates);
+        assert_eq!(parse("--insecure --certs-dir certs").unwrap_err(), ConfigError::InsecureWithCertificates);
+        assert_eq!(parse("--certs-dir certs").unwrap().connections, ConnectionLimits::default());
         let joined = parse("--insecure --join a:1,b:2 --locality region=eu,dc=1").unwrap();
         assert_eq!(joined.join, ["a:1", "b:2"]);
         assert_eq!(joined.locality.to_string(), "region=eu,dc=1");

@@ -8,13 +8,14 @@ mod disk;
 mod grpc;
 
 use std::future::pending;
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use thiserror::Error;
-use tokio::net::TcpListener;
 
+use crate::listener::{ConnectionLimits, FileBudget, Port, Sockets, open_file_limit};
 use crate::rpc;
 
 /// Options of `flotilla microbench`.
@@ -52,7 +53,7 @@ enum Part {
 pub enum MicrobenchError {
     /// A socket or file operation failed.
     #[error(transparent)]
-    Io(#[from] std::io::Error),
+    Io(#[from] io::Error),
     /// The Raft log failed.
     #[error(transparent)]
     Log(#[from] flotilla_storage::log::LogFatal),
@@ -68,7 +69,9 @@ pub enum MicrobenchError {
 pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
     match args.part {
         Part::Grpc { listen } => {
-            rpc::serve(grpc::handle, TcpListener::bind(listen).await?, pending()).await;
+            let budget = FileBudget::for_gateway(open_file_limit()).map_err(io::Error::other)?;
+            let sockets = Sockets::open(None, ConnectionLimits::default(), budget).await.map_err(io::Error::other)?;
+            rpc::serve(grpc::handle, sockets.bind(Port::Client, &listen).await?, pending()).await;
             Ok(())
         }
         // Blocking the runtime is harmless here, because it has no other tasks.

@@ -14,11 +14,11 @@ use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
-use tokio::net::TcpListener;
 
 use super::process;
 use super::profile::{self, ProfileError};
 use super::reference::{METRICS, Metric, MetricType};
+use crate::listener::{Listener, http1};
 
 /// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
 /// until the next scrape.
@@ -81,14 +81,7 @@ fn describe(Metric { name, metric_type, labels, help }: &'static Metric) {
 }
 
 /// Serves the endpoints on `listener` until `stop` resolves.
-///
-/// # Errors
-/// Returns an I/O error of the listener.
-pub async fn serve(
-    listener: TcpListener,
-    endpoints: Endpoints,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()> {
+pub async fn serve(listener: Listener, endpoints: Endpoints, stop: impl Future<Output = ()>) {
     let upkeep = endpoints.metrics.clone();
     let mut routes = Router::new()
         .route("/metrics", get(get_metrics))
@@ -97,7 +90,8 @@ pub async fn serve(
     if endpoints.profiling {
         routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
-    let served = axum::serve(listener, routes.with_state(endpoints)).with_graceful_shutdown(stop).into_future();
+    let routes = routes.with_state(endpoints);
+    let served = listener.serve(move |connection| http1::serve(connection, routes), stop);
     let run_upkeep = async {
         loop {
             tokio::time::sleep(UPKEEP_INTERVAL).await;
@@ -107,8 +101,8 @@ pub async fn serve(
         }
     };
     tokio::select! {
-        result = served => result,
-        () = run_upkeep => Ok(()),
+        () = served => {}
+        () = run_upkeep => {}
     }
 }
 

@@ -6,22 +6,20 @@ use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_range::liveness::LivenessMessage;
+use flotilla_security::tls::PeerProtocol;
 use flotilla_types::{StoreId, nanoseconds};
 use futures::stream;
-use hyper::Uri;
-use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use rand::Rng as _;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
 use super::link::{HeartbeatItem, Link};
 use super::metrics::ConnectionClass;
 use super::{Peers, convert};
+use crate::listener::{Dialer, Stream};
 use crate::lock::lock;
 
 /// Target frame size: large enough to amortise a system call, and small enough to keep latency low. Each end of a
@@ -29,10 +27,6 @@ use crate::lock::lock;
 pub(super) const FRAME_BYTES: usize = 128 << 10;
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// TCP keepalive time and `TCP_USER_TIMEOUT`. The kernel closes a connection that makes no progress for this long, even
-/// an idle one, without waking the process. By default TCP would retransmit for about 15 minutes.
-const TCP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between application-level pings. They detect a middlebox that acknowledges data and discards it, which the
 /// kernel cannot see. Failed peers are detected sooner, by store liveness.
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(5);
@@ -44,8 +38,8 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) const STREAM_WINDOW: u32 = 8 << 20;
 
 /// Opens a new gRPC connection to `address`, without identifying the caller.
-pub(crate) async fn connect(address: &str) -> Result<Channel, Status> {
-    connect_as(address, "flotilla").await
+pub(crate) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, Status> {
+    connect_as(dialer, address, "flotilla").await
 }
 
 /// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses the one that it has.
@@ -55,44 +49,32 @@ pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Sta
     }
     let address = address(peers, peer)?;
     match peers.local_node() {
-        Some(local_node) => connect_as(&address, &local_node.user_agent()).await,
-        None => connect(&address).await,
+        Some(local_node) => connect_as(&peers.dialer, &address, &local_node.user_agent()).await,
+        None => connect(&peers.dialer, &address).await,
     }
 }
 
-async fn connect_as(address: &str, user_agent: &str) -> Result<Channel, Status> {
+async fn connect_as(dialer: &Dialer, address: &str, user_agent: &str) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).and_then(|to| to.user_agent(user_agent));
     let endpoint = endpoint.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
     let endpoint = endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(16 << 20);
-    endpoint.connect_with_connector(tcp()).await.map_err(|error| unreachable(address, &error))
+    let (dialer, target) = (dialer.clone(), address.to_owned());
+    let connector = tower::service_fn(move |_| {
+        let (dialer, target) = (dialer.clone(), target.clone());
+        async move { dialer.dial(&target, PeerProtocol::Grpc).await.map(TokioIo::new) }
+    });
+    endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(address, &error))
 }
 
-/// Opens a new TCP connection to `peer`.
-pub(super) async fn dial(peers: &Peers, peer: StoreId) -> Result<TcpStream, Status> {
+/// Opens a new connection to `peer` for the Raft protocol.
+pub(super) async fn dial(peers: &Peers, peer: StoreId) -> Result<Stream, Status> {
     let address = address(peers, peer)?;
-    let uri = Uri::try_from(format!("http://{address}"));
-    let uri = uri.map_err(|error| Status::invalid_argument(format!("{address}: {error}")))?;
-    // Unlike the connector's own timeout, this one includes name resolution.
-    match timeout(CONNECT_TIMEOUT, tcp().oneshot(uri)).await {
-        Ok(connected) => connected.map(TokioIo::into_inner).map_err(|error| unreachable(&address, &error)),
-        Err(elapsed) => Err(unreachable(&address, &elapsed)),
-    }
-}
-
-fn tcp() -> HttpConnector {
-    let mut tcp = HttpConnector::new();
-    tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    tcp.set_keepalive(Some(TCP_TIMEOUT));
-    tcp.set_keepalive_interval(Some(Duration::from_secs(1)));
-    tcp.set_tcp_user_timeout(Some(TCP_TIMEOUT));
-    tcp
+    peers.dialer.dial(&address, PeerProtocol::Raft).await.map_err(|error| unreachable(&address, &error))
 }
 
 fn unreachable(address: &str, error: &dyn std::error::Error) -> Status {
@@ -109,7 +91,10 @@ fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        text = format!("{text}: {cause}");
+        // A wrapper may have the same message as its cause.
+        if !text.ends_with(&cause.to_string()) {
+            text = format!("{text}: {cause}");
+        }
         source = cause.source();
     }
     text

@@ -1,71 +1,61 @@
-//! Accepts connections on the peer port. Raft connections and gRPC share the port, and are distinguished by their first
-//! byte.
+//! Serves the peer port, which Raft connections and gRPC share.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::serve::Listener;
 use flotilla_proto::internal::peer_server::PeerServer;
-use futures::StreamExt as _;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
-use tokio::time::timeout;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::service::{InterceptorLayer, Routes};
-use tonic::transport::{Error, Server};
+use futures::TryFutureExt as _;
+use hyper::Request;
+use hyper::body::Incoming;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
+use tower::ServiceExt as _;
 
 use super::raft::server;
-use super::service::{HANDSHAKE_TIMEOUT, PeerService};
+use super::service::PeerService;
 use super::{Peers, connection, handshake};
+use crate::listener::{Connection, Listener, http2};
 
-/// Maximum number of accepted connections queued for the gRPC server, which normally takes them immediately.
-const GRPC_QUEUE_MAX: usize = 16;
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// HTTP/2 flow-control window of a connection, in bytes.
+const CONNECTION_WINDOW: u32 = 32 << 20;
+/// Maximum number of concurrent RPCs on one connection. The caller queues further ones.
+const STREAMS_MAX: u32 = 1024;
 
-/// Serves other nodes until the future is dropped. Established Raft connections stay open until [`Peers::close`].
-/// `forwarded` holds the public services to which other nodes forward requests.
-///
-/// # Errors
-/// The gRPC server failed.
-pub async fn serve(peers: Arc<Peers>, mut listener: TcpListener, forwarded: Routes) -> Result<(), Error> {
+/// Starts to serve other nodes. No connections are accepted once `stop` is cancelled, but Raft connections and open
+/// streams continue until [`Peers::close`], because the clients' last requests need them. `forwarded` holds the public
+/// services to which other nodes forward requests.
+pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: CancellationToken) {
     let bytes_max = peers.message_bytes_max;
-    let service = PeerServer::new(PeerService::new(Arc::clone(&peers)))
+    let service = PeerServer::new(PeerService::new(Arc::clone(peers)))
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(bytes_max);
     let directory = Arc::clone(&peers.directory);
-    let server = Server::builder()
-        .layer(InterceptorLayer::new(move |request| handshake::check_caller(request, &directory)))
-        .http2_keepalive_interval(Some(Duration::from_secs(10)))
-        .http2_keepalive_timeout(Some(Duration::from_secs(3)))
+    let check_caller = move |request| handshake::check_caller(request, &directory);
+    let routes = InterceptedService::new(forwarded.add_service(service).prepare(), check_caller);
+    let handler =
+        move |request: Request<Incoming>| routes.clone().oneshot(request).map_ok(|response| response.map(Body::new));
+    let mut settings = http2::settings();
+    settings
+        .keep_alive_interval(KEEPALIVE)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .initial_stream_window_size(connection::STREAM_WINDOW)
-        .initial_connection_window_size(32 << 20)
-        .add_routes(forwarded.add_service(service));
-    let (grpc, incoming) = mpsc::channel(GRPC_QUEUE_MAX);
-    let accept = async {
-        loop {
-            // axum's `accept` sleeps and retries if the process runs out of file descriptors.
-            let (connection, _) = Listener::accept(&mut listener).await;
-            peers.spawn(dispatch(Arc::clone(&peers), connection, grpc.clone()));
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .max_concurrent_streams(STREAMS_MAX);
+    let shared = Arc::clone(peers);
+    let server = move |connection: Connection| async move {
+        if connection.is_raft {
+            shared.stop.run_until_cancelled(server::serve(Arc::clone(&shared), connection)).await;
+        } else {
+            shared.stop.run_until_cancelled(http2::serve(connection, settings, handler)).await;
         }
     };
-    tokio::select! {
-        served = server.serve_with_incoming(ReceiverStream::new(incoming).map(Ok::<_, io::Error>)) => served,
-        () = accept => Ok(()),
-    }
-}
-
-/// Passes a connection to the gRPC server if it starts like the HTTP/2 preface (`PRI`), and to the Raft server
-/// otherwise.
-async fn dispatch(peers: Arc<Peers>, connection: TcpStream, grpc: mpsc::Sender<TcpStream>) {
-    // Fails only if the caller has already disconnected.
-    let _ = connection.set_nodelay(true);
-    let mut first = [0];
-    match timeout(HANDSHAKE_TIMEOUT, connection.peek(&mut first)).await {
-        Ok(Ok(1..)) if first == *b"P" => {
-            // The send fails if the node is stopping.
-            let _ = grpc.send(connection).await;
-        }
-        Ok(Ok(1..)) => server::serve(peers, connection).await,
-        _ => {}
-    }
+    let closed = peers.stop.clone();
+    let stop = async move {
+        stop.run_until_cancelled(closed.cancelled()).await;
+    };
+    peers.tasks.spawn_on(listener.serve(server, stop), &peers.runtime);
 }

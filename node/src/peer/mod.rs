@@ -63,6 +63,7 @@ pub use self::listener::serve;
 use self::member::Contact;
 use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
 use crate::clock::NodeClock;
+use crate::listener::Dialer;
 use crate::lock::lock;
 use crate::ports::{Network, SnapshotSink};
 use crate::store::StoreHandle;
@@ -93,6 +94,8 @@ pub trait ClusterHandler: Send + Sync + 'static {
 pub struct Peers {
     /// The known members of the cluster.
     pub directory: Arc<Directory>,
+    /// Opens the connections to other nodes.
+    pub dialer: Dialer,
     /// The cluster that this node belongs to or is about to initialise.
     cluster: Mutex<Option<ClusterId>>,
     clock: Arc<NodeClock>,
@@ -127,11 +130,13 @@ impl Peers {
     pub fn new(
         directory: Arc<Directory>,
         clock: Arc<NodeClock>,
+        dialer: Dialer,
         message_bytes_max: usize,
         on_fenced: impl Fn(&str) + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             directory,
+            dialer,
             cluster: Mutex::default(),
             clock,
             links: DashMap::new(),
@@ -253,7 +258,7 @@ impl Peers {
         let frame =
             wire::HeartbeatFrame { handshake: Some(local_node.handshake(caller)), ..wire::HeartbeatFrame::default() };
         let handshake = async {
-            let mut client = wire::peer_client::PeerClient::new(connect(address).await?);
+            let mut client = wire::peer_client::PeerClient::new(connect(&self.dialer, address).await?);
             client.heartbeats(stream::iter([frame])).await
         };
         if let Ok(Err(status)) = tokio::time::timeout(RPC_TIMEOUT, handshake).await {
@@ -642,7 +647,7 @@ mod tests {
     async fn concurrent_root_lookups_are_shared() {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(NodeClock::new(Duration::ZERO));
-        let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 0, |_| {});
+        let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, Dialer::insecure(), 0, |_| {});
         let lookup: Vec<_> = (0..3).map(|_| Arc::clone(&peers).look_up_root()).collect();
         assert_eq!(peers.tasks.len(), 1);
         join_all(lookup.iter().map(CancellationToken::cancelled)).await;

@@ -22,7 +22,7 @@ use super::{Peers, convert, gateway};
 use crate::store::StoreHandle;
 
 /// Time within which a caller must send its handshake.
-pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const SNAPSHOT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of replicas in one response message.
 const PAGE_SIZE: usize = 1000;
@@ -356,21 +356,24 @@ impl Peers {
 #[cfg(test)]
 mod tests {
     use flotilla_types::ClusterId;
-    use tonic::transport::Server;
-    use tonic::transport::server::TcpIncoming;
+    use tokio_util::sync::CancellationToken;
+    use tonic::service::Routes;
 
     use super::*;
     use crate::clock::NodeClock;
-    use crate::fixture::range_on;
+    use crate::fixture::{local_listener, range_on};
+    use crate::listener::{Dialer, Port};
     use crate::peer::directory::Directory;
     use crate::peer::handshake::{Fence, LocalNode};
+    use crate::peer::serve;
 
     #[tokio::test]
     async fn misdirected_handshake_updates_address_without_registry_refresh() {
         let dir = tempfile::tempdir().unwrap();
         let directory = Directory::open(dir.path()).unwrap();
         directory.learn(vec![LocalNode::local(2, 2).member()]);
-        let peers = Peers::new(Arc::clone(&directory), Arc::new(NodeClock::new(Duration::ZERO)), 0, |_| {});
+        let peers =
+            Peers::new(Arc::clone(&directory), Arc::new(NodeClock::new(Duration::ZERO)), Dialer::insecure(), 0, |_| {});
         assert!(peers.local_node.set(LocalNode::local(1, 1)).is_ok());
         let unknown = peers.unknown_callers();
         let moved = LocalNode::local(2, 20);
@@ -386,13 +389,13 @@ mod tests {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [caller, callee] = dirs.each_ref().map(|dir| {
             let clock = Arc::new(NodeClock::new(Duration::ZERO));
-            Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {})
+            Peers::new(Directory::open(dir.path()).unwrap(), clock, Dialer::insecure(), 1 << 20, |_| {})
         });
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        caller.directory.learn(vec![LocalNode::local(2, listener.local_addr().unwrap().port()).member()]);
+        let listener = local_listener(Port::Peer).await;
+        caller.directory.learn(vec![LocalNode::local(2, listener.address().port()).member()]);
         assert!(caller.local_node.set(LocalNode::local(1, 1)).is_ok());
         callee.directory.learn(vec![LocalNode::local(1, 1).member()]);
-        tokio::spawn(crate::peer::serve(Arc::clone(&callee), listener, tonic::service::Routes::default()));
+        serve(&callee, listener, Routes::default(), CancellationToken::new());
         let root = || {
             let rpc =
                 |mut client: wire::peer_client::PeerClient<_>| async move { client.root(wire::RootRequest {}).await };
@@ -408,12 +411,11 @@ mod tests {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there] = dirs.each_ref().map(|dir| {
             let clock = Arc::new(NodeClock::new(Duration::ZERO));
-            Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {})
+            Peers::new(Directory::open(dir.path()).unwrap(), clock, Dialer::insecure(), 1 << 20, |_| {})
         });
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
-        let service = wire::peer_server::PeerServer::new(PeerService::new(Arc::clone(&there)));
-        tokio::spawn(Server::builder().add_service(service).serve_with_incoming(TcpIncoming::from(listener)));
+        let listener = local_listener(Port::Peer).await;
+        let port = listener.address().port();
+        serve(&there, listener, Routes::default(), CancellationToken::new());
         there.directory.learn_root(range_on(1));
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
         here.set_cluster(Some(ClusterId([1; 16])));

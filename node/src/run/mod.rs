@@ -23,7 +23,6 @@ use flotilla_system::settings::Assignment;
 use flotilla_types::ClusterId;
 use metrics_exporter_prometheus::PrometheusHandle;
 use thiserror::Error;
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -33,6 +32,7 @@ use self::member::Member;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, become_member};
 use crate::config::{ConfigError, NodeConfig};
+use crate::listener::{FileBudget, Listener, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::observability::http;
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::member::Contact;
@@ -54,6 +54,12 @@ pub enum NodeError {
     /// The configuration is invalid. Exit code 2.
     #[error(transparent)]
     Config(#[from] ConfigError),
+    /// The limit on open files is too low. Exit code 2.
+    #[error(transparent)]
+    OpenFiles(#[from] TooFewFiles),
+    /// TLS could not be set up. Exit code 2 if the certificates are the cause, and 1 otherwise.
+    #[error(transparent)]
+    Sockets(#[from] SocketsError),
     /// A listen address could not be bound. Exit code 1.
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Listen {
@@ -98,11 +104,11 @@ impl NodeError {
     #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
-            Self::Config(_) => 2,
+            Self::Config(_) | Self::OpenFiles(_) | Self::Sockets(SocketsError::Certificates(_)) => 2,
             Self::Dir(_) | Self::Directory(_) | Self::Fenced(_) => 3,
             Self::Fault(error) => error.exit_code(),
             Self::Store(error) => u8::try_from(error.exit_code()).unwrap_or(3),
-            Self::Listen { .. } | Self::Serve(_) | Self::Thread(_) => 1,
+            Self::Listen { .. } | Self::Sockets(_) | Self::Serve(_) | Self::Thread(_) => 1,
             Self::Clock(_) => 6,
             Self::Removed(_) => 7,
         }
@@ -146,10 +152,12 @@ impl Node {
     /// fault has not been cleared, or the node knows that it was removed from its cluster.
     pub async fn start(config: NodeConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
         config.validate()?;
-        let client_listener = listen("clients", &config.listen).await?;
-        let peer_listener = listen("peers", &config.peer_listen).await?;
+        let budget = FileBudget::for_node(open_file_limit())?;
+        let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
+        let client_listener = listen(&sockets, Port::Client, &config.listen).await?;
+        let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
         let http_listener = match &config.http {
-            Some(address) => Some(listen("HTTP", address).await?),
+            Some(address) => Some(listen(&sockets, Port::Http, address).await?),
             None => None,
         };
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
@@ -166,9 +174,11 @@ impl Node {
             return Err(NodeError::Removed(Removed(dir.identity().store).to_string()));
         }
 
-        let addresses = [address_of(&client_listener)?, address_of(&peer_listener)?];
-        let http_address = http_listener.as_ref().map(address_of).transpose()?;
+        let addresses = [client_listener.address(), peer_listener.address()];
+        let http_address = http_listener.as_ref().map(Listener::address);
         let contact = contact(&config, addresses, http_address);
+        let advertised = [&contact.client_address, &contact.peer_address];
+        sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise));
         let clock = Arc::new(NodeClock::new(config.max_offset));
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
@@ -178,7 +188,8 @@ impl Node {
         let on_fenced = move |reason: &str| {
             fenced_tx.send_replace(Some(reason.to_owned()));
         };
-        let peers = Peers::new(Arc::clone(&directory), Arc::clone(&clock), message_bytes_max, on_fenced);
+        let peers =
+            Peers::new(Arc::clone(&directory), Arc::clone(&clock), sockets.dialer(), message_bytes_max, on_fenced);
         peers.set_queue_bytes(config.memory.peer_queue);
         let (init_handler, init_requests) = InitHandler::new();
         let init_handler = Arc::new(init_handler);
@@ -193,14 +204,12 @@ impl Node {
         let rpc_context = Arc::clone(&context) as Arc<dyn rpc::NodeContext>;
         let rpc::Services { clients: routes, forwarded } =
             rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
-        let mut services = vec![
-            tokio::spawn(rpc::serve(
-                move |request| routes.dispatch(request),
-                client_listener,
-                stop_services.clone().cancelled_owned(),
-            )),
-            spawn_server("peers", serve_peers(Arc::clone(&peers), peer_listener, forwarded, stop_services.clone())),
-        ];
+        peer::serve(&peers, peer_listener, forwarded, stop_services.clone());
+        let mut services = vec![tokio::spawn(rpc::serve(
+            move |request| routes.dispatch(request),
+            client_listener,
+            stop_services.clone().cancelled_owned(),
+        ))];
         if let Some(http_listener) = http_listener {
             let health_check: http::HealthCheck = {
                 let context = Arc::clone(&context);
@@ -216,7 +225,7 @@ impl Node {
             };
             let endpoints = http::Endpoints { metrics, health_check, update_gauges, profiling: config.profiling };
             let served = http::serve(http_listener, endpoints, stop_services.clone().cancelled_owned());
-            services.push(spawn_server("HTTP", served));
+            services.push(tokio::spawn(served));
         }
         let lifecycle = Lifecycle {
             config,
@@ -455,18 +464,14 @@ async fn run_blocking<T: Send + 'static>(
     outcome.await.map_err(|_| NodeError::Thread(format!("'{name}' panicked")))
 }
 
-async fn listen(purpose: &'static str, address: &str) -> Result<TcpListener, NodeError> {
-    TcpListener::bind(address).await.map_err(|source| NodeError::Listen {
-        purpose,
-        address: address.to_owned(),
-        source,
-    })
-}
-
-fn address_of(listener: &TcpListener) -> Result<SocketAddr, NodeError> {
-    let failed =
-        |source| NodeError::Listen { purpose: "connections", address: "an unknown address".to_owned(), source };
-    listener.local_addr().map_err(failed)
+async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
+    let purpose = match port {
+        Port::Client => "clients",
+        Port::Peer => "peers",
+        Port::Http => "HTTP",
+    };
+    let failed = |source| NodeError::Listen { purpose, address: address.to_owned(), source };
+    sockets.bind(port, address).await.map_err(failed)
 }
 
 fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<SocketAddr>) -> Contact {
@@ -479,30 +484,5 @@ fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<So
         http_address: advertise(&config.http_advertise, http.unwrap_or(client)),
         locality: config.locality.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-    }
-}
-
-fn spawn_server<E: std::fmt::Display + Send>(
-    purpose: &'static str,
-    serve: impl Future<Output = Result<(), E>> + Send + 'static,
-) -> JoinHandle<()> {
-    tokio::spawn(async move {
-        if let Err(error) = serve.await {
-            tracing::error!(purpose, %error, "server failed");
-        }
-    })
-}
-
-/// Serves the peer port until `stop` is cancelled. The shutdown is not graceful, because peer streams never end on
-/// their own and peers handle a closed connection.
-async fn serve_peers(
-    peers: Arc<Peers>,
-    listener: TcpListener,
-    forwarded: tonic::service::Routes,
-    stop: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    tokio::select! {
-        served = peer::serve(peers, listener, forwarded) => served,
-        () = stop.cancelled() => Ok(()),
     }
 }

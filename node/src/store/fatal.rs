@@ -52,7 +52,7 @@ impl Failure {
         match self {
             Self::Log(error) => Some(error.to_string()),
             Self::Engine(error) => Some(error.to_string()),
-            Self::DiskFull | Self::Clock(_) | Self::Panic { .. } => None,
+            Self::DiskFull | Self::OpenFiles(_) | Self::Clock(_) | Self::Panic { .. } => None,
         }
     }
 

@@ -2,6 +2,8 @@
 
 #![allow(unreachable_pub)]
 
+pub mod secure;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 

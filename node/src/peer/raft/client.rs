@@ -7,12 +7,13 @@ use flotilla_kv::{Clock as _, SendError};
 use flotilla_proto::internal as wire;
 use flotilla_types::{RangeError, RangeReply};
 use futures::{SinkExt as _, StreamExt as _};
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{ReadHalf, WriteHalf};
 use tokio::time::timeout;
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
 use super::{PREFACE, ProtoCodec, is_read_only};
+use crate::listener::Stream;
 use crate::peer::connection::{FRAME_BYTES, PING_INTERVAL, PING_TIMEOUT, dial};
 use crate::peer::link::{Link, RaftItem};
 use crate::peer::{Peers, clock_offset_error, convert, handshake};
@@ -28,12 +29,12 @@ pub(in crate::peer) async fn run(peers: Arc<Peers>, link: Arc<Link>) -> Status {
 }
 
 async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
-    let mut connection = match dial(peers, link.peer).await {
+    let connection = match dial(peers, link.peer).await {
         Ok(connection) => connection,
         Err(status) => return status,
     };
     let incarnation = link.open_raft();
-    let (from, to) = connection.split();
+    let (from, to) = tokio::io::split(connection);
     tokio::select! {
         // Poll the reader first. When the peer rejects the connection both halves fail, but only the response has the
         // reason.
@@ -43,7 +44,7 @@ async fn run_until_failure(peers: &Peers, link: &Link) -> Status {
     }
 }
 
-async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -> Status {
+async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<Stream>) -> Status {
     let failed = |error: std::io::Error| Status::unavailable(format!("connection failed: {error}"));
     let Some(local_node) = peers.local_node() else { return Status::unavailable("this node is not a member yet") };
     let mut frames = FramedWrite::new(to, ProtoCodec::new(usize::MAX));
@@ -62,6 +63,7 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -
             link.sent(incarnation, frame.number, peers.clock.mono());
         }
         peers.metrics(link.peer).raft_frame_sent(&frame);
+        // `send` also flushes, so no part of the frame stays in the TLS buffer.
         if let Err(error) = frames.send(&frame).await {
             return failed(error);
         }
@@ -75,7 +77,7 @@ async fn send(peers: &Peers, link: &Link, incarnation: u64, to: WriteHalf<'_>) -
     }
 }
 
-async fn receive(peers: &Peers, link: &Link, from: ReadHalf<'_>) -> Status {
+async fn receive(peers: &Peers, link: &Link, from: ReadHalf<Stream>) -> Status {
     let mut responses = FramedRead::new(from, ProtoCodec::<wire::RaftFrameResponse>::new(peers.message_bytes_max));
     loop {
         match timeout(PING_INTERVAL + PING_TIMEOUT, responses.next()).await {

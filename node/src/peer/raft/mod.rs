@@ -1,4 +1,4 @@
-//! The Raft connection: length-delimited protobuf frames over plain TCP, without HTTP/2
+//! The Raft connection: length-delimited protobuf frames over TLS or plain TCP, without HTTP/2
 //! (docs/design/adr/0011-frames-without-http2.md).
 //!
 //! ```text
@@ -20,8 +20,8 @@ use flotilla_types::{RangeReply, Reply, TxnOpResult};
 use prost::Message;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
-/// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so one byte distinguishes the protocols.
-/// Increment the version when old and new nodes can no longer replicate with each other.
+/// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so without TLS and its ALPN one byte
+/// distinguishes the protocols. Increment the version when old and new nodes can no longer replicate with each other.
 const PREFACE: &[u8; 8] = b"\x00raft/4\n";
 
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.
@@ -86,9 +86,12 @@ mod tests {
     use flotilla_proto::internal::{Envelope, RaftFrame};
     use flotilla_storage::log::LogSeq;
     use flotilla_types::{StoreId, Timestamp};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::clock::NodeClock;
+    use crate::fixture::local_listener;
+    use crate::listener::{Dialer, Port};
     use crate::peer::directory::Directory;
     use crate::peer::handshake::{Fence, LocalNode};
     use crate::peer::link::Link;
@@ -126,19 +129,20 @@ mod tests {
 
     #[tokio::test]
     async fn rejected_caller_receives_the_reason() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let port = listener.local_addr().unwrap().port();
+        let listener = local_listener(Port::Peer).await;
+        let port = listener.address().port();
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [here, there] =
             [(&dirs[0], LocalNode::local(1, 1)), (&dirs[1], LocalNode::local(2, port))].map(|(dir, local_node)| {
                 let clock = Arc::new(NodeClock::new(Duration::ZERO));
                 clock.raise_bound(Timestamp::MAX);
-                let peers = Peers::new(Directory::open(dir.path()).unwrap(), clock, 1 << 20, |_| {});
+                let peers =
+                    Peers::new(Directory::open(dir.path()).unwrap(), clock, Dialer::insecure(), 1 << 20, |_| {});
                 assert!(peers.local_node.set(local_node).is_ok());
                 peers
             });
         here.directory.learn(vec![LocalNode::local(2, port).member()]);
-        tokio::spawn(serve(Arc::clone(&there), listener, tonic::service::Routes::default()));
+        serve(&there, listener, tonic::service::Routes::default(), CancellationToken::new());
         let call = || client::run(Arc::clone(&here), Arc::new(Link::new(StoreId(2), 1 << 20, Duration::ZERO)));
         let status = call().await;
         assert!(status.message().contains("not known") && Fence::of(&status).is_none(), "{status}");

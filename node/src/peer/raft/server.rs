@@ -12,21 +12,19 @@ use flotilla_types::{RangeError, RangeId, RangeReply, RangeRequest, ReplicaId, S
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, SinkExt as _, StreamExt as _};
 use prost::Message as _;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
-use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::codec::{FramedRead, FramedWrite};
 use tonic::Status;
 
 use super::{PREFACE, ProtoCodec, is_read_only};
+use crate::listener::{self, Stream};
 use crate::peer::connection::FRAME_BYTES;
 use crate::peer::gateway::{ConnectedGateway, FrameClock};
 use crate::peer::handshake::{self, Caller};
 use crate::peer::link::RETRY_AFTER;
 use crate::peer::metrics::{ConnectionClass, PeerMetrics};
 use crate::peer::outbox::{ByteSize, Outbox};
-use crate::peer::service::HANDSHAKE_TIMEOUT;
 use crate::peer::{Peers, clock_offset_error, convert};
 use crate::store::StoreHandle;
 
@@ -45,17 +43,22 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the open connection of a removed node is still served, so that the node can complete the requests of its
 /// clients. Its Raft messages are harmless, because no range has it as a member.
 const REMOVAL_GRACE: Duration = Duration::from_secs(10);
+/// How long a rejected caller has to read the rejection and close the connection.
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
-type FrameReader<'a> = FramedRead<ReadHalf<'a>, ProtoCodec<wire::RaftFrame>>;
-type ResponseWriter<'a> = FramedWrite<WriteHalf<'a>, ProtoCodec<wire::RaftFrameResponse>>;
+type FrameReader = FramedRead<ReadHalf<Stream>, ProtoCodec<wire::RaftFrame>>;
+type ResponseWriter = FramedWrite<WriteHalf<Stream>, ProtoCodec<wire::RaftFrameResponse>>;
 
 /// Serves a Raft connection until it fails or the caller is rejected.
-pub(in crate::peer) async fn serve(peers: Arc<Peers>, mut connection: TcpStream) {
-    let (from, to) = connection.split();
+pub(in crate::peer) async fn serve(peers: Arc<Peers>, connection: listener::Connection) {
+    let (from, to) = tokio::io::split(connection.stream);
     let mut frames = FramedRead::new(from, ProtoCodec::new(HANDSHAKE_BYTES_MAX));
     let mut responses = FramedWrite::new(to, ProtoCodec::new(usize::MAX));
-    let status = match accept(&peers, &mut frames).await {
+    let accepted = accept(&peers, &mut frames).await;
+    connection.control.set_handshake_done();
+    let status = match accepted {
         Ok(accepted) => {
+            connection.control.info.set_authenticated();
             frames.decoder_mut().set_bytes_max(peers.message_bytes_max);
             tokio::select! {
                 ended = accepted.receive_frames(&mut frames) => ended,
@@ -77,26 +80,19 @@ pub(in crate::peer) async fn serve(peers: Arc<Peers>, mut connection: TcpStream)
             responses.get_mut().shutdown().await?;
             tokio::io::copy(frames.get_mut(), &mut tokio::io::sink()).await
         };
-        let _ = timeout(HANDSHAKE_TIMEOUT, notify).await;
+        let _ = timeout(REJECTION_TIMEOUT, notify).await;
     }
 }
 
 /// Reads the preface and the handshake, and queues an immediate acknowledgement to confirm the connection to the
-/// caller.
-async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader<'_>) -> Result<Connection, Status> {
-    let first = async {
-        let mut preface = [0; PREFACE.len()];
-        frames.get_mut().read_exact(&mut preface).await?;
-        if &preface != PREFACE {
-            return Err(Status::invalid_argument(
-                "unknown protocol preface; the caller may run an incompatible version",
-            ));
-        }
-        frames.next().await.transpose().map_err(Status::from)
-    };
-    let timed_out = |_| Status::deadline_exceeded("timed out waiting for the caller's handshake");
-    let first = timeout(HANDSHAKE_TIMEOUT, first).await.map_err(timed_out)??;
-    let handshake = first.and_then(|frame| frame.handshake);
+/// caller. The listener limits the time for this.
+async fn accept(peers: &Arc<Peers>, frames: &mut FrameReader) -> Result<Connection, Status> {
+    let mut preface = [0; PREFACE.len()];
+    frames.get_mut().read_exact(&mut preface).await?;
+    if &preface != PREFACE {
+        return Err(Status::invalid_argument("unknown protocol preface; the caller may run an incompatible version"));
+    }
+    let handshake = frames.next().await.transpose()?.and_then(|frame| frame.handshake);
     let caller = peers.admit(handshake.clone())?;
     let store = peers.serving_store()?;
     let gateway = handshake.and_then(|handshake| ConnectedGateway::of(peers, handshake));
@@ -153,7 +149,7 @@ struct Connection {
 
 impl Connection {
     /// Processes incoming frames until the connection fails or the caller is rejected.
-    async fn receive_frames(&self, frames: &mut FrameReader<'_>) -> Result<(), Status> {
+    async fn receive_frames(&self, frames: &mut FrameReader) -> Result<(), Status> {
         let mut requests = FuturesUnordered::new();
         let mut acknowledge = std::pin::pin!(sleep(Duration::ZERO));
         let mut ack_pending = false;
@@ -201,7 +197,7 @@ impl Connection {
     }
 
     /// Sends queued responses until the connection fails.
-    async fn send_responses(&self, to: &mut ResponseWriter<'_>) {
+    async fn send_responses(&self, to: &mut ResponseWriter) {
         while let Some(items) = self.responses.take(self.incarnation, FRAME_BYTES).await {
             let acknowledged = self.last_received.load(Ordering::Relaxed);
             let mut response =

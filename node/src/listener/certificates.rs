@@ -1,0 +1,156 @@
+//! Reloads the certificate directory while the process runs, and applies changes to established connections.
+//!
+//! TLS verifies a certificate only during the handshake, but peers and clients keep their connections for months.
+//! Each connection with a certificate therefore has a [`Trust`], which is withdrawn when the certificate expires or its
+//! CA is removed from the bundle. Connections whose certificates are still valid are not affected by a rotation.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use flotilla_security::rustls::pki_types::CertificateDer;
+use flotilla_security::tls::{CertificateInfo, NodeTls, Port};
+use futures::task::AtomicWaker;
+use metrics::Counter;
+
+use crate::lock::lock;
+
+/// Interval at which the files are read, and the certificates of established connections are checked.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The trust in the certificate chain that the other end of a connection presented.
+pub(super) struct Trust {
+    pub(super) certificate: CertificateInfo,
+    chain: Vec<CertificateDer<'static>>,
+    /// The port whose CA bundle verifies the chain.
+    port: Port,
+    /// The generation of the certificate set against which the chain was last verified.
+    generation: AtomicU64,
+    withdrawn: AtomicBool,
+    reader: AtomicWaker,
+}
+
+impl Trust {
+    /// Returns `Ready` once the connection must be closed.
+    pub(super) fn poll_withdrawn(&self, context: &Context<'_>) -> Poll<()> {
+        self.reader.register(context.waker());
+        if self.withdrawn.load(Ordering::Acquire) { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn withdraw(&self) {
+        self.withdrawn.store(true, Ordering::Release);
+        self.reader.wake();
+    }
+}
+
+/// The current certificates of the process, and the connections that were verified with them.
+pub(super) struct Certificates {
+    pub(super) current: Arc<NodeTls>,
+    /// The number of changes since the start.
+    generation: AtomicU64,
+    connections: Mutex<Vec<Weak<Trust>>>,
+    /// The error of the latest reload, if it failed.
+    reload_error: Mutex<Option<String>>,
+    reload_errors: Counter,
+}
+
+impl Certificates {
+    pub(super) fn new(current: Arc<NodeTls>) -> Arc<Self> {
+        export_expiry(&current.certificates());
+        Arc::new(Self {
+            current,
+            generation: AtomicU64::new(0),
+            connections: Mutex::default(),
+            reload_error: Mutex::default(),
+            reload_errors: metrics::counter!("flotilla_certificate_reload_errors_total"),
+        })
+    }
+
+    /// Returns the generation of the current set. Read it before fetching the configuration for a handshake, so that a
+    /// change in between causes another verification.
+    pub(super) fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Starts to track a `chain` that a handshake has verified against the set of `generation`. Returns `None` if the
+    /// chain has no readable certificate.
+    pub(super) fn track(&self, port: Port, chain: &[CertificateDer<'static>], generation: u64) -> Option<Arc<Trust>> {
+        let trust = Arc::new(Trust {
+            certificate: CertificateInfo::parse("the presented certificate", chain.first()?).ok()?,
+            chain: chain.to_vec(),
+            port,
+            generation: AtomicU64::new(generation),
+            withdrawn: AtomicBool::new(false),
+            reader: AtomicWaker::new(),
+        });
+        lock(&self.connections).push(Arc::downgrade(&trust));
+        Some(trust)
+    }
+
+    /// Polls the files until the future is dropped.
+    pub(super) async fn follow(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let certificates = Arc::clone(&self);
+            let poll = move || {
+                certificates.reload();
+                certificates.check_connections(SystemTime::now());
+            };
+            // After a panic, which the panic hook has reported, the next poll tries again.
+            let _ = tokio::task::spawn_blocking(poll).await;
+        }
+    }
+
+    fn reload(&self) {
+        let result = self.current.reload().map_err(|error| error.to_string());
+        let previous_error = std::mem::replace(&mut *lock(&self.reload_error), result.clone().err());
+        match result {
+            Ok(true) => {
+                self.generation.fetch_add(1, Ordering::Release);
+                export_expiry(&self.current.certificates());
+                tracing::info!("reloaded the certificates");
+            }
+            Ok(false) if previous_error.is_some() => tracing::info!("the certificate files are valid again"),
+            Ok(false) => {}
+            Err(error) => {
+                self.reload_errors.increment(1);
+                if previous_error.as_ref() != Some(&error) {
+                    tracing::warn!(%error, "cannot reload the certificates; the previous ones stay in use");
+                }
+            }
+        }
+    }
+
+    /// Withdraws the trust in every chain that has expired, or that the current CA bundles no longer verify.
+    fn check_connections(&self, now: SystemTime) {
+        let open: Vec<_> = {
+            let mut connections = lock(&self.connections);
+            connections.retain(|trust| trust.strong_count() > 0);
+            connections.iter().filter_map(Weak::upgrade).collect()
+        };
+        let generation = self.generation();
+        let is_invalid = |trust: &&Arc<Trust>| {
+            let is_outdated = trust.generation.swap(generation, Ordering::Relaxed) != generation;
+            now > trust.certificate.not_after || is_outdated && !self.current.accepts(trust.port, &trust.chain)
+        };
+        let trusted = open.iter().filter(|trust| !trust.withdrawn.load(Ordering::Acquire));
+        let invalid: Vec<_> = trusted.filter(is_invalid).collect();
+        invalid.iter().for_each(|trust| trust.withdraw());
+        if !invalid.is_empty() {
+            let connections = invalid.len();
+            tracing::info!(connections, "closing connections whose certificates have expired or are no longer trusted");
+        }
+    }
+}
+
+/// Exports the expiry of each file. A bundle counts as valid until its last CA expires, because during a rotation it
+/// also holds the CA that is being replaced.
+fn export_expiry(certificates: &[CertificateInfo]) {
+    for CertificateInfo { file, not_after, .. } in certificates {
+        let same_file = certificates.iter().filter(|other| other.file == *file);
+        let expiry = same_file.map(|other| other.not_after).fold(*not_after, SystemTime::max);
+        let seconds = expiry.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+        metrics::gauge!("flotilla_certificate_expiry_timestamp_seconds", "file" => file.clone()).set(seconds);
+    }
+}

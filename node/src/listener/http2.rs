@@ -1,0 +1,255 @@
+//! Serves gRPC over HTTP/2 on an accepted connection, directly on hyper.
+//!
+//! tonic's server adds a few microseconds to each RPC for features that a node does not need: a deadline timer (the KV
+//! router enforces deadlines), boxed requests and responses, and a `date` header, whose past values stay in each
+//! connection's HPACK table and are compared with every response.
+//!
+//! HTTP/2 settings are announced before any request is seen, and must suit busy clients: they allow thousands of streams
+//! and megabytes of buffered input. A client without a certificate proves who it is only in its requests. Until it has,
+//! this module keeps it far below those settings, by limiting its requests in flight and by not reading its input.
+
+use std::convert::Infallible;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use flotilla_client::connection::Connection as Coalescing;
+use futures::future::{BoxFuture, Either};
+use futures::task::AtomicWaker;
+use hyper::body::{Frame, Incoming};
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::connection::{Connection, ConnectionInfo};
+use super::rejections::Reason;
+use super::stream::Stream;
+
+/// The first bytes from a client. A SETTINGS frame follows them (RFC 9113, section 3.4).
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+const FRAME_HEADER_BYTES: usize = 9;
+const SETTINGS_FRAME_TYPE: u8 = 4;
+/// Maximum size of that frame's payload. A setting takes six bytes, and there are about ten.
+const SETTINGS_BYTES_MAX: usize = 1 << 10;
+/// Maximum size of a request's headers after decompression.
+const HEADER_BYTES_MAX: u32 = 16 << 10;
+/// Maximum number of requests in flight on an unauthenticated connection.
+const UNAUTHENTICATED_REQUESTS_MAX: usize = 32;
+/// Number of bytes that are read from an unauthenticated connection before all its requests must have finished.
+const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
+
+/// Returns the settings that all ports share. The caller must add keepalive pings, which detect a client that falls
+/// silent after the handshake.
+#[must_use]
+pub fn settings() -> Builder<TokioExecutor> {
+    let mut settings = Builder::new(TokioExecutor::new());
+    settings.timer(TokioTimer::new()).max_header_list_size(HEADER_BYTES_MAX).auto_date_header(false);
+    settings
+}
+
+/// Serves requests with `handler` until the connection closes, or the listener stops and no request is in flight.
+pub async fn serve<H, F>(
+    Connection { mut stream, control, .. }: Connection,
+    settings: Builder<TokioExecutor>,
+    handler: H,
+) where
+    H: Fn(Request<Incoming>) -> F,
+    F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+{
+    let info = &control.info;
+    let handshake = match read_handshake(&mut stream).await {
+        Ok(Some(handshake)) => handshake,
+        Ok(None) => return control.rejections.record(Reason::Protocol, info.remote, "the client does not use gRPC"),
+        Err(error) => return tracing::debug!(remote = %info.remote, ?error, "HTTP/2 handshake failed"),
+    };
+    control.set_handshake_done();
+    let requests = Arc::new(Requests::default());
+    let input = Throttled::new(handshake, stream, Arc::clone(info), Arc::clone(&requests));
+    let info = Arc::clone(info);
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        if !info.secure {
+            info.set_authenticated();
+        }
+        request.extensions_mut().insert(Arc::clone(&info));
+        // The handler may authenticate the connection, so it is called first.
+        let response = handler(request);
+        if info.is_authenticated() { Either::Left(response) } else { Either::Right(requests.limit(response)) }
+    });
+    let mut connection = pin!(settings.serve_connection(TokioIo::new(Coalescing::from(input)), service));
+    let result = tokio::select! {
+        result = &mut connection => result,
+        () = control.closing.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = result {
+        tracing::debug!(remote = %control.info.remote, ?error, "gRPC connection failed");
+    }
+}
+
+/// Reads the client's preface and SETTINGS frame, because hyper does not report when it has received them. Returns
+/// `None` if the client sends something else.
+async fn read_handshake(stream: &mut Stream) -> io::Result<Option<Bytes>> {
+    let mut bytes = vec![0; PREFACE.len() + FRAME_HEADER_BYTES];
+    stream.read_exact(&mut bytes).await?;
+    let Some(&[0, high, low, SETTINGS_FRAME_TYPE, ..]) = bytes.strip_prefix(PREFACE) else { return Ok(None) };
+    let (start, length) = (bytes.len(), usize::from(u16::from_be_bytes([high, low])));
+    if length > SETTINGS_BYTES_MAX {
+        return Ok(None);
+    }
+    bytes.resize(start + length, 0);
+    stream.read_exact(&mut bytes[start..]).await?;
+    Ok(Some(bytes.into()))
+}
+
+/// Counts the requests in flight that began while their connection was unauthenticated.
+#[derive(Default)]
+struct Requests {
+    in_flight: AtomicUsize,
+    /// Woken when a request makes progress, because reading may then resume.
+    reader: AtomicWaker,
+}
+
+impl Requests {
+    /// Counts a request until its response has ended, or rejects it if there are too many.
+    fn limit(
+        self: &Arc<Self>,
+        response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
+    ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+        if self.in_flight.load(Ordering::Acquire) >= UNAUTHENTICATED_REQUESTS_MAX {
+            let status = Status::unavailable("too many requests in flight on a connection that has not authenticated");
+            return Box::pin(std::future::ready(Ok(status.into_http())));
+        }
+        self.in_flight.fetch_add(1, Ordering::AcqRel);
+        let request = InFlight(Arc::clone(self));
+        Box::pin(async move {
+            let mut response = pin!(response);
+            // Any poll may authenticate the connection, and then wait for the request's body.
+            let poll = |context: &mut Context<'_>| {
+                let polled = response.as_mut().poll(context);
+                request.0.reader.wake();
+                polled
+            };
+            let response = std::future::poll_fn(poll).await?;
+            Ok(response.map(|body| Body::new(CountedBody { body, _request: request })))
+        })
+    }
+}
+
+struct InFlight(Arc<Requests>);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.in_flight.fetch_sub(1, Ordering::AcqRel);
+        self.0.reader.wake();
+    }
+}
+
+/// A response body that keeps its request counted.
+struct CountedBody {
+    body: Body,
+    _request: InFlight,
+}
+
+impl hyper::body::Body for CountedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+}
+
+/// The stream as hyper sees it. It replays the handshake, and stops reading from an unauthenticated client after
+/// [`UNAUTHENTICATED_BYTES_MAX`] until that client has no request in flight and has read its responses. A client that
+/// stays in this state cannot acknowledge keepalive pings, so its connection is closed.
+struct Throttled {
+    handshake: Bytes,
+    stream: Stream,
+    info: Arc<ConnectionInfo>,
+    requests: Arc<Requests>,
+    /// Bytes that may still be read while the connection is unauthenticated.
+    allowance: usize,
+    /// Whether hyper has had the chance to start the requests in the bytes that used up the allowance.
+    has_yielded: bool,
+}
+
+impl Throttled {
+    fn new(handshake: Bytes, stream: Stream, info: Arc<ConnectionInfo>, requests: Arc<Requests>) -> Self {
+        Self { handshake, stream, info, requests, allowance: UNAUTHENTICATED_BYTES_MAX, has_yielded: false }
+    }
+
+    fn poll_allowance(&mut self, context: &Context<'_>) -> Poll<()> {
+        if self.allowance > 0 {
+            return Poll::Ready(());
+        }
+        self.requests.reader.register(context.waker());
+        if self.info.is_authenticated() {
+            return Poll::Ready(());
+        }
+        if !std::mem::replace(&mut self.has_yielded, true) {
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if self.requests.in_flight.load(Ordering::Acquire) > 0 || self.stream.is_write_blocked() {
+            return Poll::Pending;
+        }
+        (self.allowance, self.has_yielded) = (UNAUTHENTICATED_BYTES_MAX, false);
+        Poll::Ready(())
+    }
+
+    /// Runs a write, and wakes the reader if that ends a blocked write.
+    fn write<T>(&mut self, write: impl FnOnce(Pin<&mut Stream>) -> Poll<T>) -> Poll<T> {
+        let was_blocked = self.stream.is_write_blocked();
+        let result = ready!(write(Pin::new(&mut self.stream)));
+        if was_blocked && !self.stream.is_write_blocked() {
+            self.requests.reader.wake();
+        }
+        Poll::Ready(result)
+    }
+}
+
+impl AsyncRead for Throttled {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if !self.handshake.is_empty() {
+            let length = self.handshake.len().min(to.remaining());
+            to.put_slice(&self.handshake[..length]);
+            self.handshake.advance(length);
+            return Poll::Ready(Ok(()));
+        }
+        if self.info.is_authenticated() {
+            return Pin::new(&mut self.stream).poll_read(context, to);
+        }
+        ready!(self.poll_allowance(context));
+        let before = to.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(context, to))?;
+        self.allowance = self.allowance.saturating_sub(to.filled().len() - before);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Throttled {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.write(|stream| stream.poll_write(context, bytes))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.write(|stream| stream.poll_flush(context))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}

@@ -1,0 +1,181 @@
+//! Limits the number of connections on one port.
+//!
+//! A connection that has not authenticated holds its slot only until another connection needs it. Otherwise anyone who
+//! can reach a port could keep peers, probes and clients out by filling it with idle connections. The connection to
+//! evict is the oldest one from the address that has the most, so a flood from some hosts displaces only their own
+//! connections. A new connection is rejected only if all slots belong to authenticated ones.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use metrics::Gauge;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+
+use crate::lock::lock;
+
+/// The slots of one port.
+pub(super) struct Slots {
+    free: Arc<Semaphore>,
+    unauthenticated_max: usize,
+    unauthenticated: Arc<Mutex<Unauthenticated>>,
+    open: Gauge,
+}
+
+/// The connections that may be evicted.
+#[derive(Default)]
+struct Unauthenticated {
+    /// The eviction signal of each connection, by remote address and connection id. No inner map is empty.
+    by_address: BTreeMap<IpAddr, BTreeMap<u64, CancellationToken>>,
+    count: usize,
+    next_id: u64,
+}
+
+impl Unauthenticated {
+    fn insert(&mut self, address: IpAddr, evicted: CancellationToken) -> u64 {
+        self.next_id += 1;
+        self.count += 1;
+        self.by_address.entry(address).or_default().insert(self.next_id, evicted);
+        self.next_id
+    }
+
+    fn remove(&mut self, address: IpAddr, id: u64) -> Option<CancellationToken> {
+        let connections = self.by_address.get_mut(&address)?;
+        let evicted = connections.remove(&id)?;
+        if connections.is_empty() {
+            self.by_address.remove(&address);
+        }
+        self.count -= 1;
+        Some(evicted)
+    }
+
+    /// Signals one connection to close. Returns false if there is none.
+    fn evict(&mut self) -> bool {
+        let oldest = self.by_address.iter().filter_map(|(address, connections)| {
+            Some((connections.len(), Reverse(*connections.first_key_value()?.0), *address))
+        });
+        let victim = oldest.max().and_then(|(_, Reverse(id), address)| self.remove(address, id));
+        victim.inspect(CancellationToken::cancel).is_some()
+    }
+}
+
+impl Slots {
+    /// Creates `limit` slots, of which unauthenticated connections may hold `unauthenticated_max`. `open` counts the
+    /// slots in use.
+    pub(super) fn new(limit: usize, unauthenticated_max: usize, open: Gauge) -> Self {
+        Self { free: Arc::new(Semaphore::new(limit)), unauthenticated_max, unauthenticated: Arc::default(), open }
+    }
+
+    /// Takes a slot for a connection from `address`, or returns `None` if it must be rejected. After an eviction, this
+    /// waits until the evicted connection has closed its socket.
+    pub(super) async fn take(&self, address: IpAddr) -> Option<Slot> {
+        let free = Arc::clone(&self.free).try_acquire_owned().ok();
+        let has_evicted = {
+            let mut unauthenticated = lock(&self.unauthenticated);
+            (free.is_none() || unauthenticated.count >= self.unauthenticated_max) && unauthenticated.evict()
+        };
+        let permit = match free {
+            Some(permit) => permit,
+            None if has_evicted => Arc::clone(&self.free).acquire_owned().await.ok()?,
+            None => return None,
+        };
+        let evicted = CancellationToken::new();
+        let id = lock(&self.unauthenticated).insert(address, evicted.clone());
+        let entry = Some((Arc::clone(&self.unauthenticated), address, id));
+        let authentication = Arc::new(Authentication { done: AtomicBool::new(false), entry });
+        self.open.increment(1);
+        Some(Slot { authentication, evicted, open: self.open.clone(), _permit: permit })
+    }
+}
+
+/// The right to keep one socket open. It must live as long as the socket.
+pub(super) struct Slot {
+    pub(super) authentication: Arc<Authentication>,
+    /// Cancelled when another connection needs the slot.
+    pub(super) evicted: CancellationToken,
+    open: Gauge,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.authentication.exempt_from_eviction();
+        self.open.decrement(1);
+    }
+}
+
+/// Whether a connection has authenticated.
+#[derive(Default)]
+pub(super) struct Authentication {
+    done: AtomicBool,
+    /// The table in which the connection may be listed, and its keys there.
+    entry: Option<(Arc<Mutex<Unauthenticated>>, IpAddr, u64)>,
+}
+
+impl Authentication {
+    pub(super) fn is_done(&self) -> bool {
+        self.done.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_done(&self) {
+        if !self.is_done() {
+            self.done.store(true, Ordering::Release);
+            self.exempt_from_eviction();
+        }
+    }
+
+    fn exempt_from_eviction(&self) {
+        if let Some((table, address, id)) = &self.entry {
+            lock(table).remove(*address, *id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::{FutureExt as _, poll};
+
+    use super::*;
+
+    fn host(n: u8) -> IpAddr {
+        IpAddr::from([10, 0, 0, n])
+    }
+
+    fn take(slots: &Slots, from: u8) -> Option<Slot> {
+        slots.take(host(from)).now_or_never().unwrap()
+    }
+
+    #[tokio::test]
+    async fn full_port_evicts_the_oldest_connection_of_the_busiest_address() {
+        let slots = Slots::new(3, 3, Gauge::noop());
+        let [probe, older, newer] = [1, 2, 2].map(|from| take(&slots, from).unwrap());
+        let mut next = pin!(slots.take(host(3)));
+        assert!(poll!(&mut next).is_pending(), "the evicted connection still has its socket");
+        assert_eq!([&probe, &older, &newer].map(|slot| slot.evicted.is_cancelled()), [false, true, false]);
+        drop(older);
+        assert!(next.await.is_some());
+    }
+
+    #[test]
+    fn authenticated_connections_keep_their_slots() {
+        let slots = Slots::new(1, 1, Gauge::noop());
+        let first = take(&slots, 1).unwrap();
+        first.authentication.set_done();
+        assert!(take(&slots, 2).is_none() && !first.evicted.is_cancelled());
+        drop(first);
+        drop(take(&slots, 2).unwrap());
+        assert!(lock(&slots.unauthenticated).by_address.is_empty());
+    }
+
+    #[test]
+    fn unauthenticated_connections_have_a_lower_limit() {
+        let slots = Slots::new(10, 2, Gauge::noop());
+        let taken = [1, 2, 3].map(|from| take(&slots, from).unwrap());
+        assert_eq!(taken.each_ref().map(|slot| slot.evicted.is_cancelled()), [true, false, false]);
+    }
+}

@@ -1,0 +1,98 @@
+//! The byte stream of an accepted or dialled connection, with or without TLS.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep};
+use tokio_rustls::TlsStream;
+use tokio_util::either::Either;
+
+use super::certificates::Trust;
+
+/// Keeps a descriptor of the file budget reserved until it is dropped.
+pub(super) type Reservation = Arc<dyn Send + Sync>;
+/// A socket, or TLS over a socket. The latter has a read buffer, because rustls reads only 4 KiB at a time.
+pub(super) type Transport = Either<TcpStream, Box<TlsStream<BufReader<TcpStream>>>>;
+
+/// A connection's stream. Writes may be buffered until it is flushed.
+///
+/// Reads fail once the certificate of the other end is no longer trusted. Writes fail if the other end accepts no data
+/// for too long: a protocol's own timeouts cannot close such a connection, because they first try to send a final
+/// message.
+pub struct Stream {
+    transport: Transport,
+    trust: Option<Arc<Trust>>,
+    write_timeout: Duration,
+    /// Runs while a write is blocked.
+    write_timer: Option<Pin<Box<Sleep>>>,
+    _reservation: Reservation,
+}
+
+impl Stream {
+    pub(super) fn new(
+        transport: Transport,
+        trust: Option<Arc<Trust>>,
+        write_timeout: Duration,
+        reservation: Reservation,
+    ) -> Self {
+        Self { transport, trust, write_timeout, write_timer: None, _reservation: reservation }
+    }
+
+    /// Returns whether the latest write or flush had to wait for the other end to read.
+    pub(super) fn is_write_blocked(&self) -> bool {
+        self.write_timer.is_some()
+    }
+
+    fn poll_with_timeout<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Transport>, &mut Context<'_>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if let Poll::Ready(result) = write(Pin::new(&mut self.transport), context) {
+            self.write_timer = None;
+            return Poll::Ready(result);
+        }
+        let timeout = self.write_timeout;
+        ready!(self.write_timer.get_or_insert_with(|| Box::pin(sleep(timeout))).as_mut().poll(context));
+        let message = format!("the other end has read nothing for {timeout:?}");
+        Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, message)))
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.trust.as_ref().is_some_and(|trust| trust.poll_withdrawn(context).is_ready()) {
+            let message = "the certificate of this connection has expired, or its CA is no longer trusted";
+            return Poll::Ready(Err(io::Error::new(io::ErrorKind::ConnectionAborted, message)));
+        }
+        match ready!(Pin::new(&mut self.transport).poll_read(context, to)) {
+            // The other end closed the socket without a TLS close_notify. That is an ordinary end of the stream here,
+            // because every protocol on top delimits its messages and so detects truncation.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            result => Poll::Ready(result),
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_with_timeout(context, |transport, context| transport.poll_write(context, bytes))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // Flushing a socket does nothing, so it must not count as progress of a blocked write.
+        if matches!(self.transport, Either::Left(_)) {
+            return Poll::Ready(Ok(()));
+        }
+        self.poll_with_timeout(context, AsyncWrite::poll_flush)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_with_timeout(context, AsyncWrite::poll_shutdown)
+    }
+}

@@ -1,0 +1,100 @@
+//! Tests of clients that stall, or send more than an unauthenticated client may.
+
+use std::time::Duration;
+
+use flotilla_node::config::NodeConfig;
+use flotilla_node::run::Node;
+use flotilla_security::tls::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT};
+use futures::future::join_all;
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::timeout;
+use tonic::Code;
+use tonic_health::pb::HealthCheckRequest;
+
+use super::{HTTP2_HANDSHAKE, connect, health_client, read_until_closed, tls_config};
+use crate::test_node::secure::Certs;
+use crate::test_node::{self, TIMEOUT, eventually};
+
+/// The beginnings of handshakes and requests. Every port must close a connection that stops after any of them.
+const BEGINNINGS: [&[u8]; 8] = [
+    b"",
+    b"P",
+    HTTP2_HANDSHAKE.split_at(24).0,
+    b"\x16\x03\x01\x02\x00",
+    b"\x00raft/",
+    b"GET /healthz HTTP/1.1\r\nhost:",
+    b"GET /healthz HTTP/1.1\r\n\r\n",
+    b"POST /healthz HTTP/1.1\r\ncontent-length: 10\r\n\r\nslow",
+];
+
+fn impatient(config: &mut NodeConfig) {
+    config.connections.handshake_timeout = Duration::from_millis(500);
+}
+
+/// Sends each beginning to each port, on a bare socket and, if there are certificates, after a TLS handshake.
+async fn assert_closes_stalled_connections(node: &Node, certs: Option<&Certs>) {
+    let ports = [
+        (node.client_address(), ALPN_GRPC, "client.root"),
+        (node.peer_address(), ALPN_GRPC, "node"),
+        (node.peer_address(), ALPN_RAFT, "node"),
+        (node.http_address().unwrap(), ALPN_HTTP, "client.root"),
+    ];
+    let mut stalled = Vec::new();
+    for (address, protocol, identity) in ports {
+        let tls = certs.map(|certs| tls_config(&certs.dir, Some(&certs.dir.join(identity)), protocol));
+        for tls in std::iter::once(None).chain(tls.map(Some)) {
+            for beginning in BEGINNINGS {
+                // On a busy machine, the timeout may strike before the test has sent everything.
+                let mut socket =
+                    eventually("a connection", || async { connect(address, tls.clone()).await.ok() }).await;
+                let _ = socket.write_all(beginning).await;
+                stalled.push(read_until_closed(socket));
+            }
+        }
+    }
+    join_all(stalled).await;
+}
+
+#[tokio::test]
+async fn stalled_connections_are_closed_on_every_port() {
+    let certs = Certs::create();
+    let (secure, insecure) = (certs.start(impatient).await, test_node::start(impatient).await);
+    let never_reads = async {
+        let mut socket = connect(insecure.node.http_address().unwrap(), None).await.unwrap();
+        let requests = b"GET /healthz HTTP/1.1\r\n\r\n".repeat(1000);
+        while socket.write_all(&requests).await.is_ok() {}
+    };
+    let (closed, ..) = tokio::join!(
+        timeout(TIMEOUT, never_reads),
+        assert_closes_stalled_connections(&secure.node, Some(&certs)),
+        assert_closes_stalled_connections(&insecure.node, None),
+    );
+    closed.expect("a client that never reads is still connected");
+    secure.node.stop().await.unwrap();
+    insecure.node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn unauthenticated_connection_has_few_requests_in_flight() {
+    let certs = Certs::create();
+    let server = certs.start(|_| {}).await;
+    let address = server.node.client_address();
+    for (user, expected) in [(None, 32), (Some("root"), 100)] {
+        let mut client = health_client(address, &certs.security(user)).await.unwrap();
+        // Requests that finish do not add up, even if together they exceed the limit on unauthenticated input.
+        for _ in 0..100 {
+            let unknown = client.check(HealthCheckRequest { service: "x".repeat(1000) }).await;
+            assert_eq!(unknown.unwrap_err().code(), Code::NotFound);
+        }
+        let mut open = Vec::new();
+        for _ in 0..100 {
+            open.extend(client.watch(HealthCheckRequest::default()).await);
+        }
+        assert_eq!(open.len(), expected, "{user:?}");
+    }
+    // The node stops reading a large request, so it never arrives, and the keepalive closes the connection.
+    let mut client = health_client(address, &certs.security(None)).await.unwrap();
+    let large = client.check(HealthCheckRequest { service: "x".repeat(1 << 20) });
+    assert_ne!(timeout(TIMEOUT, large).await.unwrap().unwrap_err().code(), Code::NotFound);
+    server.node.stop().await.unwrap();
+}
