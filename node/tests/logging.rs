@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, Stdio};
 
 use flotilla_node::observability::reference::{Metric, MetricType};
 use rustix::process::{Pid, Signal, kill_process};
@@ -16,6 +16,8 @@ use crate::test_node::eventually;
 /// One run of `flotilla start`, with a JSON log of its own.
 struct Process {
     child: Child,
+    /// The node exits when this is closed, which `Child::wait` would do.
+    _stdin: Option<ChildStdin>,
     log: PathBuf,
     /// The fields of the line that reports the bound addresses.
     addresses: Value,
@@ -29,7 +31,8 @@ impl Process {
         command.args(["--listen", any, "--peer-listen", any, "--http", any, "--store"]).arg(store);
         command.args(join.map(|other| format!("--join={}", other.address("peers"))));
         command.env("RUST_LOG", filter).stdin(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut process = Self { child: command.spawn().unwrap(), log, addresses: Value::Null };
+        let mut child = command.spawn().unwrap();
+        let mut process = Self { _stdin: child.stdin.take(), child, log, addresses: Value::Null };
         process.addresses = process.wait_for("node is listening").await["fields"].take();
         process
     }

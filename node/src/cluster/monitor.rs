@@ -26,7 +26,7 @@ const STUCK_SAMPLES: u32 = 5;
 const PEER_SILENCE: Duration = Duration::from_secs(5);
 /// How long a peer may take to start or to restart after a graceful shutdown.
 const START_TIME: Duration = Duration::from_secs(60);
-/// How long a starting node may take to learn its leaders, once it is connected to all peers.
+/// How long a node may take to learn its leaders after it has connected to all peers, or to reconnect after a stall.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 
 /// Runs the monitor until the task is aborted. A gateway has no `store`, and monitors only its peers.
@@ -54,6 +54,9 @@ struct Monitor {
     iterations: (u64, u32),
     /// Until this time the node is starting, and replicas without a leader are normal.
     starting_until: Duration,
+    /// A store whose log is stalled loses its connections and its leaders. Until this time, they get no warning of
+    /// their own, which would wrongly point to the network.
+    recovering_until: Duration,
 }
 
 /// When the current occurrence of a fault was logged, if there is one.
@@ -91,6 +94,7 @@ impl Monitor {
             unreachable: BTreeSet::new(),
             iterations: (0, 0),
             starting_until: START_TIME,
+            recovering_until: Duration::ZERO,
         }
     }
 
@@ -98,9 +102,14 @@ impl Monitor {
         if absences.is_empty() {
             self.starting_until = self.starting_until.min(mono + SETTLE_TIME);
         }
-        self.observe_peers(absences);
         if let Some(store) = store {
             self.observe_threads(store, mono);
+        }
+        if mono < self.recovering_until {
+            return;
+        }
+        self.observe_peers(absences);
+        if let Some(store) = store {
             self.observe_leaders(store, mono);
         }
     }
@@ -120,6 +129,9 @@ impl Monitor {
 
     fn observe_threads(&mut self, store: &StoreProgress, mono: Duration) {
         let stalled = store.log_write >= LOG_STALL;
+        if stalled {
+            self.recovering_until = mono + SETTLE_TIME;
+        }
         match self.log_stall.update(stalled, mono) {
             Some(Change::Began) => tracing::warn!(
                 waited = %whole_seconds(store.log_write),
@@ -231,8 +243,12 @@ mod tests {
 
     #[test]
     fn stalled_log_and_stuck_raftstore_are_each_logged_once() {
-        let log = log_of(|second, store, _| match second {
-            20..40 => (store.iterations, store.log_write) = (20, Duration::from_secs(second - 20)),
+        let log = log_of(|second, store, absences| match second {
+            20..40 => {
+                (store.iterations, store.log_write) = (20, Duration::from_secs(second - 20));
+                absences.push(absent(2, second - 20, false));
+            }
+            40..42 => absences.push(absent(2, second - 20, false)),
             60..80 => store.iterations = 60,
             _ => {}
         });
