@@ -9,7 +9,7 @@ NODES ?= 6
 SEEDS ?= 1000
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist image sim e2e e2e-placement bench instruction-count packages
+.PHONY: help demo test lint build dist image sim e2e e2e-placement e2e-monitoring bench instruction-count packages
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -25,6 +25,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
+  e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|txn-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
@@ -90,6 +91,9 @@ endif
 e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
 
+e2e-monitoring: build
+	@scripts/e2e/run deploy/monitoring $(ARGS)
+
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
 bench: dist
@@ -105,4 +109,5 @@ ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
 packages:
 	@scripts/install-packages \
 		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
+		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter instruction-count,$(MAKECMDGOALS)),valgrind)

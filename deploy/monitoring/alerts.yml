@@ -105,7 +105,7 @@ groups:
 
       - alert: FlotillaReplicasLeaderless
         expr: flotilla_replicas_leaderless > 0
-        for: 1m
+        for: 2m
         labels:
           severity: warning
         annotations:
@@ -297,7 +297,7 @@ groups:
           runbook_url: docs/guides/runbook.md#flotillacertificatereloadfailing
 
       - alert: FlotillaAuthenticationFailures
-        expr: sum by (cluster) (increase(flotilla_authentication_failures_total[5m])) > 50
+        expr: sum by (cluster) (increase(flotilla_auth_failures_total{reason!="permission_denied"}[5m])) > 50
         for: 5m
         labels:
           severity: warning

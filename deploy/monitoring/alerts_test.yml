@@ -1,7 +1,7 @@
 # Unit tests of alerts.yml: promtool test rules deploy/monitoring/alerts_test.yml
 #
-# Each test is named after its alert. Its series are healthy at first, and no alert may fire then. Next they show the
-# fault, and the query must return exactly the listed alerts.
+# Each test is named after its alert. Its series are healthy at first, and no alert may even be pending then. Next they
+# show the fault, and exactly the listed alerts must fire.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 
@@ -12,10 +12,10 @@ tests:
       - series: up{job="flotilla", instance="a"}
         values: 1x60 0x30
     promql_expr_test:
-      - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
-      - expr: *firing
+      - expr: &firing count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 91m
         exp_samples:
           - {labels: '{alertname="FlotillaNodeDown", instance="a"}', value: 1}
@@ -26,7 +26,7 @@ tests:
       - series: up{job="flotilla-gateway", instance="a"}
         values: 1x60 0x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -40,7 +40,7 @@ tests:
       - series: flotilla_ready{job="flotilla", instance="a"}
         values: 1x60 0x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -54,7 +54,7 @@ tests:
       - series: process_start_time_seconds{job="flotilla", instance="a"}
         values: 1x50 2x30 3 4 5x10
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -68,7 +68,7 @@ tests:
       - series: flotilla_peers_unreachable{job="flotilla", instance="a"}
         values: 0x60 1x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -88,7 +88,7 @@ tests:
       - series: flotilla_peer_frames_received_total{job="flotilla", instance="a", peer="3"}
         values: 0+0x60 0+0x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -102,7 +102,7 @@ tests:
       - series: flotilla_store_suspended{job="flotilla", instance="a"}
         values: 0x60 1x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -114,17 +114,17 @@ tests:
     interval: 5m
     input_series:
       - series: flotilla_binary_version{job="flotilla", instance="a"}
-        values: 2x650
+        values: 2x310
       - series: flotilla_binary_version{job="flotilla", instance="b"}
-        values: 1x320 2x330
+        values: 1x12 2x298
       - series: flotilla_cluster_version{job="flotilla", instance="a"}
-        values: 1x650
+        values: 1x310
     promql_expr_test:
-      - expr: *firing
-        eval_time: 26h
+      - expr: ALERTS
+        eval_time: 60m
         exp_samples: []
       - expr: *firing
-        eval_time: 52h
+        eval_time: 1510m
         exp_samples:
           - {labels: '{alertname="FlotillaUpgradeNotFinalized"}', value: 1}
 
@@ -134,7 +134,7 @@ tests:
       - series: flotilla_ranges_unavailable{job="flotilla", instance="a"}
         values: 0x60 3x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -150,7 +150,7 @@ tests:
       - series: flotilla_placement_driver{job="flotilla", instance="b"}
         values: 0x90
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -164,7 +164,7 @@ tests:
       - series: flotilla_replicas_leaderless{job="flotilla", instance="a"}
         values: 0x60 7x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -178,7 +178,7 @@ tests:
       - series: flotilla_ranges_under_replicated{job="flotilla", instance="a"}
         values: 0x60 3x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -194,7 +194,7 @@ tests:
       - series: flotilla_policies_unsatisfiable{job="flotilla", instance="a"}
         values: 0x60 1x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -208,7 +208,7 @@ tests:
       - series: flotilla_replicas_behind{job="flotilla", instance="a"}
         values: 0x60 2x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -224,7 +224,7 @@ tests:
       - series: flotilla_leaders{job="flotilla", instance="a"}
         values: 10x60 10x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -240,7 +240,7 @@ tests:
       - series: flotilla_proposals_committed_total{job="flotilla", instance="a"}
         values: 0+99x60 5990+50x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -256,7 +256,7 @@ tests:
       - series: flotilla_replicas_diverged_total{job="flotilla", instance="a"}
         values: 0x60 0x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -272,7 +272,7 @@ tests:
       - series: flotilla_range_checks_total{job="flotilla", instance="a", result="consistent"}
         values: 0+1x60 61+1x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -290,7 +290,7 @@ tests:
       - series: flotilla_request_errors_total{job="flotilla", instance="a", reason="RETRY_TXN"}
         values: 0+500x60 30500+500x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -308,7 +308,7 @@ tests:
       - series: flotilla_proposal_commit_seconds_bucket{job="flotilla", instance="a", le="+Inf"}
         values: 0+100x60 6100+100x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -326,7 +326,7 @@ tests:
       - series: flotilla_locality_round_trip_seconds_bucket{job="flotilla", instance="a", from="x", to="y", le="+Inf"}
         values: 0+100x60 6100+100x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -340,7 +340,7 @@ tests:
       - series: flotilla_lock_age_seconds{job="flotilla", instance="a"}
         values: 5x60 400x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -354,7 +354,7 @@ tests:
       - series: flotilla_log_stall_seconds{job="flotilla", instance="a"}
         values: 0.01x60 20x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -372,7 +372,7 @@ tests:
       - series: flotilla_log_sync_seconds_bucket{job="flotilla", instance="a", le="+Inf"}
         values: 0+100x60 6100+100x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -386,7 +386,7 @@ tests:
       - series: flotilla_engine_backlog_percent{job="flotilla", instance="a"}
         values: 20x60 70x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -404,7 +404,7 @@ tests:
       - series: flotilla_disk_capacity_bytes{job="flotilla", instance="a"}
         values: 1000x60 1000x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -420,7 +420,7 @@ tests:
       - series: flotilla_disk_watermark_bytes{job="flotilla", instance="a"}
         values: 40x60 40x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -434,7 +434,7 @@ tests:
       - series: flotilla_certificate_expiry_timestamp_seconds{job="flotilla", instance="a", file="node.crt"}
         values: 1296000x60 1123200x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -448,7 +448,7 @@ tests:
       - series: flotilla_certificate_expiry_timestamp_seconds{job="flotilla", instance="a", file="node.crt"}
         values: 1296000x60 86400x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -463,7 +463,7 @@ tests:
       - series: flotilla_certificate_reload_errors_total{job="flotilla", instance="a"}
         values: 0+0x60 12+12x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -474,10 +474,12 @@ tests:
   - name: FlotillaAuthenticationFailures
     interval: 1m
     input_series:
-      - series: flotilla_authentication_failures_total{job="flotilla", instance="a"}
+      - series: flotilla_auth_failures_total{job="flotilla", instance="a", reason="login_failed"}
         values: 0+1x60 120+60x30
+      - series: flotilla_auth_failures_total{job="flotilla", instance="a", reason="permission_denied"}
+        values: 0+60x60 3660+60x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -493,7 +495,7 @@ tests:
       - series: flotilla_connections_limit{job="flotilla", instance="a", port="client"}
         values: 1000x60 1000x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -507,7 +509,7 @@ tests:
       - series: flotilla_connections_rejected_total{job="flotilla", instance="a", port="client"}
         values: 0+0x60 5+5x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
@@ -523,7 +525,7 @@ tests:
       - series: process_max_fds{job="flotilla", instance="a"}
         values: 1024x60 1024x30
     promql_expr_test:
-      - expr: *firing
+      - expr: ALERTS
         eval_time: 60m
         exp_samples: []
       - expr: *firing
