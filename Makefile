@@ -27,7 +27,7 @@ Usage: make TARGET [VARIABLE=value ...]
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
   bench              Run a benchmark. These scenarios start their own cluster:
-                     SCENARIO=versus-etcd|txn-cost|breakdown|scaling|idle|failover|geo|soak|overload
+                     SCENARIO=versus-etcd|txn-cost|tls-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 

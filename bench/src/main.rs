@@ -52,7 +52,7 @@ use args::{Cli, Command, Options};
 use error::BenchError;
 use report::{Run, html, saved};
 use runner::machine::Environment;
-use scenario::{breakdown, failover, geo, idle, overload, scaling, soak, txn_cost, versus};
+use scenario::{breakdown, failover, geo, idle, overload, scaling, soak, tls_cost, txn_cost, versus};
 use workload::{bank, consistency, counter, kv, txn, ycsb};
 
 /// CPU time that the load generator uses is lost to servers on the same machine. With the system allocator, half of its
@@ -106,6 +106,7 @@ async fn run(cli: Cli) -> Result<bool, BenchError> {
         Command::Txn(args) => run_workload("txn", &args, txn::run(&args.run, &args.own)).await,
         Command::Consistency(args) => run_workload("consistency", &args, consistency::run(&args.run, &args.own)).await,
         Command::Versus(args) => versus::run(&args).await,
+        Command::TlsCost(args) => tls_cost::run(&args).await,
         Command::TxnCost(args) => txn_cost::run(&args).await,
         Command::Breakdown(args) => breakdown::run(&args).await,
         Command::Scaling(args) => scaling::run(&args).await,

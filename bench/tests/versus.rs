@@ -151,6 +151,14 @@ fn txn_cost_reports_cpu_relative_to_puts() {
 }
 
 #[test]
+fn tls_cost_compares_a_secure_cluster_with_an_insecure_one() {
+    let quick = ["--clients", "4", "--keys", "200", "--rounds", "1", "--duration", "200ms", "--warm-up", "100ms"];
+    let (lines, _) = run_scenario("tls-cost", &quick);
+    assert_eq!(lines.len(), 2, "streams and unary RPCs: {lines:#?}");
+    assert!(lines.iter().all(|line| line.starts_with("ok=true ") && field(line, "ratio") >= 0.0), "{lines:#?}");
+}
+
+#[test]
 fn scaling_measures_each_power_of_ten() {
     let quick = ["--ranges-max", "10", "--rounds", "1", "--duration", "500ms", "--warm-up", "100ms", "--keys", "2000"];
     let (lines, _) = run_scenario("scaling", &[&quick[..], &["--clients", "8", "--in-flight", "64"]].concat());

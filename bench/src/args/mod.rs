@@ -11,7 +11,7 @@ use clap_complete::Shell;
 
 pub(crate) use common::{ClusterArgs, Options, RunArgs};
 pub(crate) use scenario::{
-    Breakdown, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TxnCost, Versus,
+    Breakdown, Failover, Fault, Geo, Idle, LocalArgs, Overload, Scaling, Settings, Soak, TlsCost, TxnCost, Versus,
 };
 pub(crate) use workload::{
     Bank, Consistency, Counter, Distribution, IsolationArg, Kv, Mix, TargetArg, Txn, TxnArgs, Ycsb,
@@ -50,6 +50,8 @@ pub(crate) enum Command {
     Versus(Versus),
     /// Measure the CPU cost of one-shot transactions relative to puts (starts a local cluster).
     TxnCost(TxnCost),
+    /// Measure put throughput with TLS relative to --insecure (starts local clusters).
+    TlsCost(TlsCost),
     /// Break down the latency and CPU time of puts, transactions and gets (starts a local cluster).
     Breakdown(Breakdown),
     /// Measure put throughput as the number of ranges grows (starts local clusters).

@@ -106,6 +106,25 @@ pub(crate) struct TxnCost {
     pub(crate) timed: TimedArgs,
 }
 
+/// Options of `flotilla-bench tls-cost`.
+#[derive(Debug, Clone, Args, Serialize)]
+pub(crate) struct TlsCost {
+    /// Number of concurrent clients.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=4_096))]
+    #[serde(skip)]
+    pub(crate) clients: u32,
+    /// Number of keys to load and then write.
+    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(100..))]
+    pub(crate) keys: u64,
+    /// Number of rounds. Each round measures both clusters.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    #[serde(skip)]
+    pub(crate) rounds: u32,
+    #[command(flatten)]
+    #[serde(skip)]
+    pub(crate) timed: TimedArgs,
+}
+
 /// Options of `flotilla-bench breakdown`.
 #[derive(Debug, Clone, Args, Serialize)]
 pub(crate) struct Breakdown {

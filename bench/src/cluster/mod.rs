@@ -12,7 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use flotilla_client::{Client, Options};
+use flotilla_client::Client;
+use flotilla_security::authority::{Authority, Existing, Validity};
 use flotilla_types::{Key, keys};
 use futures::{StreamExt, TryStreamExt, stream};
 use rand::SeedableRng;
@@ -41,6 +42,7 @@ const SETTINGS: [(&str, &str); 3] =
 const ADMIN_CONCURRENCY: usize = 24;
 /// Maximum number of attempts per split.
 const SPLIT_ATTEMPTS: u32 = 50;
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The nodes count as idle when together they use less than this fraction of one core.
 const IDLE_CORES: f64 = 0.15;
@@ -83,7 +85,21 @@ impl LocalArgs {
     pub(crate) async fn start(&self, name: &'static str, dir: &Path, options: &[&str]) -> Result<Servers, BenchError> {
         let ports = free_ports()?;
         let peers = ports.iter().map(|node| node.peer.clone()).collect();
-        self.start_at(name, dir, options, ports, peers).await
+        self.start_at(name, dir, options, ports, peers, None).await
+    }
+
+    /// Starts a cluster like [`LocalArgs::start`], with TLS. The nodes and the client share one certificate directory.
+    pub(crate) async fn start_secure(&self, name: &'static str, dir: &Path) -> Result<Servers, BenchError> {
+        let (certs_dir, lifetime) = (dir.join(format!("{name}-certs")), Duration::from_secs(86_400));
+        let issue = || {
+            let authority = Authority::create(&dir.join(format!("{name}-ca")), lifetime)?;
+            authority.issue_node(&certs_dir, &[], Validity::from_now(lifetime), Existing::Fail)?;
+            authority.issue_client(&certs_dir, "root", Validity::from_now(lifetime), Existing::Fail)
+        };
+        issue().map_err(std::io::Error::other)?;
+        let ports = free_ports()?;
+        let peers = ports.iter().map(|node| node.peer.clone()).collect();
+        self.start_at(name, dir, &[], ports, peers, Some(certs_dir)).await
     }
 
     /// Starts a cluster like [`LocalArgs::start`] and loads it with [`fill`].
@@ -110,7 +126,7 @@ impl LocalArgs {
             let link = move |ends| mesh.between(process_at(ends, &markers)?, callee);
             peers.push(proxies.start_proxy(node.peer.clone(), link).await?);
         }
-        Ok((self.start_at(name, dir, options, ports, peers).await?, proxies))
+        Ok((self.start_at(name, dir, options, ports, peers, None).await?, proxies))
     }
 
     /// Starts and initialises a cluster whose nodes advertise the addresses in `peers`.
@@ -121,12 +137,15 @@ impl LocalArgs {
         options: &[&str],
         ports: Vec<Ports>,
         peers: Vec<String>,
+        certs_dir: Option<PathBuf>,
     ) -> Result<Servers, BenchError> {
         let all = peers.join(",");
+        let security =
+            certs_dir.as_ref().map_or("--insecure".to_owned(), |dir| format!("--certs-dir={}", dir.display()));
         let nodes = ports.iter().zip(&peers).enumerate().map(|(n, (node, peer))| {
             let store = dir.join(format!("{name}-{}", n + 1)).display().to_string();
             let locality = leaders::locality(n);
-            let own = ["start", "--insecure", "--store", &store, "--listen", &node.client, "--http", &node.http];
+            let own = ["start", &security, "--store", &store, "--listen", &node.client, "--http", &node.http];
             let peers =
                 ["--peer-listen", &node.peer, "--peer-advertise", peer, "--join", &all, "--locality", &locality];
             // The nodes share one disk, and three default reserves would take too much of it.
@@ -134,16 +153,18 @@ impl LocalArgs {
             (node.clone(), words.map(|word| (*word).to_owned()).collect())
         });
         let mut servers = Servers::start(name, &self.program()?, nodes, dir)?;
+        servers.certs_dir = certs_dir;
+        let args = servers.args();
         // Wait for every node before `init`, which would block on a crashed node without reporting its log.
         for node in &ports {
             servers
                 .wait_until("every node accepts connections", || async {
-                    Client::connect([&node.client], Options::insecure()).await.is_ok()
+                    Client::open_one(&node.client, &args).await.is_ok()
                 })
                 .await?;
         }
         eprintln!("cluster settings: {}", SETTINGS.map(|(name, value)| format!("{name}={value}")).join(" "));
-        Client::connect([&ports[0].client], Options::insecure()).await?.init_with(&SETTINGS).await?;
+        Client::open_one(&ports[0].client, &args).await?.with_timeout(INIT_TIMEOUT).init_with(&SETTINGS).await?;
         wait_until_joined(&mut servers).await?;
         leaders::spread_leaders(&mut servers).await?;
         Ok(servers)

@@ -60,6 +60,8 @@ pub(crate) struct Servers {
     /// Directory of the nodes' log files.
     logs: PathBuf,
     nodes: Vec<Node>,
+    /// The certificates of the user `root`, or `None` if the nodes do not use TLS.
+    pub(super) certs_dir: Option<PathBuf>,
 }
 
 struct Node {
@@ -77,7 +79,8 @@ impl Servers {
         nodes: impl IntoIterator<Item = (Ports, Vec<String>)>,
         logs: &Path,
     ) -> Result<Self, ServerError> {
-        let mut servers = Self { cluster, program: program.to_owned(), logs: logs.to_owned(), nodes: Vec::new() };
+        let mut servers =
+            Self { cluster, program: program.to_owned(), logs: logs.to_owned(), nodes: Vec::new(), certs_dir: None };
         for (ports, arguments) in nodes {
             servers.nodes.push(Node { ports, arguments, child: None });
             servers.start_node(servers.nodes.len() - 1)?;
@@ -126,7 +129,11 @@ impl Servers {
             host: running().map(|node| node.ports.client.clone()).collect(),
             http: running().map(|node| node.ports.http.clone()).collect(),
             server_pids: running().filter_map(|node| node.child.as_ref()?.id()).collect(),
-            security: SecurityArgs { insecure: true, ..SecurityArgs::default() },
+            security: SecurityArgs {
+                certs_dir: self.certs_dir.clone(),
+                user: "root".to_owned(),
+                insecure: self.certs_dir.is_none(),
+            },
             connections: 1,
             unary: true,
             no_wait: false,

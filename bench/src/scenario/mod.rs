@@ -10,5 +10,6 @@ pub(crate) mod idle;
 pub(crate) mod overload;
 pub(crate) mod scaling;
 pub(crate) mod soak;
+pub(crate) mod tls_cost;
 pub(crate) mod txn_cost;
 pub(crate) mod versus;
