@@ -21,5 +21,6 @@ mod streams;
 mod system;
 mod test_node;
 mod txns;
+mod versions;
 mod whatif;
 mod world;

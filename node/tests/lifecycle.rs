@@ -35,26 +35,32 @@ pub(crate) async fn eventually<T>(what: &str, mut poll: impl AsyncFnMut() -> Opt
     .await
 }
 
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reason: Reason, text: &str) {
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, Error>, reason: Reason, text: &str) {
     let error = result.unwrap_err();
     assert!(error.reason() == Some(reason) && error.to_string().contains(text), "{error:?}");
 }
 
 /// Nodes by id. Replicas are not balanced, so they stay on the first three nodes until a test moves them.
 pub(crate) struct Cluster {
-    dirs: Vec<TempDir>,
+    pub(crate) dirs: Vec<TempDir>,
     pub(crate) running: BTreeMap<u64, Node>,
 }
 
 impl Cluster {
     /// Starts three nodes, and waits until each has a voter of every range.
     pub(crate) async fn of_three() -> Self {
+        Self::of_three_with(|_| {}).await
+    }
+
+    pub(crate) async fn of_three_with(change: impl Fn(&mut NodeConfig)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let first = Node::start(NodeConfig::local(dir.path().to_owned()), None).await.unwrap();
+        let mut config = NodeConfig::local(dir.path().to_owned());
+        change(&mut config);
+        let first = Node::start(config, None).await.unwrap();
         first.init_with(&[("placement.balance_replicas", "false")]).await.unwrap();
         let mut cluster = Self { dirs: vec![dir], running: BTreeMap::from([(1, first)]) };
         for _ in 0..2 {
-            cluster.add(|_| {}).await;
+            cluster.add(&change).await;
         }
         cluster.wait_for_voters(&[1, 2, 3]).await;
         cluster
@@ -68,7 +74,7 @@ impl Cluster {
     }
 
     /// Adds a node with an empty directory, and waits until all running nodes reach it.
-    async fn add(&mut self, change: impl FnOnce(&mut NodeConfig)) {
+    pub(crate) async fn add(&mut self, change: impl FnOnce(&mut NodeConfig)) {
         self.dirs.push(tempfile::tempdir().unwrap());
         let id = self.dirs.len() as u64;
         let mut config = self.config(id);

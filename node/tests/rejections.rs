@@ -8,6 +8,7 @@ use flotilla_client::{Client, Options};
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::{Node, NodeError};
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_types::VersionRange;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::{Code, Status};
 
@@ -35,6 +36,8 @@ fn handshake(cluster: &Bytes, uuid: [u8; 16], store_id: u64, boot: u32) -> wire:
         http_address: address,
         locality: String::new(),
         version: "test".to_owned(),
+        version_min: VersionRange::BINARY.min.0,
+        version_max: VersionRange::BINARY.max.0,
     };
     wire::Handshake {
         gateway: false,

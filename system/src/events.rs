@@ -71,6 +71,7 @@ pub(crate) const KINDS: &[&str] = &[
     "user.created",
     "user.dropped",
     "user.password_changed",
+    "version.finalized",
 ];
 
 /// Something that happened in the cluster.

@@ -37,6 +37,7 @@ mod report;
 mod request;
 mod settings;
 mod txn;
+mod version;
 
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
@@ -64,3 +65,4 @@ pub use txn::{
     RecordOp, Resolve, ResolveTarget, Seq, SeqRange, Staged, Strength, TxnDedupRecord, TxnHeader, TxnMeta, TxnOp,
     TxnOpResult, TxnRecord, TxnRejection, TxnStatus, Wait, WaitsFor, is_ignored,
 };
+pub use version::{ClusterVersion, VersionRange};

@@ -133,6 +133,7 @@ impl Servers {
                 certs_dir: self.certs_dir.clone(),
                 user: "root".to_owned(),
                 insecure: self.certs_dir.is_none(),
+                ..SecurityArgs::default()
             },
             connections: 1,
             unary: true,

@@ -1,4 +1,5 @@
-//! Cluster settings, the event log and jobs. All requests are idempotent, so they are retried after any failure.
+//! Cluster settings, the cluster version, the event log and jobs. All requests are idempotent, so they are retried
+//! after any failure.
 
 use std::time::Duration;
 
@@ -22,6 +23,22 @@ impl Client {
     pub async fn settings(&self) -> Result<Vec<v1::Setting>, Error> {
         let request = v1::SettingsRequest { name: None };
         Ok(self.system(request, |mut stub, r| async move { stub.settings(r).await }).await?.settings)
+    }
+
+    /// Returns the cluster version, and the versions that each node supports.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn version_status(&self) -> Result<v1::VersionStatusResponse, Error> {
+        self.system(v1::VersionStatusRequest {}, |mut stub, r| async move { stub.version_status(r).await }).await
+    }
+
+    /// Activates the newest cluster version that all nodes support. The nodes cannot be rolled back afterwards.
+    ///
+    /// # Errors
+    /// `WRONG_STATE` if a node does not respond or still runs an older binary. See also [`Error`].
+    pub async fn finalize_version(&self) -> Result<v1::FinalizeVersionResponse, Error> {
+        self.system(v1::FinalizeVersionRequest {}, |mut stub, r| async move { stub.finalize_version(r).await }).await
     }
 
     /// Returns one cluster setting.

@@ -123,6 +123,7 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         }
         Command::Debug(debug) => cluster::debug(&connect().await?, &debug.command, &mut output).await,
         Command::Settings(settings) => system::settings::run(&connect().await?, settings.command, &mut output).await,
+        Command::Version(version) => system::version::run(&connect().await?, version.command, &mut output).await,
         Command::Jobs(jobs) => system::jobs::run(&connect().await?, jobs.command, &mut output).await,
         Command::Events(events) => system::events::run(&connect().await?, events, &mut output).await,
         Command::Init(init) => startup::init(&init, &options, &mut output).await,

@@ -101,6 +101,10 @@ impl Cluster {
     async fn poll_registry(self: Arc<Self>, join: Vec<String>) {
         loop {
             let read = Registry::read(&self.router, self.router.clock().mono() + TIMEOUT).await;
+            let read = match read {
+                Ok(registry) => self.versions.adopt(registry.versions).await.map(|()| registry),
+                Err(error) => Err(error),
+            };
             self.registry_current.store(read.is_ok(), Ordering::Relaxed);
             match read {
                 Ok(registry) => {

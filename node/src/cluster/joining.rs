@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
 use flotilla_system::settings::Assignment;
-use flotilla_types::{ClusterId, StoreId, nanoseconds};
+use flotilla_types::{ClusterId, ClusterVersion, StoreId, nanoseconds};
 use futures::future::try_join_all;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Response, Status};
@@ -311,6 +311,7 @@ fn accept_join_response(response: wire::JoinResponse, peers: &Peers) -> Result<M
     if response.store_id == 0 {
         return Err(Status::data_loss("join response has no store ID"));
     }
+    peers.require_version(ClusterVersion(response.minimum_version));
     peers.set_cluster(Some(cluster));
     Ok(Membership::Join(cluster, StoreId(response.store_id)))
 }

@@ -5,6 +5,7 @@
 //!   peer directory, and rereads it periodically and when an unknown node connects.
 //! - `gateway` finds the cluster and follows its members on behalf of a gateway, which runs none of the rest.
 //! - `catch_up` decides when a node that has just started has caught up.
+//! - `versions` follows and finalizes the cluster version, which is stored in the registry.
 //! - `range_worker` does the work that replicas cannot do through their own Raft log.
 //! - `monitor` logs faults, such as unreachable peers or a stalled Raft log.
 //! - `protections` polls the protected timestamps.
@@ -22,7 +23,9 @@ mod range_worker;
 mod registry;
 #[cfg(test)]
 mod tests;
+mod versions;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -47,7 +50,8 @@ pub use self::gateway::find_cluster;
 use self::joining::rediscover_peers;
 pub use self::joining::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 pub use self::range_worker::RangeWorker;
-pub use self::registry::{Registry, RegistryError};
+pub use self::registry::{Registry, RegistryError, VersionState};
+pub use self::versions::{MemberVersions, VersionStatus, Versions};
 use crate::peer::convert::hash_from_wire;
 use crate::peer::member::{Contact, Member};
 use crate::peer::{ClusterHandler, Peers, check_offset, malformed, rejection};
@@ -76,6 +80,7 @@ pub struct Cluster {
     lifecycle: Arc<NodeLifecycle>,
     /// Unused on a gateway.
     catch_up: Arc<CatchUp>,
+    versions: Arc<Versions>,
     /// On a node, whether it has recorded its current addresses in the registry since it started. On a gateway, whether
     /// its latest read of the registry succeeded.
     registry_current: AtomicBool,
@@ -94,6 +99,8 @@ pub struct ClusterConfig {
     pub gc_interval: Duration,
     /// Peer addresses from `--join`, used to find the cluster again if no known peer is reachable.
     pub join: Vec<String>,
+    /// The store directory, in which the minimum cluster version is saved.
+    pub store_dir: PathBuf,
 }
 
 impl Cluster {
@@ -112,7 +119,7 @@ impl Cluster {
         let (node, locality) = (local.store.0.to_string(), local.contact.locality.to_string());
         metrics::gauge!("flotilla_node_info", "node" => node, "locality" => locality).set(1.0);
         let mut tasks = JoinSet::new();
-        let (cluster, runner) = Self::new(identity.cluster, Some(store), router, peers, &mut tasks);
+        let (cluster, runner) = Self::new(identity.cluster, Some((store, config.store_dir)), router, peers, &mut tasks);
         let (system, lifecycle) = (cluster.system.clone(), Arc::clone(&cluster.lifecycle));
         let Contact { client_address, version, .. } = &local.contact;
         let message = format!("node {} started at {client_address}, version {version}", local.store.0);
@@ -142,11 +149,13 @@ impl Cluster {
     /// Creates the parts that nodes and gateways share, and spawns their background tasks into `tasks`.
     fn new(
         id: ClusterId,
-        store: Option<&StoreHandle>,
+        store: Option<(&StoreHandle, PathBuf)>,
         router: &Router,
         peers: &Arc<Peers>,
         tasks: &mut JoinSet<()>,
     ) -> (Arc<Self>, Runner) {
+        let (store, store_dir) = store.unzip();
+        let versions = Versions::new(router, peers, store.map(StoreHandle::store).zip(store_dir));
         let system = System::start(router, store, tasks);
         let host = Arc::new(NodeHost::new(id, store.cloned(), Arc::clone(peers)));
         let ids = Arc::new(RangeIds::default());
@@ -158,10 +167,15 @@ impl Cluster {
         let catch_up = CatchUp::new(router, peers, &placement);
         let (router, peers, store) = (router.clone(), Arc::clone(peers), store.cloned());
         let registry_current = AtomicBool::new(false);
-        (
-            Arc::new(Self { id, router, peers, store, system, ids, placement, lifecycle, catch_up, registry_current }),
-            runner,
-        )
+        let cluster =
+            Self { id, router, peers, store, system, ids, placement, lifecycle, catch_up, versions, registry_current };
+        (Arc::new(cluster), runner)
+    }
+
+    /// Returns this process's access to the cluster version.
+    #[must_use]
+    pub const fn versions(&self) -> &Arc<Versions> {
+        &self.versions
     }
 
     /// Returns this node's store if its id is `store`.
@@ -343,7 +357,7 @@ impl Registrar {
         let registry = if self.cluster.registry_current.load(Ordering::Relaxed) {
             Registry::read(&self.cluster.router, deadline).await?
         } else {
-            let register = |registry: &mut Registry| registry.register(self.local.uuid, &self.local.contact);
+            let register = |registry: &mut Registry| self.register_local(registry);
             let (registry, store) = Registry::update(&self.cluster.router, deadline, register).await?;
             if store != self.local.store {
                 tracing::error!(
@@ -354,7 +368,15 @@ impl Registrar {
             registry
         };
         self.cluster.peers.directory.learn(registry.members);
-        Ok(())
+        self.cluster.versions.adopt(registry.versions).await
+    }
+
+    /// Registers this node. If the registry is empty, this node has created the cluster, and decides its version.
+    fn register_local(&self, registry: &mut Registry) -> StoreId {
+        if registry.members.is_empty() {
+            registry.versions = VersionState::at(self.cluster.peers.minimum_version());
+        }
+        registry.register(self.local.uuid, &self.local.contact)
     }
 }
 
@@ -386,18 +408,19 @@ impl ClusterHandler for Registrar {
         let deadline = self.cluster.router.clock().mono() + REQUEST_TIMEOUT;
         // If the registry is empty, this node bootstrapped the cluster and has not registered yet. Register it first,
         // so that the joining node does not get its store ID.
-        let local = (self.local.uuid, &self.local.contact);
         let mut is_new = false;
         let register = |registry: &mut Registry| {
             is_new |= registry.members.iter().all(|member| member.uuid != uuid);
             if registry.members.is_empty() {
-                registry.register(local.0, local.1);
+                self.register_local(registry);
             }
-            registry.register(uuid, &contact)
+            // Checked in the same compare-and-swap, so that an old binary cannot join during a finalization.
+            registry.versions.admit(contact.versions).map(|()| registry.register(uuid, &contact))
         };
         let (registry, store) = Registry::update(&self.cluster.router, deadline, register)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
+        let store = store.map_err(Status::failed_precondition)?;
         tracing::info!(%store, %uuid, address = contact.peer_address, "node joined the cluster");
         // A node repeats its request if the response was lost.
         if is_new {
@@ -410,6 +433,11 @@ impl ClusterHandler for Registrar {
             store_id: store.0,
             members: registry.members.iter().map(Into::into).collect(),
             removed: self.cluster.peers.directory.removed().iter().map(|store| store.0).collect(),
+            minimum_version: registry.versions.minimum.0,
         })
+    }
+
+    async fn version(&self) -> Result<wire::VersionResponse, Status> {
+        self.cluster.versions.report().await.map_err(|error| Status::unavailable(error.to_string()))
     }
 }

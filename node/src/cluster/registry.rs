@@ -1,4 +1,5 @@
-//! The node registry: one record in the system keyspace that lists all nodes of the cluster.
+//! The node registry: one record in the system keyspace that lists all nodes of the cluster, and holds the
+//! cluster version.
 //!
 //! The record is updated by compare-and-swap, so each store ID is assigned exactly once and every reader sees a
 //! consistent list.
@@ -6,13 +7,19 @@
 use bytes::Bytes;
 use flotilla_kv::{KvError, Router};
 use flotilla_proto::internal as wire;
-use flotilla_types::{Key, RecordError, RecordReader, RecordWriter, StoreId, Write, WriteResult, keys};
+use flotilla_types::{
+    ClusterVersion, Key, RecordError, RecordReader, RecordWriter, StoreId, VersionRange, Write, WriteResult, keys,
+};
 use std::time::Duration;
 use thiserror::Error;
 
 use crate::peer::member::Member;
 
-const VERSION: u8 = 1;
+/// The record's format at the initial cluster version.
+const FORMAT_WITHOUT_VERSIONS: u8 = 1;
+/// The format with a [`VersionState`]. Binaries that predate cluster versions cannot read it, so it is written only once
+/// they are excluded.
+const FORMAT: u8 = 2;
 
 /// The nodes of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -21,6 +28,39 @@ pub struct Registry {
     pub members: Vec<Member>,
     /// The store ID for the next new node. IDs are never reused.
     pub next: u64,
+    /// The cluster version.
+    pub versions: VersionState,
+}
+
+/// The cluster version. `minimum` exceeds `active` only while an upgrade is being finalized. Neither ever decreases.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct VersionState {
+    /// The version whose features and formats the nodes may use.
+    pub active: ClusterVersion,
+    /// The version that every member's binary must support.
+    pub minimum: ClusterVersion,
+}
+
+impl VersionState {
+    /// Returns the state of a cluster that is at `version`.
+    #[must_use]
+    pub const fn at(version: ClusterVersion) -> Self {
+        Self { active: version, minimum: version }
+    }
+
+    /// Verifies that a node whose binary supports `supported` may join, or returns the reason why not.
+    pub(super) fn admit(self, supported: VersionRange) -> Result<(), String> {
+        let problem = |version, advice| {
+            Err(format!("the cluster is at version {version}, but the joining binary supports {supported}; {advice}"))
+        };
+        if supported.max < self.minimum {
+            problem(self.minimum, "install a newer one")
+        } else if supported.min > self.active {
+            problem(self.active, "upgrade the cluster one release at a time, and finalize each")
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// The registry could not be read or updated.
@@ -35,16 +75,24 @@ pub enum RegistryError {
     /// A member entry in the record is malformed.
     #[error("the node registry is corrupt: {0}")]
     Member(String),
+    /// This node cannot adopt the cluster version in the record.
+    #[error("{0}")]
+    Version(String),
 }
 
-fn key() -> Key {
+pub(super) fn key() -> Key {
     keys::system("registry")
 }
 
 impl Registry {
     fn encode(&self) -> Bytes {
         use prost::Message as _;
-        let mut record = RecordWriter::new(VERSION).u64(self.next).u32(self.members.len() as u32);
+        let VersionState { active, minimum } = self.versions;
+        let record = match minimum {
+            ClusterVersion::INITIAL => RecordWriter::new(FORMAT_WITHOUT_VERSIONS),
+            _ => RecordWriter::new(FORMAT).u32(active.0).u32(minimum.0),
+        };
+        let mut record = record.u64(self.next).u32(self.members.len() as u32);
         for member in &self.members {
             record = record.bytes(&wire::Member::from(member).encode_to_vec());
         }
@@ -53,7 +101,12 @@ impl Registry {
 
     fn decode(bytes: &[u8]) -> Result<Self, RegistryError> {
         use prost::Message as _;
-        let mut record = RecordReader::new("registry", VERSION, bytes)?;
+        let format = if bytes.first() == Some(&FORMAT_WITHOUT_VERSIONS) { FORMAT_WITHOUT_VERSIONS } else { FORMAT };
+        let mut record = RecordReader::new("registry", format, bytes)?;
+        let versions = match format {
+            FORMAT => VersionState { active: ClusterVersion(record.u32()?), minimum: ClusterVersion(record.u32()?) },
+            _ => VersionState::default(),
+        };
         let next = record.u64()?;
         let mut members = Vec::new();
         for _ in 0..record.u32()? {
@@ -62,7 +115,7 @@ impl Registry {
             members.push(Member::try_from(member).map_err(|error| RegistryError::Member(error.to_string()))?);
         }
         record.end()?;
-        Ok(Self { members, next })
+        Ok(Self { members, next, versions })
     }
 
     /// Adds a node, or updates its addresses, and returns its store ID. The same `uuid` always gets the same ID.
@@ -143,6 +196,24 @@ mod tests {
         let third = registry.register(StoreUuid([3; 16]), &Contact::local(3));
         assert_eq!(third, StoreId(3), "the ID of a removed node is not reused");
         assert_eq!(Registry::decode(&registry.encode()).unwrap(), registry);
+    }
+
+    #[test]
+    fn old_format_is_written_until_old_binaries_are_excluded() {
+        let mut registry = Registry::default();
+        registry.register(StoreUuid([1; 16]), &Contact::local(1));
+        assert_eq!(registry.encode()[0], 1);
+        registry.versions.minimum = ClusterVersion(2);
+        assert_eq!(registry.encode()[0], 2);
+        assert_eq!(Registry::decode(&registry.encode()).unwrap(), registry);
+    }
+
+    #[test]
+    fn joining_binary_must_support_the_active_and_the_minimum_version() {
+        let finalizing = VersionState { active: ClusterVersion(2), minimum: ClusterVersion(3) };
+        let admits = |min, max| finalizing.admit(VersionRange::from_wire(min, max)).is_ok();
+        assert!(admits(2, 3) && admits(1, 4));
+        assert!(!admits(1, 2) && !admits(3, 4));
     }
 
     #[test]

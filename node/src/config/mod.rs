@@ -17,7 +17,7 @@ use flotilla_kv::TxnConfig;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
-use flotilla_types::{Limits, Locality};
+use flotilla_types::{Limits, Locality, VersionRange};
 use humantime::parse_duration;
 use thiserror::Error;
 
@@ -167,6 +167,10 @@ pub struct StartArgs {
     /// For tests: offset added to this node's wall clock, in milliseconds. May be negative.
     #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
     pub clock_skew_ms: i64,
+    /// For tests: behave like a binary that supports no cluster version after this one.
+    #[arg(long, env = "FLOTILLA_VERSION_MAX", hide = true, default_value_t = VersionRange::BINARY.max.0)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(VersionRange::BINARY.max.0)))]
+    pub version_max: u32,
     #[command(flatten)]
     removed: RemovedArgs,
 }
@@ -272,6 +276,8 @@ pub struct NodeConfig {
     pub admission: AdmissionConfig,
     /// For tests: offset added to the wall clock, in milliseconds.
     pub clock_skew_ms: i64,
+    /// The cluster versions that the node supports. Only tests restrict them.
+    pub versions: VersionRange,
 }
 
 /// An invalid configuration. `flotilla start` exits with code 2.
@@ -419,6 +425,7 @@ impl TryFrom<StartArgs> for NodeConfig {
                 timeout: args.request_timeout,
             },
             clock_skew_ms: args.clock_skew_ms,
+            versions: VersionRange::from_wire(VersionRange::BINARY.min.0, args.version_max),
         };
         config.validate()?;
         Ok(config)
@@ -455,6 +462,7 @@ impl NodeConfig {
             raft_log_priority: LogPriority::Normal,
             admission: AdmissionConfig::default(),
             clock_skew_ms: 0,
+            versions: VersionRange::BINARY,
         }
     }
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{Generation, Locality, RangeDescriptor, StoreId, StoreUuid};
+use flotilla_types::{Generation, Locality, RangeDescriptor, StoreId, StoreUuid, VersionRange};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -150,6 +150,8 @@ struct Row {
     http_address: String,
     locality: String,
     version: String,
+    #[serde(default)]
+    versions: (u32, u32),
 }
 
 impl Directory {
@@ -400,6 +402,7 @@ impl Directory {
                 http_address: contact.http_address.clone(),
                 locality: contact.locality.to_string(),
                 version: contact.version.clone(),
+                versions: (contact.versions.min.0, contact.versions.max.0),
             }
         };
         let hex = |root: &RangeDescriptor| root.encode().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -434,6 +437,7 @@ fn parse(bytes: &[u8]) -> Result<State, String> {
             http_address: row.http_address,
             locality: locality.map_err(|error: flotilla_types::LocalityError| error.to_string())?,
             version: row.version,
+            versions: VersionRange::from_wire(row.versions.0, row.versions.1),
         };
         let uuid = row.uuid.parse().map_err(|error: flotilla_types::IdError| error.to_string())?;
         let store = StoreId(row.store);

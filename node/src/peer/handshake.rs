@@ -1,6 +1,6 @@
 //! The handshake that opens every stream between nodes. It verifies that both nodes belong to the same cluster and use
-//! the same maximum clock offset, that the caller was not removed from the cluster, and that its store directory
-//! was not copied or rolled back.
+//! the same maximum clock offset, that they have a protocol version in common, that the caller was not removed from
+//! the cluster, and that its store directory was not copied or rolled back.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
 use flotilla_storage::log::LogSeq;
-use flotilla_types::{ClusterId, StoreId, StoreUuid, nanoseconds};
+use flotilla_types::{ClusterId, ClusterVersion, StoreId, StoreUuid, VersionRange, nanoseconds};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
@@ -26,7 +26,8 @@ const USER_AGENT_PREFIX: &str = "flotilla-store/";
 /// The reason why a rejected process must exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fence {
-    /// Its store directory is a copy, was rolled back, or is not the registered one.
+    /// Its store directory is a copy, was rolled back, is not the registered one, or was opened by a binary that
+    /// is too old for the cluster.
     WrongDirectory,
     /// Its store was removed from the cluster.
     Removed,
@@ -73,6 +74,8 @@ pub(super) struct Caller {
     /// [`StoreId::GATEWAY`] for a gateway.
     pub(super) store: StoreId,
     pub(super) boot: u32,
+    /// The newest protocol version that both ends support.
+    pub(super) version: ClusterVersion,
 }
 
 impl LocalNode {
@@ -105,8 +108,13 @@ impl LocalNode {
         Member { store: self.identity.store, uuid: self.identity.uuid, contact: self.contact.clone() }
     }
 
-    /// Validates a caller's handshake, and records it in `directory`.
-    pub(super) fn admit(&self, handshake: Option<wire::Handshake>, directory: &Directory) -> Result<Caller, Status> {
+    /// Validates a caller's handshake, and records it in `directory`. `minimum` is the cluster's minimum version.
+    pub(super) fn admit(
+        &self,
+        handshake: Option<wire::Handshake>,
+        minimum: ClusterVersion,
+        directory: &Directory,
+    ) -> Result<Caller, Status> {
         let handshake = handshake.ok_or_else(|| malformed(&WireError::new("the first frame has no handshake")))?;
         let cluster = ClusterId::try_from(&handshake.cluster_id[..]).map_err(|error| malformed(&error))?;
         let uuid = StoreUuid::try_from(&handshake.store_uuid[..]).map_err(|error| malformed(&error))?;
@@ -119,6 +127,8 @@ impl LocalNode {
             )));
         }
         check_offset(handshake.max_offset_ns, self.max_offset)?;
+        check_minimum(contact.versions.max, minimum)?;
+        let version = negotiate(self.contact.versions, contact.versions, handshake.gateway)?;
         let store = if handshake.gateway { StoreId::GATEWAY } else { StoreId(handshake.store_id) };
         if store == self.identity.store && uuid == self.identity.uuid {
             return Err(Status::already_exists(format!(
@@ -140,7 +150,7 @@ impl LocalNode {
                 self.identity.store
             )));
         }
-        Ok(Caller { store, boot: handshake.boot })
+        Ok(Caller { store, boot: handshake.boot, version })
     }
 }
 
@@ -185,6 +195,29 @@ pub(crate) fn check_offset(remote_ns: u64, local_offset: Duration) -> Result<(),
     Err(Status::failed_precondition(format!(
         "this node runs with --max-offset {local_offset:?}, the caller with {remote_offset:?}: it must be the same on \
          all nodes"
+    )))
+}
+
+/// Returns the newest protocol version that both ends of a connection support.
+fn negotiate(local: VersionRange, caller: VersionRange, is_gateway: bool) -> Result<ClusterVersion, Status> {
+    let needed = if is_gateway { ClusterVersion::USERS_AND_GATEWAYS } else { ClusterVersion::INITIAL };
+    local.negotiate(caller).filter(|version| *version >= needed).ok_or_else(|| {
+        let oldest = caller.min.max(needed);
+        Status::failed_precondition(format!(
+            "this node supports cluster versions {local}, but the caller needs at least {oldest}; upgrade this node"
+        ))
+    })
+}
+
+/// Fences a caller whose `version` is older than the cluster's `minimum`. Its store directory normally keeps it from
+/// starting, but a gateway has none, and a node may have been rolled back while the upgrade was being finalized.
+pub(super) fn check_minimum(version: ClusterVersion, minimum: ClusterVersion) -> Result<(), Status> {
+    if version >= minimum {
+        return Ok(());
+    }
+    Err(Fence::WrongDirectory.status(format!(
+        "the cluster was upgraded to version {minimum}, but this binary supports only version {version}; install a \
+         newer one"
     )))
 }
 
@@ -244,6 +277,29 @@ mod tests {
             assert_eq!((Fence::of(&received), received.message()), (Some(fence), "reason"));
         }
         assert_eq!(Fence::of(&rejection_from_wire(rejection_to_wire(&Status::failed_precondition("")))), None);
+    }
+
+    #[test]
+    fn versions_are_negotiated_and_a_binary_that_is_too_old_is_fenced() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = Directory::open(dir.path()).unwrap();
+        let node = |n, (min, max)| {
+            let mut node = LocalNode::local(n, n.into());
+            node.contact.versions = VersionRange::from_wire(min, max);
+            node
+        };
+        directory.learn(vec![node(2, (1, 1)).member()]);
+        let admit = |local, caller, minimum, gateway| {
+            let handshake = wire::Handshake { gateway, ..node(2, caller).handshake(StoreId(1)) };
+            let admitted = node(1, local).admit(Some(handshake), ClusterVersion(minimum), &directory);
+            admitted.map(|caller| caller.version.0).map_err(|status| Fence::of(&status))
+        };
+        assert_eq!(admit((1, 2), (1, 1), 1, false), Ok(1));
+        assert_eq!(admit((1, 2), (2, 3), 2, false), Ok(2));
+        assert_eq!(admit((1, 2), (1, 1), 2, false), Err(Some(Fence::WrongDirectory)));
+        assert_eq!(admit((1, 2), (3, 4), 2, false), Err(None));
+        assert_eq!(admit((1, 2), (1, 2), 1, true), Ok(2));
+        assert_eq!(admit((1, 1), (1, 2), 1, true), Err(None));
     }
 
     #[test]

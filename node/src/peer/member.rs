@@ -2,7 +2,7 @@
 
 use flotilla_proto::convert::WireError;
 use flotilla_proto::internal as wire;
-use flotilla_types::{Locality, StoreId, StoreUuid};
+use flotilla_types::{Locality, StoreId, StoreUuid, VersionRange};
 
 /// The addresses, locality and version that a node advertises.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +17,8 @@ pub struct Contact {
     pub locality: Locality,
     /// The node's software version.
     pub version: String,
+    /// The cluster versions that the node's binary supports.
+    pub versions: VersionRange,
 }
 
 #[cfg(test)]
@@ -30,6 +32,7 @@ impl Contact {
             http_address: address(2000),
             locality: "region=eu,dc=eu-1".parse().unwrap(),
             version: "1".to_owned(),
+            versions: VersionRange::BINARY,
         }
     }
 }
@@ -53,6 +56,8 @@ impl From<&Contact> for wire::Contact {
             http_address: contact.http_address.clone(),
             locality: contact.locality.to_string(),
             version: contact.version.clone(),
+            version_min: contact.versions.min.0,
+            version_max: contact.versions.max.0,
         }
     }
 }
@@ -82,6 +87,7 @@ impl TryFrom<wire::Contact> for Contact {
             http_address: address(contact.http_address, "the http address")?,
             locality: locality.map_err(|error| WireError::new(error.to_string()))?,
             version: contact.version.chars().take(64).collect(),
+            versions: VersionRange::from_wire(contact.version_min, contact.version_max),
         })
     }
 }

@@ -34,7 +34,7 @@ mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -45,8 +45,8 @@ use flotilla_proto::v1;
 use flotilla_range::liveness::LivenessMessage;
 use flotilla_range::message::{PeerMessage, SnapshotHeader};
 use flotilla_types::{
-    ClusterId, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest,
-    StoreId, Timestamp,
+    ClusterId, ClusterVersion, Generation, Locality, PeerStatus, RangeDescriptor, RangeError, RangeId, RangeReply,
+    RangeRequest, StoreId, Timestamp, VersionRange,
 };
 use futures::future::{BoxFuture, join_all, select};
 use futures::stream;
@@ -87,6 +87,8 @@ pub trait ClusterHandler: Send + Sync + 'static {
     async fn catch_up(&self, request: wire::CatchUpRequest) -> Result<wire::CatchUpResponse, Status>;
     /// Reads the memberships of all nodes, and acts on them.
     async fn refresh_memberships(&self) -> Result<(), Status>;
+    /// Adopts the cluster version in the registry, and reports this node's versions.
+    async fn version(&self) -> Result<wire::VersionResponse, Status>;
 }
 
 /// The node's peer layer. It maintains the connections to all other nodes, accepts theirs, and owns the tasks that
@@ -98,6 +100,8 @@ pub struct Peers {
     pub dialer: Dialer,
     /// The cluster that this node belongs to or is about to initialise.
     cluster: Mutex<Option<ClusterId>>,
+    /// The oldest cluster version that a peer may run. Only increases.
+    minimum_version: AtomicU32,
     clock: Arc<NodeClock>,
     links: DashMap<StoreId, Arc<Link>>,
     metrics: DashMap<StoreId, Arc<PeerMetrics>>,
@@ -138,6 +142,7 @@ impl Peers {
             directory,
             dialer,
             cluster: Mutex::default(),
+            minimum_version: AtomicU32::new(ClusterVersion::INITIAL.0),
             clock,
             links: DashMap::new(),
             metrics: DashMap::new(),
@@ -169,6 +174,29 @@ impl Peers {
     /// Sets the cluster id that this node reports to others: the cluster that it belongs to or is about to initialise.
     pub fn set_cluster(&self, cluster: Option<ClusterId>) {
         *lock(&self.cluster) = cluster;
+    }
+
+    /// Rejects peers whose binaries do not support `version`, from now on and also on established connections.
+    pub fn require_version(&self, version: ClusterVersion) {
+        self.minimum_version.fetch_max(version.0, Ordering::AcqRel);
+    }
+
+    /// Returns the oldest cluster version that a peer may run.
+    #[must_use]
+    pub fn minimum_version(&self) -> ClusterVersion {
+        ClusterVersion(self.minimum_version.load(Ordering::Acquire))
+    }
+
+    /// Returns the cluster versions that this process advertises.
+    #[must_use]
+    pub fn supported_versions(&self) -> VersionRange {
+        self.local_node().map_or(VersionRange::BINARY, |local| local.contact.versions)
+    }
+
+    /// Returns the newest protocol version that both this process and `peer` support, as far as is known.
+    #[must_use]
+    pub fn protocol_version(&self, peer: StoreId) -> Option<ClusterVersion> {
+        self.supported_versions().negotiate(self.directory.contact(peer)?.versions)
     }
 
     fn cluster(&self) -> Option<ClusterId> {

@@ -16,7 +16,7 @@ use futures::{FutureExt as _, Stream, StreamExt, stream};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::handshake::{Caller, malformed, rejection};
+use super::handshake::{Caller, check_minimum, malformed, rejection};
 use super::metrics::ConnectionClass;
 use super::{Peers, convert, gateway};
 use crate::store::StoreHandle;
@@ -190,6 +190,10 @@ impl Peer for PeerService {
         self.peers.cluster_handler()?.refresh_memberships().await.map(|()| Response::new(wire::Empty {}))
     }
 
+    async fn version(&self, _: Request<wire::VersionRequest>) -> Result<Response<wire::VersionResponse>, Status> {
+        self.peers.cluster_handler()?.version().await.map(Response::new)
+    }
+
     async fn root(&self, _: Request<wire::RootRequest>) -> Result<Response<wire::RootResponse>, Status> {
         let identity = self.peers.local_node().map(|local| local.identity);
         let presented = self.peers.directory.verified().into_iter().chain(identity.map(|identity| identity.store));
@@ -300,7 +304,7 @@ impl Peers {
             self.local_node().ok_or_else(|| Status::unavailable("the node's store has not started yet"))?;
         let from = StoreId(handshake.as_ref().map_or(0, |handshake| handshake.store_id));
         let contact = handshake.as_ref().and_then(|handshake| handshake.contact.clone()).unwrap_or_default();
-        let caller = local_node.admit(handshake, &self.directory);
+        let caller = local_node.admit(handshake, self.minimum_version(), &self.directory);
         match &caller {
             Ok(caller) => {
                 if let Some(link) = self.link(caller.store) {
@@ -344,6 +348,7 @@ impl Peers {
     /// Fails if a process with a higher boot count for the same store has connected since the handshake of `caller`.
     /// The error fences the caller, which must then exit.
     pub(super) fn check_not_superseded(&self, caller: Caller) -> Result<(), Status> {
+        check_minimum(caller.version, self.minimum_version())?;
         let known = self.directory.boot(caller.store);
         if caller.boot >= known {
             return Ok(());

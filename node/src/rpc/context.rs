@@ -14,6 +14,7 @@ use thiserror::Error;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::cluster::Versions;
 use crate::system::{CatalogCache, NodeLifecycle, System};
 
 /// The node's state and cluster operations, as needed by the gRPC services. Deadlines are on the node's monotonic
@@ -32,6 +33,8 @@ pub trait NodeContext: Send + Sync + 'static {
     fn catalog(&self) -> &Arc<CatalogCache>;
     /// Returns the access to the memberships of all nodes, or `None` if the store is not open yet.
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>>;
+    /// Returns the access to the cluster version, or `None` if the store is not open yet.
+    fn versions(&self) -> Option<Arc<Versions>>;
     /// Returns the reason why the node is not ready, or `None` if it is. This backs `/readyz` and the gRPC health
     /// service. A node that is catching up, draining or decommissioning has a reason, but still serves requests.
     fn not_serving(&self) -> Option<String>;

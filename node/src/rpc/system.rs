@@ -1,4 +1,4 @@
-//! The `flotilla.v1.System` service: cluster settings, the event log and jobs.
+//! The `flotilla.v1.System` service: cluster settings, the cluster version, the event log and jobs.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, Method};
 use super::status::{error_status, system_status};
+use crate::cluster::{MemberVersions, VersionStatus};
 use crate::system::System;
 
 /// Number of events listed if the client sets no limit.
@@ -50,6 +51,23 @@ impl system_server::System for SystemService {
             let overrides = Overrides::read(&system.router, deadline).await?;
             let settings = selected.map_or(SETTINGS, std::slice::from_ref).iter();
             Ok(v1::SettingsResponse { settings: settings.map(|one| setting_message(one, &overrides)).collect() })
+        })
+        .await
+    }
+
+    async fn version_status(&self, request: Request<v1::VersionStatusRequest>) -> RpcResult<v1::VersionStatusResponse> {
+        let versions = self.admission.versions()?;
+        self.handle(request, |_, _, deadline| async move { versions.status(deadline).await.map(version_message) }).await
+    }
+
+    async fn finalize_version(
+        &self,
+        request: Request<v1::FinalizeVersionRequest>,
+    ) -> RpcResult<v1::FinalizeVersionResponse> {
+        let versions = self.admission.versions()?;
+        self.handle(request, |system, _, deadline| async move {
+            let (version, changed) = versions.finalize(&system.events, deadline).await?;
+            Ok(v1::FinalizeVersionResponse { version: version.0, changed })
         })
         .await
     }
@@ -131,6 +149,24 @@ fn checked_limit(limit: u32) -> Result<usize, SystemError> {
         return Err(SystemError::Invalid(format!("the limit {limit} is too high: it must be at most {LIST_MAX}")));
     }
     Ok(limit as usize)
+}
+
+fn version_message(status: VersionStatus) -> v1::VersionStatusResponse {
+    let (state, target) = (status.state, status.target());
+    let node = |MemberVersions { member, saved }| v1::NodeVersion {
+        node_id: member.store.0,
+        live: saved.is_ok(),
+        release: member.contact.version,
+        version_min: member.contact.versions.min.0,
+        version_max: member.contact.versions.max.0,
+    };
+    v1::VersionStatusResponse {
+        version: state.active.0,
+        minimum: state.minimum.0,
+        can_finalize_to: target.as_ref().ok().filter(|target| **target > state.active).map(|target| target.0),
+        blocked: target.err(),
+        nodes: status.members.into_iter().map(node).collect(),
+    }
 }
 
 fn setting_message(setting: &Setting, overrides: &Overrides) -> v1::Setting {

@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::clock::NodeClock;
-use crate::cluster::{Cluster, InitHandler, InitRejected};
+use crate::cluster::{Cluster, InitHandler, InitRejected, Versions};
 use crate::rpc::{InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
@@ -130,6 +130,10 @@ impl NodeContext for NodeState {
 
     fn catalog(&self) -> &Arc<CatalogCache> {
         &self.catalog
+    }
+
+    fn versions(&self) -> Option<Arc<Versions>> {
+        self.components.load().as_ref().map(|components| Arc::clone(components.cluster.versions()))
     }
 
     fn lifecycle(&self) -> Option<Arc<NodeLifecycle>> {

@@ -86,6 +86,7 @@ impl Member {
             clock: Arc::clone(clock),
             runtime: Handle::current(),
         };
+        peers.require_version(dir.version());
         let (store_config, markers) = (store_config(config), config.fault_markers());
         let start = move || {
             let started = Store::start(dir, store_config, ports);
@@ -97,7 +98,11 @@ impl Member {
         let (owner, store) = run_blocking("start-store", start).await??;
         peers.attach(store.clone(), contact.clone());
         let (router, background) = start_router(peers, clock, config.txn);
-        let cluster_config = ClusterConfig { gc_interval: config.gc.interval, join: config.join.clone() };
+        let cluster_config = ClusterConfig {
+            gc_interval: config.gc.interval,
+            join: config.join.clone(),
+            store_dir: config.store.clone(),
+        };
         let (cluster, tasks) = Cluster::start(&store, contact.clone(), &router, peers, &range_worker, cluster_config);
         let stop_saver = CancellationToken::new();
         let saver = spawn_saver(Arc::clone(directory), stop_saver.clone())?;

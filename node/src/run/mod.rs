@@ -30,7 +30,7 @@ use tokio_util::sync::CancellationToken;
 use self::context::{NodeState, Role};
 use self::member::Member;
 use crate::clock::{NodeClock, Unverified};
-use crate::cluster::{InitHandler, InitRejected, InitRequest, become_member};
+use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 use crate::config::{ConfigError, NodeConfig};
 use crate::listener::{FileBudget, Listener, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::observability::http;
@@ -82,7 +82,8 @@ pub enum NodeError {
     /// The store failed to start. The exit code is that of the [`StartError`].
     #[error(transparent)]
     Store(#[from] StartError),
-    /// A peer reported that another process runs, or ran, on a newer copy of this data directory. Exit code 3.
+    /// A peer reported that another process runs, or ran, on a newer copy of this data directory, or that this binary is
+    /// too old for the cluster. Exit code 3.
     #[error("{0}")]
     Fenced(String),
     /// The node was decommissioned and removed from its cluster. Exit code 7.
@@ -168,6 +169,9 @@ impl Node {
             Ok((opened, Directory::open(&store_path)?))
         })
         .await??;
+        if let Opened::Store(dir) = &opened {
+            dir.check_version(config.versions)?;
+        }
         if let Opened::Store(dir) = &opened
             && directory.is_removed(dir.identity().store)
         {
@@ -414,6 +418,10 @@ impl Lifecycle {
                 let directory = Arc::clone(directory);
                 let (settings, init_reply) = init.map(|init| (init.settings, init.reply)).unzip();
                 let records = member::initial_records(&settings.unwrap_or_default(), self.clock.as_ref());
+                let fresh = fresh.with_version(match membership {
+                    Membership::Bootstrap(_) => config.versions.max,
+                    Membership::Join(..) => peers.minimum_version(),
+                });
                 let make = move || member::create_store(fresh, membership, &records, &directory);
                 (run_blocking("make-store", make).await??, init_reply)
             }
@@ -484,5 +492,6 @@ fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<So
         http_address: advertise(&config.http_advertise, http.unwrap_or(client)),
         locality: config.locality.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        versions: config.versions,
     }
 }

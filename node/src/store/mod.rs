@@ -46,6 +46,7 @@ pub(crate) use handle::StoreProgress;
 pub(crate) use raftstore::leaderless::Leaderless;
 pub use snapshot::receive::{IncomingSnapshot, IncomingSnapshotError};
 pub use startup::boot::StartError;
+pub(crate) use startup::dir::save_version;
 pub use startup::dir::{DirError, Opened, StoreDir};
 pub use startup::fresh::FreshDir;
 pub use startup::identity::Identity;

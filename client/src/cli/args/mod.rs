@@ -50,6 +50,8 @@ pub enum Command {
     Revoke(Revoke),
     /// Show and change the cluster settings.
     Settings(Settings),
+    /// Show the cluster version, and finalize an upgrade. For the release of this binary, use --version.
+    Version(Version),
     /// List, pause, resume and cancel long-running operations.
     Jobs(Jobs),
     /// List what has happened in the cluster, oldest first.
@@ -421,6 +423,7 @@ impl Command {
             Self::Role(role) => &role.common,
             Self::Grant(grant) => &grant.common,
             Self::Revoke(revoke) => &revoke.common,
+            Self::Version(version) => &version.common,
             Self::Jobs(jobs) => &jobs.common,
             Self::Events(events) => &events.common,
             Self::Init(init) => &init.common,

@@ -1,4 +1,4 @@
-//! The arguments of `flotilla init`, `settings`, `jobs` and `events`.
+//! The arguments of `flotilla init`, `settings`, `version`, `jobs` and `events`.
 
 use std::time::Duration;
 
@@ -19,6 +19,24 @@ pub struct Init {
 fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, for example gc.ttl=25h")?;
     Ok((name.to_owned(), value.to_owned()))
+}
+
+/// The arguments of `flotilla version`.
+#[derive(Debug, Clone, Args)]
+pub struct Version {
+    #[command(flatten)]
+    pub common: Common,
+    #[command(subcommand)]
+    pub command: VersionCommand,
+}
+
+/// The subcommands of `flotilla version`.
+#[derive(Debug, Clone, Copy, Subcommand)]
+pub enum VersionCommand {
+    /// Show the cluster version, and the versions that each node's binary supports.
+    Status,
+    /// Finish an upgrade: enable the features and formats of the new binaries. This cannot be undone.
+    Finalize,
 }
 
 /// The arguments of `flotilla settings`.

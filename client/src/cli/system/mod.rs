@@ -1,9 +1,10 @@
-//! The commands `flotilla settings`, `jobs` and `events`, and those for users and roles.
+//! The commands `flotilla settings`, `version`, `jobs` and `events`, and those for users and roles.
 
 pub(super) mod events;
 pub(super) mod jobs;
 pub(super) mod settings;
 pub(super) mod users;
+pub(super) mod version;
 
 use std::time::{Duration, UNIX_EPOCH};
 

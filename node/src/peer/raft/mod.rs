@@ -21,7 +21,8 @@ use prost::Message;
 use tokio_util::codec::{Decoder, Encoder, LengthDelimitedCodec};
 
 /// The first bytes that a client sends. The HTTP/2 preface starts with `P`, so without TLS and its ALPN one byte
-/// distinguishes the protocols. Increment the version when old and new nodes can no longer replicate with each other.
+/// distinguishes the protocols. The number identifies the framing and must not change: the handshake negotiates the
+/// version of what follows.
 const PREFACE: &[u8; 8] = b"\x00raft/4\n";
 
 /// A codec for protobuf messages of type `M`, each preceded by its length as a big-endian `u32`.

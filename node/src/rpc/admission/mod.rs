@@ -29,6 +29,7 @@ use self::limiter::ConcurrencyLimiter;
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
+use crate::cluster::Versions;
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
 const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(250);
@@ -137,6 +138,12 @@ impl Admission {
             ),
             _ => not_serving(&self.context.not_serving().unwrap_or_else(|| "node is starting".to_owned())),
         })
+    }
+
+    /// Returns the access to the cluster version, or an error that explains why the node is not serving.
+    pub(crate) fn versions(&self) -> Result<Arc<Versions>, Status> {
+        self.router()?;
+        self.context.versions().ok_or_else(|| not_serving("node is starting"))
     }
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives none.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCK     locked while a process uses the directory
-//! FORMAT   the layout version, as text
+//! FORMAT   the oldest cluster version that may open the store, as text
 //! IDENT    the store's identity; written last, so its presence means that the store is complete
 //! NEW      the UUID of a store that is being created; removed once IDENT exists
 //! kv/      the KV engine
@@ -22,13 +22,17 @@ use std::path::{Path, PathBuf};
 use flotilla_storage::engine::{Engine, EngineError};
 use flotilla_storage::keys;
 use flotilla_storage::log::{LogFatal, LogStore, MetaKey};
+use flotilla_types::{ClusterVersion, VersionRange};
 use thiserror::Error;
 
 use super::files::{failed, lock, names, reject_network_fs, remove_file, write_synced};
 use super::fresh::FreshDir;
 use super::identity::Identity;
 
-pub(crate) const FORMAT: &str = "flotilla store, format 3\n";
+/// The contents of `FORMAT` at the initial cluster version.
+const INITIAL_FORMAT: &str = "flotilla store, format 3\n";
+/// Precedes the number of any later version. Binaries that predate cluster versions reject it as an unknown format.
+const VERSION_PREFIX: &str = "flotilla store, cluster version ";
 /// The earlier formats, which are still readable. Format 1 stored the metadata of each range's Raft log among its
 /// entries, and format 2 had no successor lists.
 const PREVIOUS_FORMATS: [&str; 2] = ["flotilla store, format 1\n", "flotilla store, format 2\n"];
@@ -79,6 +83,16 @@ pub enum DirError {
         /// The contents of the `FORMAT` file.
         found: String,
     },
+    /// The store's cluster version is not one that this binary supports.
+    #[error("{dir} is at cluster version {found}, but this binary supports {supported}; {}", version_advice(*found, *supported))]
+    Version {
+        /// The directory.
+        dir: PathBuf,
+        /// The store's cluster version.
+        found: ClusterVersion,
+        /// The versions that this binary supports.
+        supported: VersionRange,
+    },
     /// A copy of the identity is corrupt, or belongs to another store.
     #[error(
         "{dir}: the identity in '{part}' is invalid ({reason}). The directory is corrupt or mixes files from several \
@@ -124,6 +138,8 @@ pub enum Opened {
 pub struct StoreDir {
     pub(crate) locked: LockedDir,
     pub(crate) identity: Identity,
+    /// The minimum cluster version when the directory was opened.
+    pub(super) version: ClusterVersion,
 }
 
 /// A directory path and the lock on it.
@@ -174,16 +190,16 @@ impl StoreDir {
             return Err(DirError::Missing { dir: dir.clone(), part: "log/*.raftlog" });
         }
         let format = fs::read(dir.join("FORMAT")).map_err(failed("read", &dir.join("FORMAT")))?;
-        if !PREVIOUS_FORMATS.iter().chain([&FORMAT]).any(|known| known.as_bytes() == format) {
+        let Some(version) = parse_format(&format) else {
             let found = String::from_utf8_lossy(&format[..format.len().min(80)]).trim().to_owned();
             return Err(DirError::Format { dir: dir.clone(), found });
-        }
+        };
         let ident = fs::read(dir.join("IDENT")).map_err(failed("read", &dir.join("IDENT")))?;
         let invalid = |reason: String| DirError::Identity { dir: dir.clone(), part: "IDENT", reason };
         let identity = Identity::decode(&ident).map_err(|error| invalid(error.to_string()))?;
         // `NEW` remains if the process crashed right after writing `IDENT`.
         remove_file(&dir.join("NEW"))?;
-        Ok(Self { locked, identity })
+        Ok(Self { locked, identity, version })
     }
 
     /// Returns the directory's path. Other modules may keep their own files in it.
@@ -213,9 +229,52 @@ impl StoreDir {
         Ok(())
     }
 
-    /// Writes the current `FORMAT`. Must precede the first write, so that older binaries reject the store from then on.
+    /// Returns the minimum cluster version that the directory had when it was opened.
+    #[must_use]
+    pub const fn version(&self) -> ClusterVersion {
+        self.version
+    }
+
+    /// Verifies that a binary that supports the cluster versions `supported` may open the store.
+    ///
+    /// # Errors
+    /// The binary is too old or too new.
+    pub fn check_version(&self, supported: VersionRange) -> Result<(), DirError> {
+        if supported.contains(self.version) {
+            return Ok(());
+        }
+        Err(DirError::Version { dir: self.path().to_owned(), found: self.version, supported })
+    }
+
+    /// Replaces one of the `PREVIOUS_FORMATS`. Must precede the first write, so that binaries that know only those reject
+    /// the store from then on. This never changes the cluster version.
     pub(crate) fn write_format(&self) -> Result<(), DirError> {
-        write_synced(self.path(), "FORMAT", FORMAT.as_bytes())
+        save_version(self.path(), self.version)
+    }
+}
+
+/// Durably records that the store in `dir` needs a binary that supports `version`. Blocks on disk I/O.
+pub(crate) fn save_version(dir: &Path, version: ClusterVersion) -> Result<(), DirError> {
+    let format = match version {
+        ClusterVersion::INITIAL => INITIAL_FORMAT.to_owned(),
+        _ => format!("{VERSION_PREFIX}{version}\n"),
+    };
+    write_synced(dir, "FORMAT", format.as_bytes())
+}
+
+fn parse_format(format: &[u8]) -> Option<ClusterVersion> {
+    let format = str::from_utf8(format).ok()?;
+    if format == INITIAL_FORMAT || PREVIOUS_FORMATS.contains(&format) {
+        return Some(ClusterVersion::INITIAL);
+    }
+    format.strip_prefix(VERSION_PREFIX)?.strip_suffix('\n')?.parse().ok().map(ClusterVersion)
+}
+
+fn version_advice(found: ClusterVersion, supported: VersionRange) -> &'static str {
+    if found > supported.max {
+        "a finalized upgrade cannot be rolled back, so start the node with the newer binary"
+    } else {
+        "upgrade the cluster one release at a time, and finalize each"
     }
 }
 

@@ -11,9 +11,9 @@ use flotilla_storage::log::{LogBatch, LogOp, LogStore, MetaKey};
 use flotilla_storage::raft_log::EngineLog;
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_storage::{keys, mvcc};
-use flotilla_types::{ClusterId, IdError, Key, StoreId, StoreUuid, Timestamp};
+use flotilla_types::{ClusterId, ClusterVersion, IdError, Key, StoreId, StoreUuid, Timestamp};
 
-use super::dir::{DirError, FORMAT, IDENT_COPY, LockedDir, StoreDir};
+use super::dir::{DirError, IDENT_COPY, LockedDir, StoreDir, save_version};
 use super::files::{failed, remove_dir, remove_file, sync_dir, write_synced};
 use super::identity::Identity;
 
@@ -25,13 +25,15 @@ const BOOTSTRAP_OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 pub struct FreshDir {
     locked: LockedDir,
     uuid: StoreUuid,
+    /// The cluster version of the store to be created.
+    version: ClusterVersion,
 }
 
 impl FreshDir {
     pub(crate) fn new(locked: LockedDir) -> Result<Self, DirError> {
         let uuid = StoreUuid(rand::random());
         write_synced(&locked.path, "NEW", format!("{uuid}\n").as_bytes())?;
-        Ok(Self { locked, uuid })
+        Ok(Self { locked, uuid, version: ClusterVersion::INITIAL })
     }
 
     /// Reopens a directory in which an earlier process wrote `NEW` but not `IDENT`.
@@ -41,7 +43,7 @@ impl FreshDir {
         let invalid =
             |error: IdError| DirError::Identity { dir: locked.path.clone(), part: "NEW", reason: error.to_string() };
         let uuid = text.trim().parse().map_err(invalid)?;
-        Ok(Self { locked, uuid })
+        Ok(Self { locked, uuid, version: ClusterVersion::INITIAL })
     }
 
     /// Returns the directory's path. Other modules may keep their own files in it.
@@ -86,6 +88,12 @@ impl FreshDir {
         self.create(identity, WriteBatch::default(), Vec::new())
     }
 
+    /// Sets the cluster version of the store to be created. The default is the initial version.
+    #[must_use]
+    pub fn with_version(self, version: ClusterVersion) -> Self {
+        Self { version, ..self }
+    }
+
     fn create(self, identity: Identity, mut batch: WriteBatch, mut ops: Vec<LogOp>) -> Result<StoreDir, DirError> {
         let dir = self.locked.path.clone();
         let (kv, raft_log) = (dir.join("kv"), dir.join("log"));
@@ -106,10 +114,10 @@ impl FreshDir {
         drop(log);
         sync_dir(&kv)?;
         sync_dir(&raft_log)?;
-        write_synced(&dir, "FORMAT", FORMAT.as_bytes())?;
+        save_version(&dir, self.version)?;
         write_synced(&dir, "IDENT", &identity.encode())?;
         remove_file(&dir.join("NEW"))?;
         sync_dir(&dir)?;
-        Ok(StoreDir { locked: self.locked, identity })
+        Ok(StoreDir { locked: self.locked, identity, version: self.version })
     }
 }

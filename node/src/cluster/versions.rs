@@ -1,0 +1,296 @@
+//! The cluster version, which decides which formats and messages the nodes may use (docs/design/versions.md).
+//!
+//! A new binary behaves like the old one until an operator finalizes the upgrade, so it can be rolled back until then.
+//! Finalizing takes three steps, after CockroachDB's "fence versions":
+//!
+//! 1. The registry's `minimum` is raised. From then on, a node with an older binary cannot join.
+//! 2. Every member saves the new minimum in its store directory. From then on, an older binary cannot start there.
+//! 3. The registry's `active` version is raised. Only now may any node use what the version adds.
+//!
+//! No older binary can therefore receive a new format. Each step can be repeated, so an interrupted finalization is
+//! completed by running it again, through any node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use flotilla_kv::Router;
+use flotilla_proto::internal::{self as wire, peer_client::PeerClient};
+use flotilla_system::SystemError;
+use flotilla_system::events::{Event, EventLog};
+use flotilla_types::{ClusterVersion, StoreId, VersionRange};
+use futures::future::join_all;
+use metrics::gauge;
+use tonic::Code;
+
+use super::registry::{Registry, RegistryError, VersionState};
+use crate::peer::Peers;
+use crate::peer::member::Member;
+use crate::store::save_version;
+
+/// Timeout for one member to report its versions. It includes a read of the registry and an fsync.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// This process's access to the cluster version.
+pub struct Versions {
+    router: Router,
+    peers: Arc<Peers>,
+    /// The id and directory of this node's store, or `None` on a gateway.
+    store: Option<(StoreId, PathBuf)>,
+    /// The newest version that is known to be active.
+    active: AtomicU32,
+    /// Held while a minimum is saved, so that an older one cannot overwrite a newer one.
+    saving: tokio::sync::Mutex<()>,
+}
+
+/// The cluster version and the members' binaries.
+#[derive(Debug, Clone)]
+pub struct VersionStatus {
+    /// The versions in the registry.
+    pub state: VersionState,
+    /// The current members, in order of id.
+    pub members: Vec<MemberVersions>,
+}
+
+/// The versions of one member.
+#[derive(Debug, Clone)]
+pub struct MemberVersions {
+    /// The member. If it did not respond, its release and versions are the last known ones.
+    pub member: Member,
+    /// The minimum version that the member has saved, or the reason why it did not respond.
+    pub saved: Result<ClusterVersion, String>,
+}
+
+impl Versions {
+    pub(super) fn new(router: &Router, peers: &Arc<Peers>, store: Option<(StoreId, PathBuf)>) -> Arc<Self> {
+        gauge!("flotilla_binary_version").set(peers.supported_versions().max.0);
+        let (active, saving) = (AtomicU32::new(ClusterVersion::INITIAL.0), tokio::sync::Mutex::default());
+        Arc::new(Self { router: router.clone(), peers: Arc::clone(peers), store, active, saving })
+    }
+
+    /// Verifies that `version` is active. Call it before writing or sending anything that `version` introduced.
+    /// `feature` names that, for the error message.
+    ///
+    /// # Errors
+    /// `Rejected` if the upgrade to `version` has not been finalized. Also fails if the registry cannot be read.
+    pub async fn require(&self, version: ClusterVersion, feature: &str, deadline: Duration) -> Result<(), SystemError> {
+        if self.active.load(Ordering::Acquire) >= version.0 {
+            return Ok(());
+        }
+        let active = self.read(deadline).await?.versions.active;
+        if active >= version {
+            return Ok(());
+        }
+        Err(SystemError::Rejected(format!(
+            "{feature} need cluster version {version}, but the cluster is at version {active}; upgrade all nodes, then \
+             run `flotilla version finalize`"
+        )))
+    }
+
+    /// Returns the cluster version, and asks every member for its versions.
+    ///
+    /// # Errors
+    /// Fails if the registry cannot be read.
+    pub async fn status(&self, deadline: Duration) -> Result<VersionStatus, SystemError> {
+        let registry = self.read(deadline).await?;
+        Ok(self.poll_members(registry).await)
+    }
+
+    /// Activates the newest version that all members support, and returns it with whether it was not active before.
+    ///
+    /// # Errors
+    /// `Rejected` if a member does not respond or has not been upgraded. Also fails if the registry is unavailable.
+    pub async fn finalize(&self, events: &EventLog, deadline: Duration) -> Result<(ClusterVersion, bool), SystemError> {
+        let before = self.status(deadline).await?;
+        let target = before.target().map_err(SystemError::Rejected)?;
+        if before.state.active >= target {
+            return Ok((before.state.active, false));
+        }
+        // A node may have joined since the members were polled. Its entry is in the record that this step updates.
+        let raise_minimum = |registry: &mut Registry| {
+            let is_known = |member: &Member| before.members.iter().any(|known| known.member.store == member.store);
+            let joined = registry.members.iter().find(|member| self.is_current(member) && !is_known(member));
+            if let Some(member) = joined {
+                return Err(format!("node {} has just joined; run `flotilla version finalize` again", member.store.0));
+            }
+            registry.versions.minimum = registry.versions.minimum.max(target);
+            Ok(())
+        };
+        let (registry, raised) = Registry::update(&self.router, deadline, raise_minimum).await?;
+        raised.map_err(SystemError::Rejected)?;
+        self.poll_members(registry).await.check_saved(target).map_err(SystemError::Rejected)?;
+        let activate = |registry: &mut Registry| registry.versions.active = registry.versions.active.max(target);
+        let (registry, ()) = Registry::update(&self.router, deadline, activate).await?;
+        let message = format!("finalized the upgrade from cluster version {} to {target}", before.state.active);
+        events.record(Event::new("version.finalized", message));
+        // Not needed for safety: it only spares the members the wait for their next read of the registry.
+        self.poll_members(registry).await;
+        Ok((target, true))
+    }
+
+    /// Reads the registry, adopts its versions, and reports this node's. Serves the `Version` RPC of the peer port.
+    pub(super) async fn report(&self) -> Result<wire::VersionResponse, SystemError> {
+        self.read(self.router.clock().mono() + REPORT_TIMEOUT).await?;
+        let VersionRange { min, max } = self.peers.supported_versions();
+        Ok(wire::VersionResponse { version_min: min.0, version_max: max.0, saved: self.peers.minimum_version().0 })
+    }
+
+    /// Adopts the versions of a registry that was just read. A node first saves the minimum in its store directory.
+    ///
+    /// # Errors
+    /// Fails if this binary does not support the minimum version, or if the disk fails.
+    pub(super) async fn adopt(&self, state: VersionState) -> Result<(), RegistryError> {
+        let (minimum, supported) = (state.minimum, self.peers.supported_versions());
+        if minimum > supported.max {
+            return Err(RegistryError::Version(format!(
+                "the cluster requires version {minimum}, but this binary supports {supported}; install a newer one"
+            )));
+        }
+        let _saving = self.saving.lock().await;
+        if minimum > self.peers.minimum_version() {
+            if let Some((_, dir)) = self.store.clone() {
+                let saved = tokio::task::spawn_blocking(move || save_version(&dir, minimum)).await;
+                let saved = saved.map_err(|error| error.to_string()).and_then(|done| done.map_err(|e| e.to_string()));
+                saved.map_err(|error| RegistryError::Version(format!("cannot save the cluster version: {error}")))?;
+            }
+            self.peers.require_version(minimum);
+        }
+        let active = self.active.fetch_max(state.active.0, Ordering::AcqRel).max(state.active.0);
+        gauge!("flotilla_cluster_version").set(active);
+        Ok(())
+    }
+
+    async fn read(&self, deadline: Duration) -> Result<Registry, SystemError> {
+        let mut registry = Registry::read(&self.router, deadline).await?;
+        if registry.members.is_empty() {
+            // This node has created the cluster, and is about to register with this version.
+            registry.versions = VersionState::at(self.peers.minimum_version());
+        }
+        self.adopt(registry.versions).await?;
+        Ok(registry)
+    }
+
+    fn is_current(&self, member: &Member) -> bool {
+        !self.peers.directory.is_removed(member.store)
+    }
+
+    /// Makes every member read the registry and save its minimum version, and collects their reports.
+    async fn poll_members(&self, registry: Registry) -> VersionStatus {
+        self.peers.directory.learn(registry.members.clone());
+        let members = registry.members.into_iter().filter(|member| self.is_current(member));
+        let members = join_all(members.map(|mut member| async move {
+            member.contact = self.peers.directory.contact(member.store).unwrap_or(member.contact);
+            let saved = self.poll(member.store).await.map(|report| {
+                member.contact.versions = VersionRange::from_wire(report.version_min, report.version_max);
+                ClusterVersion(report.saved).max(ClusterVersion::INITIAL)
+            });
+            MemberVersions { member, saved }
+        }));
+        VersionStatus { state: registry.versions, members: members.await }
+    }
+
+    async fn poll(&self, store: StoreId) -> Result<wire::VersionResponse, String> {
+        if self.store.as_ref().is_some_and(|(local, _)| *local == store) {
+            return self.report().await.map_err(|error| error.to_string());
+        }
+        // The RPC has no handshake. The heartbeat connection shows that the address still belongs to this member.
+        if !self.peers.is_up(store) {
+            return Err("not connected".to_owned());
+        }
+        let call = |mut client: PeerClient<_>| async move { client.version(wire::VersionRequest {}).await };
+        match self.peers.call(store, REPORT_TIMEOUT, call).await {
+            Ok(response) => Ok(response.into_inner()),
+            // The member's binary predates cluster versions.
+            Err(status) if status.code() == Code::Unimplemented => Ok(wire::VersionResponse::default()),
+            Err(status) => Err(status.message().to_owned()),
+        }
+    }
+}
+
+impl VersionStatus {
+    /// Returns the version that finalizing would activate, which may be active already.
+    ///
+    /// # Errors
+    /// Returns the reason why the upgrade cannot be finalized now.
+    pub fn target(&self) -> Result<ClusterVersion, String> {
+        let newest = self.members.iter().map(|node| node.member.contact.versions.max).max().unwrap_or_default();
+        if newest <= self.state.active {
+            return Ok(self.state.active);
+        }
+        if let Some((node, reason)) = self.members.iter().find_map(|node| Some((node, node.saved.as_ref().err()?))) {
+            let id = node.member.store.0;
+            return Err(format!("node {id} does not respond ({reason}); start it or decommission it first"));
+        }
+        let older = self.members.iter().map(|node| &node.member).filter(|node| node.contact.versions.max < newest);
+        let older: Vec<_> = older.map(|node| node.store.0.to_string()).collect();
+        match &older[..] {
+            [] => Ok(newest),
+            [only] => Err(format!("node {only} does not support version {newest}; upgrade it first")),
+            _ => Err(format!("nodes {} do not support version {newest}; upgrade them first", older.join(", "))),
+        }
+    }
+
+    /// Verifies that every member has saved `target` as its minimum version.
+    fn check_saved(&self, target: ClusterVersion) -> Result<(), String> {
+        for node in &self.members {
+            let reason = match &node.saved {
+                Ok(saved) if *saved >= target => continue,
+                Ok(_) => "it runs an older binary",
+                Err(reason) => reason,
+            };
+            return Err(format!(
+                "node {} has not confirmed version {target} ({reason}); the upgrade can no longer be rolled back, so \
+                 start that node with the new binary or decommission it, and run `flotilla version finalize` again",
+                node.member.store.0
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl From<RegistryError> for SystemError {
+    fn from(error: RegistryError) -> Self {
+        match error {
+            RegistryError::Kv(error) => Self::Kv(error),
+            RegistryError::Version(message) => Self::Rejected(message),
+            RegistryError::Record(_) | RegistryError::Member(_) => {
+                Self::Corrupt { key: super::registry::key(), message: error.to_string() }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_types::StoreUuid;
+
+    use super::*;
+    use crate::peer::member::Contact;
+
+    /// Builds a status from each member's newest supported version and its saved minimum, if it responded.
+    fn status(active: u32, members: &[(u32, Option<u32>)]) -> VersionStatus {
+        let members = members.iter().zip(1..).map(|((max, saved), id)| {
+            let contact = Contact { versions: VersionRange::from_wire(1, *max), ..Contact::local(1) };
+            let member = Member { store: StoreId(id), uuid: StoreUuid([0; 16]), contact };
+            MemberVersions { member, saved: saved.map(ClusterVersion).ok_or_else(|| "timed out".to_owned()) }
+        });
+        VersionStatus { state: VersionState::at(ClusterVersion(active)), members: members.collect() }
+    }
+
+    #[test]
+    fn upgrade_needs_every_member_to_respond_with_the_new_binary() {
+        assert_eq!(status(1, &[(2, Some(1)), (2, Some(1))]).target(), Ok(ClusterVersion(2)));
+        assert_eq!(status(2, &[(2, Some(2)), (2, None)]).target(), Ok(ClusterVersion(2)), "nothing to finalize");
+        assert!(status(1, &[(2, Some(1)), (1, Some(1))]).target().unwrap_err().starts_with("node 2 does not support"));
+        assert!(status(1, &[(2, None), (2, Some(1))]).target().unwrap_err().starts_with("node 1 does not respond"));
+    }
+
+    #[test]
+    fn version_is_not_activated_if_a_member_was_rolled_back_or_stopped_meanwhile() {
+        let check = |second| status(1, &[(2, Some(2)), second]).check_saved(ClusterVersion(2));
+        assert_eq!(check((2, Some(2))), Ok(()));
+        assert!(check((1, Some(1))).unwrap_err().contains("older binary"));
+        assert!(check((2, None)).unwrap_err().contains("timed out"));
+    }
+}
