@@ -13,6 +13,7 @@
 //! - [`run::Node`] starts and stops a node, given a [`config::NodeConfig`]. Start reading there.
 //! - [`listener`] accepts the connections of all ports, and applies TLS and the connection limits.
 //! - [`rpc`] has the public gRPC services and admission control.
+//! - [`auth::Authenticator`] decides who a request is from, and whether that user may send it.
 //! - [`store::Store`] owns the data directory, and the threads that drive Raft and write to disk.
 //! - [`peer::Peers`] holds the connections to other nodes.
 //! - [`cluster::Cluster`] handles membership and consistency checks, and hosts the placement driver.
@@ -27,6 +28,7 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod auth;
 pub mod clock;
 pub mod cluster;
 pub mod config;
@@ -39,6 +41,7 @@ pub mod microbench;
 pub mod observability;
 pub mod peer;
 pub mod ports;
+mod rate_limit;
 pub mod rpc;
 pub mod run;
 pub mod store;

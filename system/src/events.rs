@@ -90,6 +90,9 @@ pub struct Event {
     pub store: Option<StoreId>,
     /// The id of the job concerned, if any.
     pub job: Option<u64>,
+    /// The user whose request caused the event, if the cluster is secure. Set by the log.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
     /// A description for people.
     pub message: String,
 }
@@ -159,6 +162,7 @@ fn check_kind(wanted: &str) -> Result<(), SystemError> {
 pub struct EventLog {
     router: Router,
     node: NodeId,
+    user: Option<String>,
     /// Distinguishes the keys of events with the same time.
     sequence: Arc<AtomicU64>,
     /// Shared rather than cloned, because every clone of a sender raises the channel's capacity.
@@ -171,7 +175,7 @@ impl EventLog {
     pub fn new(router: Router, node: NodeId) -> (Self, EventWriter) {
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         let writer = EventWriter { router: router.clone(), queue };
-        (Self { router, node, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
+        (Self { router, node, user: None, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
     }
 
     /// Returns the log of a gateway, like [`EventLog::new`]. All gateways record as [`NodeId::GATEWAY`], so each needs a
@@ -181,6 +185,12 @@ impl EventLog {
         let (log, writer) = Self::new(router, NodeId::GATEWAY);
         log.sequence.store(seed, Ordering::Relaxed);
         (log, writer)
+    }
+
+    /// Returns a handle whose events name `user` as their cause.
+    #[must_use]
+    pub fn for_user(&self, user: Option<&str>) -> Self {
+        Self { user: user.map(str::to_owned), ..self.clone() }
     }
 
     /// Returns the node on whose behalf this log records events.
@@ -212,7 +222,7 @@ impl EventLog {
     }
 
     fn stamp(&self, mut event: Event) -> (Key, Event) {
-        (event.time, event.node) = (records::now(&self.router), self.node);
+        (event.time, event.node, event.user) = (records::now(&self.router), self.node, self.user.clone());
         let end = (0..=MESSAGE_BYTES_MAX).rfind(|end| event.message.is_char_boundary(*end));
         event.message.truncate(end.unwrap_or_default());
         let sequence = self.sequence.fetch_add(1, Ordering::Relaxed);

@@ -169,6 +169,15 @@ pub mod keys {
         Key::new([&USER_KEYSPACE, body].concat())
     }
 
+    /// Compares `key` with `user(body)`, without allocating.
+    #[must_use]
+    pub fn cmp_with_user(key: &Key, body: &[u8]) -> std::cmp::Ordering {
+        match key.0.strip_prefix(&USER_KEYSPACE) {
+            Some(own_body) => own_body.cmp(body),
+            None => key.0[..].cmp(&USER_KEYSPACE),
+        }
+    }
+
     /// Strips the prefix that [`user`] adds. Returns `None` if `key` is not in the default user keyspace.
     #[must_use]
     pub fn user_body(key: &Key) -> Option<bytes::Bytes> {

@@ -258,7 +258,12 @@ async fn read(
     let messages = RequestStream { shared: Arc::clone(&reader.shared), yielded: false };
     let mut results = match kv.stream(request.map(|()| messages)).await {
         Ok(response) => response.into_inner(),
-        Err(status) => return reader.end.status = status,
+        Err(status) => {
+            // A node checks the credentials before it reads any operation.
+            let maybe_started = !matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied);
+            reader.end = StreamError { status, maybe_started };
+            return;
+        }
     };
     loop {
         match results.message().await {

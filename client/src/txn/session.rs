@@ -243,6 +243,10 @@ impl Session {
                 return Ok(timestamp(committed.timestamp.as_ref()));
             }
             Ok(_) => (self.unexpected_reply(), true),
+            // After a revocation, the gateway ends the stream with one of these. It never does so during a commit.
+            Err(error) if matches!(error.reason(), Some(Reason::TxnAborted | Reason::Unauthenticated)) => {
+                (error, false)
+            }
             Err(error) => (error, open && self.step_in_flight),
         };
         let unknown = error.reason() == Some(Reason::Ambiguous);

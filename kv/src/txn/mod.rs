@@ -278,7 +278,15 @@ impl Router {
     /// Fails if the clock is unavailable, or if the causality token or the historical timestamp is further ahead than
     /// the maximum clock offset.
     pub fn begin(&self, options: TxnOptions) -> Result<Txn, KvError> {
-        let (id, upper_bound) = (self.request_id()?, self.max_cluster_time()?);
+        self.begin_with_id(self.request_id()?, options)
+    }
+
+    /// Begins a transaction whose id is `id`, which must be unique and have the current time as its issue time.
+    ///
+    /// # Errors
+    /// See [`Router::begin`].
+    pub fn begin_with_id(&self, id: RequestId, options: TxnOptions) -> Result<Txn, KvError> {
+        let upper_bound = self.max_cluster_time()?;
         if let Some(AsOf::At(timestamp)) = options.as_of
             && timestamp > upper_bound
         {

@@ -200,6 +200,7 @@ impl Acceptor {
             _ => return Err(Rejection::Mismatch(socket, first[0])),
         };
         let info = Arc::new(ConnectionInfo {
+            certificate_used: false.into(),
             remote,
             certificate: trust.as_ref().map(|trust| trust.certificate.clone()),
             secure: self.tls.is_some(),

@@ -23,19 +23,25 @@ pub struct ConnectionInfo {
     /// Whether the connection uses TLS. It is false only with `--insecure`.
     pub secure: bool,
     pub(super) authentication: Arc<Authentication>,
+    pub(super) certificate_used: AtomicBool,
 }
 
 impl ConnectionInfo {
     /// Describes a connection that no listener manages, for tests of request handlers.
     #[must_use]
     pub fn new(remote: SocketAddr, certificate: Option<CertificateInfo>, secure: bool) -> Self {
-        Self { remote, certificate, secure, authentication: Arc::default() }
+        Self { remote, certificate, secure, authentication: Arc::default(), certificate_used: AtomicBool::new(false) }
     }
 
     /// Records that a request on this connection had valid credentials. The connection can then no longer be evicted,
     /// and the limits on unauthenticated input are lifted. It grants no rights. Repeated calls are cheap.
     pub fn set_authenticated(&self) {
         self.authentication.set_done();
+    }
+
+    /// Records that a request was authenticated by the certificate, and returns whether it is the first.
+    pub fn record_certificate_use(&self) -> bool {
+        !self.certificate_used.load(Ordering::Relaxed) && !self.certificate_used.swap(true, Ordering::Relaxed)
     }
 
     /// Returns whether the connection has a certificate, or [`ConnectionInfo::set_authenticated`] was called.

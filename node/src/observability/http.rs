@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
@@ -18,6 +19,7 @@ use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, Promet
 use super::process;
 use super::profile::{self, ProfileError};
 use super::reference::{METRICS, Metric, MetricType};
+use crate::auth::{Authenticator, check_http};
 use crate::listener::{Listener, http1};
 
 /// Interval at which recorded samples are drained into histogram buckets. Without this, they would accumulate in memory
@@ -41,6 +43,8 @@ pub type UpdateGauges = Arc<dyn Fn() + Send + Sync>;
 /// The data sources behind the HTTP endpoints.
 #[derive(Clone)]
 pub struct Endpoints {
+    /// Checks every request before it reaches an endpoint.
+    pub authenticator: Authenticator,
     /// Renders the metrics of the process. With `None`, `/metrics` returns 404.
     pub metrics: Option<PrometheusHandle>,
     /// Backs `/readyz` and the gauge `flotilla_ready`.
@@ -90,7 +94,7 @@ pub async fn serve(listener: Listener, endpoints: Endpoints, stop: impl Future<O
     if endpoints.profiling {
         routes = routes.route("/debug/pprof/profile", get(get_profile));
     }
-    let routes = routes.with_state(endpoints);
+    let routes = routes.layer(from_fn_with_state(endpoints.authenticator.clone(), check_http)).with_state(endpoints);
     let served = listener.serve(move |connection| http1::serve(connection, routes), stop);
     let run_upkeep = async {
         loop {

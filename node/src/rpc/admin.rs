@@ -17,11 +17,12 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Admission, Method};
+use super::admission::Admission;
 use super::context::{InitError, NodeContext, NodeView, ReplicaView};
 use super::convert;
 use super::protect;
 use super::status::{error_status, kv_status, system_status};
+use crate::auth::audit;
 
 /// Number of ranges per message of a listing, which is about 200 KiB.
 const RANGES_PER_PAGE: usize = 500;
@@ -51,6 +52,7 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Admin for AdminService {
     async fn init(&self, request: Request<v1::InitRequest>) -> RpcResult<v1::InitResponse> {
+        audit::describe_message(&request);
         let timeout = self.admission.timeout(request.metadata());
         let settings = request.into_inner().settings;
         let settings: Result<_, _> = settings.iter().map(|one| Assignment::set(&one.name, &one.value)).collect();
@@ -83,7 +85,7 @@ impl Admin for AdminService {
     }
 
     async fn nodes(&self, request: Request<v1::NodesRequest>) -> RpcResult<v1::NodesResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         let context = &self.admission.context;
         let mut nodes = match (request.get_ref().for_discovery, context.gateway_address()) {
             (true, Some(_)) => Vec::new(),
@@ -104,7 +106,7 @@ impl Admin for AdminService {
     type RangesStream = ReceiverStream<Result<v1::RangesResponse, Status>>;
 
     async fn ranges(&self, request: Request<v1::RangesRequest>) -> RpcResult<Self::RangesStream> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         let request = request.into_inner();
         let span = protect::parse_span(v1::KeySpan { start: request.start, end: request.end })?;
         let mut ranges = admitted.router.ranges(&span, admitted.deadline).await.map_err(|error| kv_status(&error))?;
@@ -126,7 +128,8 @@ impl Admin for AdminService {
     }
 
     async fn split(&self, request: Request<v1::SplitRequest>) -> RpcResult<v1::SplitResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         let key = Key::new(request.into_inner().key);
         self.admission.check_logical_key(&key)?;
         if key <= flotilla_types::keys::META2 || key >= Key::MAX {
@@ -145,7 +148,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> RpcResult<v1::TransferLeaderResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         let request = request.into_inner();
         let range = admitted.router.range(RangeId(request.range_id), admitted.deadline).await;
         let range = range.map_err(|error| kv_status(&error))?;
@@ -158,7 +162,8 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::ChangeReplicasRequest>,
     ) -> RpcResult<v1::ChangeReplicasResponse> {
-        let mut admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let mut admitted = self.admission.admit_admin(&request)?;
         if !request.metadata().contains_key("grpc-timeout") {
             admitted.deadline = admitted.router.clock().mono() + MOVE_TIMEOUT;
         }
@@ -177,7 +182,8 @@ impl Admin for AdminService {
     type ChecksumStream = ReceiverStream<Result<v1::ChecksumResponse, Status>>;
 
     async fn checksum(&self, request: Request<v1::ChecksumRequest>) -> RpcResult<Self::ChecksumStream> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         let timeout = self.admission.timeout(request.metadata()).max(Duration::from_secs(30));
         let ranges = match request.into_inner().range_id {
             Some(range) => admitted.router.range(RangeId(range), admitted.deadline).await.map(|range| vec![range]),
@@ -199,7 +205,7 @@ impl Admin for AdminService {
     }
 
     async fn transactions(&self, request: Request<v1::TransactionsRequest>) -> RpcResult<v1::TransactionsResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         let max = match request.into_inner().transactions_max {
             0 => TRANSACTIONS_DEFAULT,
             limit => usize::try_from(limit).unwrap_or(usize::MAX).min(TRANSACTIONS_MAX),
@@ -214,7 +220,8 @@ impl Admin for AdminService {
     }
 
     async fn protect(&self, request: Request<v1::ProtectRequest>) -> RpcResult<v1::ProtectResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         protect::protect(&self.admission, &admitted, request.into_inner()).await.map(Response::new)
     }
 
@@ -222,17 +229,19 @@ impl Admin for AdminService {
         &self,
         request: Request<v1::RenewProtectionRequest>,
     ) -> RpcResult<v1::RenewProtectionResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         protect::renew(&admitted, request.into_inner()).await.map(Response::new)
     }
 
     async fn unprotect(&self, request: Request<v1::UnprotectRequest>) -> RpcResult<v1::UnprotectResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.admission.admit_admin(&request)?;
         protect::unprotect(&admitted, request.into_inner()).await.map(Response::new)
     }
 
     async fn protections(&self, request: Request<v1::ProtectionsRequest>) -> RpcResult<v1::ProtectionsResponse> {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         protect::list(&admitted).await.map(Response::new)
     }
 }

@@ -7,7 +7,8 @@
 //!
 //! A service that needs the driver is registered on both ports. The instance on the peer port never forwards, so a
 //! request takes at most one hop even while nodes disagree about the leader. The node that received the request from
-//! the client retries until the deadline, which carries the request through a failover of the driver.
+//! the client retries until the deadline, which carries the request through a failover of the driver. It has
+//! also authorized and audited the request, and passes on the user's name for the events that the request causes.
 
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 use tonic_types::StatusExt as _;
 
-use super::admission::{Admission, Method, not_serving};
+use super::admission::{Admission, not_serving};
 use super::status::{attempt_status, error_status, system_status};
+use crate::auth::Principal;
 
 /// Pause between attempts: a fraction of the time that an election takes.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -43,6 +45,8 @@ pub(crate) struct OnDriver {
     pub(crate) deadline: Duration,
     /// This node.
     pub(crate) node: NodeId,
+    /// The user who sent the request, to this node or to the one that forwarded it.
+    pub(crate) principal: Principal,
 }
 
 impl DriverRouter {
@@ -67,11 +71,17 @@ impl DriverRouter {
         L: Future<Output = Result<T, Status>>,
         R: Future<Output = Result<Response<T>, Status>>,
     {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         let (router, deadline, message) = (&admitted.router, admitted.deadline, request.into_inner());
         let context = &self.admission.context;
         let (handle, node) = self.local()?;
-        let here = || OnDriver { handle: handle.clone(), router: router.clone(), deadline, node };
+        let here = || OnDriver {
+            handle: handle.clone(),
+            router: router.clone(),
+            deadline,
+            node,
+            principal: admitted.principal.clone(),
+        };
         if !self.forwards {
             return local(here(), message).await.map(Response::new);
         }
@@ -82,6 +92,7 @@ impl DriverRouter {
                 Ok(driver) => {
                     let mut request = Request::new(message.clone());
                     request.set_timeout(remaining());
+                    admitted.principal.forward(request.metadata_mut());
                     let forward = async { remote(context.connect(driver).await?, request).await };
                     let response = tokio::time::timeout(remaining(), forward).await;
                     let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("no response")));

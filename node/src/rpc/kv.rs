@@ -1,5 +1,5 @@
-//! The `flotilla.v1.Kv` service. Each method admits and validates the request, calls the KV router, and converts the
-//! result into a response.
+//! The `flotilla.v1.Kv` service. Each method admits, authorizes and validates the request, calls the KV router, and
+//! converts the result into a response.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -13,9 +13,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Admission, Admitted, Method};
+use super::admission::{Admission, Admitted, Method, Unauthorized};
 use super::status::{internal, kv_status};
 use super::{operations, stream, txn};
+use crate::auth::{Operation, Principal};
 
 /// Number of scan chunks or transaction responses buffered for a slow client.
 const STREAM_BUFFER: usize = 2;
@@ -30,17 +31,18 @@ type RpcResult<T> = Result<Response<T>, Status>;
 
 impl KvService {
     /// Admits and executes a unary RPC. If another node leads the range, adds a leader hint to the response metadata.
-    async fn unary<M, T>(
+    async fn unary<M: Operation, T>(
         &self,
         method: Method,
         request: Request<M>,
         key: fn(&M) -> Option<&Bytes>,
         execute: impl AsyncFnOnce(&Admission, &Admitted, M) -> Result<T, Status>,
     ) -> RpcResult<T> {
-        let admitted = self.admission.admit(method, request.metadata())?;
+        let unauthorized = self.admission.admit_kv(method, &request)?;
         let request = request.into_inner();
-        let leader = self.admission.leader_hint(&admitted.router, key(&request));
-        let work = pin!(execute(&self.admission, &admitted, request));
+        let admitted = unauthorized.authorize(&request).await?;
+        let leader = self.admission.leader_hint(&admitted.router, &admitted.principal, key(&request));
+        let work = pin!(execute(&self.admission, admitted, request));
         let mut response = Response::new(admitted.traced(method.name()).run(work).await?);
         if let Some(leader) = leader {
             leader.write_to(response.metadata_mut());
@@ -64,8 +66,9 @@ impl Kv for KvService {
     }
 
     async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> RpcResult<v1::DeleteRangeResponse> {
-        let admitted = self.admission.admit(Method::DeleteRange, request.metadata())?;
+        let unauthorized = self.admission.admit_kv(Method::DeleteRange, &request)?;
         let delete = request.into_inner();
+        let admitted = unauthorized.authorize(&delete).await?;
         admitted.wait_for_token(delete.causality_token).await?;
         let span = self.admission.user_span(&delete.start, delete.end.as_ref())?;
         let work = pin!(async {
@@ -86,15 +89,17 @@ impl Kv for KvService {
     type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
-        let admitted = self.admission.admit(Method::Scan, request.metadata())?;
+        let unauthorized = self.admission.admit_kv(Method::Scan, &request)?;
         let scan = request.into_inner();
+        let admitted = unauthorized.authorize(&scan).await?;
         admitted.wait_for_token(scan.causality_token).await?;
         let span = self.admission.user_span(&scan.start, scan.end.as_ref())?;
         let (bytes_max, at) = (self.admission.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
+        let timeout = admitted.deadline.saturating_sub(admitted.router.clock().mono());
         let (sender, chunks) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the scan completes or the client disconnects.
-        tokio::spawn(send_chunks(admitted, first, sender));
+        tokio::spawn(send_chunks(unauthorized, scan, first, timeout, sender));
         Ok(Response::new(ReceiverStream::new(chunks)))
     }
 
@@ -120,37 +125,45 @@ impl Kv for KvService {
     type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
 
     async fn stream(&self, request: Request<tonic::Streaming<v1::StreamRequest>>) -> RpcResult<Self::StreamStream> {
-        Ok(Response::new(stream::serve(self.admission.clone(), request.into_inner())))
+        Ok(Response::new(stream::serve(self.admission.clone(), Principal::of(&request)?, request.into_inner())))
     }
 
     type TxnStream = ReceiverStream<Result<v1::TxnResponse, Status>>;
 
     async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> RpcResult<Self::TxnStream> {
-        let admitted = self.admission.admit(Method::Txn, request.metadata())?;
+        let unauthorized = self.admission.admit_kv(Method::Txn, &request)?;
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the transaction or the client's stream ends.
-        tokio::spawn(txn::serve(self.admission.clone(), admitted, request.into_inner(), sender));
+        tokio::spawn(txn::serve(self.admission.clone(), unauthorized, request.into_inner(), sender));
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::OutcomeResponse> {
-        let admitted = self.admission.admit(Method::Outcome, request.metadata())?;
-        let work = pin!(txn::outcome(&admitted, &request.get_ref().handle));
+        let unauthorized = self.admission.admit_kv(Method::Outcome, &request)?;
+        let handle = txn::own_handle(&request.get_ref().handle, unauthorized.principal())?;
+        let admitted = unauthorized.authorize(&handle).await?;
+        let work = pin!(txn::outcome(admitted, &handle));
         admitted.traced(Method::Outcome.name()).run(work).await.map(Response::new)
     }
 }
 
 /// Streams a scan chunk by chunk, all at the timestamp of the first chunk. Each chunk gets the full timeout of the
-/// request, so that a long scan does not time out while it makes progress. Stops if the client disconnects.
+/// request, so that a long scan does not time out while it makes progress. Stops if the client disconnects, or is no
+/// longer allowed to read the span of `scan`.
 async fn send_chunks(
-    admitted: Admitted,
+    unauthorized: Unauthorized,
+    scan: v1::ScanRequest,
     mut next: ScanRequest,
+    timeout: Duration,
     sender: mpsc::Sender<Result<v1::ScanResponse, Status>>,
 ) {
     let rows_max = next.rows_max;
-    let timeout: Duration = admitted.deadline.saturating_sub(admitted.router.clock().mono());
     let mut rows: u64 = 0;
     loop {
+        let admitted = match unauthorized.authorize(&scan).await {
+            Ok(admitted) => admitted,
+            Err(status) => return drop(sender.send(Err(status)).await),
+        };
         let deadline = admitted.router.clock().mono() + timeout;
         let scan = pin!(admitted.router.scan(next.clone(), deadline));
         let chunk = tokio::select! {

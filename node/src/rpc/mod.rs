@@ -1,9 +1,11 @@
 //! The public gRPC services of a node: those of the package `flotilla.v1`, health checking and reflection.
 //!
 //! ```text
-//!   HTTP/2 ──► route ───► admit ───────► handle ──────────► KV router ──► response, or error status
-//!   serve.rs   router.rs  admission/     kv.rs, admin.rs                  status.rs
+//!   HTTP/2 ──► authenticate, route ──► admit ─────► handle ──────────► KV router ──► response, or error status
+//!   serve.rs   router.rs               admission/   kv.rs, admin.rs                  status.rs
 //! ```
+//!
+//! [`crate::auth`] decides who may do what. Every RPC needs a rule there.
 //!
 //! Admission validates sizes, computes the deadline and applies the concurrency limits. The handlers convert between
 //! protobuf messages and domain types, and leave routing and retries to [`flotilla_kv::Router`]. Errors carry a stable
@@ -43,6 +45,7 @@ use flotilla_proto::v1::system_server::SystemServer;
 use thiserror::Error;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
@@ -59,6 +62,8 @@ use kv::KvService;
 use nodes::NodesService;
 use placement::PlacementService;
 use system::SystemService;
+
+use crate::auth::{Authenticator, Principal};
 
 /// HTTP/2 ping interval. A vanished client is detected within `KEEPALIVE + KEEPALIVE_TIMEOUT`. That is no later than a
 /// dead gateway is detected, because other transactions may be waiting for the client's locks.
@@ -97,6 +102,8 @@ pub async fn services(
 ) -> Result<Services, ServeError> {
     let max = config.limits.message_bytes();
     let health = HealthServer::new(HealthService { context: Arc::clone(&context), stop: stop.clone() });
+    let catalog = Arc::clone(context.catalog());
+    let authenticator = Authenticator::new(&catalog);
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
@@ -106,7 +113,13 @@ pub async fn services(
         let driver = driver(forwards);
         PlacementServer::new(PlacementService { driver }).max_decoding_message_size(max).max_encoding_message_size(max)
     };
-    let forwarded = Routes::new(placement(false)).add_service(nodes(false));
+    let from_node = move |mut request: tonic::Request<()>| {
+        let principal = Principal::forwarded(request.metadata(), &catalog);
+        request.extensions_mut().insert(principal);
+        Ok(request)
+    };
+    let forwarded = Routes::new(InterceptedService::new(placement(false), from_node.clone()))
+        .add_service(InterceptedService::new(nodes(false), from_node));
     let (placement, nodes) = (placement(true), nodes(true));
     let admin = AdminServer::new(AdminService { admission });
     let describe = || {
@@ -124,5 +137,5 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok(Services { clients: GrpcRouter { kv, others }, forwarded })
+    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others), forwarded })
 }

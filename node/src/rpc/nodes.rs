@@ -20,6 +20,7 @@ use super::admission::not_serving;
 use super::convert;
 use super::driver::{DriverRouter, OnDriver, driver_status};
 use super::status::error_status;
+use crate::auth::audit;
 use crate::system::NodeLifecycle;
 
 /// Maximum number of ranges in a `CanStopResponse`.
@@ -35,24 +36,27 @@ type RpcResult<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Nodes for NodesService {
     async fn drain(&self, request: Request<v1::DrainRequest>) -> RpcResult<v1::DrainResponse> {
+        audit::describe_message(&request);
         let local = |on: OnDriver, request: v1::DrainRequest| async move {
             let (lifecycle, store) = (self.lifecycle()?, StoreId(request.node_id));
             let members = on.handle.members(on.deadline).await.map_err(nodes_status)?;
             let snapshot = if request.force { None } else { Some(self.current_snapshot(&on).await?) };
             let check = snapshot.as_ref().map_or(Check::Forced, Check::Against);
-            let change = lifecycle.nodes().drain(&members, store, lifecycle.boot(store), check, on.deadline).await;
+            let change =
+                nodes_for(&on, &lifecycle).drain(&members, store, lifecycle.boot(store), check, on.deadline).await;
             Ok(v1::DrainResponse { node: self.changed(change.map(|change| vec![change]), on.deadline).await?.pop() })
         };
         self.driver.run(request, local, |channel, r| async move { NodesClient::new(channel).drain(r).await }).await
     }
 
     async fn decommission(&self, request: Request<v1::DecommissionRequest>) -> RpcResult<v1::DecommissionResponse> {
+        audit::describe_message(&request);
         let local = |on: OnDriver, request: v1::DecommissionRequest| async move {
             let (lifecycle, stores) = (self.lifecycle()?, stores(&request.node_ids)?);
             let config = on.handle.config(on.deadline).await.map_err(nodes_status)?;
             let snapshot = if request.force { None } else { Some(self.current_snapshot(&on).await?) };
             let check = snapshot.as_ref().map_or(Check::Forced, Check::Against);
-            let changes = lifecycle.nodes().decommission(&config, &stores, check, on.deadline).await;
+            let changes = nodes_for(&on, &lifecycle).decommission(&config, &stores, check, on.deadline).await;
             Ok(v1::DecommissionResponse { nodes: self.changed(changes, on.deadline).await? })
         };
         self.driver
@@ -61,10 +65,11 @@ impl Nodes for NodesService {
     }
 
     async fn recommission(&self, request: Request<v1::RecommissionRequest>) -> RpcResult<v1::RecommissionResponse> {
+        audit::describe_message(&request);
         let local = |on: OnDriver, request: v1::RecommissionRequest| async move {
             let (lifecycle, stores) = (self.lifecycle()?, stores(&request.node_ids)?);
             let members = on.handle.members(on.deadline).await.map_err(nodes_status)?;
-            let changes = lifecycle.nodes().recommission(&members, &stores, on.deadline).await;
+            let changes = nodes_for(&on, &lifecycle).recommission(&members, &stores, on.deadline).await;
             Ok(v1::RecommissionResponse { nodes: self.changed(changes, on.deadline).await? })
         };
         self.driver
@@ -133,6 +138,11 @@ impl NodesService {
         };
         Ok(changes.into_iter().map(convert).collect())
     }
+}
+
+/// Returns the handle for changing memberships on behalf of the request's user.
+fn nodes_for(on: &OnDriver, lifecycle: &NodeLifecycle) -> flotilla_system::nodes::Nodes {
+    lifecycle.nodes().for_user(on.principal.authenticated_user())
 }
 
 fn stores(node_ids: &[u64]) -> Result<BTreeSet<StoreId>, Status> {

@@ -7,7 +7,7 @@ use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Increment,
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::admission::{Admission, Admitted};
+use super::admission::{Admission, Admitted, redact};
 use super::status::{error_status, internal, kv_status};
 
 type OpResult<T> = Result<T, Status>;
@@ -120,7 +120,8 @@ pub(super) async fn transact(
     let _memory = admission.reserve_memory(bytes)?;
     let id = admitted.request_id(request_id.as_ref())?;
     let txn = ConditionalTxn { compares, success, failure };
-    let done = admitted.router.transact(id, &txn, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+    let done = admitted.router.transact(id, &txn, admitted.deadline).await;
+    let done = done.map_err(|error| kv_status(&redact(&admitted.principal, error)))?;
     let mut results: Vec<_> =
         done.rows.into_iter().map(|row| v1::TransactResult { value: row.map(|row| row.value) }).collect();
     let read_bytes: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();

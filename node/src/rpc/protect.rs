@@ -24,7 +24,7 @@ pub(super) async fn protect(
     };
     spans.iter().try_for_each(|span| admission.check_logical_span(span))?;
     let request = ProtectRequest {
-        id: admitted.request_id(request.request_id.as_ref())?,
+        id: admitted.unscoped_request_id(request.request_id.as_ref())?,
         spans,
         timestamp: request.timestamp.map(Into::into),
         lifetime: Duration::from_millis(request.lifetime_ms),

@@ -1,13 +1,15 @@
 //! The gRPC server of the client port.
 
 use std::convert::Infallible;
+use std::future::pending;
+use std::time::{Duration, SystemTime};
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::body::Body;
 
 use super::{CONNECTION_WINDOW, KEEPALIVE, KEEPALIVE_TIMEOUT, STREAM_WINDOW};
-use crate::listener::{Listener, http2};
+use crate::listener::{Connection, Listener, http2};
 
 /// Maximum concurrent streams per connection, including those whose responses the client has not read. The client
 /// queues further RPCs. The listener applies a much lower limit until the connection has authenticated.
@@ -15,6 +17,8 @@ const STREAMS_MAX: u32 = 1 << 16;
 /// Maximum number of streams per connection that the client may reset before they are accepted. h2 treats many of these
 /// as an attack, but on a busy node they are ordinary timeouts.
 const PENDING_RESETS_MAX: usize = 1 << 10;
+/// How long before its certificate expires a client is told to reconnect, so that its open transactions can finish.
+const RECONNECT_MARGIN: Duration = Duration::from_secs(60);
 
 /// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish.
 pub async fn serve<A, F>(handler: A, listener: Listener, stop: impl Future<Output = ()>)
@@ -32,5 +36,28 @@ where
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         // A client may keep sending on a stream that was rejected. That must not close its connection.
         .max_local_error_reset_streams(None::<usize>);
-    listener.serve(move |connection| http2::serve(connection, settings, handler), stop).await;
+    let serve = move |mut connection: Connection| async move {
+        let not_after = connection.control.info.certificate.as_ref().map(|certificate| certificate.not_after);
+        let closing = connection.control.closing.child_token();
+        connection.control.closing = closing.clone();
+        let close_before_expiry = async {
+            if let Some(not_after) = not_after {
+                tokio::time::sleep(time_to_reconnect(not_after)).await;
+                closing.cancel();
+            }
+            pending().await
+        };
+        tokio::select! {
+            () = http2::serve(connection, settings, handler) => {}
+            () = close_before_expiry => {}
+        }
+    };
+    listener.serve(serve, stop).await;
+}
+
+/// Returns how long a client with a certificate that expires at `not_after` may send new requests on its connection. A
+/// client presents a renewed certificate only when it reconnects.
+fn time_to_reconnect(not_after: SystemTime) -> Duration {
+    let left = not_after.duration_since(SystemTime::now()).unwrap_or_default();
+    left.checked_sub(RECONNECT_MARGIN).unwrap_or(left)
 }

@@ -13,6 +13,8 @@ use flotilla_system::SystemError;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::auth::Denial;
+
 /// Retry delay suggested when a range is unavailable: a fraction of the time that an election takes.
 const UNAVAILABLE_RETRY: Duration = Duration::from_millis(500);
 
@@ -50,6 +52,15 @@ pub(crate) fn system_status(error: &SystemError) -> Status {
         SystemError::Corrupt { .. } | SystemError::JobInterrupted => return internal(&error.to_string()),
     };
     error_status(reason, &error.to_string())
+}
+
+/// Converts the rejection of a request's credentials, or of what its user tried to do.
+pub(crate) fn denial_status(denial: &Denial) -> Status {
+    match denial {
+        // As from any gRPC server. Clients rely on it to detect that a node is too old for an RPC.
+        Denial::UnknownPath => Status::unimplemented(denial.to_string()),
+        denial => error_status(denial.reason(), &denial.to_string()),
+    }
 }
 
 /// Logs a violated invariant as an error and builds an `INTERNAL` status.

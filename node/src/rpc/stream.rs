@@ -11,6 +11,9 @@
 //!
 //! The drawback is that operations stall, and keep their admission slots, while the client does not read responses.
 //! Operations that may hold locks in several ranges run in their own tasks, so that they cannot block other clients.
+//!
+//! Each operation is authorized when it starts. If the user's credential is revoked, the stream ends as it does at
+//! shutdown, so that the client can open another one with a new credential.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -23,16 +26,16 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, StreamOperation, StreamResponse};
 use flotilla_types::milliseconds;
-use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt, TakeUntil};
+use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
 use tokio::time::{Sleep, sleep};
-use tokio_util::sync::WaitForCancellationFutureOwned;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Admitted, Method, StreamSlots, too_many_requests};
+use super::admission::{Admission, Admitted, Method, StreamSlots, Unauthorized, too_many_requests};
 use super::operations;
 use super::status::error_status;
+use crate::auth::Principal;
 
 /// Base limit on the operations in flight per stream: enough to saturate a node, and a quarter of the default
 /// `--requests-max`.
@@ -52,7 +55,7 @@ struct AdmittedOp {
     operation_id: u64,
     method: Method,
     received_at: Instant,
-    admitted: Admitted,
+    admitted: Unauthorized,
     operation: Operation,
 }
 
@@ -129,25 +132,28 @@ impl InFlightLimit {
 struct Inbound {
     admission: Arc<Admission>,
     slots: StreamSlots,
-    requests: Pin<Box<TakeUntil<Streaming<v1::StreamRequest>, WaitForCancellationFutureOwned>>>,
+    principal: Principal,
+    requests: BoxStream<'static, Result<v1::StreamRequest, Status>>,
     queued: Option<Queued>,
     /// Leader hints to send with the next response.
     leaders: Vec<v1::RangeLeader>,
-    /// Set when no more messages will be read: the client closed its half, the node is shutting down, or a message
-    /// could not be decoded.
+    /// Set when no more messages will be read: the client closed its half, the node is shutting down, the user's
+    /// credential has ended, or a message could not be decoded.
     ended: Option<Result<(), Status>>,
 }
 
 /// Returns the response stream, which ends once the request stream has ended and every operation has a result.
 pub(super) fn serve(
     admission: Admission,
+    principal: Principal,
     requests: Streaming<v1::StreamRequest>,
 ) -> BoxStream<'static, Result<StreamResponse, Status>> {
     let stop = admission.stop.clone().cancelled_owned();
     let mut inbound = Inbound {
         slots: StreamSlots::new(admission.clone()),
         admission: Arc::new(admission),
-        requests: Box::pin(requests.take_until(stop)),
+        requests: requests.take_until(stop).take_until(principal.credential_ended()).boxed(),
+        principal,
         queued: None,
         leaders: Vec::new(),
         ended: None,
@@ -250,7 +256,8 @@ impl Inbound {
             };
             let timeout =
                 self.admission.effective_timeout(Some(timeout_ms).filter(|ms| *ms > 0).map(Duration::from_millis));
-            let admitted = Admitted::for_stream(queued.router.clone(), queued.arrived + timeout);
+            let admitted =
+                Unauthorized::for_stream(queued.router.clone(), self.principal.clone(), queued.arrived + timeout);
             ops.push(AdmittedOp {
                 operation_id,
                 method: method(&operation),
@@ -273,7 +280,7 @@ impl Inbound {
         }
         for operation in operations.iter().step_by(operations.len().div_ceil(HINT_SAMPLES).max(1)) {
             let key = operation.operation.as_ref().and_then(Operation::key);
-            let Some(leader) = self.admission.leader_hint(router, key) else { continue };
+            let Some(leader) = self.admission.leader_hint(router, &self.principal, key) else { continue };
             if self.leaders.iter().all(|hint| hint.start != leader.start) {
                 self.leaders.push(leader);
             }
@@ -303,13 +310,18 @@ impl Inbound {
 
 /// Runs an operation in its own task, so that it progresses even if the client stops reading responses. Other clients
 /// may be waiting for its locks.
-async fn execute_in_task(admission: Arc<Admission>, admitted: Admitted, operation: Operation) -> Result<Reply, Status> {
+async fn execute_in_task(
+    admission: Arc<Admission>,
+    admitted: Unauthorized,
+    operation: Operation,
+) -> Result<Reply, Status> {
     let work = async move { execute(&admission, &admitted, operation).await };
     let done = AbortOnDropHandle::new(tokio::spawn(work)).await;
     done.unwrap_or_else(|error| Err(error_status(Reason::Internal, &format!("operation task failed: {error}"))))
 }
 
-async fn execute(admission: &Admission, admitted: &Admitted, operation: Operation) -> Result<Reply, Status> {
+async fn execute(admission: &Admission, admitted: &Unauthorized, operation: Operation) -> Result<Reply, Status> {
+    let admitted = admitted.authorize(&operation).await?;
     let traced = admitted.traced(method(&operation).name());
     traced.run(pin!(dispatch(admission, admitted, operation))).await
 }

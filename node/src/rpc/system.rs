@@ -11,8 +11,9 @@ use flotilla_system::settings::{self, Assignment, Change, Overrides, SETTINGS, S
 use flotilla_types::{NodeId, RangeId};
 use tonic::{Request, Response, Status};
 
-use super::admission::{Admission, Method};
+use super::admission::Admission;
 use super::status::{error_status, system_status};
+use crate::auth::audit;
 use crate::cluster::{MemberVersions, VersionStatus};
 use crate::system::System;
 
@@ -35,9 +36,10 @@ impl SystemService {
     where
         F: Future<Output = Result<T, SystemError>>,
     {
-        let admitted = self.admission.admit(Method::Admin, request.metadata())?;
+        let admitted = self.admission.admit_admin(&request)?;
         let system = self.admission.context.system();
         let system = system.ok_or_else(|| error_status(Reason::NodeNotServing, "node is starting"))?;
+        let system = system.for_user(admitted.principal.authenticated_user());
         let result = handler(system, request.into_inner(), admitted.deadline).await;
         result.map(Response::new).map_err(|error| system_status(&error))
     }
@@ -73,6 +75,7 @@ impl system_server::System for SystemService {
     }
 
     async fn set_setting(&self, request: Request<v1::SetSettingRequest>) -> RpcResult<v1::Setting> {
+        audit::describe_message(&request);
         self.handle(request, |system, request, deadline| async move {
             let assignment = match &request.value {
                 Some(value) => Assignment::set(&request.name, value)?,
@@ -129,6 +132,7 @@ impl system_server::System for SystemService {
     }
 
     async fn control_job(&self, request: Request<v1::ControlJobRequest>) -> RpcResult<v1::Job> {
+        audit::describe_message(&request);
         self.handle(request, |system, request, deadline| async move {
             let control = match request.control() {
                 v1::JobControl::Pause => Control::Pause,
@@ -196,6 +200,7 @@ fn event_message(event: Event) -> v1::Event {
         store_id: event.store.map(|store| store.0),
         job_id: event.job,
         message: event.message,
+        user: event.user,
     }
 }
 

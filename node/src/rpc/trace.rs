@@ -14,13 +14,14 @@ use tracing::field::{Empty, debug, display};
 use tracing::{Instrument as _, Level, Span};
 
 use crate::lock::lock;
+use crate::rate_limit::RateLimit;
 
 /// The slow-request log has at most `LINES_MAX` lines per `WINDOW`. During an outage, every request is slow.
 const LINES_MAX: u32 = 10;
 const WINDOW: Duration = Duration::from_secs(10);
 
 /// Shared by the whole process, as the log is.
-static SLOW_LOG: Mutex<RateLimit> = Mutex::new(RateLimit::new());
+static SLOW_LOG: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_MAX, WINDOW));
 
 /// Identifies an operation in the log.
 #[derive(Clone, Copy)]
@@ -78,44 +79,5 @@ pub(super) fn record_request_id(id: RequestId) {
     Trace::set_request_id(id);
     if tracing::span_enabled!(target: "request", Level::DEBUG) {
         Span::current().record("request_id", display(id));
-    }
-}
-
-/// Counts log lines in fixed windows of time.
-struct RateLimit {
-    window_start: Option<Instant>,
-    lines: u32,
-    suppressed: u64,
-}
-
-impl RateLimit {
-    const fn new() -> Self {
-        Self { window_start: None, lines: 0, suppressed: 0 }
-    }
-
-    /// Returns `None` if a line must be suppressed, and otherwise the number suppressed since the previous line.
-    fn admit(&mut self, now: Instant) -> Option<u64> {
-        if self.window_start.is_none_or(|start| now >= start + WINDOW) {
-            (self.window_start, self.lines) = (Some(now), 0);
-        }
-        if self.lines == LINES_MAX {
-            self.suppressed += 1;
-            return None;
-        }
-        self.lines += 1;
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn lines_over_the_limit_are_counted_in_the_next_window() {
-        let (mut limit, start) = (RateLimit::new(), Instant::now());
-        assert_eq!((0..LINES_MAX + 7).filter_map(|_| limit.admit(start)).count(), LINES_MAX as usize);
-        assert_eq!(limit.admit(start + WINDOW / 2), None);
-        assert_eq!([limit.admit(start + WINDOW), limit.admit(start + WINDOW)], [Some(8), Some(0)]);
     }
 }

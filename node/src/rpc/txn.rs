@@ -3,6 +3,9 @@
 //! One stream carries one transaction. Its steps run in order against the KV router's [`Txn`]. A failed step is
 //! reported in its response and does not end the stream. If the stream ends before a commit, the transaction is rolled
 //! back.
+//!
+//! Each step is authorized when it starts. If the user loses access to any key, the transaction is rolled back at once,
+//! because it may hold locks or uncommitted writes there.
 
 use std::collections::VecDeque;
 use std::future::pending;
@@ -19,11 +22,12 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Admitted, not_serving};
+use super::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
 use super::kv::scan_response;
-use super::status::{error_status, kv_status, reason};
+use super::status::{denial_status, error_status, kv_status, reason};
 use super::stream::decode_error;
 use super::trace::Traced;
+use crate::auth::Principal;
 
 const HANDLE_VERSION: u8 = 1;
 /// Maximum number of open savepoints per transaction.
@@ -36,43 +40,59 @@ const NAME_MAX: usize = 256;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 const STEP_BYTES_MIN: usize = 256;
 
-/// A failed step, reported in the step's response. Either the transaction returned an error or the step was invalid.
-struct StepError(v1::TxnFailure);
+/// A failed step, reported in the step's response.
+enum StepError {
+    /// The transaction returned an error.
+    Txn(KvError),
+    /// The step failed authorization, validation or admission, none of which depends on the state of the transaction.
+    Rejected(Status),
+}
 
 impl From<KvError> for StepError {
     fn from(error: KvError) -> Self {
+        Self::Txn(error)
+    }
+}
+
+impl From<Status> for StepError {
+    fn from(status: Status) -> Self {
+        Self::Rejected(status)
+    }
+}
+
+impl StepError {
+    /// Returns the failure as `principal` may see it.
+    fn into_failure(self, principal: &Principal) -> v1::TxnFailure {
+        let error = match self {
+            Self::Txn(error) => redact(principal, error),
+            Self::Rejected(status) => {
+                let info = status.get_details_error_info();
+                let reason = info.map_or_else(|| Reason::Invalid.as_str().to_owned(), |info| info.reason);
+                return v1::TxnFailure { reason, message: status.message().to_owned(), key: None, other_txn_id: None };
+            }
+        };
         let (key, other) = match &error {
             KvError::RetryTxn { key, other, .. } => (key.clone(), *other),
             KvError::TxnAborted { other, .. } => (None, *other),
             KvError::Locked(by) => (Some(by.key.clone()), Some(by.holder)),
             _ => (None, None),
         };
-        Self(v1::TxnFailure {
+        v1::TxnFailure {
             reason: reason(&error).as_str().to_owned(),
             message: error.to_string(),
             key: key.and_then(|key| keys::user_body(&key)),
             other_txn_id: other.map(|other| Bytes::copy_from_slice(&other.0)),
-        })
-    }
-}
-
-impl From<Status> for StepError {
-    /// Converts a validation or admission error, which does not depend on the state of the transaction.
-    fn from(status: Status) -> Self {
-        let details = status.get_error_details();
-        let reason = details.error_info().map_or(Reason::Invalid.as_str().to_owned(), |info| info.reason.clone());
-        Self(v1::TxnFailure { reason, message: status.message().to_owned(), key: None, other_txn_id: None })
+        }
     }
 }
 
 /// The server-side state of one `Kv.Txn` stream.
 struct Session {
     admission: Admission,
-    admitted: Admitted,
     txn: Option<Txn>,
     savepoints: Vec<(String, Savepoint)>,
-    /// Whether a response has carried the handle for `Kv.Outcome`.
-    handle_sent: bool,
+    /// The ID from which the transaction's was derived. Taken when a response carries the handle for `Kv.Outcome`.
+    unscoped_id: Option<RequestId>,
     /// Number of steps that failed. A commit must acknowledge them all, so that a pipelined commit cannot apply a
     /// partial transaction by accident.
     failures: u32,
@@ -114,20 +134,22 @@ impl Steps {
 /// status with the reason.
 pub(super) async fn serve(
     admission: Admission,
-    admitted: Admitted,
+    unauthorized: Unauthorized,
     steps: Streaming<v1::TxnRequest>,
     sender: mpsc::Sender<Result<v1::TxnResponse, Status>>,
 ) {
     let stop = admission.stop.clone();
     let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0 };
-    let mut session =
-        Session { admission, admitted, txn: None, savepoints: Vec::new(), handle_sent: false, failures: 0 };
+    let mut revoked = pin!(unauthorized.principal().privilege_lost());
+    let mut session = Session { admission, txn: None, savepoints: Vec::new(), unscoped_id: None, failures: 0 };
     let ended = loop {
-        // Shutdown interrupts every step except a commit. The node can still roll the transaction back, and the client
-        // retries on another node.
+        // Shutdown and revocation interrupt every step except a commit, so the node can still roll the transaction
+        // back. Revocation is checked first, so that no commit starts after it.
         let step = tokio::select! {
-            step = steps.next() => step,
+            biased;
+            denial = &mut revoked => break denial_status(&denial),
             () = sender.closed() => return,
+            step = steps.next() => step,
             () = stop.cancelled() => break not_serving("node is shutting down"),
         };
         let request = match step {
@@ -137,20 +159,22 @@ pub(super) async fn serve(
         };
         let is_commit = matches!(request.step, Some(Step::Commit(_)));
         let reply = tokio::select! {
-            reply = session.traced_step(request) => reply,
+            reply = session.checked_step(&unauthorized, request) => reply,
             reply = steps.read_ahead() => reply,
             () = sender.closed() => return,
             () = stop.cancelled(), if !is_commit => break not_serving("node is shutting down"),
+            denial = &mut revoked, if !is_commit => break denial_status(&denial),
         };
-        let reply = reply.unwrap_or_else(|StepError(failure)| {
+        let reply = reply.unwrap_or_else(|error| {
             session.failures += 1;
-            Reply::Failure(failure)
+            Reply::Failure(error.into_failure(unauthorized.principal()))
         });
         let handle = session.new_handle();
         let response = v1::TxnResponse { reply: Some(reply), handle };
         let sent = tokio::select! {
             sent = sender.send(Ok(response)) => sent,
             sent = steps.read_ahead() => sent,
+            denial = &mut revoked, if session.txn.is_some() => break denial_status(&denial),
         };
         // Stop if no transaction is open, after a commit, a rollback or a failed begin. Otherwise the next pipelined
         // step would implicitly begin a new one.
@@ -158,8 +182,8 @@ pub(super) async fn serve(
             return;
         }
     };
-    // Start the rollback first, because sending may block on a slow client.
-    drop(session);
+    // Start the rollback and release the slot first, because sending may block on a slow client.
+    drop((session, unauthorized));
     drop(sender.send(Err(ended)).await);
 }
 
@@ -182,27 +206,28 @@ const fn step_name(step: Option<&Step>) -> &'static str {
 }
 
 impl Session {
-    async fn traced_step(&mut self, request: v1::TxnRequest) -> Result<Reply, StepError> {
-        let (router, txn) = (self.admitted.router.clone(), self.txn.as_ref().map(Txn::id));
-        let traced = Traced { router: &router, operation: step_name(request.step.as_ref()), txn };
-        traced.run(pin!(self.step(request))).await
+    /// Authorizes, traces and executes a step.
+    async fn checked_step(&mut self, unauthorized: &Unauthorized, request: v1::TxnRequest) -> Result<Reply, StepError> {
+        let (admitted, txn) = (unauthorized.authorize(&request).await?, self.txn.as_ref().map(Txn::id));
+        let traced = Traced { router: &admitted.router, operation: step_name(request.step.as_ref()), txn };
+        traced.run(pin!(self.step(admitted, request))).await
     }
 
-    async fn step(&mut self, request: v1::TxnRequest) -> Result<Reply, StepError> {
+    async fn step(&mut self, admitted: &Admitted, request: v1::TxnRequest) -> Result<Reply, StepError> {
         let wait = Wait::from(parse_enum::<v1::WaitPolicy>(request.wait, "wait")?);
         let timeout = match request.timeout_ms {
             0 => self.admission.config.timeout,
             given => Duration::from_millis(given),
         };
-        let deadline = self.admitted.router.clock().mono() + timeout;
+        let deadline = admitted.router.clock().mono() + timeout;
         let Some(step) = request.step else {
             return Err(error_status(Reason::Invalid, "transaction step is empty or of an unknown type").into());
         };
         if let Step::Begin(begin) = step {
-            return self.begin(&begin);
+            return self.begin(admitted, &begin);
         }
         if self.txn.is_none() {
-            self.begin(&v1::TxnBegin::default())?;
+            self.begin(admitted, &v1::TxnBegin::default())?;
         }
         let Some(mut txn) = self.txn.take() else {
             return Err(error_status(Reason::Invalid, "transaction has already ended").into());
@@ -225,14 +250,14 @@ impl Session {
                 Ok(Reply::Done(v1::TxnDone {}))
             }
             step => {
-                let reply = self.execute(&mut txn, step, wait, deadline).await;
+                let reply = self.execute(&mut txn, step, wait, deadline, timeout).await;
                 self.txn = Some(txn);
                 reply
             }
         }
     }
 
-    fn begin(&mut self, begin: &v1::TxnBegin) -> Result<Reply, StepError> {
+    fn begin(&mut self, admitted: &Admitted, begin: &v1::TxnBegin) -> Result<Reply, StepError> {
         if self.txn.is_some() {
             return Err(error_status(Reason::Invalid, "begin must be the first step of a transaction").into());
         }
@@ -245,15 +270,23 @@ impl Session {
             durable_locks: begin.durable_locks,
         };
         self.admission.check_txn_priority(options.priority)?;
-        let txn = self.admitted.router.begin(options)?;
+        let id = admitted.router.request_id()?;
+        let txn = admitted.router.begin_with_id(admitted.principal.scoped_id(id), options)?;
+        self.unscoped_id = Some(id);
         let txn_id = Bytes::copy_from_slice(&txn.id().0);
         self.txn = Some(txn);
         Ok(Reply::Begun(v1::TxnBegun { txn_id }))
     }
 
-    async fn execute(&mut self, txn: &mut Txn, step: Step, wait: Wait, deadline: Duration) -> Result<Reply, StepError> {
+    async fn execute(
+        &mut self,
+        txn: &mut Txn,
+        step: Step,
+        wait: Wait,
+        deadline: Duration,
+        timeout: Duration,
+    ) -> Result<Reply, StepError> {
         let admission = &self.admission;
-        let remaining = deadline.saturating_sub(self.admitted.router.clock().mono());
         Ok(match step {
             Step::Get(get) => {
                 let key = admission.user_key(&get.key)?;
@@ -268,7 +301,7 @@ impl Session {
             Step::Put(put) => {
                 let key = admission.user_key(&put.key)?;
                 admission.check_value(&put.value)?;
-                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), remaining).await?;
+                let _memory = admission.reserve_txn_memory(put.key.len() + put.value.len(), timeout).await?;
                 txn.write(key, Some(put.value), wait, deadline).await?;
                 Reply::Done(v1::TxnDone {})
             }
@@ -292,7 +325,7 @@ impl Session {
                 let key = admission.user_key(&body)?;
                 expected.iter().chain(&new).try_for_each(|value| admission.check_value(value))?;
                 let values: usize = expected.iter().chain(&new).map(Bytes::len).sum();
-                let _memory = admission.reserve_txn_memory(body.len() + values, remaining).await?;
+                let _memory = admission.reserve_txn_memory(body.len() + values, timeout).await?;
                 let (swapped, actual) = txn.compare_and_set(key, expected, new, wait, deadline).await?;
                 Reply::Compared(v1::TxnCompared { swapped, actual })
             }
@@ -339,12 +372,10 @@ impl Session {
 
     /// Returns the encoded handle for `Kv.Outcome` the first time that the transaction has one, and `None` otherwise.
     fn new_handle(&mut self) -> Option<Bytes> {
-        if self.handle_sent {
-            return None;
-        }
+        let unscoped_id = self.unscoped_id?;
         let handle = self.txn.as_ref()?.handle()?;
-        self.handle_sent = true;
-        Some(encode_handle(&handle))
+        self.unscoped_id = None;
+        Some(encode_handle(&handle, unscoped_id))
     }
 }
 
@@ -366,15 +397,18 @@ fn parse_enum<E: TryFrom<i32>>(value: i32, name: &str) -> Result<E, Status> {
 
 /// Encodes a handle with a checksum. Without one, a corrupted handle would name a transaction that never existed, and
 /// the client would wrongly learn that its transaction did not commit.
-fn encode_handle(handle: &TxnHandle) -> Bytes {
+///
+/// `unscoped_id` proves who began the transaction: only that user's [`Principal::scoped_id`] maps it to the
+/// transaction's ID. The commit ID is omitted, because for an interactive transaction it equals the transaction's ID.
+fn encode_handle(handle: &TxnHandle, unscoped_id: RequestId) -> Bytes {
     let record = RecordWriter::new(HANDLE_VERSION).bytes(&handle.id.0).bytes(handle.anchor.as_bytes());
-    let mut bytes = record.timestamp(handle.anchored_at).bytes(&handle.commit_id.0).finish();
+    let mut bytes = record.timestamp(handle.anchored_at).bytes(&unscoped_id.0).finish();
     let checksum = crc32c::crc32c(&bytes);
     bytes.extend_from_slice(&checksum.to_be_bytes());
     bytes.into()
 }
 
-fn decode_handle(bytes: &[u8]) -> Result<TxnHandle, Status> {
+fn decode_handle(bytes: &[u8]) -> Result<(TxnHandle, RequestId), Status> {
     let read = || {
         let (bytes, checksum) = bytes.split_last_chunk::<4>()?;
         if crc32c::crc32c(bytes).to_be_bytes() != *checksum {
@@ -384,18 +418,26 @@ fn decode_handle(bytes: &[u8]) -> Result<TxnHandle, Status> {
         let id = TxnId(record.bytes().ok()?.try_into().ok()?);
         let anchor = Key::new(record.bytes().ok()?.to_vec());
         let anchored_at = record.timestamp().ok()?;
-        let commit_id = RequestId(record.bytes().ok()?.try_into().ok()?);
+        let unscoped_id = RequestId(record.bytes().ok()?.try_into().ok()?);
         record.end().ok()?;
-        keys::user_body(&anchor).map(|_| TxnHandle { id, anchor, anchored_at, commit_id })
+        keys::user_body(&anchor).map(|_| (TxnHandle { id, anchor, anchored_at, commit_id: id.into() }, unscoped_id))
     };
     read()
         .ok_or_else(|| error_status(Reason::Invalid, "invalid transaction handle: pass the bytes exactly as received"))
 }
 
+/// Decodes a handle, and checks that `principal` began its transaction.
+pub(super) fn own_handle(bytes: &[u8], principal: &Principal) -> Result<TxnHandle, Status> {
+    let (handle, unscoped_id) = decode_handle(bytes)?;
+    if TxnId::from(principal.scoped_id(unscoped_id)) != handle.id {
+        return Err(denial_status(&principal.foreign_transaction()));
+    }
+    Ok(handle)
+}
+
 /// Looks up the outcome of the transaction that `handle` identifies.
-pub(super) async fn outcome(admitted: &Admitted, handle: &[u8]) -> Result<v1::OutcomeResponse, Status> {
-    let handle = decode_handle(handle)?;
-    let outcome = admitted.router.outcome(&handle, admitted.deadline).await.map_err(|error| kv_status(&error))?;
+pub(super) async fn outcome(admitted: &Admitted, handle: &TxnHandle) -> Result<v1::OutcomeResponse, Status> {
+    let outcome = admitted.router.outcome(handle, admitted.deadline).await.map_err(|error| kv_status(&error))?;
     let (outcome, timestamp) = match outcome {
         Some(Outcome::Committed { at }) => (v1::outcome_response::Outcome::Committed, Some(at.into())),
         Some(Outcome::Aborted) => (v1::outcome_response::Outcome::Aborted, None),

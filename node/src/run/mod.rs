@@ -29,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::context::{NodeState, Role};
 use self::member::Member;
+use crate::auth::Authenticator;
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
 use crate::config::{ConfigError, NodeConfig};
@@ -227,7 +228,9 @@ impl Node {
                     }
                 })
             };
-            let endpoints = http::Endpoints { metrics, health_check, update_gauges, profiling: config.profiling };
+            let authenticator = Authenticator::new(rpc::NodeContext::catalog(context.as_ref()));
+            let endpoints =
+                http::Endpoints { authenticator, metrics, health_check, update_gauges, profiling: config.profiling };
             let served = http::serve(http_listener, endpoints, stop_services.clone().cancelled_owned());
             services.push(tokio::spawn(served));
         }

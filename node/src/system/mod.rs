@@ -82,6 +82,12 @@ impl System {
         system
     }
 
+    /// Returns a handle whose events name `user` as their cause.
+    #[must_use]
+    pub fn for_user(self, user: Option<&str>) -> Self {
+        Self { events: self.events.for_user(user), jobs: self.jobs.for_user(user), ..self }
+    }
+
     /// Spawns `runner` into `tasks`. It runs until [`System::shut_down`].
     pub(crate) fn run_jobs(&self, runner: JobRunner, tasks: &mut JoinSet<()>) {
         let stop = self.stop_jobs.clone();

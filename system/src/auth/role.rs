@@ -133,6 +133,19 @@ impl Privileges {
         self.admin || self.write.covers(span)
     }
 
+    /// Returns whether the user may read or write at least one key.
+    #[must_use]
+    pub fn may_access_any_key(&self) -> bool {
+        self.admin || !self.read.spans().is_empty() || !self.write.spans().is_empty()
+    }
+
+    /// Returns whether these privileges allow access to all keys, and in all ways, that `other` allows.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        let covers = |own: &SpanSet, other: &SpanSet| other.spans().iter().all(|span| own.covers(span));
+        self.admin || (!other.admin && covers(&self.read, &other.read) && covers(&self.write, &other.write))
+    }
+
     /// Returns the keys on which the user has a `read` grant. An administrator needs none.
     #[must_use]
     pub const fn read_grants(&self) -> &SpanSet {

@@ -1,6 +1,6 @@
 //! A set of keys, represented by spans.
 
-use flotilla_types::{Key, KeySpan};
+use flotilla_types::{Key, KeySpan, keys};
 use serde::{Deserialize, Serialize};
 
 /// A set of keys. Its spans are sorted and neither overlap nor touch, so a span is in the set exactly if one of them
@@ -44,6 +44,13 @@ impl SpanSet {
         self.span_of(&span.start).is_some_and(|found| found.covers(span))
     }
 
+    /// Returns the span that contains the application key `body`, if any. Does not allocate.
+    #[must_use]
+    pub fn span_of_user_key(&self, body: &[u8]) -> Option<&KeySpan> {
+        let is_at_or_below = |bound: &Key| keys::cmp_with_user(bound, body).is_le();
+        self.0.get(self.0.partition_point(|span| is_at_or_below(&span.end))).filter(|span| is_at_or_below(&span.start))
+    }
+
     fn span_of(&self, key: &Key) -> Option<&KeySpan> {
         self.0.get(self.0.partition_point(|span| span.end <= *key)).filter(|span| span.contains(key))
     }
@@ -68,8 +75,6 @@ impl SpanSet {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_types::keys;
-
     use super::*;
 
     /// Compares every sequence of three changes over six keys with a bit set.
@@ -95,6 +100,7 @@ mod tests {
             for (set, bits) in &next {
                 assert!(spans.iter().all(|(span, mask)| set.covers(span) == (bits & mask == *mask)), "{set:?}");
                 assert!((0..7).all(|key| set.contains(&keys::user(&[key])) == (bits >> key & 1 == 1)), "{set:?}");
+                assert!((0..7).all(|key| set.span_of_user_key(&[key]) == set.span_of(&keys::user(&[key]))), "{set:?}");
             }
             states = next;
         }

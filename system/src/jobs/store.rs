@@ -64,6 +64,12 @@ impl Jobs {
         Self { router, events, runner: Arc::default() }
     }
 
+    /// Returns a handle whose events name `user` as their cause.
+    #[must_use]
+    pub fn for_user(&self, user: Option<&str>) -> Self {
+        Self { events: self.events.for_user(user), ..self.clone() }
+    }
+
     /// Sets whether this node adopts jobs. While it does not, it also stops those that it runs and releases their
     /// leases.
     pub fn set_adopting(&self, adopting: bool) {

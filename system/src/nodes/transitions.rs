@@ -68,6 +68,12 @@ impl Nodes {
         Self { router, jobs, events }
     }
 
+    /// Returns a handle whose events name `user` as their cause.
+    #[must_use]
+    pub fn for_user(&self, user: Option<&str>) -> Self {
+        Self::new(self.router.clone(), self.jobs.for_user(user), self.events.for_user(user))
+    }
+
     /// Makes `store` draining, and returns the job that waits until it leads no range. `boot` is the store's current
     /// boot count: the drain ends when the node starts again.
     ///

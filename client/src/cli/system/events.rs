@@ -20,7 +20,9 @@ pub(crate) async fn run(client: &Client, args: Events, output: &mut Output<'_>) 
         since_ms: args.since.map(milliseconds),
     };
     let events: Vec<_> = client.events(request).await?.iter().map(event_object).collect();
-    list(output, &["time", "kind", "node", "range", "message"], &events)?;
+    let mut columns = vec!["time", "kind", "node", "range", "user", "message"];
+    columns.retain(|column| *column != "user" || events.iter().any(|event| !event["user"].is_null()));
+    list(output, &columns, &events)?;
     Ok(Outcome::Done)
 }
 
@@ -32,6 +34,7 @@ fn event_object(event: &v1::Event) -> Value {
         "range": event.range_id,
         "store": event.store_id,
         "job": event.job_id,
+        "user": event.user,
         "message": event.message,
     })
 }

@@ -7,7 +7,10 @@
 //! - memory for the keys and values of writes in flight.
 //!
 //! Both are released by guards when the request ends. Admission also derives the request's deadline.
+//!
+//! An admitted `Kv` request must still be authorized (authorization.rs).
 
+mod authorization;
 mod limiter;
 
 use std::sync::Arc;
@@ -22,13 +25,15 @@ use metrics::{Counter, Gauge, Histogram};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tonic::Status;
 use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
 
+pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
+use crate::auth::Principal;
 use crate::cluster::Versions;
 
 /// Maximum part of a client's timeout that is reserved for delivering the response.
@@ -87,6 +92,8 @@ pub(crate) struct Admission {
 pub(crate) struct Admitted {
     /// The KV router that executes the request.
     pub(crate) router: Router,
+    /// The user who sent the request.
+    pub(crate) principal: Principal,
     /// Deadline on the router's monotonic clock.
     pub(crate) deadline: Duration,
     /// `None` for an operation on `Kv.Stream`, whose slot is held by the stream's [`StreamSlots`].
@@ -107,9 +114,18 @@ impl Admission {
         }
     }
 
-    /// Admits a request. Fails if the node is not serving or has no free slot.
-    pub(crate) fn admit(&self, method: Method, metadata: &MetadataMap) -> Result<Admitted, Status> {
-        let router = self.router()?;
+    /// Admits a request of the `Kv` service. Fails if the node is not serving or has no free slot.
+    pub(crate) fn admit_kv<M>(&self, method: Method, request: &Request<M>) -> Result<Unauthorized, Status> {
+        self.admit(method, request).map(Unauthorized)
+    }
+
+    /// Admits a request of any other service, which the rule of its path has already authorized.
+    pub(crate) fn admit_admin<M>(&self, request: &Request<M>) -> Result<Admitted, Status> {
+        self.admit(Method::Admin, request)
+    }
+
+    fn admit<M>(&self, method: Method, request: &Request<M>) -> Result<Admitted, Status> {
+        let (principal, router) = (Principal::of(request)?, self.router()?);
         let acquired = match method {
             Method::Admin => self.limiter.acquire_admin(),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
@@ -120,8 +136,8 @@ impl Admission {
             return Err(too_many_requests());
         }
         let slot = RequestSlot::new(self, method);
-        let deadline = router.clock().mono() + self.timeout(metadata);
-        Ok(Admitted { router, deadline, _slot: Some(slot) })
+        let deadline = router.clock().mono() + self.timeout(request.metadata());
+        Ok(Admitted { router, principal, deadline, _slot: Some(slot) })
     }
 
     /// Checks that the current load allows an already admitted transaction to begin at `priority`.
@@ -147,17 +163,24 @@ impl Admission {
     }
 
     /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives none.
-    pub(crate) fn leader_hint(&self, router: &Router, key: Option<&Bytes>) -> Option<RangeLeader> {
+    /// Range boundaries are keys, so the hint is limited to the user's grant around `key`.
+    pub(crate) fn leader_hint(&self, router: &Router, user: &Principal, key: Option<&Bytes>) -> Option<RangeLeader> {
         if self.context.gateway_address().is_some() {
             return None;
         }
-        let (range, leader) = router.cached_leader(&keys::user(key?))?;
+        let key = key?;
+        let (range, leader) = router.cached_leader(&keys::user(key))?;
         let ((_, local), leader) = (self.context.identity()?, NodeId::from(leader));
         if leader == local {
             return None;
         }
         let all = keys::user_span();
-        let span = range.span.intersection(&all)?;
+        let (mut span, user) = (range.span.intersection(&all)?, user.privileges().ok()?);
+        if !user.is_admin() {
+            let granted =
+                user.read_grants().span_of_user_key(key).or_else(|| user.write_grants().span_of_user_key(key));
+            span = span.intersection(granted?)?;
+        }
         let end = if span.end < all.end { keys::user_body(&span.end) } else { None };
         Some(RangeLeader { start: keys::user_body(&span.start)?, end, address: self.context.client_address(leader)? })
     }
@@ -351,11 +374,6 @@ impl Drop for StreamSlots {
 }
 
 impl Admitted {
-    /// Admits an operation for which its stream has already acquired a slot.
-    pub(crate) const fn for_stream(router: Router, deadline: Duration) -> Self {
-        Self { router, deadline, _slot: None }
-    }
-
     /// Waits until this node's clock has passed the causality token, which orders the request after the response that
     /// returned the token. The order holds on all nodes, because every message between nodes carries the sender's
     /// clock.
@@ -364,8 +382,14 @@ impl Admitted {
         self.router.wait_for_token(token.into(), self.deadline).await.map_err(|error| kv_status(&error))
     }
 
-    /// Parses the client's request ID, or generates one if the client sent none.
+    /// Returns the ID by which the request is deduplicated among those of its user.
     pub(crate) fn request_id(&self, given: Option<&Bytes>) -> Result<RequestId, Status> {
+        self.unscoped_request_id(given).map(|id| self.principal.scoped_id(id))
+    }
+
+    /// Parses the client's request ID, or generates one if the client sent none. Only for administrators: the ID may
+    /// be that of another user's request.
+    pub(crate) fn unscoped_request_id(&self, given: Option<&Bytes>) -> Result<RequestId, Status> {
         let id = match given {
             Some(bytes) => RequestId::try_from(&bytes[..])
                 .map_err(|error| error_status(Reason::Invalid, &format!("request_id: {error}"))),

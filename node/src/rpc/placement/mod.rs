@@ -17,10 +17,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::policy::PolicyChange;
-use super::admission::{Method, not_serving};
+use super::admission::{Admitted, not_serving};
 use super::driver::{DriverRouter, OnDriver, driver_status};
 use super::protect::parse_span;
 use super::status::{error_status, system_status};
+use crate::auth::audit;
 
 /// Number of hot ranges listed if the client sets no limit, and the highest limit that it may set.
 const HOT_RANGES_DEFAULT: usize = 10;
@@ -59,6 +60,7 @@ impl Placement for PlacementService {
     }
 
     async fn scatter(&self, request: Request<v1::ScatterRequest>) -> RpcResult<v1::ScatterResponse> {
+        audit::describe_message(&request);
         self.driver.admission.check_logical_span(&required_span(request.get_ref().span.clone())?)?;
         let local = |on: OnDriver, request: v1::ScatterRequest| async move {
             let done = on.handle.scatter(required_span(request.span)?, on.deadline).await.map_err(driver_status)?;
@@ -68,7 +70,8 @@ impl Placement for PlacementService {
     }
 
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> RpcResult<v1::SetPolicyResponse> {
-        let admitted = self.driver.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.driver.admission.admit_admin(&request)?;
         let v1::SetPolicyRequest { target, policy, fields } = request.into_inner();
         let span = match target {
             Some(Target::Span(span)) => Some(parse_span(span)?),
@@ -81,7 +84,7 @@ impl Placement for PlacementService {
         let change = PolicyChange::parse(policy, &fields).map_err(|text| error_status(Reason::Invalid, &text))?;
         let (handle, _) = self.driver.local()?;
         let members = handle.members(admitted.deadline).await.map_err(|error| system_status(&error))?;
-        let events = self.events()?;
+        let events = self.events(&admitted)?;
         let apply = |policy: &mut Policy| change.apply(policy);
         let stored = policies::set(&admitted.router, &events, &members, span.as_ref(), apply, admitted.deadline).await;
         let (policy, warnings) = stored.map_err(|error| match error {
@@ -93,10 +96,11 @@ impl Placement for PlacementService {
     }
 
     async fn delete_policy(&self, request: Request<v1::DeletePolicyRequest>) -> RpcResult<v1::DeletePolicyResponse> {
-        let admitted = self.driver.admission.admit(Method::Admin, request.metadata())?;
+        audit::describe_message(&request);
+        let admitted = self.driver.admission.admit_admin(&request)?;
         // The key size limit does not apply: the policy may have been stored under a higher one.
         let span = required_span(request.into_inner().span)?;
-        let deleted = policies::remove(&admitted.router, &self.events()?, &span, admitted.deadline).await;
+        let deleted = policies::remove(&admitted.router, &self.events(&admitted)?, &span, admitted.deadline).await;
         Ok(Response::new(v1::DeletePolicyResponse { deleted: deleted.map_err(|error| system_status(&error))? }))
     }
 
@@ -122,8 +126,10 @@ impl Placement for PlacementService {
 }
 
 impl PlacementService {
-    fn events(&self) -> Result<EventLog, Status> {
-        Ok(self.driver.admission.context.system().ok_or_else(|| not_serving("node is starting"))?.events)
+    /// Returns the event log for the changes that `admitted` makes.
+    fn events(&self, admitted: &Admitted) -> Result<EventLog, Status> {
+        let system = self.driver.admission.context.system().ok_or_else(|| not_serving("node is starting"))?;
+        Ok(system.events.for_user(admitted.principal.authenticated_user()))
     }
 
     /// Returns a stub for forwarding a request to the driver's node.

@@ -1,0 +1,121 @@
+//! The check that every request passes before its handler runs.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use flotilla_security::token::TokenError;
+use hyper::Request;
+use hyper::header::{AUTHORIZATION, HeaderValue};
+
+use super::audit::{self, Action};
+use super::denial::Denial;
+use super::principal::{Credential, Principal, confirm};
+use super::rules::{self, Permission, Rule};
+use crate::listener::ConnectionInfo;
+use crate::system::CatalogCache;
+
+/// Authenticates requests, and checks them against the rule of their path. Cloning is cheap.
+#[derive(Clone)]
+pub struct Authenticator {
+    catalog: Arc<CatalogCache>,
+}
+
+/// A request that may proceed to its handler.
+pub(crate) struct Accepted<B> {
+    /// Has a [`Principal`] in its extensions, unless its path is open to everybody.
+    pub(crate) request: Request<B>,
+    /// The pending entry of the audit log, if the request's path is audited.
+    pub(crate) action: Option<Action>,
+}
+
+impl Authenticator {
+    /// Returns an authenticator that looks up users in `catalog`.
+    #[must_use]
+    pub fn new(catalog: &Arc<CatalogCache>) -> Self {
+        audit::register_metrics();
+        Self { catalog: Arc::clone(catalog) }
+    }
+
+    /// Checks the path and the credentials of `request`, without touching its body. Audits a denial.
+    ///
+    /// A valid token is recognized before this returns, so that the limits of an unauthenticated connection no longer
+    /// apply to the next request. The future waits only if the catalog must be read again.
+    pub(crate) fn check<B: Send>(
+        &self,
+        mut request: Request<B>,
+    ) -> impl Future<Output = Result<Accepted<B>, Denial>> + Send + use<B> {
+        let connection = request.extensions().get::<Arc<ConnectionInfo>>().cloned();
+        let authorization = request.headers_mut().remove(AUTHORIZATION);
+        let head = rules::rule(request.uri().path()).ok_or(Denial::UnknownPath).and_then(|rule| {
+            // The listener describes every connection. Without that, not even `--insecure` can be assumed.
+            let connection = connection.ok_or(Denial::NoCredentials)?;
+            Ok(Head { rule, connection, authorization, catalog: Arc::clone(&self.catalog) })
+        });
+        let first = head.map(|head| (head.check(), head));
+        async move {
+            let (first, head) = first?;
+            let (Rule { path, permission }, remote) = (head.rule, head.connection.remote);
+            let principal = match first {
+                Ok(principal) => principal,
+                Err(denial) => Box::pin(confirm(&head.catalog, denial, || head.check(), remote, path)).await?,
+            };
+            let Some(principal) = principal else { return Ok(Accepted { request, action: None }) };
+            let extensions = request.extensions_mut();
+            let action = permission.is_audited().then(|| Action::begin(principal.user(), remote, path, extensions));
+            extensions.insert(principal);
+            Ok(Accepted { request, action })
+        }
+    }
+}
+
+/// The parts of a request on which the check depends.
+struct Head {
+    rule: Rule,
+    connection: Arc<ConnectionInfo>,
+    /// Removed from the request, so that no handler can log or forward a token.
+    authorization: Option<HeaderValue>,
+    catalog: Arc<CatalogCache>,
+}
+
+impl Head {
+    /// Checks the request against the current catalog. Returns `None` for a path that needs no credentials.
+    fn check(&self) -> Result<Option<Principal>, Denial> {
+        let Rule { path, permission } = self.rule;
+        if permission == Permission::Open {
+            return Ok(None);
+        }
+        let remote = self.connection.remote;
+        let credential = self.credential()?;
+        let by_certificate = matches!(credential, Credential::Certificate { .. });
+        let principal = Principal::new(credential, remote, path, &self.catalog);
+        let privileges = principal.privileges()?;
+        if !by_certificate {
+            self.connection.set_authenticated();
+        } else if self.connection.record_certificate_use() {
+            audit::certificate_login(principal.user(), remote);
+        }
+        let permitted = permission.check(&privileges, principal.is_root_certificate());
+        permitted.map_err(|missing| principal.forbidden(missing))?;
+        Ok(Some(principal))
+    }
+
+    /// Returns the request's credential. A token takes precedence over the connection's certificate, even if it is
+    /// invalid: the request must never run as another user than its sender intended.
+    fn credential(&self) -> Result<Credential, Denial> {
+        if !self.connection.secure {
+            return Ok(Credential::None);
+        }
+        if let Some(header) = &self.authorization {
+            let token = bearer_token(header).ok_or(TokenError::Invalid)?;
+            return Ok(Credential::Token(self.catalog.current().verify_token(token, SystemTime::now())?));
+        }
+        let certificate = self.connection.certificate.as_ref().ok_or(Denial::NoCredentials)?;
+        Ok(Credential::Certificate { user: certificate.subject.clone(), not_after: certificate.not_after })
+    }
+}
+
+/// Parses an `authorization` header (RFC 6750, 2.1), whose scheme is case-insensitive.
+fn bearer_token(header: &HeaderValue) -> Option<&str> {
+    let (scheme, token) = header.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim_start())
+}

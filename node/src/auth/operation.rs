@@ -1,0 +1,201 @@
+//! The grants that each key-value operation needs.
+//!
+//! An operation needs `write` on the keys that it may change or lock, and `read` on the keys about which its result
+//! says anything: a value, the outcome of a comparison, or a count. What counts is what it could do, so both branches
+//! of a conditional transaction are checked.
+//!
+//! The patterns here name every field and variant, so that a new one does not compile until somebody has decided what
+//! it needs. An operation of an unknown type needs nothing, because its handler rejects it.
+
+use bytes::Bytes;
+use flotilla_kv::TxnHandle;
+use flotilla_proto::v1::{self, batch_op, stream_operation, transact_op, txn_request::Step};
+use flotilla_system::auth::{Privileges, SpanSet};
+use flotilla_types::{KeySpan, keys};
+
+use super::denial::Missing;
+
+/// Longer keys are abbreviated in messages. They have not passed the size limit yet.
+const SHOWN_KEY_BYTES: usize = 64;
+
+type Checked = Result<(), Missing>;
+
+/// A request whose keys can be checked against a user's grants.
+pub(crate) trait Operation: Sync {
+    /// Returns the first privilege that the operation needs and `user` lacks. `user` is not an administrator.
+    fn check(&self, user: &Privileges) -> Checked;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+use Access::{Read, ReadWrite, Write};
+
+impl Access {
+    /// Checks one application key. Does not allocate unless it fails.
+    fn on_key(self, key: &[u8], user: &Privileges) -> Checked {
+        let missing = self.missing(user, |granted| granted.span_of_user_key(key).is_some());
+        missing.map_or(Ok(()), |access| Err(Missing::Grant { access, keys: format!("the key {}", show(key)) }))
+    }
+
+    /// Checks a span of application keys, which without `end` extends to the last one.
+    fn on_span(self, start: &[u8], end: Option<&Bytes>, user: &Privileges) -> Checked {
+        let span = KeySpan { start: keys::user(start), end: end.map_or(keys::user_span().end, |end| keys::user(end)) };
+        let Some(access) = self.missing(user, |granted| granted.covers(&span)) else { return Ok(()) };
+        let end = end.map_or_else(|| "the last key".to_owned(), |end| show(end));
+        Err(Missing::Grant { access, keys: format!("all keys from {} to {end}", show(start)) })
+    }
+
+    /// Returns the part of this access that `user` lacks, as `flotilla grant` names it.
+    fn missing(self, user: &Privileges, covers: impl Fn(&SpanSet) -> bool) -> Option<&'static str> {
+        match (self != Write && !covers(user.read_grants()), self != Read && !covers(user.write_grants())) {
+            (false, false) => None,
+            (true, false) => Some("read"),
+            (false, true) => Some("write"),
+            (true, true) => Some("read,write"),
+        }
+    }
+}
+
+fn show(key: &[u8]) -> String {
+    let ellipsis = if key.len() > SHOWN_KEY_BYTES { "..." } else { "" };
+    format!("'{}{ellipsis}'", key[..key.len().min(SHOWN_KEY_BYTES)].escape_ascii())
+}
+
+impl Operation for v1::GetRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { key, at: _, causality_token: _ } = self;
+        Read.on_key(key, user)
+    }
+}
+
+impl Operation for v1::ScanRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { start, end, reverse: _, rows_max: _, chunk_bytes: _, at: _, causality_token: _ } = self;
+        Read.on_span(start, end.as_ref(), user)
+    }
+}
+
+impl Operation for v1::PutRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { key, value: _, request_id: _, causality_token: _ } = self;
+        Write.on_key(key, user)
+    }
+}
+
+impl Operation for v1::DeleteRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { key, request_id: _, causality_token: _ } = self;
+        Write.on_key(key, user)
+    }
+}
+
+impl Operation for v1::DeleteRangeRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { start, end, keys_max: _, request_id: _, causality_token: _, resumable: _ } = self;
+        // The response has the number of deleted keys, and the next key that exists.
+        ReadWrite.on_span(start, end.as_ref(), user)
+    }
+}
+
+impl Operation for v1::CompareAndSwapRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { key, expected: _, new: _, request_id: _, causality_token: _ } = self;
+        ReadWrite.on_key(key, user)
+    }
+}
+
+impl Operation for v1::IncrementRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { key, by: _, request_id: _, causality_token: _ } = self;
+        ReadWrite.on_key(key, user)
+    }
+}
+
+impl Operation for v1::BatchRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { ops, request_id: _, causality_token: _ } = self;
+        ops.iter().filter_map(|v1::BatchOp { op }| op.as_ref()).try_for_each(|op| match op {
+            batch_op::Op::Put(v1::BatchPut { key, value: _ }) | batch_op::Op::Delete(v1::BatchDelete { key }) => {
+                Write.on_key(key, user)
+            }
+        })
+    }
+}
+
+impl Operation for v1::TransactRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        use transact_op::Op;
+        let Self { compare, success, failure, request_id: _, causality_token: _ } = self;
+        compare.iter().try_for_each(|v1::Compare { key, expected: _ }| Read.on_key(key, user))?;
+        success.iter().chain(failure).filter_map(|v1::TransactOp { op }| op.as_ref()).try_for_each(|op| match op {
+            Op::Get(key) => Read.on_key(key, user),
+            Op::Put(v1::BatchPut { key, value: _ }) | Op::Delete(key) => Write.on_key(key, user),
+            Op::Increment(v1::TransactIncrement { key, by: _ }) => ReadWrite.on_key(key, user),
+        })
+    }
+}
+
+impl Operation for stream_operation::Operation {
+    fn check(&self, user: &Privileges) -> Checked {
+        match self {
+            Self::Get(get) => get.check(user),
+            Self::Put(put) => put.check(user),
+            Self::Delete(delete) => delete.check(user),
+            Self::CompareAndSwap(swap) => swap.check(user),
+            Self::Batch(batch) => batch.check(user),
+            Self::Increment(increment) => increment.check(user),
+            Self::Transact(transact) => transact.check(user),
+        }
+    }
+}
+
+impl Operation for v1::TxnRequest {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { step: Some(step), wait: _, timeout_ms: _ } = self else { return Ok(()) };
+        match step {
+            Step::Begin(begin) => begin.check(user),
+            Step::Get(v1::TxnGet { key, lock }) => {
+                // A lock blocks writers, so it needs `write`, as SELECT FOR SHARE needs UPDATE in PostgreSQL.
+                let locks = *lock != i32::from(v1::LockStrength::Unspecified);
+                if locks { ReadWrite.on_key(key, user) } else { Read.on_key(key, user) }
+            }
+            Step::Scan(v1::TxnScan { start, end, reverse: _, rows_max: _, chunk_bytes: _ }) => {
+                Read.on_span(start, end.as_ref(), user)
+            }
+            Step::Put(v1::BatchPut { key, value: _ }) | Step::Delete(v1::BatchDelete { key }) => {
+                Write.on_key(key, user)
+            }
+            Step::DeleteRange(v1::TxnDeleteRange { start, end }) => ReadWrite.on_span(start, end.as_ref(), user),
+            Step::CompareAndSet(v1::TxnCompareAndSet { key, expected: _, new: _ })
+            | Step::Increment(v1::TransactIncrement { key, by: _ }) => ReadWrite.on_key(key, user),
+            Step::Savepoint(_)
+            | Step::RollbackTo(_)
+            | Step::Release(_)
+            | Step::Commit(v1::TxnCommit { failures: _ })
+            | Step::Rollback(v1::TxnRollback {}) => Ok(()),
+        }
+    }
+}
+
+impl Operation for v1::TxnBegin {
+    fn check(&self, _: &Privileges) -> Checked {
+        let Self { priority, isolation: _, strict: _, causality_token: _, at: _, staleness_ms: _, durable_locks: _ } =
+            self;
+        // Such a transaction aborts those of other users instead of waiting, and is exempt from load shedding.
+        if *priority == i32::from(v1::Priority::High) { Err(Missing::HighPriority) } else { Ok(()) }
+    }
+}
+
+/// `Kv.Outcome` may write an aborted transaction record at the anchor, which is a key that the transaction has locked.
+impl Operation for TxnHandle {
+    fn check(&self, user: &Privileges) -> Checked {
+        let Self { anchor, id: _, anchored_at: _, commit_id: _ } = self;
+        let Some(key) = keys::user_body(anchor) else { return Err(Missing::Admin) };
+        Write.on_key(&key, user)
+    }
+}

@@ -1,0 +1,254 @@
+//! The authenticated user of a request.
+
+use std::future::pending;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use flotilla_security::token::Claims;
+use flotilla_system::auth::{Privileges, ROOT};
+use flotilla_types::RequestId;
+use ring::digest;
+use tokio::time::timeout;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+use super::audit;
+use super::denial::{Denial, Missing};
+use super::operation::Operation;
+use crate::system::CatalogCache;
+
+/// The metadata with which a node names the user of a request that it forwards. It is read only on the peer port.
+const FORWARDED_USER: &str = "flotilla-user";
+/// A certificate is valid throughout its last second (RFC 5280, 4.1.2.5). Streams end when that second begins, so that
+/// their last operations still succeed.
+const LAST_SECOND: Duration = Duration::from_secs(1);
+/// Maximum time for which a stream relies on the monotonic clock to notice that a certificate has expired.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How a request proved who it is from.
+pub(super) enum Credential {
+    /// It did not: the node runs with `--insecure`, or another node sent the request on its own behalf.
+    None,
+    /// A client certificate, which the TLS handshake has verified.
+    Certificate { user: String, not_after: SystemTime },
+    /// A token whose signature and expiry were verified when the request arrived.
+    Token(Claims),
+    /// Another node has authenticated and authorized the request, and forwarded it over the peer port.
+    Forwarded { user: String },
+}
+
+/// The user on whose behalf one request runs. Cloning is cheap.
+#[derive(Clone)]
+pub(crate) struct Principal(Arc<Inner>);
+
+struct Inner {
+    credential: Credential,
+    remote: SocketAddr,
+    /// The request's path, for the audit log.
+    path: &'static str,
+    catalog: Arc<CatalogCache>,
+}
+
+impl Principal {
+    pub(super) fn new(
+        credential: Credential,
+        remote: SocketAddr,
+        path: &'static str,
+        catalog: &Arc<CatalogCache>,
+    ) -> Self {
+        Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog) }))
+    }
+
+    /// Returns the principal of `request`. Fails if the request was not authenticated, which means that its rule or its
+    /// route is wrong.
+    pub(crate) fn of<M>(request: &Request<M>) -> Result<Self, Status> {
+        request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authenticated"))
+    }
+
+    /// Returns the principal of a request that arrived on the peer port. It may do everything, because only nodes can
+    /// connect to that port.
+    pub(crate) fn forwarded(metadata: &MetadataMap, catalog: &Arc<CatalogCache>) -> Self {
+        let user = metadata.get(FORWARDED_USER).and_then(|user| user.to_str().ok());
+        let credential = user.map_or(Credential::None, |user| Credential::Forwarded { user: user.to_owned() });
+        Self::new(credential, (Ipv4Addr::UNSPECIFIED, 0).into(), "", catalog)
+    }
+
+    /// Names the user in the metadata of a request for another node's peer port.
+    pub(crate) fn forward(&self, metadata: &mut MetadataMap) {
+        if let Some(Ok(user)) = self.authenticated_user().map(str::parse) {
+            metadata.insert(FORWARDED_USER, user);
+        }
+    }
+
+    /// Returns the name of the user, which is `root` on an insecure node.
+    pub(crate) fn user(&self) -> &str {
+        self.authenticated_user().unwrap_or(ROOT)
+    }
+
+    /// Returns the name of the user, or `None` if nobody has verified it.
+    pub(crate) fn authenticated_user(&self) -> Option<&str> {
+        match &self.0.credential {
+            Credential::None => None,
+            Credential::Token(Claims { user, .. })
+            | Credential::Certificate { user, .. }
+            | Credential::Forwarded { user } => Some(user),
+        }
+    }
+
+    /// Returns whether the request came with the certificate of `root`, or needs none.
+    pub(super) fn is_root_certificate(&self) -> bool {
+        self.user() == ROOT && !matches!(self.0.credential, Credential::Token(_))
+    }
+
+    /// Returns what the user may do now. Fails if the credential is no longer valid.
+    pub(crate) fn privileges(&self) -> Result<Arc<Privileges>, Denial> {
+        let catalog = self.0.catalog.current();
+        let user = match &self.0.credential {
+            Credential::None | Credential::Forwarded { .. } => ROOT,
+            Credential::Certificate { user, not_after } if SystemTime::now() >= *not_after + LAST_SECOND => {
+                return Err(Denial::CertificateExpired(user.clone()));
+            }
+            Credential::Certificate { user, .. } => user,
+            Credential::Token(claims) => catalog.check_claims(claims).map(|()| &claims.user)?,
+        };
+        catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))
+    }
+
+    /// Checks that the user may execute `operation` now. Does not wait unless the result is a denial, which it audits.
+    pub(crate) async fn authorize(&self, operation: &impl Operation) -> Result<(), Denial> {
+        let check = || {
+            let privileges = self.privileges()?;
+            if privileges.is_admin() { Ok(()) } else { operation.check(&privileges).map_err(|m| self.forbidden(m)) }
+        };
+        let Err(denial) = check() else { return Ok(()) };
+        // Boxed, because this future is part of every operation's.
+        Box::pin(confirm(&self.0.catalog, denial, check, self.0.remote, self.0.path)).await
+    }
+
+    pub(super) fn forbidden(&self, missing: Missing) -> Denial {
+        Denial::Forbidden { user: self.user().to_owned(), missing }
+    }
+
+    /// Audits and returns the denial of a request that names a transaction of another user.
+    pub(crate) fn foreign_transaction(&self) -> Denial {
+        self.audited(self.forbidden(Missing::OwnTransaction))
+    }
+
+    fn audited(&self, denial: Denial) -> Denial {
+        audit::denial(&denial, self.0.remote, self.0.path);
+        denial
+    }
+
+    /// Returns a future that completes when the certificate expires, the user is dropped, or the password behind the
+    /// token is changed. As in PostgreSQL, a session outlives the expiry of the token that opened it.
+    pub(crate) fn credential_ended(&self) -> impl Future<Output = Denial> + Send + use<> {
+        self.watch(|_, _| true)
+    }
+
+    /// Like [`Self::credential_ended`], but also completes when the user loses access to any key.
+    pub(crate) fn privilege_lost(&self) -> impl Future<Output = Denial> + Send + use<> {
+        self.watch(Privileges::includes)
+    }
+
+    /// Completes when the credential ends, or when `is_acceptable(new, old)` fails for a change of the privileges.
+    fn watch(
+        &self,
+        is_acceptable: fn(&Privileges, &Privileges) -> bool,
+    ) -> impl Future<Output = Denial> + Send + use<> {
+        // Subscribe before reading, so that no change is missed.
+        let (this, mut changes, mut held) = (self.clone(), self.0.catalog.changes(), self.privileges());
+        async move {
+            let not_after = match this.0.credential {
+                Credential::None | Credential::Forwarded { .. } => return pending().await,
+                Credential::Certificate { not_after, .. } => Some(not_after),
+                Credential::Token(_) => None,
+            };
+            let denial = loop {
+                let before = match held {
+                    Ok(privileges) => privileges,
+                    Err(denial) => break denial,
+                };
+                let Ok(left) = not_after.map(|end| end.duration_since(SystemTime::now())).transpose() else {
+                    break Denial::CertificateExpired(this.user().to_owned());
+                };
+                // The sender belongs to the catalog cache, which `this` keeps alive.
+                let _ = timeout(left.unwrap_or(Duration::MAX).min(EXPIRY_CHECK_INTERVAL), changes.changed()).await;
+                held = this.privileges().and_then(|now| {
+                    if is_acceptable(&now, &before) { Ok(now) } else { Err(Denial::Revoked(this.user().to_owned())) }
+                });
+            };
+            this.audited(denial)
+        }
+    }
+
+    /// Maps an id that the user has chosen, or can present, to an id that no other user can obtain.
+    ///
+    /// Ranges deduplicate requests and find transactions by id alone. Without this, a user could read the recorded
+    /// result of another user's request, suppress that request, or abort its transaction.
+    pub(crate) fn scoped_id(&self, id: RequestId) -> RequestId {
+        scoped_id(self.user(), id)
+    }
+}
+
+/// Keeps the issue time of `id`, and replaces its other 80 bits with a SHA-256 hash of `id` and `user`. To obtain a
+/// given result, another user would have to find a second preimage while the id can still be retried. The ids of `root`
+/// stay as they are, as do all ids of an insecure cluster.
+///
+/// This function must never change, because a retry may go through a node that runs another version.
+fn scoped_id(user: &str, mut id: RequestId) -> RequestId {
+    if user != ROOT {
+        let mut hash = digest::Context::new(&digest::SHA256);
+        hash.update(&id.0);
+        hash.update(user.as_bytes());
+        id.0[6..].copy_from_slice(&hash.finish().as_ref()[..10]);
+    }
+    id
+}
+
+/// Repeats a failed `check` with an up-to-date catalog if that could change the result, and audits a denial.
+pub(super) async fn confirm<T>(
+    catalog: &CatalogCache,
+    mut denial: Denial,
+    check: impl Fn() -> Result<T, Denial>,
+    remote: SocketAddr,
+    path: &str,
+) -> Result<T, Denial> {
+    if denial.depends_on_catalog() {
+        let is_current = catalog.refresh().await;
+        denial = match check() {
+            Ok(accepted) => return Ok(accepted),
+            Err(denial) if is_current || !denial.depends_on_catalog() => denial,
+            Err(denial) => Denial::Unconfirmed(Box::new(denial)),
+        };
+    }
+    // A node that is still starting knows only the built-in users, so it rejects all others.
+    if catalog.current().is_loaded() || !matches!(denial, Denial::Unconfirmed(_)) {
+        audit::denial(&denial, remote, path);
+    }
+    Err(denial)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn certificate_is_checked_for_expiry_on_each_use() {
+        let privileges = |not_after| {
+            let credential = Credential::Certificate { user: ROOT.to_owned(), not_after };
+            Principal::new(credential, (Ipv4Addr::LOCALHOST, 1).into(), "", &CatalogCache::new()).privileges()
+        };
+        assert!(privileges(SystemTime::now() + Duration::from_secs(3600)).is_ok());
+        assert_eq!(privileges(SystemTime::now() - LAST_SECOND), Err(Denial::CertificateExpired(ROOT.to_owned())));
+    }
+
+    #[test]
+    fn scoped_ids_never_change() {
+        let id = RequestId::new(1_790_000_000_123, 42, 7);
+        assert_eq!(scoped_id(ROOT, id), id);
+        assert_eq!(scoped_id("alice", id).issued_ms(), id.issued_ms());
+        assert_eq!(scoped_id("alice", id).to_string(), "01a0c4506c7b3de1428823922635ac37");
+        assert_ne!(scoped_id("bob", id), scoped_id("alice", id));
+    }
+}
