@@ -103,6 +103,41 @@ fn dead_sleeping_leader_is_replaced_and_rejoins() {
 }
 
 #[test]
+fn ranges_are_reported_as_leaderless_only_without_a_quorum() {
+    for survivor_leads in [true, false] {
+        let mut world = settled();
+        let survivor = if survivor_leads { world.leader(USER).unwrap() } else { world.follower() };
+        let others: Vec<_> = world.nodes.keys().copied().filter(|store| *store != survivor).collect();
+        let leaderless_after = |world: &mut World, seconds| {
+            world.run_for(Duration::from_secs(seconds));
+            world.leaderless(survivor).len()
+        };
+        assert_eq!(leaderless_after(&mut world, 0), 0);
+        world.kill(others[0]);
+        assert_eq!(leaderless_after(&mut world, 20), 0);
+        world.kill(others[1]);
+        let all = world.nodes[&survivor].raftstore.replica_count();
+        for seconds in [4, 1, 1, 1, 1, 20] {
+            assert_eq!(leaderless_after(&mut world, seconds), all, "survivor_leads={survivor_leads}");
+        }
+        world.restart(others[1]);
+        assert_eq!(leaderless_after(&mut world, 10), 0);
+    }
+}
+
+#[test]
+fn write_to_a_sleeping_range_is_counted_once_per_replica() {
+    let mut world = settled();
+    world.counts.clear();
+    world.write(2, put("k", "2")).unwrap();
+    world.run_until("all ranges sleep again", World::all_asleep);
+    let count = |name: &str| world.counts.get(format!("flotilla_{name}_total").as_str()).copied().unwrap_or_default();
+    assert_eq!([count("proposals"), count("proposals_committed"), count("leader_changes")], [1, 1, 0]);
+    // The leader may add entries of its own, such as closed timestamps.
+    assert!(count("entries_applied") > 0 && count("entries_applied") % 3 == 0, "{:?}", world.counts);
+}
+
+#[test]
 fn returning_follower_catches_up_and_sleeps() {
     let mut world = settled();
     let leader = world.leader(USER).unwrap();

@@ -344,6 +344,14 @@ impl World {
         self.run_for(Duration::from_secs(5));
     }
 
+    /// Returns the ranges that `store` reports as having no leader.
+    pub fn leaderless(&mut self, store: StoreId) -> BTreeSet<RangeId> {
+        let wall = self.wall(store);
+        let node = self.nodes.get_mut(&store).unwrap();
+        let view = node.liveness.view(node.clock.peek(wall));
+        node.raftstore.leaderless(view.as_ref()).collect()
+    }
+
     fn liveness(&mut self, store: StoreId, event: LivenessEvent) {
         let wall = self.wall(store);
         let node = self.nodes.get_mut(&store).unwrap();
