@@ -316,7 +316,7 @@ groups:
           runbook_url: docs/guides/runbook.md#flotillaconnectionsnearlimit
 
       - alert: FlotillaConnectionsRejected
-        expr: increase(flotilla_connections_rejected_total[5m]) > 0
+        expr: increase(flotilla_connections_rejected_total{reason=~"limit|evicted"}[5m]) > 0
         for: 5m
         labels:
           severity: warning

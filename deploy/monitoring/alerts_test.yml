@@ -506,8 +506,10 @@ tests:
   - name: FlotillaConnectionsRejected
     interval: 1m
     input_series:
-      - series: flotilla_connections_rejected_total{job="flotilla", instance="a", port="client"}
+      - series: flotilla_connections_rejected_total{job="flotilla", instance="a", port="client", reason="limit"}
         values: 0+0x60 5+5x30
+      - series: flotilla_connections_rejected_total{job="flotilla", instance="a", port="client", reason="timeout"}
+        values: 0+5x60 305+5x30
     promql_expr_test:
       - expr: ALERTS
         eval_time: 60m

@@ -157,8 +157,8 @@ impl NodeContext for NodeState {
         if !self.clock.is_trusted() {
             return Some("clock cannot be trusted until it agrees with a majority of the nodes".to_owned());
         }
-        if let Err(error) = self.clock.now() {
-            return Some(format!("cannot read the clock: {error}"));
+        if self.clock.now().is_err() {
+            return Some(self.clock.unready_reason().to_owned());
         }
         match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
             Membership::Active => components.cluster.catching_up().or_else(|| {
