@@ -3,7 +3,7 @@
 //! | holder | descriptors |
 //! |---|---|
 //! | RocksDB's table cache | `max_open_files`, and up to one more for each of the cache's 64 shards |
-//! | RocksDB's iterators and compactions | SSTs that have left the cache while in use: at most 48 in L0 and one per level |
+//! | RocksDB's iterators and compactions | SSTs that left the cache while in use: up to 48 in L0 and one per level |
 //! | the Raft log | every log file: 32 at the purge threshold, more while a purge is delayed |
 //! | snapshots | one SST for each incoming transfer |
 //! | manifests, locks, info logs, directories | about 15 |

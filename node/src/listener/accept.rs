@@ -17,10 +17,11 @@ use tokio_util::task::TaskTracker;
 
 use super::connection::{Connection, ConnectionInfo, Control};
 use super::mismatch::{TLS_FIRST_BYTE, close_after_client, explain_in_text, explain_to_grpc_client};
-use super::rejections::{LogLimit, Reason, Rejections};
+use super::rejections::{LOG_INTERVAL, Reason, Rejections};
 use super::slots::{Slot, Slots};
 use super::stream::Stream;
 use super::tls::{Established, Failed, Tls};
+use crate::rate_limit::RateLimit;
 
 /// Maximum number of unauthenticated connections on a TLS port. It bounds their memory, and the queue of handshakes.
 const UNAUTHENTICATED_MAX: usize = 1024;
@@ -82,7 +83,7 @@ impl Listener {
     {
         let Self { socket: listener, address, slots, acceptor } = self;
         let connections = TaskTracker::new();
-        let (mut stop, mut log) = (pin!(stop), LogLimit::default());
+        let (mut stop, mut log) = (pin!(stop), RateLimit::new(1, LOG_INTERVAL));
         loop {
             let accepted = tokio::select! {
                 () = &mut stop => break,
@@ -204,7 +205,8 @@ impl Acceptor {
             remote,
             certificate: trust.as_ref().map(|trust| trust.certificate.clone()),
             secure: self.tls.is_some(),
-            authentication: Arc::clone(&slot.authentication),
+            // HTTP connections can always be evicted. Otherwise any user could fill the port and make probes fail.
+            authentication: if self.port == Port::Http { Arc::default() } else { Arc::clone(&slot.authentication) },
         });
         if info.certificate.is_some() {
             info.set_authenticated();

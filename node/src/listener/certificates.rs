@@ -144,12 +144,13 @@ impl Certificates {
     }
 }
 
-/// Exports the expiry of each file. A bundle counts as valid until its last CA expires, because during a rotation it
-/// also holds the CA that is being replaced.
+/// Exports the expiry of each file. A chain is valid until its first certificate expires. A bundle is valid until its
+/// last CA does, because during a rotation it also holds the CA that is being replaced.
 fn export_expiry(certificates: &[CertificateInfo]) {
     for CertificateInfo { file, not_after, .. } in certificates {
+        let combine = if file == "node.crt" { SystemTime::min } else { SystemTime::max };
         let same_file = certificates.iter().filter(|other| other.file == *file);
-        let expiry = same_file.map(|other| other.not_after).fold(*not_after, SystemTime::max);
+        let expiry = same_file.map(|other| other.not_after).fold(*not_after, combine);
         let seconds = expiry.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         metrics::gauge!("flotilla_certificate_expiry_timestamp_seconds", "file" => file.clone()).set(seconds);
     }

@@ -1,8 +1,7 @@
 //! Serves HTTP/1 on an accepted connection.
 //!
 //! The handshake timeout also bounds the time between two requests, and the time to send each request's headers and its
-//! body. A connection without a certificate never counts as authenticated, not even with `--insecure`, so a probe can
-//! always take the place of an idle one.
+//! body. The body is read before the request is handled, so no handler has to guard against a slow client.
 
 use std::convert::Infallible;
 use std::pin::pin;

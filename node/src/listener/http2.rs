@@ -4,9 +4,9 @@
 //! router enforces deadlines), boxed requests and responses, and a `date` header, whose past values stay in each
 //! connection's HPACK table and are compared with every response.
 //!
-//! HTTP/2 settings are announced before any request is seen, and must suit busy clients: they allow thousands of streams
-//! and megabytes of buffered input. A client without a certificate proves who it is only in its requests. Until it has,
-//! this module keeps it far below those settings, by limiting its requests in flight and by not reading its input.
+//! HTTP/2 settings are announced before any request is seen, and must suit busy clients: they allow thousands of
+//! streams and megabytes of buffered input. A client without a certificate proves who it is only in its requests. Until
+//! it has, this module keeps it far below those settings, by limiting its requests in flight and its input.
 
 use std::convert::Infallible;
 use std::io;

@@ -16,7 +16,7 @@ use tonic::body::Body;
 /// The first byte of a TLS handshake record (RFC 8446, section 5.1).
 pub(super) const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// Answers every RPC of a plaintext gRPC client with an error, until the client closes the connection.
+/// Fails every RPC of a plaintext gRPC client with an explanation, until the client closes the connection.
 pub(super) async fn explain_to_grpc_client(socket: TcpStream) -> io::Result<()> {
     let message = "this port requires TLS, but the connection is plaintext; use --certs-dir instead of --insecure";
     let respond = service_fn(|_| ready(Ok::<_, Infallible>(Status::unauthenticated(message).into_http::<Body>())));

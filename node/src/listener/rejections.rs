@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use metrics::Counter;
 
 use crate::lock::lock;
+use crate::rate_limit::RateLimit;
 
-const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum interval between two log lines about the same problem on a port.
+pub(super) const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a connection was rejected or closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,14 +38,14 @@ const LABELS: [&str; 6] = ["limit", "evicted", "timeout", "certificate", "tls", 
 pub(super) struct Rejections {
     port: &'static str,
     counters: [Counter; LABELS.len()],
-    logs: [Mutex<LogLimit>; LABELS.len()],
+    logs: [Mutex<RateLimit>; LABELS.len()],
 }
 
 impl Rejections {
     pub(super) fn new(port: &'static str) -> Self {
         let counter =
             |reason| metrics::counter!("flotilla_connections_rejected_total", "port" => port, "reason" => reason);
-        Self { port, counters: LABELS.map(counter), logs: Default::default() }
+        Self { port, counters: LABELS.map(counter), logs: LABELS.map(|_| Mutex::new(RateLimit::new(1, LOG_INTERVAL))) }
     }
 
     pub(super) fn record(&self, reason: Reason, remote: SocketAddr, cause: impl Display) {
@@ -54,36 +56,5 @@ impl Rejections {
             let (port, reason) = (self.port, LABELS[index]);
             tracing::warn!(port, %remote, reason, suppressed, "rejected a connection: {cause}");
         }
-    }
-}
-
-/// Admits one log message per [`LOG_INTERVAL`].
-#[derive(Default)]
-pub(super) struct LogLimit {
-    logged_at: Option<Instant>,
-    suppressed: u64,
-}
-
-impl LogLimit {
-    /// Returns `None` if a message must be suppressed, and otherwise how many were suppressed since the previous one.
-    pub(super) fn admit(&mut self, now: Instant) -> Option<u64> {
-        if self.logged_at.is_some_and(|logged_at| now < logged_at + LOG_INTERVAL) {
-            self.suppressed += 1;
-            return None;
-        }
-        self.logged_at = Some(now);
-        Some(std::mem::take(&mut self.suppressed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn one_message_per_interval_reports_the_suppressed_ones() {
-        let (mut limit, start) = (LogLimit::default(), Instant::now());
-        let admitted = [0, 1, 9, 10, 11, 30].map(|seconds| limit.admit(start + Duration::from_secs(seconds)));
-        assert_eq!(admitted, [Some(0), None, None, Some(2), None, Some(1)]);
     }
 }

@@ -15,6 +15,7 @@ use flotilla_security::authority::Validity;
 use flotilla_security::rustls::AlertDescription::{CertificateExpired, CertificateRequired, UnknownCA};
 use flotilla_security::rustls::{self, AlertDescription, ClientConfig};
 use flotilla_security::tls::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT, PeerProtocol};
+use futures::future::try_join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -23,10 +24,11 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::{HTTP2_HANDSHAKE, connect, health_client, read_until_closed, tls_config};
 use crate::test_node::secure::{Certs, LIFETIME};
-use crate::test_node::{self, TIMEOUT, eventually, text, wait_for_membership};
+use crate::test_node::{self, TIMEOUT, TestNode, eventually, text, wait_for_membership};
 
-/// Returns `Ok` if the protocol behind TLS responds, if only with an error, and otherwise the node's TLS alert.
-async fn handshake(address: SocketAddr, config: Arc<ClientConfig>) -> Result<(), AlertDescription> {
+/// Returns `Ok` if the protocol behind TLS responds, if only with an error, and otherwise the node's TLS alert,
+/// if it sent one.
+async fn handshake(address: SocketAddr, config: Arc<ClientConfig>) -> Result<(), Option<AlertDescription>> {
     let is_http = config.alpn_protocols == [ALPN_HTTP];
     let exchange = async {
         let mut socket = connect(address, Some(config)).await?;
@@ -34,8 +36,8 @@ async fn handshake(address: SocketAddr, config: Arc<ClientConfig>) -> Result<(),
         socket.read_u8().await
     };
     exchange.await.map(drop).map_err(|error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-        Some(rustls::Error::AlertReceived(alert)) => *alert,
-        _ => panic!("{address}: {error:?}"),
+        Some(rustls::Error::AlertReceived(alert)) => Some(*alert),
+        _ => None,
     })
 }
 
@@ -90,7 +92,7 @@ async fn each_port_accepts_only_valid_certificates_of_its_ca() {
     ] {
         for (identity, expected) in cases {
             let result = handshake(address, tls_config(&certs.dir, identity.as_deref(), protocol)).await;
-            assert_eq!(result, *expected, "{identity:?} with {}", String::from_utf8_lossy(protocol));
+            assert_eq!(result, expected.map_err(Some), "{identity:?} with {}", String::from_utf8_lossy(protocol));
         }
     }
 
@@ -197,7 +199,7 @@ async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
     certs.authority.trust(&certs.dir).unwrap();
     let mut outdated = Arc::unwrap_or_clone(tls_config(&certs.dir, None, ALPN_GRPC));
     outdated.client_auth_cert_resolver = Arc::clone(&old_node.client_auth_cert_resolver);
-    until_all_nodes(&Arc::new(outdated), Err(UnknownCA)).await;
+    until_all_nodes(&Arc::new(outdated), Err(Some(UnknownCA))).await;
     wait_for_end(old_stream).await;
 
     client.put(text("after"), text("new CA")).await.unwrap();
@@ -207,7 +209,6 @@ async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
             assert!(eventually("a read through every node", read).await.into_inner().value.is_some(), "{key}");
         }
     }
-    for server in servers {
-        server.node.stop().await.unwrap();
-    }
+    let stop = async |server: TestNode| server.node.stop().await;
+    try_join_all(servers.into_iter().map(stop)).await.unwrap();
 }

@@ -33,6 +33,7 @@ impl Process {
         command.args(["-c", &format!("ulimit -n {open_files} && exec \"$@\""), "sh", env!("CARGO_BIN_EXE_flotilla")]);
         command.args(["start", "--log-format=json", "--disk-reserve=64MiB", "--support-duration=10s"]);
         command.args(["--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--http=127.0.0.1:0"]);
+        command.arg("--http-advertise=uncovered.example:1");
         // No idle connection times out, so only the limits protect the node.
         command.args(["--handshake-timeout=1h", "--store"]).arg(dir.path().join("store"));
         match certs {
@@ -117,6 +118,7 @@ async fn assert_survives_idle_connections(certs: Option<&Certs>) {
         client.put(Bytes::from(format!("key {n}")), value.clone()).await.unwrap();
     }
     assert!(node.child.try_wait().unwrap().is_none(), "{}", node.log());
+    assert_eq!(node.log().contains("running with --insecure"), certs.is_none(), "{}", node.log());
     assert!(!node.log().contains("Too many open files"), "{}", node.log());
     drop(idle);
     eventually("a free slot", || health_client(clients, &security)).await;
@@ -143,6 +145,7 @@ async fn invalid_new_file_keeps_the_previous_certificates() {
     let [_, _, http] = node.addresses().await;
     let expiry = || metric(http, Some(&certs), "flotilla_certificate_expiry_timestamp_seconds{file=\"node.crt\"}");
     let first_expiry = expiry().await;
+    assert_eq!(node.log().matches("does not cover").count(), 1, "{}", node.log());
 
     std::fs::write(certs.dir.join("node.crt"), "not a certificate").unwrap();
     // Every scrape is a new handshake, so it shows that the previous certificate is still in use.

@@ -44,6 +44,7 @@ fn tls_config(trusted: &Path, identity: Option<&Path>, protocol: &[u8]) -> Arc<C
 /// Opens a connection, and completes the client's side of the TLS handshake if there is a configuration.
 async fn connect(address: SocketAddr, tls: Option<Arc<ClientConfig>>) -> io::Result<Box<dyn Socket>> {
     let socket = TcpStream::connect(address).await?;
+    socket.set_nodelay(true)?;
     let Some(tls) = tls else { return Ok(Box::new(socket)) };
     Ok(Box::new(TlsConnector::from(tls).connect(server_name(&address.to_string()).unwrap(), socket).await?))
 }
