@@ -11,6 +11,7 @@
 //!
 //! # Main types
 //! - [`run::Node`] starts and stops a node, given a [`config::NodeConfig`]. Start reading there.
+//! - [`run::Gateway`] does the same for a gateway, which runs the router and the services without a store.
 //! - [`listener`] accepts the connections of all ports, and applies TLS and the connection limits.
 //! - [`rpc`] has the public gRPC services and admission control.
 //! - [`auth::Authenticator`] decides who a request is from, and whether that user may send it.

@@ -1,9 +1,9 @@
-//! The `flotilla` binary: runs a node, the demo, or a client command against a running cluster.
+//! The `flotilla` binary: runs a node, a gateway, the demo, or a client command against a running cluster.
 //!
 //! This file parses the command line and sets up the process (allocator, scheduling policy, tokio runtime, logging,
 //! signals). The node itself is [`flotilla_node::run::Node`], and the client commands are in [`flotilla_client::cli`].
 //!
-//! Exit codes of `flotilla start`:
+//! Exit codes of `flotilla start`, and of `flotilla gateway` where they apply:
 //!
 //! | code | meaning |
 //! |---|---|
@@ -24,14 +24,17 @@ use std::time::Duration;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use clap_complete::Shell;
-use flotilla_node::config::{LogFormat, NodeConfig, SchedPolicy, StartArgs};
+use flotilla_node::config::{
+    GatewayArgs, GatewayConfig, LogFormat, MemoryBudget, NodeConfig, ProcessArgs, SchedPolicy, StartArgs,
+};
 use flotilla_node::demo::{self, DemoArgs};
 use flotilla_node::microbench::{self, MicrobenchArgs};
 use flotilla_node::observability::{http, logs};
 use flotilla_node::rpc::plan_topology;
-use flotilla_node::run::{Node, NodeError, Progress};
+use flotilla_node::run::{Gateway, Node, NodeError, Progress};
 use flotilla_node::store::StoreCommand;
 use flotilla_storage::scheduling;
+use metrics_exporter_prometheus::PrometheusHandle;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
@@ -64,6 +67,8 @@ struct Cli {
 enum Command {
     /// Start a node.
     Start(Box<StartArgs>),
+    /// Start a gateway, which serves clients like a node but stores no data.
+    Gateway(Box<GatewayArgs>),
     /// Work on the store directory of a stopped node.
     #[command(subcommand)]
     Store(StoreCommand),
@@ -90,12 +95,13 @@ fn main() -> ExitCode {
     // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
     let use_batch = matches!(&cli.command, Command::Start(args) if args.sched_policy == SchedPolicy::Batch);
     let policy = if use_batch { scheduling::use_batch_policy() } else { Ok(()) };
-    let runtime = match runtime() {
+    let runtime = match runtime(matches!(cli.command, Command::Gateway(_))) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the async runtime: {error}"), 1),
     };
     let status = match cli.command {
         Command::Start(args) => start(&runtime, *args, policy),
+        Command::Gateway(args) => gateway(&runtime, *args),
         Command::Store(command) => match command.run() {
             Ok(text) => {
                 let _ = writeln!(std::io::stdout(), "{text}");
@@ -144,24 +150,18 @@ fn print_completion(shell: Shell) -> ExitCode {
 /// Runs a node until it fails or receives a shutdown signal. `policy` is the result of setting the scheduling policy,
 /// which happened before there was a logger.
 fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> ExitCode {
-    let (format, until_stdin_closes) = (args.log_format, args.until_stdin_closes);
+    let process = args.process.clone();
     let config = match NodeConfig::try_from(args) {
         Ok(config) => config,
         Err(error) => return fail(&error.to_string(), 2),
     };
-    logs::start(format);
-    raise_open_file_limit();
+    let metrics = match set_up_process(&process, &config.memory) {
+        Ok(metrics) => metrics,
+        Err(message) => return fail(&message, 1),
+    };
     if let Err(error) = policy {
         tracing::warn!(%error, "cannot set SCHED_BATCH; keeping the inherited scheduling policy");
     }
-    if until_stdin_closes && let Err(error) = exit_when_stdin_closes() {
-        return fail(&format!("cannot watch standard input: {error}"), 1);
-    }
-    let metrics = match http::install_metrics() {
-        Ok(metrics) => metrics,
-        Err(error) => return fail(&format!("cannot install the metrics recorder: {error}"), 1),
-    };
-    config.memory.publish();
     let joins = !config.join.is_empty();
     let result = runtime.block_on(async {
         let mut node = Node::start(config, Some(metrics)).await?;
@@ -172,18 +172,57 @@ fn start(runtime: &Runtime, args: StartArgs, policy: std::io::Result<()>) -> Exi
             version = env!("CARGO_PKG_VERSION"),
             "node is listening"
         );
-        log_progress(&node, format, joins);
+        log_progress(&node, process.log_format, joins);
         tokio::select! {
             () = shutdown_signal() => tracing::info!("received a shutdown signal; transferring leaderships"),
             () = node.ended() => {}
         }
         node.stop().await
     });
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error @ NodeError::Config(_)) => fail(&error.to_string(), 2),
-        Err(error) => fail(&error.to_string(), error.exit_code()),
+    exit_code(result)
+}
+
+/// Runs a gateway until it fails or receives a shutdown signal.
+fn gateway(runtime: &Runtime, args: GatewayArgs) -> ExitCode {
+    let process = args.process.clone();
+    let config = match GatewayConfig::try_from(args) {
+        Ok(config) => config,
+        Err(error) => return fail(&error.to_string(), 2),
+    };
+    let metrics = match set_up_process(&process, &config.memory) {
+        Ok(metrics) => metrics,
+        Err(message) => return fail(&message, 1),
+    };
+    exit_code(runtime.block_on(async {
+        let gateway = Gateway::start(config, Some(metrics)).await?;
+        tracing::info!(
+            clients = %gateway.client_address(),
+            http = gateway.http_address().map(tracing::field::display),
+            version = env!("CARGO_PKG_VERSION"),
+            "gateway is listening"
+        );
+        tokio::select! {
+            () = shutdown_signal() => tracing::info!("received a shutdown signal; finishing the requests in flight"),
+            () = gateway.ended() => {}
+        }
+        gateway.stop().await
+    }))
+}
+
+fn exit_code(result: Result<(), NodeError>) -> ExitCode {
+    result.map_or_else(|error| fail(&error.to_string(), error.exit_code()), |()| ExitCode::SUCCESS)
+}
+
+/// Starts logging and metrics, and raises the limit on open files.
+fn set_up_process(process: &ProcessArgs, memory: &MemoryBudget) -> Result<PrometheusHandle, String> {
+    logs::start(process.log_format);
+    raise_open_file_limit();
+    if process.until_stdin_closes {
+        exit_when_stdin_closes().map_err(|error| format!("cannot watch standard input: {error}"))?;
     }
+    let metrics = http::install_metrics().map_err(|error| format!("cannot install the metrics recorder: {error}"))?;
+    memory.publish();
+    Ok(metrics)
 }
 
 /// Raises the soft limit on open files to the hard limit. The usual soft limit of 1,024 is too low, because every SST
@@ -242,10 +281,11 @@ fn exit_when_stdin_closes() -> std::io::Result<()> {
 }
 
 /// Builds the tokio runtime with half of the CPUs, which leaves the rest to the raftstore, the log writer and
-/// compactions. If that is a single thread, the current-thread scheduler is used: it runs tasks in FIFO order, so
-/// responses that become ready together are sent together.
-fn runtime() -> std::io::Result<Runtime> {
-    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2);
+/// compactions. A gateway has none of those, and uses all CPUs. If that is a single thread, the current-thread
+/// scheduler is used: it runs tasks in FIFO order, so responses that become ready together are sent together.
+fn runtime(is_gateway: bool) -> std::io::Result<Runtime> {
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
+    let threads = if is_gateway { cores } else { cores / 2 };
     let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
     if threads > 1 {
         builder.worker_threads(threads);

@@ -9,6 +9,7 @@ mod api;
 mod binary;
 mod bulk_load;
 mod cluster;
+mod gateway;
 mod lifecycle;
 mod listener;
 mod logging;

@@ -2,9 +2,13 @@
 //!
 //! [`StartArgs`] holds the raw options of `flotilla start`; its doc comments are the `--help` text. Converting it into
 //! a [`NodeConfig`] validates the options, alone and in combination, before the node touches the disk or the network.
+//! [`GatewayArgs`] and [`GatewayConfig`] do the same for `flotilla gateway`, and share the groups of options.
 
+mod gateway;
 mod listener;
 mod memory;
+mod process;
+mod requests;
 mod shutdown;
 
 use std::net::SocketAddr;
@@ -17,13 +21,15 @@ use flotilla_kv::TxnConfig;
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_storage::writer::LogPriority;
-use flotilla_types::{Limits, Locality, VersionRange};
+use flotilla_types::{Locality, VersionRange};
 use humantime::parse_duration;
 use thiserror::Error;
 
+pub use self::gateway::{GatewayArgs, GatewayConfig};
 pub use self::listener::ListenerArgs;
-use self::memory::bytes;
 pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
+pub use self::process::{LogFormat, ProcessArgs};
+pub use self::requests::RequestArgs;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
@@ -70,9 +76,6 @@ pub struct StartArgs {
     /// Address that others should use to reach this node's HTTP server. Default: the --http address.
     #[arg(long, env = "FLOTILLA_HTTP_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
     pub http_advertise: Option<String>,
-    /// Serve CPU profiles at /debug/pprof/profile on the --http address. The endpoint is not authenticated.
-    #[arg(long, env = "FLOTILLA_PROFILING", help_heading = "Process")]
-    pub profiling: bool,
     /// Comma-separated peer addresses of one or more nodes of the cluster; may include this node. Needed to join a
     /// cluster, and to find it again if the addresses of all nodes have changed.
     #[arg(long, env = "FLOTILLA_JOIN", value_name = "ADDRS", value_delimiter = ',')]
@@ -108,22 +111,9 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_GC_INTERVAL", value_name = "TIME")]
     #[arg(default_value = "10m", value_parser = parse_duration, help_heading = "Storage")]
     pub gc_interval: Duration,
-    /// Maximum number of keys that one transaction may lock.
-    #[arg(long, env = "FLOTILLA_TXN_LOCKS_MAX", value_name = "COUNT")]
-    #[arg(default_value_t = TxnConfig::default().locks_max, help_heading = "Transactions")]
-    pub txn_locks_max: usize,
-    /// Maximum total size of the keys and values that one transaction may write.
-    #[arg(long, env = "FLOTILLA_TXN_BYTES_MAX", value_name = "SIZE")]
-    #[arg(default_value = "64MiB", help_heading = "Transactions")]
-    pub txn_bytes_max: ByteSize,
-    /// Maximum time that a transaction may stay open. Capped at half of the cluster setting gc.ttl.
-    #[arg(long, env = "FLOTILLA_TXN_AGE_MAX", value_name = "TIME")]
-    #[arg(default_value = "1h", value_parser = parse_duration, help_heading = "Transactions")]
-    pub txn_age_max: Duration,
-    /// Maximum number of locks per second that this node resolves for large transactions after they end.
-    #[arg(long, env = "FLOTILLA_TXN_RESOLVE_RATE", value_name = "COUNT")]
-    #[arg(default_value_t = TxnConfig::default().resolved_per_second, help_heading = "Transactions")]
-    pub txn_resolve_rate: u32,
+    /// The limits on requests and transactions.
+    #[command(flatten)]
+    pub requests: RequestArgs,
     /// Linux scheduling policy for the node's threads.
     #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum)]
     #[arg(default_value_t = SchedPolicy::Normal, help_heading = "Process")]
@@ -132,41 +122,15 @@ pub struct StartArgs {
     #[arg(long, env = "FLOTILLA_RAFT_LOG_PRIORITY", value_enum)]
     #[arg(default_value_t = RaftLogPriority::Normal, help_heading = "Process")]
     pub raft_log_priority: RaftLogPriority,
-    /// Maximum size of a key (at most 64KiB).
-    #[arg(long, env = "FLOTILLA_KEY_MAX", value_name = "SIZE")]
-    #[arg(default_value = "16KiB", help_heading = "Request limits")]
-    pub key_max: ByteSize,
-    /// Maximum size of a value (at most --request-max).
-    #[arg(long, env = "FLOTILLA_VALUE_MAX", value_name = "SIZE")]
-    #[arg(default_value = "8MiB", help_heading = "Request limits")]
-    pub value_max: ByteSize,
-    /// Maximum total size of the keys and values in one request (at most 16MiB).
-    #[arg(long, env = "FLOTILLA_REQUEST_MAX", value_name = "SIZE")]
-    #[arg(default_value = "16MiB", help_heading = "Request limits")]
-    pub request_max: ByteSize,
-    /// Maximum number of requests in flight on this node. Further requests are rejected with a retryable error.
-    #[arg(long, env = "FLOTILLA_REQUESTS_MAX", value_name = "COUNT")]
-    #[arg(default_value_t = 4096, help_heading = "Request limits")]
-    pub requests_max: usize,
-    /// Timeout for requests that do not set a deadline.
-    #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
-    #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
-    pub request_timeout: Duration,
     /// The behaviour at shutdown.
     #[command(flatten)]
     pub shutdown: ShutdownArgs,
     /// The disk fault marker.
     #[command(flatten)]
     pub fault: FaultArgs,
-    /// Format of the log messages on standard error.
-    #[arg(long, env = "FLOTILLA_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text, help_heading = "Process")]
-    pub log_format: LogFormat,
-    /// Exit when standard input closes, so that the node does not outlive the program that started it.
-    #[arg(long, hide = true)]
-    pub until_stdin_closes: bool,
-    /// For tests: offset added to this node's wall clock, in milliseconds. May be negative.
-    #[arg(long, env = "FLOTILLA_CLOCK_SKEW_MS", hide = true, allow_hyphen_values = true, default_value_t = 0)]
-    pub clock_skew_ms: i64,
+    /// Logging and profiling.
+    #[command(flatten)]
+    pub process: ProcessArgs,
     /// For tests: behave like a binary that supports no cluster version after this one.
     #[arg(long, env = "FLOTILLA_VERSION_MAX", hide = true, default_value_t = VersionRange::BINARY.max.0)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(VersionRange::BINARY.max.0)))]
@@ -216,15 +180,6 @@ pub enum RaftLogPriority {
     Raised,
     /// The same as the node's other threads.
     Normal,
-}
-
-/// Values of `--log-format`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogFormat {
-    /// Human-readable text.
-    Text,
-    /// One JSON object per line.
-    Json,
 }
 
 /// Configuration of a node. [`NodeConfig::validate`] checks that the settings are consistent.
@@ -280,7 +235,7 @@ pub struct NodeConfig {
     pub versions: VersionRange,
 }
 
-/// An invalid configuration. `flotilla start` exits with code 2.
+/// An invalid configuration. The process exits with code 2.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ConfigError {
     /// Neither `--certs-dir` nor `--insecure` was given.
@@ -382,8 +337,6 @@ impl TryFrom<StartArgs> for NodeConfig {
         let (certs_dir, connections) = args.listener.into_parts()?;
         args.removed.reject()?;
         let memory = args.memory.node_budget(args.cache)?;
-        let join: Vec<String> =
-            args.join.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect();
         let config = Self {
             store: args.store,
             certs_dir,
@@ -394,8 +347,8 @@ impl TryFrom<StartArgs> for NodeConfig {
             peer_advertise: args.peer_advertise,
             http: Some(args.http),
             http_advertise: args.http_advertise,
-            profiling: args.profiling,
-            join,
+            profiling: args.process.profiling,
+            join: join_addresses(&args.join),
             locality: args.locality,
             memory,
             drain_wait: args.shutdown.drain_wait,
@@ -407,24 +360,13 @@ impl TryFrom<StartArgs> for NodeConfig {
             },
             max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
-            txn: TxnConfig {
-                locks_max: args.txn_locks_max,
-                bytes_max: bytes(args.txn_bytes_max),
-                age_max: args.txn_age_max,
-                resolved_per_second: args.txn_resolve_rate,
-                ..TxnConfig::default()
-            },
+            txn: args.requests.txn(),
             raft_log_priority: match args.raft_log_priority {
                 RaftLogPriority::Raised => LogPriority::Raised,
                 RaftLogPriority::Normal => LogPriority::Normal,
             },
-            admission: AdmissionConfig {
-                limits: limits(args.key_max, args.value_max, args.request_max)?,
-                in_flight_max: args.requests_max,
-                in_flight_bytes_max: memory.requests,
-                timeout: args.request_timeout,
-            },
-            clock_skew_ms: args.clock_skew_ms,
+            admission: args.requests.admission(&memory)?,
+            clock_skew_ms: args.process.clock_skew_ms,
             versions: VersionRange::from_wire(VersionRange::BINARY.min.0, args.version_max),
         };
         config.validate()?;
@@ -488,21 +430,9 @@ impl NodeConfig {
         if support < minimum {
             return Err(ConfigError::SupportTooShort { support, interval, max_offset: self.max_offset, minimum });
         }
-        if self.max_offset < MAX_OFFSET_MIN {
-            return Err(ConfigError::MaxOffset(self.max_offset));
-        }
-        let times = [
-            ("request-timeout", self.admission.timeout),
-            ("gc-interval", self.gc.interval),
-            ("txn-age-max", self.txn.age_max),
-        ];
-        for (option, time) in times {
-            if time.is_zero() {
-                return Err(ConfigError::Zero(option));
-            }
-        }
-        if self.admission.in_flight_max == 0 {
-            return Err(ConfigError::Zero("requests-max"));
+        check_serving(self.max_offset, &self.txn, &self.admission)?;
+        if self.gc.interval.is_zero() {
+            return Err(ConfigError::Zero("gc-interval"));
         }
         if self.fault.fault_marker_dir.as_ref().is_some_and(|dir| dir.starts_with(&self.store)) {
             return Err(ConfigError::FaultMarkerDir);
@@ -520,19 +450,21 @@ impl NodeConfig {
     }
 }
 
-fn limits(key: ByteSize, value: ByteSize, request: ByteSize) -> Result<Limits, ConfigError> {
-    let reject = |option, given, reason| Err(ConfigError::Size { option, given, reason });
-    // A Raft entry and its framing must fit into one message between nodes.
-    if request.as_u64() > 16 << 20 || request.as_u64() == 0 {
-        return reject("request-max", request, "it must be between 1 B and 16 MiB");
+fn join_addresses(given: &[String]) -> Vec<String> {
+    given.iter().map(|part| part.trim().to_owned()).filter(|part| !part.is_empty()).collect()
+}
+
+/// Checks the settings with which a node or a gateway serves clients.
+fn check_serving(max_offset: Duration, txn: &TxnConfig, admission: &AdmissionConfig) -> Result<(), ConfigError> {
+    if max_offset < MAX_OFFSET_MIN {
+        return Err(ConfigError::MaxOffset(max_offset));
     }
-    if value > request {
-        return reject("value-max", value, "it must not exceed --request-max");
-    }
-    if key.as_u64() == 0 || key.as_u64() > 64 << 10 {
-        return reject("key-max", key, "it must be between 1 B and 64 KiB");
-    }
-    Ok(Limits { key_bytes: bytes(key), value_bytes: bytes(value), request_bytes: bytes(request), ..Limits::default() })
+    let options = [
+        ("request-timeout", admission.timeout.is_zero()),
+        ("requests-max", admission.in_flight_max == 0),
+        ("txn-age-max", txn.age_max.is_zero()),
+    ];
+    options.into_iter().find(|(_, is_zero)| *is_zero).map_or(Ok(()), |(option, _)| Err(ConfigError::Zero(option)))
 }
 
 fn check_address(option: &'static str, given: &str, port_min: u16) -> Result<(), ConfigError> {

@@ -75,13 +75,21 @@ impl NodeState {
         self.stopping.store(true, Ordering::Release);
     }
 
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+
     pub(super) fn store(&self) -> Option<StoreHandle> {
         self.components.load().as_ref().and_then(|components| components.store.clone())
     }
 
+    fn waiting_for_catalog(&self) -> Option<String> {
+        (!self.catalog.current().is_loaded()).then(|| "waiting to read the users and roles".to_owned())
+    }
+
     /// Returns the reason why clients should not use this gateway, or `None` if they should.
     fn gateway_not_serving(&self) -> Option<String> {
-        if self.stopping.load(Ordering::Acquire) {
+        if self.is_stopping() {
             return Some("gateway is shutting down".to_owned());
         }
         let Some(components) = self.components.load_full() else {
@@ -89,7 +97,7 @@ impl NodeState {
             return Some(format!("gateway has not found a cluster: {advice}"));
         };
         match self.clock.verify() {
-            Ok(()) => components.cluster.cannot_route(),
+            Ok(()) => components.cluster.cannot_route().or_else(|| self.waiting_for_catalog()),
             Err(unverified) => Some(format!("gateway is not serving: {unverified}")),
         }
     }
@@ -144,7 +152,7 @@ impl NodeContext for NodeState {
         if matches!(self.role, Role::Gateway(_)) {
             return self.gateway_not_serving();
         }
-        if self.stopping.load(Ordering::Acquire) {
+        if self.is_stopping() {
             return Some("node is shutting down".to_owned());
         }
         if self.identity.get().is_none() {
@@ -161,9 +169,7 @@ impl NodeContext for NodeState {
             return Some(self.clock.unready_reason().to_owned());
         }
         match components.cluster.lifecycle().membership(components.store.as_ref()?.store()) {
-            Membership::Active => components.cluster.catching_up().or_else(|| {
-                (!self.catalog.current().is_loaded()).then(|| "waiting to read the users and roles".to_owned())
-            }),
+            Membership::Active => components.cluster.catching_up().or_else(|| self.waiting_for_catalog()),
             Membership::Draining => Some("node is draining".to_owned()),
             Membership::Decommissioning { .. } => Some("node is being decommissioned".to_owned()),
             Membership::Removed => Some("node was removed from the cluster".to_owned()),

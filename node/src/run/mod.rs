@@ -8,10 +8,14 @@
 //!
 //! All ports accept connections before the store is open. Until then, the gRPC services and `/readyz` report what the
 //! node is waiting for, and the peer port reports the node's cluster, if it has one.
+//!
+//! [`Gateway`] runs the same services without a store.
 
 mod context;
+mod gateway;
 mod member;
 mod routing;
+mod servers;
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,13 +32,13 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use self::context::{NodeState, Role};
+pub use self::gateway::Gateway;
 use self::member::Member;
-use crate::auth::Authenticator;
+use self::servers::{Listeners, Servers, listen};
 use crate::clock::{NodeClock, Unverified};
 use crate::cluster::{InitHandler, InitRejected, InitRequest, Membership, become_member};
-use crate::config::{ConfigError, NodeConfig};
-use crate::listener::{FileBudget, Listener, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
-use crate::observability::http;
+use crate::config::{ConfigError, MemoryBudget, NodeConfig};
+use crate::listener::{FileBudget, Port, Sockets, SocketsError, TooFewFiles, open_file_limit};
 use crate::peer::directory::{Directory, DirectoryError, Removed};
 use crate::peer::member::Contact;
 use crate::peer::{self, Peers};
@@ -44,12 +48,10 @@ use crate::system::{CatalogCache, System};
 
 /// Maximum time for transferring leaderships at shutdown. Ranges that were not transferred hold an election.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes allowed for framing on top of the largest Raft message.
 const FRAME_OVERHEAD: usize = 1 << 20;
 
-/// The reason why a node could not start or had to stop.
+/// The reason why a node or a gateway could not start or had to stop.
 #[derive(Debug, Error)]
 pub enum NodeError {
     /// The configuration is invalid. Exit code 2.
@@ -139,8 +141,7 @@ pub struct Node {
     /// The task that makes the node a member and then owns the store until shutdown.
     lifecycle: JoinHandle<Result<(), NodeError>>,
     stop_lifecycle: CancellationToken,
-    services: Vec<JoinHandle<()>>,
-    stop_services: CancellationToken,
+    servers: Servers,
     peers: Arc<Peers>,
     drain_wait: Duration,
 }
@@ -156,12 +157,8 @@ impl Node {
         config.validate()?;
         let budget = FileBudget::for_node(open_file_limit())?;
         let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
-        let client_listener = listen(&sockets, Port::Client, &config.listen).await?;
+        let listeners = Listeners::bind(&sockets, &config.listen, config.http.as_deref()).await?;
         let peer_listener = listen(&sockets, Port::Peer, &config.peer_listen).await?;
-        let http_listener = match &config.http {
-            Some(address) => Some(listen(&sockets, Port::Http, address).await?),
-            None => None,
-        };
         let (store_path, drain_wait) = (config.store.clone(), config.drain_wait);
         let (markers, clear_fault) = (config.fault_markers(), config.fault.clear_fault.clone());
         let (opened, directory) = run_blocking("open-store", move || -> Result<_, NodeError> {
@@ -179,8 +176,8 @@ impl Node {
             return Err(NodeError::Removed(Removed(dir.identity().store).to_string()));
         }
 
-        let addresses = [client_listener.address(), peer_listener.address()];
-        let http_address = http_listener.as_ref().map(Listener::address);
+        let (client_address, http_address) = listeners.addresses();
+        let addresses = [client_address, peer_listener.address()];
         let contact = contact(&config, addresses, http_address);
         let advertised = [&contact.client_address, &contact.peer_address];
         sockets.log_warnings(advertised.into_iter().chain(&config.http_advertise));
@@ -188,14 +185,7 @@ impl Node {
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (progress_tx, progress) = watch::channel(Progress::Fresh);
         let stop_lifecycle = CancellationToken::new();
-        let (fenced_tx, fenced) = watch::channel(None);
-        let message_bytes_max = GroupConfig::default().message_bytes_max + FRAME_OVERHEAD;
-        let on_fenced = move |reason: &str| {
-            fenced_tx.send_replace(Some(reason.to_owned()));
-        };
-        let peers =
-            Peers::new(Arc::clone(&directory), Arc::clone(&clock), sockets.dialer(), message_bytes_max, on_fenced);
-        peers.set_queue_bytes(config.memory.peer_queue);
+        let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.memory);
         let (init_handler, init_requests) = InitHandler::new();
         let init_handler = Arc::new(init_handler);
         let context = NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)));
@@ -205,35 +195,9 @@ impl Node {
             peers.set_cluster(Some(dir.identity().cluster));
         }
 
-        let stop_services = CancellationToken::new();
-        let rpc_context = Arc::clone(&context) as Arc<dyn rpc::NodeContext>;
-        let rpc::Services { clients: routes, forwarded } =
-            rpc::services(rpc_context, config.admission, stop_services.clone()).await?;
-        peer::serve(&peers, peer_listener, forwarded, stop_services.clone());
-        let mut services = vec![tokio::spawn(rpc::serve(
-            move |request| routes.dispatch(request),
-            client_listener,
-            stop_services.clone().cancelled_owned(),
-        ))];
-        if let Some(http_listener) = http_listener {
-            let health_check: http::HealthCheck = {
-                let context = Arc::clone(&context);
-                Arc::new(move || rpc::NodeContext::not_serving(context.as_ref()))
-            };
-            let update_gauges: http::UpdateGauges = {
-                let context = Arc::clone(&context);
-                Arc::new(move || {
-                    if let Some(router) = rpc::NodeContext::router(context.as_ref()) {
-                        router.update_gauges();
-                    }
-                })
-            };
-            let authenticator = Authenticator::new(rpc::NodeContext::catalog(context.as_ref()));
-            let endpoints =
-                http::Endpoints { authenticator, metrics, health_check, update_gauges, profiling: config.profiling };
-            let served = http::serve(http_listener, endpoints, stop_services.clone().cancelled_owned());
-            services.push(tokio::spawn(served));
-        }
+        let (servers, forwarded) =
+            listeners.serve(Arc::clone(&context) as _, config.admission, metrics, config.profiling).await?;
+        peer::serve(&peers, peer_listener, forwarded, servers.stop.clone());
         let lifecycle = Lifecycle {
             config,
             contact,
@@ -252,8 +216,7 @@ impl Node {
             progress,
             lifecycle,
             stop_lifecycle,
-            services,
-            stop_services,
+            servers,
             peers,
             drain_wait,
         })
@@ -356,12 +319,7 @@ impl Node {
         if let Some(system) = self.system() {
             system.shut_down().await;
         }
-        self.stop_services.cancel();
-        for service in self.services {
-            if tokio::time::timeout(CLOSE_TIMEOUT, service).await.is_err() {
-                tracing::warn!("timed out waiting for a server to shut down");
-            }
-        }
+        self.servers.stop().await;
         self.stop_lifecycle.cancel();
         let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
         self.peers.close().await;
@@ -475,14 +433,21 @@ async fn run_blocking<T: Send + 'static>(
     outcome.await.map_err(|_| NodeError::Thread(format!("'{name}' panicked")))
 }
 
-async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
-    let purpose = match port {
-        Port::Client => "clients",
-        Port::Peer => "peers",
-        Port::Http => "HTTP",
+/// Creates the peer layer. The receiver yields the reason if a peer fences this process.
+fn new_peers(
+    directory: &Arc<Directory>,
+    clock: &Arc<NodeClock>,
+    sockets: &Sockets,
+    memory: &MemoryBudget,
+) -> (Arc<Peers>, watch::Receiver<Option<String>>) {
+    let (fenced_tx, fenced) = watch::channel(None);
+    let message_bytes_max = GroupConfig::default().message_bytes_max + FRAME_OVERHEAD;
+    let on_fenced = move |reason: &str| {
+        fenced_tx.send_replace(Some(reason.to_owned()));
     };
-    let failed = |source| NodeError::Listen { purpose, address: address.to_owned(), source };
-    sockets.bind(port, address).await.map_err(failed)
+    let peers = Peers::new(Arc::clone(directory), Arc::clone(clock), sockets.dialer(), message_bytes_max, on_fenced);
+    peers.set_queue_bytes(memory.peer_queue);
+    (peers, fenced)
 }
 
 fn contact(config: &NodeConfig, [client, peer]: [SocketAddr; 2], http: Option<SocketAddr>) -> Contact {

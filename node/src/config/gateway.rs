@@ -1,0 +1,158 @@
+//! The options of `flotilla gateway`, and the configuration that results from them.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use flotilla_kv::TxnConfig;
+use flotilla_types::Locality;
+use humantime::parse_duration;
+
+use super::{
+    ConfigError, ListenerArgs, MemoryArgs, MemoryBudget, ProcessArgs, RequestArgs, ShutdownArgs, check_address,
+    check_serving, join_addresses,
+};
+use crate::listener::ConnectionLimits;
+use crate::rpc::AdmissionConfig;
+
+/// Options of `flotilla gateway`. Each can also be set through the environment variable `FLOTILLA_<NAME>`.
+#[derive(Debug, Clone, Args)]
+pub struct GatewayArgs {
+    /// Comma-separated peer addresses of one or more nodes of the cluster.
+    #[arg(long, env = "FLOTILLA_JOIN", value_name = "ADDRS", value_delimiter = ',', required = true)]
+    pub join: Vec<String>,
+    /// Location of this gateway, in the same terms as on the nodes, for example region=eu,dc=eu-1. Follower reads go to
+    /// the nearest replica.
+    #[arg(long, env = "FLOTILLA_LOCALITY", value_name = "TIERS", default_value = "")]
+    pub locality: Locality,
+    /// Maximum clock offset of the cluster. Must be the same as on the nodes.
+    #[arg(long, env = "FLOTILLA_MAX_OFFSET", value_name = "TIME")]
+    #[arg(default_value = "250ms", value_parser = parse_duration)]
+    pub max_offset: Duration,
+    /// TLS and connection limits.
+    #[command(flatten)]
+    pub listener: ListenerArgs,
+    /// Address to listen on for client connections (gRPC).
+    #[arg(long, env = "FLOTILLA_LISTEN", value_name = "ADDR")]
+    #[arg(default_value = "127.0.0.1:26257", help_heading = "Network")]
+    pub listen: String,
+    /// Address under which clients know this gateway, as `flotilla status` reports it. Default: the --listen address.
+    #[arg(long, env = "FLOTILLA_ADVERTISE", value_name = "ADDR", help_heading = "Network")]
+    pub advertise: Option<String>,
+    /// Address of the HTTP server for /metrics, /healthz and /readyz.
+    #[arg(long, env = "FLOTILLA_HTTP", value_name = "ADDR")]
+    #[arg(default_value = "127.0.0.1:26280", help_heading = "Network")]
+    pub http: String,
+    /// The memory budget.
+    #[command(flatten)]
+    pub memory: MemoryArgs,
+    /// The limits on requests and transactions.
+    #[command(flatten)]
+    pub requests: RequestArgs,
+    /// The behaviour at shutdown.
+    #[command(flatten)]
+    pub shutdown: ShutdownArgs,
+    /// Logging and profiling.
+    #[command(flatten)]
+    pub process: ProcessArgs,
+}
+
+/// Configuration of a gateway. [`GatewayConfig::validate`] checks it.
+#[derive(Debug, Clone)]
+pub struct GatewayConfig {
+    /// Peer addresses through which the gateway finds its cluster.
+    pub join: Vec<String>,
+    /// Directory with a node certificate. `None` disables TLS and authentication.
+    pub certs_dir: Option<PathBuf>,
+    /// Limits on the connections of both ports.
+    pub connections: ConnectionLimits,
+    /// Address to listen on for clients.
+    pub listen: String,
+    /// Address that the gateway reports as its own. `None` reports the bound `listen` address.
+    pub advertise: Option<String>,
+    /// Address of the HTTP server for metrics and health checks. `None` disables the server.
+    pub http: Option<String>,
+    /// Whether the HTTP server offers CPU profiles.
+    pub profiling: bool,
+    /// Failure domains of this gateway, largest first.
+    pub locality: Locality,
+    /// The memory budget. Its share for requests takes effect through `admission`.
+    pub memory: MemoryBudget,
+    /// How long [`Gateway::stop`](crate::run::Gateway::stop) keeps serving after the gateway has become not ready.
+    pub drain_wait: Duration,
+    /// Maximum clock offset of the cluster.
+    pub max_offset: Duration,
+    /// Limits on the transactions that this gateway coordinates.
+    pub txn: TxnConfig,
+    /// Request size limits, concurrency limits and the default timeout.
+    pub admission: AdmissionConfig,
+    /// For tests: offset added to the wall clock, in milliseconds.
+    pub clock_skew_ms: i64,
+}
+
+impl TryFrom<GatewayArgs> for GatewayConfig {
+    type Error = ConfigError;
+
+    fn try_from(args: GatewayArgs) -> Result<Self, ConfigError> {
+        let (certs_dir, connections) = args.listener.into_parts()?;
+        let memory = args.memory.gateway_budget()?;
+        let config = Self {
+            join: join_addresses(&args.join),
+            certs_dir,
+            connections,
+            listen: args.listen,
+            advertise: args.advertise,
+            http: Some(args.http),
+            profiling: args.process.profiling,
+            locality: args.locality,
+            memory,
+            drain_wait: args.shutdown.drain_wait,
+            max_offset: args.max_offset,
+            txn: args.requests.txn(),
+            admission: args.requests.admission(&memory)?,
+            clock_skew_ms: args.process.clock_skew_ms,
+        };
+        config.validate()?;
+        Ok(config)
+    }
+}
+
+impl GatewayConfig {
+    /// Returns a configuration for tests and embedded use, with ephemeral loopback ports and without TLS.
+    #[must_use]
+    pub fn local(join: Vec<String>) -> Self {
+        let any = "127.0.0.1:0".to_owned();
+        Self {
+            join,
+            certs_dir: None,
+            connections: ConnectionLimits::default(),
+            listen: any.clone(),
+            advertise: None,
+            http: Some(any),
+            profiling: false,
+            locality: Locality::default(),
+            memory: MemoryBudget::for_gateway(4 << 30),
+            drain_wait: Duration::ZERO,
+            max_offset: Duration::from_millis(250),
+            txn: TxnConfig::default(),
+            admission: AdmissionConfig::default(),
+            clock_skew_ms: 0,
+        }
+    }
+
+    /// Checks each setting. Unlike a node, a gateway may listen on a wildcard address without advertising another one,
+    /// because nobody is sent to its advertised address.
+    ///
+    /// # Errors
+    /// Returns the first violated constraint.
+    pub fn validate(&self) -> Result<(), ConfigError> {
+        if self.join.is_empty() {
+            return Err(ConfigError::Address { option: "join", given: String::new() });
+        }
+        check_serving(self.max_offset, &self.txn, &self.admission)?;
+        check_address("listen", &self.listen, 0)?;
+        self.http.iter().try_for_each(|given| check_address("http", given, 0))?;
+        self.advertise.iter().try_for_each(|given| check_address("advertise", given, 1))?;
+        self.join.iter().try_for_each(|given| check_address("join", given, 1))
+    }
+}

@@ -1,0 +1,206 @@
+//! Startup and shutdown of a gateway: a process that serves clients like a node, but has no store
+//! (docs/design/adr/0023-gateways.md).
+//!
+//! ```text
+//!  bind sockets ─► find the cluster (--join) ─► connect to all nodes ─► verify the clock ─► serve data
+//! ```
+//!
+//! Both ports accept connections from the start, and report what the gateway is waiting for.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use flotilla_types::{NodeId, VersionRange};
+use metrics::gauge;
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::context::{NodeState, Role};
+use super::routing::start_router;
+use super::servers::{Listeners, Servers};
+use super::{NodeError, new_peers};
+use crate::clock::{NodeClock, Unverified, ticks};
+use crate::cluster::{Cluster, find_cluster};
+use crate::config::GatewayConfig;
+use crate::listener::{FileBudget, Sockets, open_file_limit};
+use crate::peer::Peers;
+use crate::peer::directory::Directory;
+use crate::peer::member::Contact;
+use crate::rpc::NodeContext;
+
+const MONITOR_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the nodes may disagree with the clock before the gateway exits. The HLC never steps back, so only a restart
+/// helps once a wall clock that was far ahead has been corrected.
+const WRONG_CLOCK_MAX: Duration = Duration::from_secs(60);
+
+/// A running gateway. Call [`Gateway::stop`] to shut it down.
+pub struct Gateway {
+    client: SocketAddr,
+    http: Option<SocketAddr>,
+    context: Arc<NodeState>,
+    servers: Servers,
+    /// The task that finds the cluster and then owns the background work until shutdown.
+    lifecycle: JoinHandle<Result<(), NodeError>>,
+    stop_lifecycle: CancellationToken,
+    /// Cancelled when the gateway cannot continue.
+    failed: CancellationToken,
+    peers: Arc<Peers>,
+    drain_wait: Duration,
+}
+
+impl Gateway {
+    /// Starts a gateway and returns once its ports accept connections. It finds its cluster in the background; see
+    /// [`Gateway::not_ready`]. To export metrics, install the recorder first and pass its handle.
+    ///
+    /// # Errors
+    /// Fails if the configuration or the certificates are invalid, or an address cannot be bound.
+    pub async fn start(config: GatewayConfig, metrics: Option<PrometheusHandle>) -> Result<Self, NodeError> {
+        config.validate()?;
+        let budget = FileBudget::for_gateway(open_file_limit())?;
+        let sockets = Sockets::open(config.certs_dir.clone(), config.connections, budget).await?;
+        let listeners = Listeners::bind(&sockets, &config.listen, config.http.as_deref()).await?;
+        let (client, http) = listeners.addresses();
+        sockets.log_warnings(&config.advertise);
+        let contact = contact(&config, client, http);
+        let clock = Arc::new(NodeClock::for_gateway(config.max_offset));
+        clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
+        let (peers, fenced) = new_peers(&Directory::in_memory(), &clock, &sockets, &config.memory);
+        let context = NodeState::new(Arc::clone(&clock), Role::Gateway(contact.client_address.clone()));
+        let (servers, _) =
+            listeners.serve(Arc::clone(&context) as _, config.admission, metrics, config.profiling).await?;
+        let (stop_lifecycle, failed, drain_wait) =
+            (CancellationToken::new(), CancellationToken::new(), config.drain_wait);
+        let lifecycle = Lifecycle { config, contact, clock, context: Arc::clone(&context), peers: Arc::clone(&peers) };
+        let lifecycle = tokio::spawn(lifecycle.run(fenced, failed.clone(), stop_lifecycle.clone()));
+        Ok(Self { client, http, context, servers, lifecycle, stop_lifecycle, failed, peers, drain_wait })
+    }
+
+    /// Returns the bound address for clients.
+    #[must_use]
+    pub const fn client_address(&self) -> SocketAddr {
+        self.client
+    }
+
+    /// Returns the bound address of the HTTP server, or `None` if the server is disabled.
+    #[must_use]
+    pub const fn http_address(&self) -> Option<SocketAddr> {
+        self.http
+    }
+
+    /// Returns the reason why the gateway is not ready, or `None` if it is. `/readyz` reports the same.
+    #[must_use]
+    pub fn not_ready(&self) -> Option<String> {
+        self.context.not_serving()
+    }
+
+    /// Waits until the gateway stops on its own because of an error. Call [`Gateway::stop`] next, which returns it.
+    pub async fn ended(&self) {
+        self.failed.cancelled().await;
+    }
+
+    /// Shuts down gracefully: reports that the gateway is not ready, keeps serving for [`GatewayConfig::drain_wait`],
+    /// finishes the requests in flight, and rolls back the open transactions.
+    ///
+    /// # Errors
+    /// Returns the error that stopped the gateway, if it had already failed.
+    pub async fn stop(self) -> Result<(), NodeError> {
+        self.context.set_stopping();
+        if self.context.identity().is_some() && !self.failed.is_cancelled() {
+            tokio::time::sleep(self.drain_wait).await;
+        }
+        self.servers.stop().await;
+        if let Some(system) = self.context.system() {
+            system.shut_down().await;
+        }
+        self.stop_lifecycle.cancel();
+        let result = self.lifecycle.await.unwrap_or_else(|error| Err(NodeError::Thread(error.to_string())));
+        self.peers.close().await;
+        result
+    }
+}
+
+/// The task that connects a gateway to its cluster, and keeps it running until shutdown.
+struct Lifecycle {
+    config: GatewayConfig,
+    contact: Contact,
+    clock: Arc<NodeClock>,
+    context: Arc<NodeState>,
+    peers: Arc<Peers>,
+}
+
+impl Lifecycle {
+    async fn run(
+        self,
+        mut fenced: watch::Receiver<Option<String>>,
+        failed: CancellationToken,
+        stop: CancellationToken,
+    ) -> Result<(), NodeError> {
+        // The guard also covers a panic.
+        let _failed = failed.drop_guard();
+        let Some(id) = stop.run_until_cancelled(find_cluster(&self.config.join, &self.peers)).await else {
+            return Ok(());
+        };
+        tracing::info!(cluster = %id, "gateway has found its cluster");
+        self.peers.attach_gateway(id, self.contact.clone());
+        let (router, background) = start_router(&self.peers, &self.clock, self.config.txn);
+        let (cluster, mut tasks) = Cluster::start_gateway(id, &router, &self.peers, self.config.join.clone());
+        tasks.spawn(Arc::clone(self.context.catalog()).follow(router.clone()));
+        self.context.set_components(None, &router, &cluster);
+        self.context.set_identity(id, NodeId::GATEWAY);
+        let fenced = async { fenced.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()) };
+        let result = tokio::select! {
+            () = stop.cancelled() => Ok(()),
+            reason = fenced => Err(NodeError::Fenced(reason.unwrap_or_default())),
+            wrong = self.monitor() => Err(NodeError::Clock(wrong)),
+        };
+        if let Err(error) = &result {
+            tracing::error!(%error, "gateway is stopping because of an error");
+        }
+        background.shutdown().await;
+        tasks.shutdown().await;
+        result
+    }
+
+    /// Updates the gateway's gauges and logs changes of its readiness. Returns if the clock stays wrong for too long.
+    async fn monitor(&self) -> Unverified {
+        let (mut interval, mut was_ready, mut wrong_since) = (ticks(MONITOR_INTERVAL), false, None);
+        loop {
+            interval.tick().await;
+            let (verified, not_ready) = (self.clock.verify(), self.context.not_serving());
+            gauge!("flotilla_gateway_clock_verified").set(u8::from(verified.is_ok()));
+            gauge!("flotilla_gateway_nodes_connected").set(self.peers.reachable().len() as f64);
+            let wrong = verified.err().filter(|reason| matches!(reason, Unverified::Offset(_)));
+            let has_failed = was_ready || (wrong.is_some() && wrong_since.is_none());
+            match &not_ready {
+                None if !was_ready => tracing::info!("gateway is ready"),
+                Some(reason) if has_failed && !self.context.is_stopping() => {
+                    tracing::warn!(reason, "gateway is not ready");
+                }
+                _ => {}
+            }
+            was_ready = not_ready.is_none();
+            wrong_since = wrong.map(|_| wrong_since.unwrap_or_else(|| self.clock.mono()));
+            if let Some((wrong, since)) = wrong.zip(wrong_since)
+                && self.clock.mono() >= since + WRONG_CLOCK_MAX
+            {
+                return wrong;
+            }
+        }
+    }
+}
+
+fn contact(config: &GatewayConfig, client: SocketAddr, http: Option<SocketAddr>) -> Contact {
+    let client_address = config.advertise.clone().unwrap_or_else(|| client.to_string());
+    Contact {
+        // The fields are mandatory, but no node dials a gateway.
+        peer_address: client_address.clone(),
+        http_address: http.unwrap_or(client).to_string(),
+        client_address,
+        locality: config.locality.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        versions: VersionRange::BINARY,
+    }
+}

@@ -1,0 +1,103 @@
+//! The servers of the client port and the HTTP port, which nodes and gateways run alike.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metrics_exporter_prometheus::PrometheusHandle;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+
+use super::NodeError;
+use crate::auth::Authenticator;
+use crate::listener::{Listener, Port, Sockets};
+use crate::observability::http;
+use crate::rpc::{self, AdmissionConfig, NodeContext};
+
+/// Maximum time that shutdown waits for each server to finish its requests in flight and open streams.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn listen(sockets: &Sockets, port: Port, address: &str) -> Result<Listener, NodeError> {
+    let purpose = match port {
+        Port::Client => "clients",
+        Port::Peer => "peers",
+        Port::Http => "HTTP",
+    };
+    let failed = |source| NodeError::Listen { purpose, address: address.to_owned(), source };
+    sockets.bind(port, address).await.map_err(failed)
+}
+
+/// The client port and the HTTP port, bound but not served yet.
+pub(super) struct Listeners {
+    client: Listener,
+    http: Option<Listener>,
+}
+
+impl Listeners {
+    pub(super) async fn bind(sockets: &Sockets, client: &str, http: Option<&str>) -> Result<Self, NodeError> {
+        let client = listen(sockets, Port::Client, client).await?;
+        let http = match http {
+            Some(address) => Some(listen(sockets, Port::Http, address).await?),
+            None => None,
+        };
+        Ok(Self { client, http })
+    }
+
+    /// Returns the bound addresses of the client port and the HTTP port.
+    pub(super) fn addresses(&self) -> (SocketAddr, Option<SocketAddr>) {
+        (self.client.address(), self.http.as_ref().map(Listener::address))
+    }
+
+    /// Starts serving. Also returns the services to which other processes forward requests, for a node's peer port.
+    pub(super) async fn serve(
+        self,
+        context: Arc<dyn NodeContext>,
+        admission: AdmissionConfig,
+        metrics: Option<PrometheusHandle>,
+        profiling: bool,
+    ) -> Result<(Servers, Routes), NodeError> {
+        let stop = CancellationToken::new();
+        let rpc::Services { clients, forwarded } = rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
+        let dispatch = move |request| clients.dispatch(request);
+        let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, stop.clone().cancelled_owned()))];
+        if let Some(listener) = self.http {
+            let endpoints = endpoints(context, metrics, profiling);
+            tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));
+        }
+        Ok((Servers { tasks, stop }, forwarded))
+    }
+}
+
+fn endpoints(context: Arc<dyn NodeContext>, metrics: Option<PrometheusHandle>, profiling: bool) -> http::Endpoints {
+    let authenticator = Authenticator::new(context.catalog());
+    let health_check: http::HealthCheck = {
+        let context = Arc::clone(&context);
+        Arc::new(move || context.not_serving())
+    };
+    let update_gauges: http::UpdateGauges = Arc::new(move || {
+        if let Some(router) = context.router() {
+            router.update_gauges();
+        }
+    });
+    http::Endpoints { authenticator, metrics, health_check, update_gauges, profiling }
+}
+
+/// The running servers.
+pub(super) struct Servers {
+    tasks: Vec<JoinHandle<()>>,
+    /// Cancelled by [`Servers::stop`].
+    pub(super) stop: CancellationToken,
+}
+
+impl Servers {
+    /// Stops accepting connections, and waits for the requests in flight.
+    pub(super) async fn stop(self) {
+        self.stop.cancel();
+        for task in self.tasks {
+            if tokio::time::timeout(CLOSE_TIMEOUT, task).await.is_err() {
+                tracing::warn!("timed out waiting for a server to shut down");
+            }
+        }
+    }
+}
