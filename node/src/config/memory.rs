@@ -7,7 +7,7 @@
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
 //! - compactions, and the few snapshots in transit;
-//! - connections, messages that are being decoded, results of reads, and the locks of open transactions.
+//! - connections, their streams of operations, results of reads, and the locks of open transactions.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -23,11 +23,11 @@ const NODE_BUDGET_MIN: usize = 256 * MIB;
 const GATEWAY_BUDGET_MIN: usize = 64 * MIB;
 /// RocksDB needs space for its index blocks and a working set of data blocks.
 const CACHE_MIN: usize = 8 * MIB;
-/// Explicit sizes must leave a third of the budget as headroom, or this much if that is less.
+/// Explicit sizes must leave a quarter of the budget as headroom, or this much if that is less.
 const HEADROOM_AMPLE: usize = 512 * MIB;
 /// Queues to peers are bounded one by one, and fill up only while a peer is slow. The budget covers this many full
-/// ones: the send queue and the response queue of two peers.
-const FULL_PEER_QUEUES: usize = 4;
+/// ones, as for both followers of a range.
+const FULL_PEER_QUEUES: usize = 2;
 
 /// The options that size the memory of a node or a gateway.
 #[derive(Debug, Clone, Args)]
@@ -99,7 +99,7 @@ pub struct MemoryBudget {
     pub entry_cache: usize,
     /// The requests and messages that wait for the raftstore.
     pub mailbox: usize,
-    /// The keys and values of the clients' writes in flight.
+    /// The keys and values of the clients' writes in flight. Requests that are being received may hold as much again.
     pub requests: usize,
     /// One send queue or response queue to one peer.
     pub peer_queue: usize,
@@ -141,7 +141,7 @@ impl MemoryArgs {
 
     fn with_overrides(&self, derived: MemoryBudget) -> Result<MemoryBudget, MemoryError> {
         let budget = MemoryBudget { requests: self.request_memory.map_or(derived.requests, bytes), ..derived };
-        let headroom = (budget.total / 3).min(HEADROOM_AMPLE);
+        let headroom = (budget.total / 4).min(HEADROOM_AMPLE);
         if budget.headroom() < headroom {
             return Err(MemoryError::Exceeded { assigned: budget.assigned(), headroom, budget: budget.total });
         }
@@ -162,7 +162,8 @@ impl MemoryBudget {
             entry_cache: (total / 16).min(256 * MIB),
             mailbox: (total / 16).min(160 * MIB),
             requests: (total / 16).min(256 * MIB),
-            peer_queue: (total / 8).min(256 * MIB) / FULL_PEER_QUEUES,
+            // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
+            peer_queue: (total / 16).min(64 * MIB),
         }
     }
 
@@ -186,13 +187,14 @@ impl MemoryBudget {
         self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 6] {
+    const fn shares(&self) -> [(&'static str, usize); 7] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
             ("entry_cache", self.entry_cache),
             ("mailbox", self.mailbox),
             ("requests", self.requests),
+            ("receive_buffers", self.requests),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }
@@ -265,11 +267,11 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 16, 32, 112]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 32, 64, 224]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 256, 256, 56_032]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 16, 16, 32, 96]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 32, 32, 64, 192]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 256, 256, 128, 55_904]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
-        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 48 * MIB);
+        assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 40 * MIB);
     }
 
     #[test]

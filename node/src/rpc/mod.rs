@@ -55,7 +55,7 @@ pub use router::GrpcRouter;
 pub use serve::serve;
 
 use admin::AdminService;
-use admission::Admission;
+use admission::{Admission, ReceiveMemory};
 use driver::DriverRouter;
 use health::HealthService;
 use kv::KvService;
@@ -137,5 +137,5 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others), forwarded })
+    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others, ReceiveMemory::new(&config)), forwarded })
 }

@@ -13,6 +13,7 @@ use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use super::admission::ReceiveMemory;
 use super::kv::KvService;
 use super::status::denial_status;
 use crate::auth::audit::Action;
@@ -26,6 +27,7 @@ struct Services {
     authenticator: Authenticator,
     kv: KvServer<KvService>,
     others: Routes,
+    receive_memory: ReceiveMemory,
 }
 
 fn is_kv_path(path: &str) -> bool {
@@ -33,8 +35,13 @@ fn is_kv_path(path: &str) -> bool {
 }
 
 impl GrpcRouter {
-    pub(super) fn new(authenticator: Authenticator, kv: KvServer<KvService>, others: Routes) -> Self {
-        Self(Arc::new(Services { authenticator, kv, others }))
+    pub(super) fn new(
+        authenticator: Authenticator,
+        kv: KvServer<KvService>,
+        others: Routes,
+        receive_memory: ReceiveMemory,
+    ) -> Self {
+        Self(Arc::new(Services { authenticator, kv, others, receive_memory }))
     }
 
     /// Authenticates a request and dispatches it to its service. Skips `poll_ready`, because these services are always
@@ -50,7 +57,7 @@ impl GrpcRouter {
                 Err(denial) => return Ok(denial_status(&denial).into_http()),
             };
             let response = if is_kv_path(request.uri().path()) {
-                services.kv.clone().call(request).await?
+                services.kv.clone().call(services.receive_memory.limit(request)).await?
             } else {
                 services.others.clone().call(request).await?
             };

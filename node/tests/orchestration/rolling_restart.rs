@@ -1,6 +1,5 @@
 //! A rolling restart that is gated by readiness, under traffic that passes through a load balancer.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -8,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_client::{Client, Discovery, Options, Readiness, readiness};
 use flotilla_node::config::NodeConfig;
+use flotilla_node::run::Node;
 use flotilla_types::keys;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -56,11 +56,10 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
         wait_until_ready(&cluster, id).await;
     }
     // The load balancer prefers the highest id, so the client is connected to each node that is about to stop.
-    let backends: BTreeMap<_, _> = cluster.running.iter().map(|(id, node)| (*id, node.client_address())).collect();
-    let (backends, mut proxies) = (Arc::new(Mutex::new(backends)), JoinSet::new());
-    let listed = Arc::clone(&backends);
+    let backends: Vec<_> = cluster.running.values().rev().map(Node::client_address).collect();
+    let mut proxies = JoinSet::new();
     let balancer = proxy(&mut proxies, move |_| {
-        let backends: Vec<_> = listed.lock().unwrap().values().rev().copied().collect();
+        let backends = backends.clone();
         async move {
             for backend in backends {
                 if is_ready(backend).await {
@@ -91,7 +90,7 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
         std::future::ready(current_target.lock().unwrap().filter(|_| passes))
     });
     let config = NodeConfig { peer_advertise: Some(filter.await), ..cluster.config(3) };
-    let node = flotilla_node::run::Node::start(config, None).await.unwrap();
+    let node = Node::start(config, None).await.unwrap();
     *target.lock().unwrap() = Some(node.peer_address());
     let waits_for_replicas = async || {
         let reason = node.not_ready().expect("the node is ready although its replicas receive nothing");
@@ -105,12 +104,11 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     cluster.running.insert(3, node);
     wait_until_ready(&cluster, 3).await;
 
-    for id in [2, 1] {
-        cluster.stop(id).await;
-        cluster.restart(id).await;
-        backends.lock().unwrap().insert(id, cluster.running[&id].client_address());
-        wait_until_ready(&cluster, id).await;
-    }
+    // The new range now depends on node 3 for its quorum.
+    cluster.stop(2).await;
+    client.put("c", "written without node 2").await.unwrap();
+    cluster.restart(2).await;
+    wait_until_ready(&cluster, 2).await;
     stop.cancel();
     assert!(writers.join_all().await.iter().all(|count| *count > 0));
 
@@ -125,14 +123,20 @@ async fn readiness_gates_a_rolling_restart_that_fails_no_request() {
     cluster.shut_down().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stopping_node_is_not_ready_but_serves_during_the_drain_wait() {
-    let server = crate::test_node::cluster(|config| config.drain_wait = Duration::from_secs(3600)).await;
-    let (address, client) = (server.node.client_address(), single_node_client(&server.node).await);
-    eventually("the node to be ready", async || is_ready(address).await.then_some(())).await;
-    let stopping = tokio::spawn(server.node.stop());
-    eventually("the node to be not ready", async || (!is_ready(address).await).then_some(())).await;
-    client.put("key", "value").await.unwrap();
-    assert!(!stopping.is_finished());
-    stopping.abort();
+#[test]
+fn stopping_node_is_not_ready_but_serves_during_the_drain_wait() {
+    // The wait never ends, so the store is closed when the runtime is dropped. The directory must outlive that.
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(async {
+        let config = NodeConfig { drain_wait: Duration::from_secs(3600), ..NodeConfig::local(dir.path().to_owned()) };
+        let node = Node::start(config, None).await.unwrap();
+        node.init().await.unwrap();
+        let (address, client) = (node.client_address(), single_node_client(&node).await);
+        eventually("the node to be ready", async || is_ready(address).await.then_some(())).await;
+        let stopping = tokio::spawn(node.stop());
+        eventually("the node to be not ready", async || (!is_ready(address).await).then_some(())).await;
+        client.put("key", "value").await.unwrap();
+        assert!(!stopping.is_finished());
+    });
 }

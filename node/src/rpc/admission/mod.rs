@@ -7,11 +7,13 @@
 //! - memory for the keys and values of writes in flight.
 //!
 //! Both are released by guards when the request ends. Admission also derives the request's deadline.
+//! receive.rs bounds the memory that large requests hold before they get this far.
 //!
 //! An admitted `Kv` request must still be authorized (authorization.rs).
 
 mod authorization;
 mod limiter;
+mod receive;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,6 +32,7 @@ use tonic::{Request, Status};
 
 pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
+pub(super) use self::receive::ReceiveMemory;
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
