@@ -70,7 +70,7 @@ impl CatchUp {
         uptime: Duration,
         deadline: Duration,
     ) -> Result<VoterProgress, String> {
-        // This read finds the driver's node. It also keeps a drained node from being ready before it knows of the drain.
+        // This read finds the driver's node. It also ensures that a drained node knows of its drain before it is ready.
         let driver = lifecycle.refresh(deadline).await.ok().and_then(|()| self.router.cached_leader(&keys::SYSTEM));
         let (_, driver) = driver.ok_or("waiting for the system range, which needs a majority of its replicas")?;
         if driver != store && self.peers.protocol_version(driver) == Some(ClusterVersion::INITIAL) {

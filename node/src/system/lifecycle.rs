@@ -103,8 +103,8 @@ impl NodeLifecycle {
         Ok(())
     }
 
-    /// Makes the nodes of `stores` read their changed memberships, so that their readiness reflects the change when this
-    /// returns. A node that does not respond within the poll interval learns of it from its own poll.
+    /// Makes the nodes of `stores` read their changed memberships, so that their readiness reflects the change when
+    /// this returns. A node that does not respond within the poll interval learns of it from its own poll.
     pub async fn announce(&self, stores: Vec<StoreId>) {
         let refresh = |mut client: PeerClient<_>| async move { client.refresh_memberships(wire::Empty {}).await };
         let reachable = stores.into_iter().filter(|store| self.peers.is_up(*store));

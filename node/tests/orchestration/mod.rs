@@ -1,4 +1,4 @@
-//! Tests of what an orchestrator relies on: readiness, rolling restarts, a repeatable `init`, and the disk fault marker.
+//! Tests of what an orchestrator relies on: readiness, rolling restarts, `init`, and the disk fault marker.
 
 mod disk_fault;
 mod init;
