@@ -7,7 +7,7 @@ use flotilla_security::token::TokenKey;
 use flotilla_types::{KeySpan, RequestId, keys};
 use serde::{Deserialize, Serialize};
 
-use super::role::{Role, Roles, StoredPassword, builtin_roles, is_builtin, with_inherited};
+use super::role::{ADMIN, Role, Roles, StoredPassword, builtin_roles, is_builtin, with_inherited};
 use super::spans::SpanSet;
 use crate::SystemError;
 use crate::events::Event;
@@ -48,6 +48,15 @@ pub struct Membership {
     pub role: String,
     /// The user or role that is the member.
     pub member: String,
+}
+
+/// The user who requests a change.
+#[derive(Debug, Clone, Copy)]
+pub struct Actor<'a> {
+    /// The user's name.
+    pub user: &'a str,
+    /// The generation of the password with which the user logged in, or `None` for a certificate.
+    pub generation: Option<u64>,
 }
 
 /// A change of the users and roles.
@@ -121,6 +130,23 @@ impl Record {
     /// Returns whether `request` made one of the latest changes.
     pub(super) fn includes(&self, request: RequestId) -> bool {
         self.requests.contains(&request.to_string())
+    }
+
+    /// Checks that `actor` may make `change`. The node has checked that too, but against its cache. Without this check,
+    /// a user could use the seconds until a revocation reaches all caches to undo the revocation.
+    pub(super) fn check_actor(
+        &self,
+        Actor { user, generation }: Actor<'_>,
+        change: &Change,
+    ) -> Result<(), SystemError> {
+        let authenticated = self.roles.get(user).is_some_and(|role| {
+            role.login && (generation.is_none() || generation == role.password.as_ref().map(|stored| stored.generation))
+        });
+        let sets_own_password = matches!(change, Change::SetPassword { user: name, password: Some(_) } if name == user);
+        if authenticated && (sets_own_password || with_inherited(&self.roles, user).contains(ADMIN)) {
+            return Ok(());
+        }
+        Err(SystemError::Rejected(format!("the privileges or the password of {user} have just been revoked")))
     }
 
     /// Applies `change` and returns its event, or returns `None` if it has no effect or `request` was applied before.

@@ -26,7 +26,7 @@ use flotilla_types::{Key, RequestId, keys};
 
 pub use self::catalog::Catalog;
 use self::change::Record;
-pub use self::change::{Access, Change, Grant, Membership, NAME_BYTES_MAX};
+pub use self::change::{Access, Actor, Change, Grant, Membership, NAME_BYTES_MAX};
 pub use self::role::{ADMIN, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
 pub use self::spans::SpanSet;
 use crate::events::{Event, EventLog};
@@ -60,7 +60,7 @@ pub async fn read_if_newer(
     Ok(Some(Catalog::new(records::get(router, &catalog_key(), deadline).await?.unwrap_or_default())))
 }
 
-/// Applies `change` on behalf of the user `actor`, who is named in the event. The caller must have authorized it.
+/// Applies `change` on behalf of `actor`, who is named in the event.
 /// Returns a catalog that includes the change, and whether the request has had an effect.
 ///
 /// After an ambiguous error, repeat the call with the same `request`. If that ID belongs to one of the last 256
@@ -72,19 +72,20 @@ pub async fn read_if_newer(
 pub async fn change(
     router: &Router,
     events: &EventLog,
-    actor: &str,
+    actor: Actor<'_>,
     request: RequestId,
     change: &Change,
     deadline: Duration,
 ) -> Result<(Catalog, bool), SystemError> {
     let record = records::transact(router, deadline, |txn| async move {
         let mut record: Record = txn.get_for_update(&catalog_key()).await?.unwrap_or_default();
+        record.check_actor(actor, change)?;
         if let Some(event) = record.apply(request, change)? {
             check_size(&record, change)?;
             txn.put(&catalog_key(), &record).await?;
             txn.put(&version_key(), &record.version).await?;
             // The actor comes first, because a long message is truncated.
-            events.append(&txn, Event { message: format!("by {actor}: {}", event.message), ..event }).await?;
+            events.append(&txn, Event { message: format!("by {}: {}", actor.user, event.message), ..event }).await?;
         }
         Ok(record)
     });

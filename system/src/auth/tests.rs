@@ -146,6 +146,20 @@ fn a_token_is_valid_only_for_the_password_that_it_was_issued_for() {
 }
 
 #[test]
+fn a_revoked_user_cannot_undo_the_revocation() {
+    let mut record = Record::default();
+    apply(&mut record, &[create("ann", true, &[ADMIN]), set_password("ann", "one")]);
+    let (ann, own_password) = (Actor { user: "ann", generation: Some(record.version) }, set_password("ann", "mine"));
+    let regain = Change::GrantRole(membership(ADMIN, "ann"));
+    let allowed = |record: &Record| [&regain, &own_password].map(|change| record.check_actor(ann, change).is_ok());
+    assert_eq!(allowed(&record), [true, true]);
+    apply(&mut record, &[Change::RevokeRole(membership(ADMIN, "ann"))]);
+    assert_eq!(allowed(&record), [false, true]);
+    apply(&mut record, &[set_password("ann", "two")]);
+    assert_eq!(allowed(&record), [false, false]);
+}
+
+#[test]
 fn a_full_record_still_allows_revoking() {
     let mut record = Record::default();
     let huge = grant("ann", Access::Read, span(&"a".repeat(RECORD_BYTES_MAX / 3), "b"));
