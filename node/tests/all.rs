@@ -22,6 +22,7 @@ mod streams;
 mod system;
 mod test_node;
 mod txns;
+mod users;
 mod versions;
 mod whatif;
 mod world;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use flotilla_security::token::Claims;
-use flotilla_system::auth::{Privileges, ROOT};
+use flotilla_system::auth::{Actor, Privileges, ROOT};
 use flotilla_types::RequestId;
 use ring::digest;
 use tokio::time::timeout;
@@ -94,6 +94,13 @@ impl Principal {
             | Credential::Certificate { user, .. }
             | Credential::Forwarded { user } => Some(user),
         }
+    }
+
+    /// Returns the user and the credential, for checking them again in the transaction that changes users or roles.
+    pub(crate) fn actor(&self) -> Actor<'_> {
+        let generation =
+            if let Credential::Token(claims) = &self.0.credential { Some(claims.generation) } else { None };
+        Actor { user: self.user(), generation }
     }
 
     /// Returns whether the request came with the certificate of `root`, or needs none.

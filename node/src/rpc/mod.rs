@@ -33,11 +33,13 @@ mod stream;
 mod system;
 mod trace;
 mod txn;
+mod users;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use flotilla_proto::v1::admin_server::AdminServer;
+use flotilla_proto::v1::auth_server::AuthServer;
 use flotilla_proto::v1::kv_server::KvServer;
 use flotilla_proto::v1::nodes_server::NodesServer;
 use flotilla_proto::v1::placement_server::PlacementServer;
@@ -62,6 +64,7 @@ use kv::KvService;
 use nodes::NodesService;
 use placement::PlacementService;
 use system::SystemService;
+use users::AuthService;
 
 use crate::auth::{Authenticator, Principal};
 
@@ -107,6 +110,8 @@ pub async fn services(
     let admission = Admission::new(context, config, stop);
     let kv = KvServer::new(KvService { admission: admission.clone() });
     let system = SystemServer::new(SystemService { admission: admission.clone() });
+    let users =
+        AuthServer::new(AuthService::new(admission.clone())).max_decoding_message_size(users::REQUEST_BYTES_MAX);
     let driver = |forwards| DriverRouter { admission: admission.clone(), forwards };
     let nodes = |forwards| NodesServer::new(NodesService { driver: driver(forwards) });
     let placement = |forwards| {
@@ -132,6 +137,7 @@ pub async fn services(
     let kv = kv.max_decoding_message_size(max).max_encoding_message_size(max);
     let others = Routes::new(admin.max_decoding_message_size(max).max_encoding_message_size(max))
         .add_service(system)
+        .add_service(users)
         .add_service(placement)
         .add_service(nodes)
         .add_service(health)

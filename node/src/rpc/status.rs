@@ -34,6 +34,11 @@ pub(crate) fn overloaded(cause: &str, retry_after: Duration) -> Status {
     build(Reason::Overloaded, &text, Some(retry_after), node_wide)
 }
 
+/// Builds an error status that tells the client when to retry.
+pub(crate) fn retryable_status(reason: Reason, text: &str, retry_after: Duration) -> Status {
+    build(reason, text, Some(retry_after), HashMap::new())
+}
+
 /// Converts an error of the KV router.
 pub(crate) fn kv_status(error: &KvError) -> Status {
     build(reason(error), &error.to_string(), retry_after(error), HashMap::new())

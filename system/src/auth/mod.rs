@@ -29,7 +29,7 @@ use self::change::Record;
 pub use self::change::{Access, Actor, Change, Grant, Membership, NAME_BYTES_MAX};
 pub use self::role::{ADMIN, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
 pub use self::spans::SpanSet;
-use crate::events::{Event, EventLog};
+use crate::events::EventLog;
 use crate::{SystemError, records};
 
 /// Maximum size of the record, which every node reads after each change. Enough for about 2,500 users who each have a
@@ -60,7 +60,7 @@ pub async fn read_if_newer(
     Ok(Some(Catalog::new(records::get(router, &catalog_key(), deadline).await?.unwrap_or_default())))
 }
 
-/// Applies `change` on behalf of `actor`, who is named in the event.
+/// Applies `change` on behalf of `actor`, and appends its event to `events`.
 /// Returns a catalog that includes the change, and whether the request has had an effect.
 ///
 /// After an ambiguous error, repeat the call with the same `request`. If that ID belongs to one of the last 256
@@ -84,8 +84,7 @@ pub async fn change(
             check_size(&record, change)?;
             txn.put(&catalog_key(), &record).await?;
             txn.put(&version_key(), &record.version).await?;
-            // The actor comes first, because a long message is truncated.
-            events.append(&txn, Event { message: format!("by {}: {}", actor.user, event.message), ..event }).await?;
+            events.append(&txn, event).await?;
         }
         Ok(record)
     });

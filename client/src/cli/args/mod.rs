@@ -46,7 +46,9 @@ pub enum Command {
     Role(Role),
     /// Give a user or role access to keys.
     Grant(Grant),
-    /// Take access to keys away from a user or role. Exits with status 1 if it has no direct grant on any of them.
+    /// Take access to keys away from a user or role.
+    ///
+    /// Exits with status 1 if it has no direct grant on any of them.
     Revoke(Revoke),
     /// Show and change the cluster settings.
     Settings(Settings),

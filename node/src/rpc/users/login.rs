@@ -1,0 +1,101 @@
+//! Exchanges a password for a token.
+//!
+//! A login writes nothing, and works from the cached catalog if the system range is unavailable. An unknown user, a
+//! user without a password and a wrong password get the same error after the same work.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+
+use flotilla_proto::reason::Reason;
+use flotilla_proto::v1;
+use flotilla_security::password::Password;
+use flotilla_system::auth::{Catalog, NAME_BYTES_MAX};
+use flotilla_types::milliseconds;
+use tonic::Status;
+
+use super::hashing::HashingPool;
+use super::throttle::{Source, Throttle};
+use crate::auth::audit;
+use crate::lock::lock;
+use crate::rpc::admission::Admission;
+use crate::rpc::status::{error_status, retryable_status};
+
+/// HAZARD: expiry is judged by the wall clock of each node, so a token's lifetime varies by the offset between clocks.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+/// Maximum time that a login waits for the latest catalog before it uses the cached one.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state that the logins of one process share.
+pub(super) struct Logins {
+    pool: HashingPool,
+    throttle: Mutex<Throttle>,
+}
+
+impl Logins {
+    pub(super) fn new() -> Arc<Self> {
+        Arc::new(Self { pool: HashingPool::new(), throttle: Mutex::default() })
+    }
+
+    /// Checks the password that the client at `remote` sent for `user`.
+    ///
+    /// A login takes no admission slot, so that clients without credentials cannot use up those of the others.
+    pub(super) async fn log_in(
+        self: Arc<Self>,
+        admission: &Admission,
+        remote: SocketAddr,
+        user: String,
+        password: Password,
+    ) -> Result<v1::LoginResponse, Status> {
+        if user.len() > NAME_BYTES_MAX {
+            return Err(error_status(Reason::Invalid, &format!("a user name has at most {NAME_BYTES_MAX} bytes")));
+        }
+        // Fails on a node that is not initialized or does not trust its clock.
+        admission.router()?;
+        self.check_throttle(&Source::new(remote.ip(), &user))?;
+        let reservation = self.pool.reserve()?;
+        // A new password must work at once on every node, and an old one must not.
+        let cache = admission.context.catalog();
+        let _ = tokio::time::timeout(REFRESH_TIMEOUT, cache.refresh()).await;
+        let catalog = Arc::clone(&cache.current());
+        if !catalog.is_loaded() {
+            return Err(error_status(Reason::NodeNotServing, "node has not read the users yet; retry shortly"));
+        }
+        reservation.run(move || self.check_password(&catalog, remote, &user, &password)).await?
+    }
+
+    /// Runs in the pool, so that the attempt is counted and audited even if the client has cancelled it.
+    fn check_password(
+        &self,
+        catalog: &Catalog,
+        remote: SocketAddr,
+        user: &str,
+        password: &Password,
+    ) -> Result<v1::LoginResponse, Status> {
+        let source = Source::new(remote.ip(), user);
+        // Attempts that were sent concurrently may have failed while this one was queued.
+        self.check_throttle(&source)?;
+        if let Some(token) = catalog.log_in(user, password, SystemTime::now() + TOKEN_LIFETIME) {
+            lock(&self.throttle).record_success(&source);
+            audit::password_login(user, remote, Ok(()));
+            return Ok(v1::LoginResponse {
+                token: token.expose().to_owned(),
+                lifetime_ms: milliseconds(TOKEN_LIFETIME),
+            });
+        }
+        lock(&self.throttle).record_failure(source, Instant::now());
+        let cause = match catalog.roles().get(user) {
+            Some(role) if role.has_password() => "wrong password",
+            Some(role) if role.login => "the user has no password",
+            _ => "unknown user",
+        };
+        audit::password_login(user, remote, Err(cause));
+        Err(error_status(Reason::Unauthenticated, "login failed: wrong user name or password"))
+    }
+
+    fn check_throttle(&self, source: &Source) -> Result<(), Status> {
+        let Some(delay) = lock(&self.throttle).delay(source, Instant::now()) else { return Ok(()) };
+        let text = format!("too many failed logins; retry in {} s", delay.as_secs_f64().ceil());
+        Err(retryable_status(Reason::LoginThrottled, &text, delay))
+    }
+}

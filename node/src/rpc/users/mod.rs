@@ -1,0 +1,210 @@
+//! The `flotilla.v1.Auth` service: logins, and the management of users, roles and grants.
+//!
+//! The handlers do not check the caller's roles: [`crate::auth`] has done that before they run. A change is in effect on
+//! this node when its RPC returns. Passwords are hashed as soon as they arrive, and never appear in errors or logs.
+
+mod hashing;
+mod login;
+mod throttle;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use flotilla_proto::reason::Reason;
+use flotilla_proto::v1::{self, auth_server};
+use flotilla_security::password::{Password, Verifier};
+use flotilla_system::auth::{self, Access, Change, Grant, Membership, Role, SpanSet};
+use flotilla_types::{ClusterVersion, keys};
+use tonic::{Request, Response, Status};
+
+use self::hashing::HashingPool;
+use self::login::Logins;
+use super::admission::{Admission, Admitted};
+use super::protect::parse_span;
+use super::status::{error_status, internal, system_status};
+use crate::auth::{Principal, audit};
+use crate::listener::ConnectionInfo;
+
+/// Size limit of a request, in bytes: enough for a span of two long keys. `Login` is open to everybody.
+pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
+
+type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Implements `flotilla.v1.Auth`.
+pub(crate) struct AuthService {
+    admission: Admission,
+    logins: Arc<Logins>,
+    /// Hashes new passwords. It is separate from the pool for logins, so that a flood of those cannot keep an
+    /// administrator from changing a password.
+    hashing: HashingPool,
+}
+
+impl AuthService {
+    pub(crate) fn new(admission: Admission) -> Self {
+        Self { admission, logins: Logins::new(), hashing: HashingPool::new() }
+    }
+
+    /// Derives the verifier of the new password that `request` contains, if any.
+    async fn verifier<M>(&self, request: &Request<M>, password: Option<&str>) -> Result<Option<Verifier>, Status> {
+        let Some(password) = password else { return Ok(None) };
+        let password = parse_password(request, password)?;
+        self.hashing.reserve()?.run(move || Some(Verifier::new(&password))).await
+    }
+
+    /// Commits `change` and puts it into effect on this node.
+    async fn apply(&self, admitted: Admitted, request_id: Option<&Bytes>, change: Change) -> RpcResult<v1::AuthChange> {
+        let versions = self.admission.versions()?;
+        let required = versions.require(ClusterVersion::USERS_AND_GATEWAYS, "users and roles", admitted.deadline);
+        required.await.map_err(|error| system_status(&error))?;
+        let context = &self.admission.context;
+        let system = context.system().ok_or_else(|| error_status(Reason::NodeNotServing, "node is starting"))?;
+        let system = system.for_user(admitted.principal.authenticated_user());
+        let (actor, id) = (admitted.principal.actor(), admitted.request_id(request_id)?);
+        let result = auth::change(&system.router, &system.events, actor, id, &change, admitted.deadline).await;
+        let (catalog, changed) = result.map_err(|error| system_status(&error))?;
+        context.catalog().install(catalog);
+        Ok(Response::new(v1::AuthChange { changed }))
+    }
+
+    async fn change_membership(
+        &self,
+        request: Request<v1::RoleMembershipRequest>,
+        change: fn(Membership) -> Change,
+    ) -> RpcResult<v1::AuthChange> {
+        let v1::RoleMembershipRequest { request_id, role, member } = request.get_ref().clone();
+        audit::describe(&request, format_args!("role={role} member={member}"));
+        let admitted = self.admission.admit_admin(&request)?;
+        self.apply(admitted, request_id.as_ref(), change(Membership { role, member })).await
+    }
+
+    async fn change_grants(
+        &self,
+        request: Request<v1::GrantRequest>,
+        change: fn(Grant) -> Change,
+    ) -> RpcResult<v1::AuthChange> {
+        let v1::GrantRequest { request_id, name, read, write, span } = request.get_ref().clone();
+        let access = match (read, write) {
+            (true, true) => Access::ReadWrite,
+            (true, false) => Access::Read,
+            (false, true) => Access::Write,
+            (false, false) => return Err(error_status(Reason::Invalid, "set read, write or both")),
+        };
+        let mut span = span.ok_or_else(|| error_status(Reason::Invalid, "span is missing"))?;
+        span.end.get_or_insert_with(|| keys::user_span().end.into_bytes());
+        let span = parse_span(span)?;
+        self.admission.check_logical_span(&span)?;
+        audit::describe(&request, format_args!("name={name} read={read} write={write} span={span}"));
+        let admitted = self.admission.admit_admin(&request)?;
+        self.apply(admitted, request_id.as_ref(), change(Grant { name, access, span })).await
+    }
+}
+
+#[tonic::async_trait]
+impl auth_server::Auth for AuthService {
+    async fn login(&self, request: Request<v1::LoginRequest>) -> RpcResult<v1::LoginResponse> {
+        let (remote, password) = (connection(&request)?.remote, parse_password(&request, &request.get_ref().password)?);
+        let user = request.into_inner().user;
+        Arc::clone(&self.logins).log_in(&self.admission, remote, user, password).await.map(Response::new)
+    }
+
+    async fn who_am_i(&self, request: Request<v1::WhoAmIRequest>) -> RpcResult<v1::WhoAmIResponse> {
+        let (principal, cache) = (Principal::of(&request)?, self.admission.context.catalog());
+        // If this fails, the cached privileges are still the ones in effect here.
+        cache.refresh().await;
+        let (name, catalog) = (principal.user(), cache.current());
+        let user = catalog.roles().get(name).zip(catalog.privileges(name));
+        let (role, privileges) = user.ok_or_else(|| error_status(Reason::Unauthenticated, "the user was dropped"))?;
+        let user = v1::Role {
+            member_of: catalog.inherited_roles(name),
+            read: span_messages(privileges.read_grants()),
+            write: span_messages(privileges.write_grants()),
+            ..role_message(name, role)
+        };
+        Ok(Response::new(v1::WhoAmIResponse { user: Some(user) }))
+    }
+
+    async fn change_password(&self, request: Request<v1::ChangePasswordRequest>) -> RpcResult<v1::AuthChange> {
+        let v1::ChangePasswordRequest { request_id, password } = request.get_ref();
+        let admitted = self.admission.admit_admin(&request)?;
+        let (user, password) = (admitted.principal.user().to_owned(), self.verifier(&request, Some(password)).await?);
+        self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
+    }
+
+    async fn list_roles(&self, request: Request<v1::ListRolesRequest>) -> RpcResult<v1::ListRolesResponse> {
+        let (admitted, cache) = (self.admission.admit_admin(&request)?, self.admission.context.catalog());
+        cache.read(&admitted.router, admitted.deadline).await.map_err(|error| system_status(&error))?;
+        let roles = cache.current().roles().iter().map(|(name, role)| role_message(name, role)).collect();
+        Ok(Response::new(v1::ListRolesResponse { roles }))
+    }
+
+    async fn create_role(&self, request: Request<v1::CreateRoleRequest>) -> RpcResult<v1::AuthChange> {
+        let v1::CreateRoleRequest { request_id, name, login, password, member_of, if_not_exists } =
+            request.get_ref().clone();
+        audit::describe(&request, format_args!("name={name} login={login} member_of={}", member_of.join(",")));
+        let admitted = self.admission.admit_admin(&request)?;
+        let password = self.verifier(&request, password.as_deref()).await?;
+        let change =
+            Change::Create { name, login, password, member_of: member_of.into_iter().collect(), if_not_exists };
+        self.apply(admitted, request_id.as_ref(), change).await
+    }
+
+    async fn drop_role(&self, request: Request<v1::DropRoleRequest>) -> RpcResult<v1::AuthChange> {
+        let v1::DropRoleRequest { request_id, name, login, if_exists } = request.get_ref().clone();
+        audit::describe(&request, format_args!("name={name}"));
+        let admitted = self.admission.admit_admin(&request)?;
+        self.apply(admitted, request_id.as_ref(), Change::Drop { name, login, if_exists }).await
+    }
+
+    async fn set_password(&self, request: Request<v1::SetPasswordRequest>) -> RpcResult<v1::AuthChange> {
+        let v1::SetPasswordRequest { request_id, user, password } = request.get_ref().clone();
+        audit::describe(&request, format_args!("name={user} remove={}", password.is_none()));
+        let admitted = self.admission.admit_admin(&request)?;
+        let password = self.verifier(&request, password.as_deref()).await?;
+        self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
+    }
+
+    async fn grant_role(&self, request: Request<v1::RoleMembershipRequest>) -> RpcResult<v1::AuthChange> {
+        self.change_membership(request, Change::GrantRole).await
+    }
+
+    async fn revoke_role(&self, request: Request<v1::RoleMembershipRequest>) -> RpcResult<v1::AuthChange> {
+        self.change_membership(request, Change::RevokeRole).await
+    }
+
+    async fn grant(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::AuthChange> {
+        self.change_grants(request, Change::Grant).await
+    }
+
+    async fn revoke(&self, request: Request<v1::GrantRequest>) -> RpcResult<v1::AuthChange> {
+        self.change_grants(request, Change::Revoke).await
+    }
+}
+
+fn connection<M>(request: &Request<M>) -> Result<&Arc<ConnectionInfo>, Status> {
+    request.extensions().get().ok_or_else(|| internal("a request has no connection"))
+}
+
+/// Validates a password that arrived in `request`. Without TLS it is rejected, so that no client comes to rely on
+/// sending it in the clear.
+fn parse_password<M>(request: &Request<M>, text: &str) -> Result<Password, Status> {
+    if !connection(request)?.secure {
+        return Err(error_status(Reason::WrongState, "passwords require TLS, and this node runs with --insecure"));
+    }
+    Password::new(text).map_err(|error| error_status(Reason::Invalid, &error.to_string()))
+}
+
+fn role_message(name: &str, role: &Role) -> v1::Role {
+    v1::Role {
+        name: name.to_owned(),
+        login: role.login,
+        has_password: role.has_password(),
+        builtin: auth::is_builtin(name),
+        member_of: role.member_of.iter().cloned().collect(),
+        read: span_messages(&role.read),
+        write: span_messages(&role.write),
+    }
+}
+
+fn span_messages(spans: &SpanSet) -> Vec<v1::KeySpan> {
+    spans.spans().iter().cloned().map(Into::into).collect()
+}
