@@ -54,8 +54,8 @@ pub(crate) async fn range(
     output: &mut Output<'_>,
 ) -> Result<Outcome, Failure> {
     match command {
-        RangeCommand::Ls { user, limit } => {
-            let span = if user { keys::user_span() } else { KeySpan::ALL };
+        RangeCommand::Ls { user_keys, limit } => {
+            let span = if user_keys { keys::user_span() } else { KeySpan::ALL };
             list_span(client, &span, limit, output).await?;
         }
         RangeCommand::Hot { limit } => ranges::hot(client, limit, output).await?,

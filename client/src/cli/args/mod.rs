@@ -253,7 +253,7 @@ pub enum RangeCommand {
     Ls {
         /// List only ranges that contain application keys.
         #[arg(long)]
-        user: bool,
+        user_keys: bool,
         /// Maximum number of ranges; 0 for no limit.
         #[arg(long, default_value_t = 0)]
         limit: u64,
