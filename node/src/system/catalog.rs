@@ -2,7 +2,7 @@
 //!
 //! Requests are checked against the copy, without a read. [`CatalogCache::follow`] compares its version with the stored
 //! one every two seconds, so a revocation takes effect everywhere within that time plus the duration of the read.
-//! New privileges need no such delay: before a request is rejected, [`CatalogCache::refresh`] brings the copy up to date.
+//! New privileges have no such delay: before a request is rejected, [`CatalogCache::refresh`] updates the copy.
 //!
 //! HAZARD: while the system range is unreachable, the last copy stays in effect, however old it is. A node that is cut
 //! off from that range thus keeps serving its other ranges, and learns of a revocation only when it is reconnected.

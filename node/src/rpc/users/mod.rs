@@ -1,7 +1,7 @@
 //! The `flotilla.v1.Auth` service: logins, and the management of users, roles and grants.
 //!
-//! The handlers do not check the caller's roles: [`crate::auth`] has done that before they run. A change is in effect on
-//! this node when its RPC returns. Passwords are hashed as soon as they arrive, and never appear in errors or logs.
+//! The handlers do not check the caller's roles: [`crate::auth`] has done that before they run. A change is in effect
+//! on this node when its RPC returns. Passwords are hashed as soon as they arrive, and never appear in errors or logs.
 
 mod hashing;
 mod login;
