@@ -24,7 +24,7 @@ use super::tls::{Established, Failed, Tls};
 use crate::rate_limit::RateLimit;
 
 /// Maximum number of unauthenticated connections on a TLS port. It bounds their memory, and the queue of handshakes.
-const UNAUTHENTICATED_MAX: usize = 1024;
+const UNAUTHENTICATED_MAX: usize = 512;
 /// Length of the kernel's queue of new connections, up to `net.core.somaxconn`. With tokio's default of 128, a burst of
 /// reconnecting clients overflows it, and each dropped attempt costs a second.
 const BACKLOG: u32 = 4096;

@@ -42,6 +42,9 @@ const SETTINGS_BYTES_MAX: usize = 1 << 10;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Maximum number of requests in flight on an unauthenticated connection.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 32;
+/// Number of requests, including rejected ones, at which an unauthenticated connection is closed. A few kilobytes of
+/// input can start thousands of requests at once, and each needs memory until its rejection is sent.
+const UNAUTHENTICATED_BURST_MAX: usize = 2 * UNAUTHENTICATED_REQUESTS_MAX;
 /// Number of bytes that are read from an unauthenticated connection before all its requests must have finished.
 const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
 
@@ -124,13 +127,13 @@ impl Requests {
         self: &Arc<Self>,
         response: impl Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
     ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-        if self.in_flight.load(Ordering::Acquire) >= UNAUTHENTICATED_REQUESTS_MAX {
-            let status = Status::unavailable("too many requests in flight on a connection that has not authenticated");
-            return Box::pin(std::future::ready(Ok(status.into_http())));
-        }
-        self.in_flight.fetch_add(1, Ordering::AcqRel);
+        let is_over_limit = self.in_flight.fetch_add(1, Ordering::AcqRel) >= UNAUTHENTICATED_REQUESTS_MAX;
         let request = InFlight(Arc::clone(self));
         Box::pin(async move {
+            if is_over_limit {
+                let message = "too many requests in flight on a connection that has not authenticated";
+                return Ok(Status::unavailable(message).into_http());
+            }
             let mut response = pin!(response);
             // Any poll may authenticate the connection, and then wait for the request's body.
             let poll = |context: &mut Context<'_>| {
@@ -231,6 +234,9 @@ impl AsyncRead for Throttled {
         }
         if self.info.is_authenticated() {
             return Pin::new(&mut self.stream).poll_read(context, to);
+        }
+        if self.requests.in_flight.load(Ordering::Acquire) >= UNAUTHENTICATED_BURST_MAX {
+            return Poll::Ready(Err(io::Error::other("the client started too many requests without authenticating")));
         }
         ready!(self.poll_allowance(context));
         let before = to.filled().len();

@@ -8,7 +8,7 @@ use flotilla_security::tls::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT};
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
 
 use super::{HTTP2_HANDSHAKE, connect, health_client, read_until_closed, tls_config};
@@ -92,6 +92,11 @@ async fn unauthenticated_connection_has_few_requests_in_flight() {
         }
         assert_eq!(open.len(), expected, "{user:?}");
     }
+    // A burst closes the connection.
+    let client = health_client(address, &certs.security(None)).await.unwrap();
+    let burst = (0..1000).map(|_| async { client.clone().watch(HealthCheckRequest::default()).await });
+    let closed = |status: &Status| !status.message().contains("too many requests");
+    assert!(join_all(burst).await.iter().any(|result| result.as_ref().is_err_and(closed)));
     // The node stops reading a large request, so it never arrives, and the keepalive closes the connection.
     let mut client = health_client(address, &certs.security(None)).await.unwrap();
     let large = client.check(HealthCheckRequest { service: "x".repeat(1 << 20) });
