@@ -28,8 +28,10 @@ impl Wait {
         Self { deadline: Instant::now() + time.min(TIMEOUT_MAX), reason: None }
     }
 
+    /// Returns the remaining time, rounded up to a millisecond because it appears in error messages.
     fn left(&self) -> Duration {
-        self.deadline.saturating_duration_since(Instant::now())
+        let left = self.deadline.saturating_duration_since(Instant::now());
+        Duration::from_millis(u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX))
     }
 
     /// Reports `reason` if it is new, and pauses. Returns false at once if no time is left for another attempt.
