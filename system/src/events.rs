@@ -178,8 +178,8 @@ impl EventLog {
         (Self { router, node, user: None, sequence: Arc::default(), queue: Arc::new(Mutex::new(sender)) }, writer)
     }
 
-    /// Returns the log of a gateway, like [`EventLog::new`]. All gateways record as [`NodeId::GATEWAY`], so each needs a
-    /// random `seed` to keep the keys of its events apart from those of the others.
+    /// Returns the log of a gateway, like [`EventLog::new`]. All gateways record as [`NodeId::GATEWAY`], so each needs
+    /// a random `seed` to keep the keys of its events apart from those of the others.
     #[must_use]
     pub fn for_gateway(router: Router, seed: u64) -> (Self, EventWriter) {
         let (log, writer) = Self::new(router, NodeId::GATEWAY);

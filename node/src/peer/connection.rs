@@ -42,7 +42,7 @@ pub(crate) async fn connect(dialer: &Dialer, address: &str) -> Result<Channel, S
     connect_as(dialer, address, "flotilla").await
 }
 
-/// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses the one that it has.
+/// Opens a new gRPC connection to `peer`, on which every RPC identifies this node. A gateway reuses its open one.
 pub(super) async fn channel(peers: &Peers, peer: StoreId) -> Result<Channel, Status> {
     if let Some(shared) = peers.link(peer).and_then(|link| lock(&link.shared_channel).clone()) {
         return Ok(shared);

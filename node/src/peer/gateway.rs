@@ -18,6 +18,7 @@ use flotilla_types::{ClusterId, Locality, StoreId, StoreUuid, Timestamp, nanosec
 use futures::{Stream, StreamExt as _, stream};
 use metrics::{Gauge, gauge};
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::handshake::LocalNode;
@@ -65,6 +66,10 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
         }
         Some((wire::GatewayPing { handshake, sent_ns: nanoseconds(clock.mono()) }, (clock, None)))
     });
+    // hyper polls the pings from a task of its own, which would keep the connection open after this future is dropped.
+    let ended = CancellationToken::new();
+    let pings = pings.take_until(ended.clone().cancelled_owned());
+    let _end_pings = ended.drop_guard();
     let mut responses = PeerClient::new(channel.clone()).ping(pings).await?.into_inner();
     *lock(&link.shared_channel) = Some(channel);
     // The node is back, so the Raft connection need not wait for its backoff.
@@ -175,9 +180,29 @@ impl FrameClock {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_types::ClusterVersion;
+
     use super::*;
+    use crate::peer::directory::Directory;
 
     const MAX_OFFSET: Duration = Duration::from_millis(250);
+
+    #[test]
+    fn handshake_of_a_gateway_is_checked_but_not_recorded() {
+        let (node, directory) = (LocalNode::local(1, 1), Directory::in_memory());
+        let admit = |handshake| node.admit(Some(handshake), ClusterVersion::INITIAL, &directory);
+        let valid = LocalNode::local(0, 2).handshake(StoreId(1));
+        assert_eq!(admit(valid.clone()).unwrap().store, StoreId::GATEWAY);
+        assert!(directory.all_members().is_empty());
+        for (invalid, reason) in [
+            (wire::Handshake { cluster_id: vec![2; 16].into(), ..valid.clone() }, "belongs to cluster"),
+            (wire::Handshake { max_offset_ns: 1, ..valid.clone() }, "--max-offset"),
+            (wire::Handshake { called_store_id: 2, ..valid }, "this address now belongs to"),
+        ] {
+            let status = admit(invalid).unwrap_err();
+            assert!(status.message().contains(reason), "{status}");
+        }
+    }
 
     #[tokio::test]
     async fn fast_gateway_does_not_push_the_clock_of_a_node_ahead() {

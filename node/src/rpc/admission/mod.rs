@@ -165,7 +165,8 @@ impl Admission {
         self.context.versions().ok_or_else(|| not_serving("node is starting"))
     }
 
-    /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives none.
+    /// Returns a routing hint for the client if the cached leader of `key`'s range is another node. A gateway gives
+    /// none.
     /// Range boundaries are keys, so the hint is limited to the user's grant around `key`.
     pub(crate) fn leader_hint(&self, router: &Router, user: &Principal, key: Option<&Bytes>) -> Option<RangeLeader> {
         if self.context.gateway_address().is_some() {
