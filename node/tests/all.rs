@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
 mod api;
+mod authorization;
 mod binary;
 mod bulk_load;
 mod cluster;

@@ -9,7 +9,7 @@ use flotilla_types::{Isolation, Priority, Timestamp};
 pub struct TxnOptions {
     /// The isolation level.
     pub isolation: Isolation,
-    /// The priority in conflicts with other transactions and under overload.
+    /// The priority in conflicts with other transactions and under overload. `High` needs the role `admin`.
     pub priority: Priority,
     /// Whether to use commit wait for strict serializability: every transaction that begins after this commit is
     /// acknowledged, on any node, is ordered after it. Adds about the maximum clock offset to the commit's latency.

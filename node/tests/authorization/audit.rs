@@ -1,0 +1,92 @@
+//! The audit log of a real process, which logs at the highest level of detail.
+
+use std::fs::File;
+use std::process::{Child, Command};
+
+use flotilla_client::{Client, NewUser, Options, Reason};
+use flotilla_proto::v1::{self, admin_client::AdminClient, auth_client::AuthClient};
+use serde_json::Value;
+use tonic::transport::Endpoint;
+
+use super::{PASSWORD, assert_rejected, password};
+use crate::test_node::secure::Certs;
+use crate::test_node::{TIMEOUT, eventually};
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[tokio::test]
+async fn logins_denials_and_actions_are_logged_without_secrets() {
+    let (certs, dir) = (Certs::create(), tempfile::tempdir().unwrap());
+    let (log, any) = (dir.path().join("log"), "127.0.0.1:0");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_flotilla"));
+    command.args(["start", "--listen", any, "--peer-listen", any, "--http", any, "--log-format=json"]);
+    command.arg("--store").arg(dir.path().join("store")).arg("--certs-dir").arg(&certs.dir);
+    command.env_remove("FLOTILLA_INSECURE").env("RUST_LOG", "trace,h2::codec=trace");
+    let _process = Process(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
+    let lines = || -> Vec<Value> {
+        std::fs::read_to_string(&log).unwrap().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
+    };
+    let listening = || async { lines().iter().find_map(|line| Some(line["fields"]["clients"].as_str()?.to_owned())) };
+    let address = eventually("the node to listen", listening).await;
+    let connect = |options| Client::connect([address.clone()], options);
+
+    let mut one_connection = Options::secure(&certs.dir, "root");
+    one_connection.connections_per_node = 1;
+    let root = connect(one_connection).await.unwrap();
+    root.init().await.unwrap();
+    root.create_user("alice", NewUser { password: Some(password(PASSWORD)), ..NewUser::default() }).await.unwrap();
+    root.set_setting("gc.ttl", "2h").await.unwrap();
+    assert_rejected(root.set_setting("gc.ttl", "never").await, Reason::Invalid);
+    let wrong = connect(Options::with_password(&certs.dir, "alice", password("a mistyped password"))).await;
+    assert_rejected(wrong, Reason::Unauthenticated);
+
+    let connector = flotilla_client::Connector::new(&certs.security(None), TIMEOUT).await.unwrap();
+    let channel = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_with_connector_lazy(connector);
+    let login = v1::LoginRequest { user: "alice".to_owned(), password: PASSWORD.to_owned() };
+    let token = AuthClient::new(channel.clone()).login(login).await.unwrap().into_inner().token;
+    for token in [token.clone(), format!("{token}A")] {
+        let mut request = tonic::Request::new(v1::SplitRequest::default());
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        AdminClient::new(channel.clone()).split(request).await.unwrap_err();
+    }
+
+    let summary = |line: Value| {
+        let field = |name: &str| line["fields"][name].as_str().unwrap_or("-").to_owned();
+        assert!(field("remote").starts_with("127.0.0.1:"), "{line}");
+        ["user", "action", "result", "method", "details"].map(field).join(" ")
+    };
+    let audited: Vec<_> = lines().into_iter().filter(|line| line["target"] == "audit").map(summary).collect();
+    for expected in [
+        "root login ok certificate",
+        "root /flotilla.v1.Admin/Init ok",
+        "root /flotilla.v1.Auth/CreateRole ok - name=alice",
+        "root /flotilla.v1.System/SetSetting ok - SetSettingRequest { name: \"gc.ttl\", value: Some(\"2h\") }",
+        "root /flotilla.v1.System/SetSetting INVALID",
+        "alice login login_failed",
+        "alice login ok password",
+        "alice /flotilla.v1.Admin/Split permission_denied",
+        "- /flotilla.v1.Admin/Split token_invalid",
+    ] {
+        assert!(audited.iter().any(|line| line.starts_with(expected)), "{expected} is not in {audited:#?}");
+    }
+    let logins = audited.iter().filter(|line| line.starts_with("root login")).count();
+    assert_eq!(logins, 1, "a login is logged per connection, not per request: {audited:#?}");
+
+    let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
+    assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));
+
+    let (text, signature) = (std::fs::read_to_string(&log).unwrap(), token.rsplit('.').next().unwrap());
+    assert!(text.contains("\"DEBUG\""), "the log is not detailed");
+    for secret in
+        [PASSWORD, "a mistyped password", signature, "SCRAM-SHA-256$", "token_key", "PRIVATE KEY", "\"target\":\"h2::"]
+    {
+        assert!(!text.contains(secret), "the log contains {secret}");
+    }
+}
