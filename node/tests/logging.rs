@@ -127,7 +127,7 @@ async fn only_faults_are_logged_as_warnings() {
     assert!(two.cli("kv put private-key private-value"));
     let lines = two.lines();
     let span = &lines.iter().find(|line| message(line) == "request finished").unwrap()["span"];
-    assert!(span["operation"] == "put" && span["request_id"].is_string(), "{span}");
+    assert!(span["operation"] == "put" && span["user"] == "root" && span["request_id"].is_string(), "{span}");
     assert!(lines.iter().any(|line| message(line) == "attempt finished" && line["span"] == *span));
 
     three.signal(Signal::TERM);

@@ -12,6 +12,7 @@ use tonic::codegen::Service;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
+use tracing::Instrument as _;
 
 use super::admission::ReceiveMemory;
 use super::kv::KvService;
@@ -56,10 +57,12 @@ impl GrpcRouter {
                 Ok(accepted) => accepted,
                 Err(denial) => return Ok(denial_status(&denial).into_http()),
             };
+            // Only the paths of known RPCs get here, so the span has no text that a client chose.
+            let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
             let response = if is_kv_path(request.uri().path()) {
-                services.kv.clone().call(services.receive_memory.limit(request)).await?
+                services.kv.clone().call(services.receive_memory.limit(request)).instrument(span).await?
             } else {
-                services.others.clone().call(request).await?
+                services.others.clone().call(request).instrument(span).await?
             };
             if let Some(action) = action {
                 audit_result(action, &response);

@@ -3,6 +3,9 @@
 //! Each operation runs in a span named `request`, whether it arrives as a unary RPC, on a `Kv.Stream`, as a chunk of a
 //! scan or as a step of a transaction. The span has the level DEBUG, so it costs next to nothing unless `RUST_LOG`
 //! enables the target `request`. The slow-request log does not depend on the span. Neither contains keys or values.
+//!
+//! Every RPC also has a span named `rpc` (router.rs). It ends with the response headers, so the operations of a stream
+//! are not its children.
 
 use std::pin::Pin;
 use std::sync::Mutex;
@@ -27,6 +30,7 @@ static SLOW_LOG: Mutex<RateLimit> = Mutex::new(RateLimit::new(LINES_MAX, WINDOW)
 #[derive(Clone, Copy)]
 pub(crate) struct Traced<'a> {
     pub(super) router: &'a Router,
+    pub(super) user: &'a str,
     /// The kind of operation, such as `put` or `txn.commit`.
     pub(super) operation: &'static str,
     pub(super) txn: Option<TxnId>,
@@ -36,9 +40,9 @@ impl Traced<'_> {
     /// Runs `work` in the operation's span, and logs the operation if it is slow. The caller pins `work`, because a
     /// future that is passed by value would take up its size twice.
     pub(super) async fn run<T, E>(self, work: Pin<&mut impl Future<Output = Result<T, E>>>) -> Result<T, E> {
-        let Self { router, operation, txn } = self;
+        let Self { router, user, operation, txn } = self;
         let span = tracing::debug_span!(
-            target: "request", "request", operation, txn = txn.map(display), request_id = Empty
+            target: "request", "request", operation, user, txn = txn.map(display), request_id = Empty
         );
         let started = Instant::now();
         let (result, trace) = Trace::collect(work).instrument(span.clone()).await;
@@ -58,6 +62,7 @@ impl Traced<'_> {
         tracing::info!(
             target: "slow_request",
             operation = self.operation,
+            user = self.user,
             txn = self.txn.map(display),
             request_id = trace.request_id.map(display),
             elapsed = millis(elapsed),

@@ -209,7 +209,7 @@ impl Session {
     /// Authorizes, traces and executes a step.
     async fn checked_step(&mut self, unauthorized: &Unauthorized, request: v1::TxnRequest) -> Result<Reply, StepError> {
         let (admitted, txn) = (unauthorized.authorize(&request).await?, self.txn.as_ref().map(Txn::id));
-        let traced = Traced { router: &admitted.router, operation: step_name(request.step.as_ref()), txn };
+        let traced = Traced { txn, ..admitted.traced(step_name(request.step.as_ref())) };
         traced.run(pin!(self.step(admitted, request))).await
     }
 

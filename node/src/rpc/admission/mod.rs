@@ -404,7 +404,7 @@ impl Admitted {
 
     /// Returns the means to run one `operation` of this request in a tracing span.
     pub(crate) fn traced(&self, operation: &'static str) -> Traced<'_> {
-        Traced { router: &self.router, operation, txn: None }
+        Traced { router: &self.router, user: self.principal.user(), operation, txn: None }
     }
 }
 
