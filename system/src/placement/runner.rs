@@ -133,7 +133,7 @@ struct ConfigReads {
     in_flight: Option<Vec<Reloaded>>,
     /// If another read is wanted, the callers that wait for it.
     wanted: Option<Vec<Reloaded>>,
-    /// Whether the last read failed. Only the first of several failures is logged.
+    /// Whether the last read failed with an error that is not transient. Only the first of several is logged.
     failing: bool,
 }
 
@@ -260,12 +260,14 @@ impl Session {
                 self.config.current = Some(config.clone());
                 self.events.push(Event::Config(Box::new(config.clone())));
             }
+            // The node warns about the outage that causes a transient error.
+            Err(error) if error.is_transient() => tracing::debug!(%error, "cannot read the driver's configuration"),
             Err(error) if !self.config.failing => {
                 tracing::warn!(%error, "the placement driver cannot read its configuration; it keeps the previous one");
             }
             Err(_) => {}
         }
-        self.config.failing = result.is_err();
+        self.config.failing = result.as_ref().is_err_and(|error| !error.is_transient());
         // The callers' next requests are handled after the step that applies the configuration.
         let result = result.map(drop);
         for caller in self.config.in_flight.take().into_iter().flatten() {
