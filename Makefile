@@ -26,6 +26,8 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
+  e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
+                     restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
                      SCENARIO=versus-etcd|txn-cost|tls-cost|breakdown|scaling|idle|failover|geo|soak|overload
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
@@ -94,6 +96,10 @@ e2e-placement: build
 e2e-monitoring: build
 	@scripts/e2e/run deploy/monitoring $(ARGS)
 
+.PHONY: e2e-kubernetes
+e2e-kubernetes: build
+	@scripts/e2e/run deploy/kubernetes $(ARGS)
+
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
 bench: dist
@@ -104,10 +110,14 @@ instruction-count: packages
 
 # What scripts/e2e/deploy/engine.py needs to run a Docker engine and to build images without a registry.
 ENGINE_PACKAGES := docker.io iptables iproute2 mmdebstrap debian-archive-keyring
+# What scripts/e2e/deploy/kube.py needs besides. Later releases of Kubernetes reject cgroup v1 by default.
+KUBERNETES_PACKAGES := containerd runc containernetworking-plugins catatonit conntrack openssl \
+	conda:kubernetes-server=1.34 conda:kubernetes-client=1.34 conda:kubernetes-helm conda:etcd conda:coredns
 
 # Make runs this target once per invocation, so it looks at all goals to find the extra packages that they need.
 packages:
 	@scripts/install-packages \
+		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
 		$(if $(filter instruction-count,$(MAKECMDGOALS)),valgrind)

@@ -40,6 +40,11 @@ read -r _
 """
 
 
+def require(condition, problem):
+    if not condition:
+        raise Failed(problem)
+
+
 def run(command, timeout=300, check=True, **options):
     """Runs a command and captures its output as text. Raises `Failed` if it times out or, with `check`, fails."""
     command = [str(word) for word in command]

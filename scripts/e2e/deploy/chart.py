@@ -1,0 +1,103 @@
+"""Installs the Helm chart in the cluster of kube.py, and checks the values files that cannot be installed there."""
+
+import base64
+import json
+
+from cluster import ROOT
+from engine import require
+
+HELM = ROOT / "deploy" / "helm"
+CHART = HELM / "flotilla"
+NAME = "flotilla"
+
+
+def values_options(*files):
+    return [f"--values={HELM / 'values' / file}.yaml" for file in files]
+
+
+def create_namespace(kubernetes):
+    """Creates the namespace, and makes it the default. It rejects pods that violate the standard `restricted`."""
+    labels = {f"pod-security.kubernetes.io/{mode}": "restricted" for mode in ("enforce", "warn")}
+    kubernetes.create({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NAME, "labels": labels}})
+    kubernetes.kubectl("config", "set-context", "--current", f"--namespace={NAME}")
+
+
+def check_values(kubernetes):
+    """Lints the chart with each values file, and has the API server validate the result. Returns how many there are."""
+    three_zones = values_options("three-zones")
+    variants = [
+        [],
+        values_options("one-zone"),
+        three_zones,
+        *(values_options("regions/common", f"regions/{region}") for region in ("eu", "us", "ap")),
+        [*three_zones, "--set=tls.mode=insecure,bench.enabled=true,networkPolicy.enabled=true"],
+    ]
+    # A violation of the Pod Security Standard in a pod template is only a warning.
+    dry_run = ["apply", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "--filename=-"]
+    for options in variants:
+        kubernetes.run(["helm", "lint", "--strict", CHART, *options])
+        kubernetes.kubectl(*dry_run, input=kubernetes.run(["helm", "template", NAME, CHART, *options]).stdout)
+
+    # The cluster does not know the types of cert-manager and the Prometheus Operator, so these are only rendered.
+    issuers = "tls.mode=cert-manager,tls.certManager.nodeIssuer.name=nodes,tls.certManager.clientIssuer.name"
+    rules = f"--set-file=monitoring.rules={ROOT / 'deploy' / 'monitoring' / 'alerts.yml'}"
+    options = [f"--set={issuers}=clients,monitoring.podMonitor=true", rules]
+    rendered = kubernetes.run(["helm", "template", NAME, CHART, *options]).stdout
+    for kind in ("Certificate", "PodMonitor", "PrometheusRule"):
+        require(f"\nkind: {kind}\n" in rendered, f"the chart rendered no {kind}")
+
+    for invalid, message in [(f"{issuers}=nodes", "different issuers"), ("nodes.memroy=1Gi", "memroy")]:
+        done = kubernetes.run(["helm", "template", NAME, CHART, f"--set={invalid}"], check=False)
+        require(done.returncode != 0 and message in done.stderr, f"the chart accepted {invalid}: {done.stderr}")
+    return len(variants)
+
+
+class Release:
+    """The release with the values for three zones, overridden by the dictionary `values`."""
+
+    def __init__(self, kubernetes, values):
+        self.kubernetes, self.values = kubernetes, values
+
+    def apply(self, *options, check=True):
+        """Installs or upgrades the release with the current `values`, and waits for it and its Jobs."""
+        command = ["helm", "upgrade", "--install", NAME, CHART, *values_options("three-zones"), "--values=-"]
+        command += ["--wait", "--wait-for-jobs", "--timeout=5m", *options]
+        return self.kubernetes.run(command, timeout=360, check=check, input=json.dumps(self.values))
+
+    def rolling_restart(self, *options, check=True):
+        return self.kubernetes.run([HELM / "rolling-restart", *options, NAME], timeout=900, check=check)
+
+    def cli(self, *arguments):
+        """Runs `flotilla` as root in the CLI pod, and returns the rows of its JSON output."""
+        done = self.kubernetes.kubectl("exec", f"deploy/{NAME}-cli", "--", "flotilla", *arguments, "--json")
+        return [json.loads(line) for line in done.stdout.splitlines()]
+
+    def pods(self, component):
+        """Returns the pods of a component that are not being deleted, by name."""
+        pods = self.kubernetes.get("pods", f"--selector=app.kubernetes.io/component={component}")["items"]
+        return {pod["metadata"]["name"]: pod for pod in pods if "deletionTimestamp" not in pod["metadata"]}
+
+    def secret(self, name):
+        data = self.kubernetes.get("secret", f"{NAME}-{name}")["data"]
+        return {key: base64.b64decode(value).decode() for key, value in data.items()}
+
+    def bundles(self):
+        return self.kubernetes.get("configmap", f"{NAME}-ca")["data"]
+
+    def export_certificate(self, user, directory):
+        """Writes a certificate directory for a user."""
+        directory.mkdir(exist_ok=True)
+        (directory / "ca.crt").write_text(self.bundles()["ca.crt"])
+        for key, text in self.secret(f"client-{user}").items():
+            path = directory / key.replace("tls", f"client.{user}")
+            path.touch(0o600)
+            path.write_text(text)
+
+    def save_logs(self, directory):
+        """Appends the state and the logs of the current pods to files in `directory`."""
+        kubectl = self.kubernetes.kubectl
+        with open(directory / "state.log", "a") as file:
+            file.write(kubectl("get", "pods,events", "--output=wide", check=False).stdout)
+        for pod in kubectl("get", "pods", "--output=name", check=False).stdout.split():
+            with open(directory / f"{pod.removeprefix('pod/')}.log", "a") as file:
+                file.write(kubectl("logs", "--request-timeout=5s", pod, check=False).stdout)
