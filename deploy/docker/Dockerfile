@@ -11,8 +11,9 @@ RUN sh /collect-files /image
 
 FROM scratch
 COPY --from=files /image /
-# A new volume that is mounted here gets the owner of this directory.
+# A new volume that is mounted on one of these directories gets its owner.
 COPY --from=files --chown=65532:65532 /empty /var/lib/flotilla
+COPY --from=files --chown=65532:65532 /empty /var/lib/flotilla-faults
 LABEL org.opencontainers.image.title="Flotilla" \
       org.opencontainers.image.description="A sharded, replicated, transactional key-value store" \
       org.opencontainers.image.licenses="Apache-2.0"
