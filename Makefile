@@ -9,7 +9,8 @@ NODES ?= 6
 SEEDS ?= 1000
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist image sim e2e e2e-placement e2e-monitoring bench instruction-count packages
+.PHONY: help demo test lint build dist dist-binaries image sim bench instruction-count packages
+.PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd
 
 define HELP
 Usage: make TARGET [VARIABLE=value ...]
@@ -18,7 +19,7 @@ Usage: make TARGET [VARIABLE=value ...]
   test               Run all tests and a short end-to-end run.
   lint               Check formatting, clippy and the dependency rules.
   build              Build bin/flotilla and bin/flotilla-bench.
-  dist               Build the same with link-time optimisation, for installation and benchmarks.
+  dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000
   e2e                Test three real processes under faults. Default: load, bank and histories.
@@ -26,6 +27,9 @@ Usage: make TARGET [VARIABLE=value ...]
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
                      processes. Takes three to five minutes.  ARGS="--help"
   e2e-monitoring     Test the alerts and the dashboard with Prometheus and a real cluster. Takes six minutes.
+  e2e-compose        Test the Compose manifests in a private Docker engine: nine nodes with TLS and gateways lose a
+                     datacenter and a node, and replace their certificates. Needs root.  ARGS="--help"
+  e2e-systemd        Test the Debian package and the systemd units in containers. Needs root.  ARGS="--help"
   e2e-kubernetes     Test the Helm chart on a private Kubernetes cluster with three zones: an upgrade, a rolling
                      restart and the loss of a zone, under load. Needs root.  ARGS="--help"
   bench              Run a benchmark. These scenarios start their own cluster:
@@ -70,11 +74,14 @@ build: packages
 	cargo build --release -p flotilla-node -p flotilla-bench -p flotilla-sim
 	@$(call link,release)
 
-dist: packages
+dist: dist-binaries
+	@deploy/debian/build bin bin
+
+dist-binaries: packages
 	CARGO_INCREMENTAL=0 cargo build --profile dist -p flotilla-node -p flotilla-bench
 	@$(call link,dist)
 
-image: dist
+image: dist-binaries
 	@deploy/docker/build bin $(IMAGE) $(BASE)
 
 sim: build
@@ -93,16 +100,12 @@ endif
 e2e-placement: build
 	@scripts/e2e/run placement $(ARGS)
 
-e2e-monitoring: build
-	@scripts/e2e/run deploy/monitoring $(ARGS)
-
-.PHONY: e2e-kubernetes
-e2e-kubernetes: build
-	@scripts/e2e/run deploy/kubernetes $(ARGS)
+e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd: e2e-%: build
+	@scripts/e2e/run deploy/$* $(ARGS)
 
 # Reports name the commit that they measured. It is passed at run time, so that a new commit does not force a rebuild.
 bench: export FLOTILLA_REVISION = $(shell git describe --always --dirty 2>/dev/null)
-bench: dist
+bench: dist-binaries
 	@bin/flotilla-bench $(or $(subst versus-,versus ,$(SCENARIO)),--help) $(ARGS)
 
 instruction-count: packages
@@ -120,4 +123,7 @@ packages:
 		$(if $(filter e2e-kubernetes,$(MAKECMDGOALS)),$(ENGINE_PACKAGES) $(KUBERNETES_PACKAGES)) \
 		$(if $(filter test versus-etcd,$(MAKECMDGOALS) $(SCENARIO)),etcd-server) \
 		$(if $(filter e2e-monitoring,$(MAKECMDGOALS)),prometheus) \
+		$(if $(filter dist e2e-systemd,$(MAKECMDGOALS)),dpkg-dev) \
+		$(if $(filter e2e-compose e2e-systemd,$(MAKECMDGOALS)),$(ENGINE_PACKAGES)) \
+		$(if $(filter e2e-compose,$(MAKECMDGOALS)),conda:docker-compose) \
 		$(if $(filter instruction-count,$(MAKECMDGOALS)),valgrind)

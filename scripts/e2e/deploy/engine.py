@@ -9,6 +9,7 @@ As a script, it runs a command or a shell in the engine's network namespace, wit
 
 import argparse
 import contextlib
+import ctypes
 import os
 import pathlib
 import shutil
@@ -58,15 +59,15 @@ def run(command, timeout=300, check=True, **options):
     return done
 
 
-def debian_root(name, *options):
+def debian_root(name, *options, suite=SUITE):
     """Returns the path of a tar file with a Debian root file system. mmdebstrap builds it once, with `options`."""
-    archive = CACHE / f"{name}-{SUITE}.tar"
+    archive = CACHE / f"{name}-{suite}.tar"
     if not archive.exists():
         print(f"building {archive}", flush=True)
         CACHE.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=CACHE) as directory:
             partial = pathlib.Path(directory) / "root.tar"
-            run(["mmdebstrap", *options, SUITE, partial, "http://deb.debian.org/debian"], timeout=1200)
+            run(["mmdebstrap", *options, suite, partial, "http://deb.debian.org/debian"], timeout=1200)
             partial.rename(archive)
     return archive
 
@@ -131,6 +132,13 @@ class Engine:
             for directory, _, _ in os.walk(parent, topdown=False):
                 with contextlib.suppress(FileNotFoundError):
                     os.rmdir(directory)
+
+    def join_network(self):
+        """Moves the calling thread, and the threads and processes that it starts, into the engine's network."""
+        with open(f"/proc/{self.child.pid}/ns/net", "rb") as namespace:
+            # os.setns needs Python 3.12.
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0) != 0:
+                raise Failed(f"cannot enter the engine's network namespace: {os.strerror(ctypes.get_errno())}")
 
     def docker(self, *arguments, **options):
         """Runs the Docker client. The options and the result are those of `run`."""

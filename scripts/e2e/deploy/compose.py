@@ -1,0 +1,267 @@
+#!/usr/bin/env python3
+"""Runs the manifests in deploy/compose, and injects faults into the one with three datacenters. Requires root.
+
+While a user writes through the gateways, a datacenter is cut off and reconnected, all certificates and CAs are
+replaced, a node is killed, and every node and gateway is restarted. No request may fail after the SDK's retries, and
+every acknowledged write must be readable through every gateway. The smaller manifests get a short check.
+"""
+
+import argparse
+import json
+import pathlib
+import shutil
+import socket
+import ssl
+import sys
+import time
+import urllib.request
+
+from cluster import Failed, run_script, wait_for
+from engine import Engine, add_binaries_option, debian_root, require, run
+from project import Project
+from workload import PREFIX, Workload
+
+# Names other than the defaults, which the nodes must report.
+DATACENTERS = {"DC1": "paris", "DC2": "dublin", "DC3": "milan"}
+IMAGE_BYTES_MAX = 100_000_000
+PROMETHEUS = "http://127.0.0.1:9090/api/v1"
+
+
+def build_prometheus(engine):
+    """Builds an image from Debian's package that has the user, the volume and the entry point of the official one."""
+    volume = '--extract-hook=install -d -o 65534 -g 65534 "$1/prometheus"'
+    root = debian_root("prometheus", "--variant=extract", "--include=base-files,prometheus", volume)
+    changes = ["--change=USER 65534:65534", '--change=ENTRYPOINT ["/usr/bin/prometheus"]']
+    engine.docker("import", *changes, root, "prometheus:local")
+    return "prometheus:local"
+
+
+def check_key_access(project):
+    """Checks that only the `certs` job mounts the CAs, and that each server has one key that is its own."""
+    for name, service in project.config["services"].items():
+        volumes = {volume.get("source", "") for volume in service.get("volumes", [])}
+        secret = {volume for volume in volumes if volume == "ca" or volume.endswith("-certs")}
+        if name in project.servers:
+            keys = [file.name for file in project.volume(f"{name}-certs").glob("*.key")]
+            require(secret == {f"{name}-certs"} and keys == ["node.key"], f"{name} mounts {secret}, with keys {keys}")
+        require(name == "certs" or "ca" not in secret, f"{name} mounts the keys of the CAs")
+
+
+def check_bench(project):
+    """Runs the `bench` job, and checks that its user is confined to the keys of the workloads."""
+    report = project.job("bench", "kv", "--load", "--keys=500", "--rate=200", "--warm-up=1s", "--duration=3s").stdout
+    require(project.rows("kv", "get", "bench/000000000000"), f"the bench job wrote nothing: {report}")
+    for command in (["kv", "put", "other", "value"], ["settings", "set", "gc.ttl", "5h"]):
+        done = project.compose("run", "--rm", "--no-deps", "--entrypoint=flotilla", "bench", *command, check=False)
+        require(done.returncode == 3, f"expected the user bench to be denied {command}: {done.stdout}{done.stderr}")
+
+
+def check_small_manifest(engine, manifest, binaries, directory):
+    """Checks that a manifest starts, serves each published port, and keeps its CAs and data when it is recreated."""
+    print(f"{manifest} ...", flush=True)
+    with Project(engine, manifest, directory, NODE_MEMORY="512m") as project:
+        check_key_access(project)
+        project.job("cli", "kv", "put", "greeting", "hello")
+        certs = directory / f"{manifest}-root"
+        project.export_certificate("root", certs)
+        check_bench(project)
+        project.save_logs()
+        project.compose("down")
+        project.up()
+        for address in project.published():
+            done = run([binaries / "flotilla", "kv", "get", "greeting", "--certs-dir", certs, "--host", address])
+            require(done.stdout == "hello\n", f"{address} returned {done.stdout!r}")
+
+
+def served_certificate(address, name, ca_file):
+    """Returns the certificate that a server presents, in DER format. It must be valid for `name` under `ca_file`."""
+    context = ssl.create_default_context(cafile=ca_file)
+    with socket.create_connection(address, timeout=20) as plain:
+        with context.wrap_socket(plain, server_hostname=name) as connection:
+            return connection.getpeercert(binary_form=True)
+
+
+def prometheus(path):
+    with urllib.request.urlopen(f"{PROMETHEUS}/{path}", timeout=20) as response:
+        return json.load(response)["data"]
+
+
+class Scenario:
+    """The steps on the manifest with three datacenters."""
+
+    def __init__(self, project, arguments, directory):
+        self.project, self.directory, self.records = project, directory, arguments.records
+        self.flotilla, self.certs = arguments.binaries / "flotilla", directory / "app"
+        cli = ["env", f"FLOTILLA_CERTS_DIR={self.certs}", "FLOTILLA_USER=app", self.flotilla]
+        self.workload = Workload(cli, project.published(), arguments.rate)
+
+    def load(self):
+        cli = self.project.rows
+        localities = sorted(node["locality"] for node in cli("node", "ls"))
+        require(localities == sorted(3 * [f"dc={name}" for name in DATACENTERS.values()]), f"found {localities}")
+        cli("user", "create", "app")
+        cli("grant", "read,write", "--prefix", PREFIX, "--to", "app")
+        self.project.export_certificate("app", self.certs)
+        cli(*Workload.split_command(12))
+        self.workload.load(self.records)
+        self.settle()
+
+    def settle(self):
+        (status,) = self.project.rows("placement", "status", "--wait", "--timeout", "4m")
+        print(f"  settled: {status['ranges']}", flush=True)
+
+    def wait_for_live(self, absent=()):
+        """Waits until exactly the nodes of the services `absent` are not live, as seen from the last datacenter."""
+
+        def holds():
+            nodes = self.project.rows("node", "ls", "--host", "dc3-gateway:26257")
+            return {node["address"].split(":")[0] for node in nodes if not node["live"]} == set(absent)
+
+        wait_for(f"all nodes but {list(absent)} to be live", holds, 120, 1)
+
+    def cut_off_datacenter(self):
+        docker, wan = self.project.engine.docker, self.project.config["networks"]["wan"]["name"]
+        containers = {name: self.project.container(name)["Id"] for name in self.project.servers if name[:3] == "dc1"}
+        with self.workload.phase("cut off a datacenter"):
+            for container in containers.values():
+                docker("network", "disconnect", wan, container)
+            self.wait_for_live([name for name in containers if "node" in name])
+            get = ["kv", "get", f"{PREFIX}0", "--timeout", "3s", "--host", self.workload.addresses[0]]
+            done = run([*self.workload.cli, *get], check=False)
+            require(done.returncode == 2, f"the isolated datacenter served a read: {done.stdout}{done.stderr}")
+        with self.workload.phase("reconnect it"):
+            for name, container in containers.items():
+                docker("network", "connect", "--alias", name, wan, container)
+            self.wait_for_live()
+            self.settle()
+
+    def served_certificates(self):
+        """Returns the certificates on all ports. Each must be the one in its server's volume."""
+        found, ca_file = set(), self.project.volume("ca") / "ca.crt"
+        for name in self.project.servers:
+            expected = ssl.PEM_cert_to_DER_cert((self.project.volume(f"{name}-certs") / "node.crt").read_text())
+            host = self.project.ip_address(name)
+            for port in (26257, 26280) if "gateway" in name else (26257, 26258, 26280):
+                served = served_certificate((host, port), name, ca_file)
+                require(served == expected, f"{name}:{port} does not serve the certificate in its volume")
+                found.add(served)
+        return found
+
+    def rotate_certificates(self):
+        def start_times():
+            return [self.project.container(name)["State"]["StartedAt"] for name in self.project.servers]
+
+        def authorities():
+            return {name: (self.project.volume("ca") / name).read_text() for name in ("ca.crt", "client-ca.crt")}
+
+        started, old_served, old_authorities = start_times(), self.served_certificates(), authorities()
+        old_client = shutil.copytree(self.certs, self.directory / "old-app")
+        with self.workload.phase("replace the CAs and all certificates"):
+            self.project.job("certs", "rotate-ca")
+            self.project.export_certificate("app", self.certs)
+            self.project.job("certs", "renew")
+            self.project.job("certs", "retire-ca")
+        for name, bundle in authorities().items():
+            require(old_authorities[name] not in bundle, f"{name} still contains the old CA")
+        require(old_served.isdisjoint(self.served_certificates()), "an old certificate is still served")
+        require(start_times() == started, "a server restarted during the rotation")
+
+        # The old client trusts the new node CA, so only its own certificate can be the reason for a failure.
+        shutil.copy(self.certs / "ca.crt", old_client)
+        for address in self.workload.addresses:
+            get = [self.flotilla, "kv", "get", self.workload.keys[0].decode()]
+            get += ["--user", "app", "--json", "--timeout", "5s", "--host", address, "--certs-dir"]
+            run([*get, self.certs])
+            require(run([*get, old_client], check=False).returncode > 1, f"{address} accepts the old client CA")
+
+    def kill_node(self):
+        node = max(self.project.rows("node", "ls"), key=lambda node: node["leaders"])
+        name = node["address"].split(":")[0]
+        with self.workload.phase(f"kill {name}, which leads {node['leaders']} ranges"):
+            self.project.compose("kill", "--signal", "SIGKILL", name)
+            self.wait_for_live([name])
+        with self.workload.phase("start it again"):
+            self.project.up("--no-deps", name)
+            self.wait_for_live()
+
+    def restart_all(self):
+        """Replaces one container at a time, as the guide does. All connections then use the new certificates."""
+        self.check_containers()
+        with self.workload.phase("rolling restart"):
+            for name in self.project.servers:
+                self.project.save_logs(name)
+                self.project.up("--no-deps", "--force-recreate", name)
+        self.settle()
+
+    def check_containers(self):
+        for name in self.project.servers:
+            container = self.project.container(name)
+            state = container["State"]
+            require(state["Running"] and not state["OOMKilled"], f"{name} is not running: {state}")
+            require(container["RestartCount"] == 0, f"{name} exited {container['RestartCount']} times")
+
+    def check_prometheus(self):
+        """Waits for a successful scrape of every server, and checks that all alerting rules can be evaluated."""
+        since = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime())
+        expected = {("flotilla-gateway" if "gateway" in name else "flotilla", name) for name in self.project.servers}
+
+        def scraped():
+            up = [target for target in prometheus("targets")["activeTargets"] if target["health"] == "up"]
+            fresh = [target["labels"] for target in up if target["lastScrape"] > since]
+            return {(labels["job"], labels["instance"].split(":")[0]) for labels in fresh}
+
+        try:
+            wait_for("Prometheus to scrape all targets", lambda: scraped() == expected, 90, 1)
+        except Failed as error:
+            errors = {target["lastError"] for target in prometheus("targets")["activeTargets"]}
+            raise Failed(f"{error}: {errors}") from None
+        rules = [rule for group in prometheus("rules")["groups"] for rule in group["rules"]]
+        broken = [rule["name"] for rule in rules if rule["health"] == "err"]
+        require(rules and not broken, f"{len(rules)} rules are loaded, and these fail: {broken}")
+        firing = [rule["name"] for rule in rules if rule.get("state") == "firing"]
+        print(f"Prometheus: {len(expected)} targets up, {len(rules)} rules, firing: {firing or 'none'}", flush=True)
+        return len(expected)
+
+
+def run_all(arguments, directory):
+    directory = pathlib.Path(directory).absolute()
+    directory.mkdir(parents=True, exist_ok=True)
+    with Engine() as engine:
+        image_bytes = engine.size(engine.build_flotilla(arguments.binaries))
+        print(f"the image has {image_bytes / 1e6:.0f} MB (target: under {IMAGE_BYTES_MAX / 1e6:.0f} MB)", flush=True)
+        variables = {"PROMETHEUS_IMAGE": build_prometheus(engine), "NODE_MEMORY": "512m", **DATACENTERS}
+        engine.join_network()
+        for manifest in [] if arguments.skip_small else ["one-node", "three-nodes"]:
+            check_small_manifest(engine, manifest, arguments.binaries, directory)
+
+        print("three-datacenters ...", flush=True)
+        with Project(engine, "three-datacenters", directory, **variables) as project:
+            check_key_access(project)
+            scenario = Scenario(project, arguments, directory)
+            scenario.load()
+            scenario.cut_off_datacenter()
+            scenario.rotate_certificates()
+            scenario.kill_node()
+            scenario.restart_all()
+            targets = scenario.check_prometheus()
+            check_bench(project)
+            verified = scenario.workload.verify()
+            print(f"{len(project.rows('debug', 'checksum'))} replica checksums verified", flush=True)
+            scenario.check_containers()
+    scenario.workload.report(verified, targets_up=targets, image_mb=round(image_bytes / 1e6))
+    require(not scenario.workload.writer.failures, f"requests failed after retries: {scenario.workload.failed}")
+    return 0
+
+
+def main():
+    formatter = argparse.ArgumentDefaultsHelpFormatter
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
+    add_binaries_option(parser)
+    parser.add_argument("--records", type=int, default=2000, help="number of records to load before the faults")
+    parser.add_argument("--rate", type=float, default=50, help="writes per second during the faults")
+    parser.add_argument("--skip-small", action="store_true", help="skip the manifests with one and three nodes")
+    return run_script(parser, run_all, "compose")
+
+
+if __name__ == "__main__":
+    sys.exit(main())
