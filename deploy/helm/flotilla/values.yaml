@@ -115,6 +115,7 @@ tls:
     clientIssuer: {}
 
 # An idle pod with root's certificate, for `kubectl exec deploy/NAME-cli -- flotilla ...`. ../rolling-restart needs it.
+# The init Job is scheduled like this pod.
 cli:
   enabled: true
   nodeSelector: {}

@@ -106,7 +106,8 @@ class Scenario:
     def bench(self, host, results):
         """Repeats a run of flotilla-bench during a `with` block, and appends the fields of each result to `results`."""
         command = [*self.as_app, self.arguments.binaries / "flotilla-bench", "kv", f"--host={host}", "--keys=1000"]
-        command += ["--rate=100", "--clients=1000", "--warm-up=0s", "--duration=20s", "--discovery=always"]
+        command += [f"--rate={self.arguments.rate}", "--clients=1000", "--warm-up=0s", "--duration=20s"]
+        command += ["--discovery=always"]
         stop = threading.Event()
 
         def repeat():
@@ -232,7 +233,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0], formatter_class=formatter)
     add_binaries_option(parser)
     parser.add_argument("--records", type=int, default=3000, help="number of records to load before the faults")
-    parser.add_argument("--rate", type=float, default=100, help="writes per second during the faults")
+    parser.add_argument("--rate", type=int, default=100, help="requests per second of each source of load")
     return run_script(parser, run_all, "kubernetes-logs")
 
 
