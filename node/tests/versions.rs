@@ -1,4 +1,4 @@
-//! Tests a rolling upgrade on real nodes. `NodeConfig::versions` makes this binary play the previous one.
+//! Tests a rolling upgrade on real nodes. `NodeConfig::versions` makes this binary act as the previous one.
 
 use flotilla_client::{Client, Reason, ScanOptions, Span};
 use flotilla_node::config::NodeConfig;

@@ -25,7 +25,8 @@ class Writer:
     An import stops at the first write that fails after the SDK's retries. That is recorded in `failures`, and another
     import resumes at that row.
 
-    `addresses()` returns the client addresses. `cli` is the command that runs `flotilla`, with any prefix that it needs.
+    `addresses()` returns the client addresses. `cli` is the command that runs `flotilla`, with any prefix that it
+    needs.
     """
 
     def __init__(self, addresses, cli=("env", "FLOTILLA_INSECURE=true", BINARY)):

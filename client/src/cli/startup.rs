@@ -70,7 +70,7 @@ pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>
             return Err(Failure::TimedOut { waited: args.common.timeout, reason });
         }
     };
-    // An orchestrator may run the command several times, and must be able to tell that from a failure.
+    // An orchestrator may run the command several times, so an existing cluster is not a failure.
     let Some(id) = id else {
         if !settings.is_empty() {
             print_stderr("warning: --set applies only to a new cluster; use `flotilla settings set`");

@@ -4,7 +4,7 @@
 //! from the client writes it, so the audit log works without a quorum. No function here accepts a password or a token.
 //!
 //! Failures are rate-limited, because anybody can cause them. Those of authenticated users have a limit of their own,
-//! so that a flood from strangers does not hide them. The metric counts all failures.
+//! so that a flood of unauthenticated requests does not hide them. The metric counts all failures.
 
 use std::fmt::{Debug, Display};
 use std::net::SocketAddr;

@@ -1,8 +1,8 @@
 //! The grants that each key-value operation needs.
 //!
 //! An operation needs `write` on the keys that it may change or lock, and `read` on the keys about which its result
-//! says anything: a value, the outcome of a comparison, or a count. What counts is what it could do, so both branches
-//! of a conditional transaction are checked.
+//! says anything: a value, the outcome of a comparison, or a count. The check covers everything that it could do, so
+//! both branches of a conditional transaction are checked.
 //!
 //! The patterns here name every field and variant, so that a new one does not compile until somebody has decided what
 //! it needs. An operation of an unknown type needs nothing, because its handler rejects it.

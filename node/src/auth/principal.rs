@@ -18,17 +18,18 @@ use super::denial::{Denial, Missing};
 use super::operation::Operation;
 use crate::system::CatalogCache;
 
-/// The metadata with which a node names the user of a request that it forwards. It is read only on the peer port.
+/// The gRPC metadata key that holds the user name of a forwarded request. It is read only on the peer port.
 const FORWARDED_USER: &str = "flotilla-user";
-/// A certificate is valid throughout its last second (RFC 5280, 4.1.2.5). Streams end when that second begins, so that
-/// their last operations still succeed.
+/// A certificate is valid throughout its last second (RFC 5280, 4.1.2.5). Streams stop accepting operations
+/// when that second begins, so that the operations that they have already accepted still pass authorization.
 const LAST_SECOND: Duration = Duration::from_secs(1);
-/// Maximum time for which a stream relies on the monotonic clock to notice that a certificate has expired.
+/// Maximum interval between a stream's checks for certificate expiry. Timers use the monotonic clock, so one long timer
+/// would miss a step of the wall clock.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How a request proved who it is from.
+/// How a request was authenticated.
 pub(super) enum Credential {
-    /// It did not: the node runs with `--insecure`, or another node sent the request on its own behalf.
+    /// No credential: the node runs with `--insecure`, or another node sent the request on its own behalf.
     None,
     /// A client certificate, which the TLS handshake has verified.
     Certificate { user: String, not_after: SystemTime },
@@ -60,13 +61,13 @@ impl Principal {
         Self(Arc::new(Inner { credential, remote, path, catalog: Arc::clone(catalog) }))
     }
 
-    /// Returns the principal of `request`. Fails if the request was not authenticated, which means that its rule or its
-    /// route is wrong.
+    /// Returns the principal of `request`. Fails if the request was not authenticated, which is a bug: its entry in
+    /// rules.rs requires no credentials, or it bypassed the `Authenticator`.
     pub(crate) fn of<M>(request: &Request<M>) -> Result<Self, Status> {
         request.extensions().get().cloned().ok_or_else(|| Status::internal("the request was not authenticated"))
     }
 
-    /// Returns the principal of a request that arrived on the peer port. It may do everything, because only nodes can
+    /// Returns the principal of a request that arrived on the peer port. It has all privileges, because only nodes can
     /// connect to that port.
     pub(crate) fn forwarded(metadata: &MetadataMap, catalog: &Arc<CatalogCache>) -> Self {
         let user = metadata.get(FORWARDED_USER).and_then(|user| user.to_str().ok());
@@ -74,7 +75,7 @@ impl Principal {
         Self::new(credential, (Ipv4Addr::UNSPECIFIED, 0).into(), "", catalog)
     }
 
-    /// Names the user in the metadata of a request for another node's peer port.
+    /// Adds the user name to the metadata of a request that is forwarded to another node's peer port.
     pub(crate) fn forward(&self, metadata: &mut MetadataMap) {
         if let Some(Ok(user)) = self.authenticated_user().map(str::parse) {
             metadata.insert(FORWARDED_USER, user);
@@ -86,7 +87,7 @@ impl Principal {
         self.authenticated_user().unwrap_or(ROOT)
     }
 
-    /// Returns the name of the user, or `None` if nobody has verified it.
+    /// Returns the name of the user, or `None` if the request has no credential.
     pub(crate) fn authenticated_user(&self) -> Option<&str> {
         match &self.0.credential {
             Credential::None => None,
@@ -96,7 +97,8 @@ impl Principal {
         }
     }
 
-    /// Returns the user and the credential, for checking them again in the transaction that changes users or roles.
+    /// Returns the user and, for a token, its password generation. A transaction that changes users or roles checks
+    /// both again.
     pub(crate) fn actor(&self) -> Actor<'_> {
         let generation =
             if let Credential::Token(claims) = &self.0.credential { Some(claims.generation) } else { None };
@@ -122,14 +124,15 @@ impl Principal {
         catalog.privileges(user).ok_or_else(|| Denial::UnknownUser(user.to_owned()))
     }
 
-    /// Checks that the user may execute `operation` now. Does not wait unless the result is a denial, which it audits.
+    /// Checks that the user may execute `operation` now. Completes immediately on success. Otherwise it may reread the
+    /// catalog of users and grants, and audits a denial.
     pub(crate) async fn authorize(&self, operation: &impl Operation) -> Result<(), Denial> {
         let check = || {
             let privileges = self.privileges()?;
             if privileges.is_admin() { Ok(()) } else { operation.check(&privileges).map_err(|m| self.forbidden(m)) }
         };
         let Err(denial) = check() else { return Ok(()) };
-        // Boxed, because this future is part of every operation's.
+        // Box the rare path, which would otherwise enlarge the future of every operation.
         Box::pin(confirm(&self.0.catalog, denial, check, self.0.remote, self.0.path)).await
     }
 
@@ -148,7 +151,8 @@ impl Principal {
     }
 
     /// Returns a future that completes when the certificate expires, the user is dropped, or the password behind the
-    /// token is changed. As in PostgreSQL, a session outlives the expiry of the token that opened it.
+    /// token is changed. The expiry of a token does not end an open stream, just as the expiry of a password does not
+    /// end a PostgreSQL session.
     pub(crate) fn credential_ended(&self) -> impl Future<Output = Denial> + Send + use<> {
         self.watch(|_, _| true)
     }
@@ -158,7 +162,8 @@ impl Principal {
         self.watch(Privileges::includes)
     }
 
-    /// Completes when the credential ends, or when `is_acceptable(new, old)` fails for a change of the privileges.
+    /// Completes when the credential becomes invalid, or when `is_acceptable(new, old)` fails for a change of the
+    /// privileges.
     fn watch(
         &self,
         is_acceptable: fn(&Privileges, &Privileges) -> bool,
@@ -179,7 +184,7 @@ impl Principal {
                 let Ok(left) = not_after.map(|end| end.duration_since(SystemTime::now())).transpose() else {
                     break Denial::CertificateExpired(this.user().to_owned());
                 };
-                // The sender belongs to the catalog cache, which `this` keeps alive.
+                // `changed` cannot fail: the sender belongs to the catalog cache, which `this` keeps alive.
                 let _ = timeout(left.unwrap_or(Duration::MAX).min(EXPIRY_CHECK_INTERVAL), changes.changed()).await;
                 held = this.privileges().and_then(|now| {
                     if is_acceptable(&now, &before) { Ok(now) } else { Err(Denial::Revoked(this.user().to_owned())) }
@@ -189,7 +194,7 @@ impl Principal {
         }
     }
 
-    /// Maps an id that the user has chosen, or can present, to an id that no other user can obtain.
+    /// Maps a request id or transaction id from the client to an id that no other user can produce.
     ///
     /// Ranges deduplicate requests and find transactions by id alone. Without this, a user could read the recorded
     /// result of another user's request, suppress that request, or abort its transaction.
@@ -198,9 +203,9 @@ impl Principal {
     }
 }
 
-/// Keeps the issue time of `id`, and replaces its other 80 bits with a SHA-256 hash of `id` and `user`. To obtain a
-/// given result, another user would have to find a second preimage while the id can still be retried. The ids of `root`
-/// stay as they are, as do all ids of an insecure cluster.
+/// Keeps the issue time of `id`, and replaces its other 80 bits with a SHA-256 hash of `id` and `user`. To produce
+/// the same id, another user would have to find a second preimage before the id becomes too old for deduplication. The
+/// ids of `root` stay as they are, as do all ids of an insecure cluster.
 ///
 /// This function must never change, because a retry may go through a node that runs another version.
 fn scoped_id(user: &str, mut id: RequestId) -> RequestId {
@@ -229,7 +234,7 @@ pub(super) async fn confirm<T>(
             Err(denial) => Denial::Unconfirmed(Box::new(denial)),
         };
     }
-    // A node that is still starting knows only the built-in users, so it rejects all others.
+    // Until its catalog is loaded, a node rejects all but the built-in users. Do not audit those denials.
     if catalog.current().is_loaded() || !matches!(denial, Denial::Unconfirmed(_)) {
         audit::denial(&denial, remote, path);
     }

@@ -1,9 +1,10 @@
 //! Decides when a node that has just started has caught up, which is a condition of its readiness
 //! (docs/design/adr/0024-readiness.md).
 //!
-//! A follower cannot tell how far behind it is, nor that it was removed from a range or missed a split. Its leaders
-//! can, and report it to the placement driver. The node therefore polls the driver, which wakes no range, until each of
-//! its voters has been seen up to date *once*. Under continuous writes, some voter may be briefly behind at any moment.
+//! A follower cannot determine how far behind it is, nor that it was removed from a range or missed a split. Its
+//! leaders can, and report it to the placement driver. The node therefore polls the driver, which wakes no range, until
+//! each of its voters has been seen up to date *once*. Under continuous writes, some voter may be briefly behind at any
+//! moment.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

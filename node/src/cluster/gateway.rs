@@ -37,7 +37,8 @@ pub async fn find_cluster(join: &[String], peers: &Peers) -> ClusterId {
         while let Some((address, response)) = responses.next().await {
             let found = response.and_then(|response| {
                 let cluster = ClusterId::try_from(&response.cluster_id[..]).ok();
-                // A node that is only about to create a cluster has no members yet, and may still give way to another.
+                // A node that is only about to create a cluster has no members yet, and may still lose to a concurrent
+                // `init`.
                 let cluster = cluster.filter(|_| !response.members.is_empty());
                 let cluster = cluster.ok_or_else(|| Status::unavailable("the node belongs to no cluster yet"))?;
                 learn_members(response, cluster, peers).map(|()| cluster)
@@ -61,7 +62,7 @@ async fn request_members(address: &str, peers: &Peers) -> Result<wire::RootRespo
 
 fn learn_members(response: wire::RootResponse, cluster: ClusterId, peers: &Peers) -> Result<(), Status> {
     let mut members = trusted_members(response, cluster, StoreId::GATEWAY, &peers.directory)?;
-    // A connection proves an address, whereas the responding node may have been cut off since before it changed.
+    // Keep the addresses of connected members: the responding node may be partitioned and have outdated ones.
     members.retain(|member| !peers.is_up(member.store));
     peers.directory.learn(members);
     Ok(())

@@ -20,9 +20,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// to lose its leases.
 const LOG_STALL: Duration = Duration::from_secs(2);
 /// The raftstore is stuck if it has not iterated for this many samples; when idle, it iterates every second. Samples
-/// are counted instead of time, so that a pause of the whole process is not blamed on the raftstore.
+/// are counted instead of time, so that a pause of the whole process is not attributed to the raftstore.
 const STUCK_SAMPLES: u32 = 5;
-/// How long a peer may be silent. This leaves time to reconnect after a single connection has failed.
+/// How long a peer may be unresponsive. This leaves time to reconnect after a single connection has failed.
 const PEER_SILENCE: Duration = Duration::from_secs(5);
 /// How long a peer may take to start or to restart after a graceful shutdown.
 const START_TIME: Duration = Duration::from_secs(60);

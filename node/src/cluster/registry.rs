@@ -17,8 +17,8 @@ use crate::peer::member::Member;
 
 /// The record's format at the initial cluster version.
 const FORMAT_WITHOUT_VERSIONS: u8 = 1;
-/// The format with a [`VersionState`]. Binaries that predate cluster versions cannot read it, so it is written only once
-/// they are excluded.
+/// The format with a [`VersionState`]. Binaries that predate cluster versions cannot read it, so it is written only
+/// once they are excluded.
 const FORMAT: u8 = 2;
 
 /// The nodes of the cluster.

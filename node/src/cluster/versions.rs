@@ -1,7 +1,8 @@
 //! The cluster version, which decides which formats and messages the nodes may use (docs/design/versions.md).
 //!
 //! A new binary behaves like the old one until an operator finalizes the upgrade, so it can be rolled back until then.
-//! Finalizing takes three steps, after CockroachDB's "fence versions":
+//! The version is stored in the node registry (registry.rs). Finalizing takes three steps, after CockroachDB's "fence
+//! versions":
 //!
 //! 1. The registry's `minimum` is raised. From then on, a node with an older binary cannot join.
 //! 2. Every member saves the new minimum in its store directory. From then on, an older binary cannot start there.
@@ -70,7 +71,7 @@ impl Versions {
     }
 
     /// Verifies that `version` is active. Call it before writing or sending anything that `version` introduced.
-    /// `feature` names that, for the error message.
+    /// `feature` is a plural noun phrase for the error message, such as "users and roles".
     ///
     /// # Errors
     /// `Rejected` if the upgrade to `version` has not been finalized. Also fails if the registry cannot be read.
@@ -88,7 +89,7 @@ impl Versions {
         )))
     }
 
-    /// Returns the cluster version, and asks every member for its versions.
+    /// Returns the cluster version, and requests the versions of every member.
     ///
     /// # Errors
     /// Fails if the registry cannot be read.
@@ -97,7 +98,8 @@ impl Versions {
         Ok(self.poll_members(registry).await)
     }
 
-    /// Activates the newest version that all members support, and returns it with whether it was not active before.
+    /// Activates the newest version that all members support. Returns the active version, and whether this call raised
+    /// it.
     ///
     /// # Errors
     /// `Rejected` if a member does not respond or has not been upgraded. Also fails if the registry is unavailable.
@@ -107,7 +109,8 @@ impl Versions {
         if before.state.active >= target {
             return Ok((before.state.active, false));
         }
-        // A node may have joined since the members were polled. Its entry is in the record that this step updates.
+        // A node may have joined since the members were polled. Joining updates the same registry record, so this
+        // compare-and-swap detects it.
         let raise_minimum = |registry: &mut Registry| {
             let is_known = |member: &Member| before.members.iter().any(|known| known.member.store == member.store);
             let joined = registry.members.iter().find(|member| self.is_current(member) && !is_known(member));
@@ -124,7 +127,7 @@ impl Versions {
         let (registry, ()) = Registry::update(&self.router, deadline, activate).await?;
         let message = format!("finalized the upgrade from cluster version {} to {target}", before.state.active);
         events.record(Event::new("version.finalized", message));
-        // Not needed for safety: it only spares the members the wait for their next read of the registry.
+        // Not needed for safety: members adopt the version now instead of at their next read of the registry.
         self.poll_members(registry).await;
         Ok((target, true))
     }
@@ -194,7 +197,8 @@ impl Versions {
         if self.store.as_ref().is_some_and(|(local, _)| *local == store) {
             return self.report().await.map_err(|error| error.to_string());
         }
-        // The RPC has no handshake. The heartbeat connection shows that the address still belongs to this member.
+        // The RPC does not verify which store responds. Only a live heartbeat connection, whose handshake does, shows
+        // that the address still belongs to this member.
         if !self.peers.is_up(store) {
             return Err("not connected".to_owned());
         }

@@ -32,7 +32,7 @@ const BACKLOG: u32 = 4096;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// A write may stay blocked for this many handshake timeouts.
 const WRITE_TIMEOUT_FACTOR: u32 = 3;
-/// The first byte of the HTTP/2 preface. It tells gRPC from Raft on a plaintext peer port.
+/// The first byte of the HTTP/2 preface. It distinguishes gRPC from Raft on a plaintext peer port.
 const HTTP2_FIRST_BYTE: u8 = b'P';
 
 /// A bound port. [`Sockets::bind`](super::Sockets::bind) creates it.
@@ -153,7 +153,7 @@ impl Acceptor {
                     // The rejection is counted under its own reason, and not also as a timeout.
                     handshake_done.store(true, Ordering::Release);
                     let reject = timeout(self.handshake_timeout, self.reject(rejection, remote));
-                    // Errors mean that the client is gone, or does not close the connection.
+                    // Errors mean that the client has disconnected, or does not close the connection.
                     let _ = self.closing.run_until_cancelled(reject).await;
                 }
             }

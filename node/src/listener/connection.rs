@@ -83,7 +83,7 @@ pub struct Control {
 
 impl Control {
     /// Records that the protocol's handshake is complete. Otherwise the listener closes the connection at the handshake
-    /// deadline. From now on the server must detect a silent client itself.
+    /// deadline. From now on the server must detect an unresponsive client itself.
     pub fn set_handshake_done(&self) {
         self.handshake_done.store(true, Ordering::Release);
     }

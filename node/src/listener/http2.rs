@@ -5,8 +5,9 @@
 //! connection's HPACK table and are compared with every response.
 //!
 //! HTTP/2 settings are announced before any request is seen, and must suit busy clients: they allow thousands of
-//! streams and megabytes of buffered input. A client without a certificate proves who it is only in its requests. Until
-//! it has, this module keeps it far below those settings, by limiting its requests in flight and its input.
+//! streams and megabytes of buffered input. A client without a certificate authenticates with a token in its request
+//! headers. Until a valid token arrives, this module applies much lower limits to the connection's requests in flight
+//! and to the bytes read from it.
 
 use std::convert::Infallible;
 use std::io;
@@ -36,20 +37,20 @@ use super::stream::Stream;
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const FRAME_HEADER_BYTES: usize = 9;
 const SETTINGS_FRAME_TYPE: u8 = 4;
-/// Maximum size of that frame's payload. A setting takes six bytes, and there are about ten.
+/// Maximum payload size of the client's first SETTINGS frame. A setting takes six bytes, and there are about ten.
 const SETTINGS_BYTES_MAX: usize = 1 << 10;
 /// Maximum size of a request's headers after decompression.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// Maximum number of requests in flight on an unauthenticated connection.
 const UNAUTHENTICATED_REQUESTS_MAX: usize = 32;
-/// Number of requests, including rejected ones, at which an unauthenticated connection is closed. A few kilobytes of
-/// input can start thousands of requests at once, and each needs memory until its rejection is sent.
+/// Number of requests in flight, including rejected ones, at which an unauthenticated connection is closed. A few
+/// kilobytes of input can start thousands of requests at once, and each needs memory until its rejection is sent.
 const UNAUTHENTICATED_BURST_MAX: usize = 2 * UNAUTHENTICATED_REQUESTS_MAX;
-/// Number of bytes that are read from an unauthenticated connection before all its requests must have finished.
+/// Number of bytes after which reading from an unauthenticated connection pauses until its requests have finished.
 const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
 
-/// Returns the settings that all ports share. The caller must add keepalive pings, which detect a client that falls
-/// silent after the handshake.
+/// Returns the settings that all ports share. The caller must add keepalive pings, which detect a client that stops
+/// responding after the handshake.
 #[must_use]
 pub fn settings() -> Builder<TokioExecutor> {
     let mut settings = Builder::new(TokioExecutor::new());
@@ -117,7 +118,7 @@ async fn read_handshake(stream: &mut Stream) -> io::Result<Option<Bytes>> {
 #[derive(Default)]
 struct Requests {
     in_flight: AtomicUsize,
-    /// Woken when a request makes progress, because reading may then resume.
+    /// Wakes the task that reads the connection when a request makes progress, because reading may then resume.
     reader: AtomicWaker,
 }
 
@@ -135,7 +136,8 @@ impl Requests {
                 return Ok(Status::unavailable(message).into_http());
             }
             let mut response = pin!(response);
-            // Any poll may authenticate the connection, and then wait for the request's body.
+            // During any poll, the handler may authenticate the connection and then wait for the request's body.
+            // Wake the reader each time, or it could stay paused and the body would never arrive.
             let poll = |context: &mut Context<'_>| {
                 let polled = response.as_mut().poll(context);
                 request.0.reader.wake();
@@ -147,6 +149,7 @@ impl Requests {
     }
 }
 
+/// Keeps one request counted in [`Requests`] until it is dropped.
 struct InFlight(Arc<Requests>);
 
 impl Drop for InFlight {
@@ -175,9 +178,9 @@ impl hyper::body::Body for CountedBody {
     }
 }
 
-/// The stream as hyper sees it. It replays the handshake, and stops reading from an unauthenticated client after
-/// [`UNAUTHENTICATED_BYTES_MAX`] until that client has no request in flight and has read its responses. A client that
-/// stays in this state cannot acknowledge keepalive pings, so its connection is closed.
+/// The stream as hyper sees it. It first returns the bytes that [`read_handshake`] consumed. It stops reading from an
+/// unauthenticated client after [`UNAUTHENTICATED_BYTES_MAX`] until that client has no request in flight and has read
+/// its responses. A client that stays in this state cannot acknowledge keepalive pings, so its connection is closed.
 struct Throttled {
     handshake: Bytes,
     stream: Stream,
@@ -185,7 +188,8 @@ struct Throttled {
     requests: Arc<Requests>,
     /// Bytes that may still be read while the connection is unauthenticated.
     allowance: usize,
-    /// Whether hyper has had the chance to start the requests in the bytes that used up the allowance.
+    /// Whether the reader has yielded once since the allowance ran out. Until then, hyper may not have started the
+    /// requests that were already read, so `requests` may not count them yet.
     has_yielded: bool,
 }
 

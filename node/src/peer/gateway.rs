@@ -5,6 +5,8 @@
 //!          ══ gRPC connection ══►         pings that sample the node's clock, and all other RPCs
 //! ```
 //!
+//! The Raft connection uses the same framed protocol as between nodes, but a gateway sends no Raft messages on it.
+//!
 //! A gateway keeps exactly these two connections to each node, however many clients it has. A node never dials a
 //! gateway, keeps no record of it beyond its connections, and takes no clock samples from it.
 
@@ -72,7 +74,7 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     let _end_pings = ended.drop_guard();
     let mut responses = PeerClient::new(channel.clone()).ping(pings).await?.into_inner();
     *lock(&link.shared_channel) = Some(channel);
-    // The node is back, so the Raft connection need not wait for its backoff.
+    // The node is reachable again, so the Raft connection need not wait for its backoff.
     link.peer_connected.send_replace(());
     while let Some(response) = responses.message().await? {
         if response.shutting_down {
@@ -92,7 +94,8 @@ async fn ping_until_failure(peers: &Peers, link: &Link) -> Result<std::convert::
     Err(Status::unavailable("the peer closed the stream"))
 }
 
-/// Returns the responses to a gateway's pings. The first ping, which was sent at `first_sent_ns`, has been read.
+/// Returns the responses to a gateway's pings. The caller has already read the first ping, which was sent at
+/// `first_sent_ns`.
 pub(super) fn respond_to_pings(
     peers: Arc<Peers>,
     first_sent_ns: u64,
@@ -112,13 +115,13 @@ pub(super) fn respond_to_pings(
 pub(super) struct ConnectedGateway {
     pub(super) metrics: Arc<PeerMetrics>,
     locality: Locality,
-    /// The member that is nearest to the gateway, and the changes of the directory since it was chosen.
+    /// The member that is nearest to the gateway, and a receiver that signals when the list of members changes.
     nearest: Mutex<(StoreId, watch::Receiver<u64>)>,
     connected: Gauge,
 }
 
 impl ConnectedGateway {
-    /// Returns the state for the caller of an accepted handshake, if that is a gateway.
+    /// Creates the state for an accepted `handshake`. Returns `None` if it did not come from a gateway.
     pub(super) fn of(peers: &Peers, handshake: wire::Handshake) -> Option<Self> {
         let contact = handshake.contact.filter(|_| handshake.gateway)?;
         let locality = Contact::try_from(contact).ok()?.locality;
@@ -131,8 +134,8 @@ impl ConnectedGateway {
         Some(Self { metrics, locality, nearest: Mutex::new((StoreId::GATEWAY, changes)), connected })
     }
 
-    /// Returns the member to which the gateway's requests are attributed. The placement driver knows only the positions
-    /// of members, and needs one to move leaders towards their load.
+    /// Returns the node whose locality is nearest to the gateway's. Load statistics count the gateway's requests as
+    /// coming from that node, because the placement driver moves leaders towards their load but knows no gateways.
     pub(super) fn nearest_member(&self, peers: &Peers) -> StoreId {
         let (nearest, changes) = &mut *lock(&self.nearest);
         if changes.has_changed().unwrap_or(false) {
@@ -151,11 +154,12 @@ impl Drop for ConnectedGateway {
     }
 }
 
-/// The clock readings of a gateway's frame.
+/// The HLC (`now`) and the physical clock of a gateway when it sent a frame of requests.
 ///
-/// A node must forward its clock before it executes a request. A fast gateway would thereby push it ahead, until other
-/// nodes drop its messages and it suspends itself. The node therefore first waits until its own wall clock has nearly
-/// reached the gateway's (docs/design/leases.md, 1.7). Whatever the gateway's HLC is still ahead came from a node.
+/// A node must advance its HLC to the sender's before it executes a request. A gateway whose clock runs fast could
+/// thereby push the node's HLC so far ahead that other nodes drop the node's messages and its store suspends itself.
+/// The node therefore first waits until its own physical clock has nearly reached the gateway's (docs/design/leases.md,
+/// 1.7). If the gateway's HLC is further ahead than that, it received that value from a node, so it is safe to adopt.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FrameClock {
     pub(super) now: Timestamp,
@@ -163,7 +167,8 @@ pub(super) struct FrameClock {
 }
 
 impl FrameClock {
-    /// Waits as described above, and forwards `clock`. Returns false if the frame's requests must be rejected.
+    /// Waits until the physical time of `clock` has nearly reached the gateway's, and then advances its HLC. Returns
+    /// false if the frame's requests must be rejected.
     pub(super) async fn forward(self, clock: &NodeClock) -> bool {
         let (ahead, max_offset) = (self.physical.since(clock.physical()), clock.max_offset());
         if ahead > max_offset {

@@ -225,7 +225,7 @@ impl Peers {
         let _ = self.cluster_handler.set(cluster_handler);
     }
 
-    /// Tells the peers that this node is shutting down on purpose, so that they do not warn about its absence.
+    /// Notifies the peers that this node is shutting down on purpose, so that they do not warn about its absence.
     pub fn announce_shutdown(&self) {
         self.shutting_down.cancel();
     }

@@ -17,7 +17,7 @@ const STREAMS_MAX: u32 = 1 << 16;
 /// Maximum number of streams per connection that the client may reset before they are accepted. h2 treats many of these
 /// as an attack, but on a busy node they are ordinary timeouts.
 const PENDING_RESETS_MAX: usize = 1 << 10;
-/// How long before its certificate expires a client is told to reconnect, so that its open transactions can finish.
+/// The node makes a client reconnect this long before its certificate expires, so that open transactions can finish.
 const RECONNECT_MARGIN: Duration = Duration::from_secs(60);
 
 /// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish.

@@ -34,7 +34,7 @@ pub(crate) fn overloaded(cause: &str, retry_after: Duration) -> Status {
     build(Reason::Overloaded, &text, Some(retry_after), node_wide)
 }
 
-/// Builds an error status that tells the client when to retry.
+/// Builds an error status with a suggested retry delay.
 pub(crate) fn retryable_status(reason: Reason, text: &str, retry_after: Duration) -> Status {
     build(reason, text, Some(retry_after), HashMap::new())
 }

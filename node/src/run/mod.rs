@@ -85,8 +85,8 @@ pub enum NodeError {
     /// The store failed to start. The exit code is that of the [`StartError`].
     #[error(transparent)]
     Store(#[from] StartError),
-    /// A peer reported that another process runs, or ran, on a newer copy of this data directory, or that this binary is
-    /// too old for the cluster. Exit code 3.
+    /// A peer reported that another process runs, or ran, on a newer copy of this data directory, or that this binary
+    /// is too old for the cluster. Exit code 3.
     #[error("{0}")]
     Fenced(String),
     /// The node was decommissioned and removed from its cluster. Exit code 7.

@@ -30,7 +30,7 @@ const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct CatalogCache {
     catalog: ArcSwap<Catalog>,
     changes: watch::Sender<()>,
-    /// Asks [`CatalogCache::follow`] to read without waiting for the poll interval.
+    /// Makes [`CatalogCache::follow`] read without waiting for the poll interval.
     wanted: Notify,
     /// The number of reads that have begun.
     begun: AtomicU64,

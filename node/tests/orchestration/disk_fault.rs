@@ -27,7 +27,7 @@ async fn exits_with_disk_fault(node: Child) -> String {
     text
 }
 
-/// Makes the node's next write to its log fail. The limit leaves room for a marker.
+/// Makes the node's next write to its log fail. The limit still allows writing a marker.
 async fn break_disk(node: Child) {
     let (pid, bytes) = (Pid::from_raw(node.id().unwrap().try_into().unwrap()), Some(512));
     prlimit(pid, Resource::Fsize, Rlimit { current: bytes, maximum: bytes }).unwrap();

@@ -1,6 +1,6 @@
 //! A bounded pool for hashing passwords.
 //!
-//! Hashing a password takes milliseconds of CPU time, and anybody who can connect can ask for it. It therefore runs off
+//! Hashing a password takes milliseconds of CPU time, and anybody who can connect can trigger it. It therefore runs off
 //! the tokio runtime, on a small share of the cores, so that a flood of logins cannot delay Raft. Requests that do not
 //! fit into the queue are rejected with a retryable error.
 

@@ -21,7 +21,7 @@ use crate::lock::lock;
 use crate::rpc::admission::Admission;
 use crate::rpc::status::{error_status, retryable_status};
 
-/// HAZARD: expiry is judged by the wall clock of each node, so a token's lifetime varies by the offset between clocks.
+/// HAZARD: expiry is checked on the wall clock of each node, so a token's lifetime varies by the offset between clocks.
 const TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
 /// Maximum time that a login waits for the latest catalog before it uses the cached one.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);

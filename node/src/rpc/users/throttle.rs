@@ -16,7 +16,7 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 const FORGET_AFTER: Duration = Duration::from_secs(15 * 60);
 const SOURCES_MAX: usize = 4096;
 
-/// Who tries to log in, and as whom.
+/// The client address and the user name of a login attempt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Source {
     network: IpAddr,

@@ -1,4 +1,4 @@
-//! Tracks how long replicas have been without a leader, to tell an outage from an election.
+//! Tracks how long replicas have been without a leader, to distinguish an outage from an election.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

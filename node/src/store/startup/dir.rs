@@ -246,8 +246,8 @@ impl StoreDir {
         Err(DirError::Version { dir: self.path().to_owned(), found: self.version, supported })
     }
 
-    /// Replaces one of the `PREVIOUS_FORMATS`. Must precede the first write, so that binaries that know only those reject
-    /// the store from then on. This never changes the cluster version.
+    /// Replaces one of the `PREVIOUS_FORMATS`. Must precede the first write, so that binaries that know only those
+    /// reject the store from then on. This never changes the cluster version.
     pub(crate) fn write_format(&self) -> Result<(), DirError> {
         save_version(self.path(), self.version)
     }
