@@ -144,7 +144,7 @@ impl Requests {
                 polled
             };
             let response = std::future::poll_fn(poll).await?;
-            Ok(response.map(|body| Body::new(CountedBody { body, _request: request })))
+            Ok(response.map(|body| Body::new(CountedBody { body, request: Arc::new(request) })))
         })
     }
 }
@@ -159,10 +159,23 @@ impl Drop for InFlight {
     }
 }
 
-/// A response body that keeps its request counted.
+/// A response body that keeps its request counted until all of it has been sent.
 struct CountedBody {
     body: Body,
-    _request: InFlight,
+    request: Arc<InFlight>,
+}
+
+/// A part of a [`CountedBody`]. hyper drops a body once h2 has queued it, and h2 keeps the parts for as long as the
+/// client grants no flow-control window for them.
+struct CountedChunk {
+    bytes: Bytes,
+    _request: Arc<InFlight>,
+}
+
+impl AsRef<[u8]> for CountedChunk {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
 }
 
 impl hyper::body::Body for CountedBody {
@@ -170,7 +183,9 @@ impl hyper::body::Body for CountedBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        Pin::new(&mut self.body).poll_frame(context)
+        let polled = Pin::new(&mut self.body).poll_frame(context);
+        let count = |bytes| Bytes::from_owner(CountedChunk { bytes, _request: Arc::clone(&self.request) });
+        polled.map_ok(|frame| frame.map_data(count))
     }
 
     fn is_end_stream(&self) -> bool {

@@ -45,6 +45,7 @@ pub use self::accept::Listener;
 pub use self::budget::{FileBudget, TooFewFiles, open_file_limit};
 pub use self::connection::{Connection, ConnectionInfo, Control};
 pub use self::dial::{DialError, Dialer};
+pub use self::slots::remote_host;
 pub use self::stream::Stream;
 use self::tls::Tls;
 

@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
@@ -16,6 +16,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use crate::lock::lock;
+
+/// Returns the key by which limits tell remote hosts apart. One IPv6 host can usually choose any address of a /64
+/// network, so all of those have the same key.
+#[must_use]
+pub fn remote_host(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
+}
 
 /// The slots of one port.
 pub(super) struct Slots {
@@ -72,6 +82,7 @@ impl Slots {
     /// Takes a slot for a connection from `address`, or returns `None` if it must be rejected. After an eviction, this
     /// waits until the evicted connection has closed its socket.
     pub(super) async fn take(&self, address: IpAddr) -> Option<Slot> {
+        let address = remote_host(address);
         let free = Arc::clone(&self.free).try_acquire_owned().ok();
         let has_evicted = {
             let mut unauthenticated = lock(&self.unauthenticated);
@@ -159,6 +170,14 @@ mod tests {
         assert_eq!([&probe, &older, &newer].map(|slot| slot.evicted.is_cancelled()), [false, true, false]);
         drop(older);
         assert!(next.await.is_some());
+    }
+
+    #[test]
+    fn addresses_of_one_ipv6_host_count_together() {
+        let slots = Slots::new(10, 3, Gauge::noop());
+        let from = ["10.0.0.1", "2001:db8::1", "2001:db8::2", "2001:db8::3"];
+        let taken = from.map(|address| slots.take(address.parse().unwrap()).now_or_never().unwrap().unwrap());
+        assert_eq!(taken.each_ref().map(|slot| slot.evicted.is_cancelled()), [false, true, false, false]);
     }
 
     #[test]

@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
+use flotilla_client::Connector;
 use flotilla_node::config::NodeConfig;
 use flotilla_node::run::Node;
 use flotilla_security::tls::{ALPN_GRPC, ALPN_HTTP, ALPN_RAFT};
 use futures::future::join_all;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
+use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 use tonic_health::pb::HealthCheckRequest;
+use tonic_reflection::pb::v1::ServerReflectionRequest;
+use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 use super::{HTTP2_HANDSHAKE, connect, health_client, read_until_closed, tls_config};
 use crate::test_node::secure::Certs;
@@ -101,5 +106,24 @@ async fn unauthenticated_connection_has_few_requests_in_flight() {
     let mut client = health_client(address, &certs.security(None)).await.unwrap();
     let large = client.check(HealthCheckRequest { service: "x".repeat(1 << 20) });
     assert_ne!(timeout(TIMEOUT, large).await.unwrap().unwrap_err().code(), Code::NotFound);
+    server.node.stop().await.unwrap();
+}
+
+#[tokio::test]
+async fn unsent_responses_count_as_requests_in_flight() {
+    let certs = Certs::create();
+    let server = certs.start(|_| {}).await;
+    let connector = Connector::new(&certs.security(None), TIMEOUT).await.unwrap();
+    let endpoint = Endpoint::from_shared(format!("http://{}", server.node.client_address())).unwrap();
+    let channel = endpoint.initial_stream_window_size(1).connect_with_connector(connector).await.unwrap();
+    let mut client = ServerReflectionClient::new(channel);
+    let list = MessageRequest::ListServices(String::new());
+    let request = ServerReflectionRequest { host: String::new(), message_request: Some(list) };
+    let mut unread = Vec::new();
+    for _ in 0..100 {
+        unread.extend(client.server_reflection_info(futures::stream::iter([request.clone()])).await);
+    }
+    assert_eq!(unread.len(), 32);
+    drop(unread);
     server.node.stop().await.unwrap();
 }
