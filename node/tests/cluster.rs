@@ -136,10 +136,12 @@ async fn no_request_fails_while_leaders_and_replicas_move() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_is_rejected_if_join_target_has_cluster() {
+async fn init_is_rejected_on_a_node_that_would_create_a_second_cluster() {
     let dirs: Vec<_> = (0..2).map(|_| tempfile::tempdir().unwrap()).collect();
     let first = node(dirs[0].path(), &[]).await;
     let second = node(dirs[1].path(), &[&first]).await;
+    let unlisted = second.init().await.unwrap_err();
+    assert!(unlisted.to_string().contains("not in its own --join list"), "{unlisted}");
     let cluster = first.init().await.unwrap();
     second.init().await.unwrap_err();
     wait_for_membership(&second).await;

@@ -188,11 +188,8 @@ async fn await_init(
         // Announce the ID before querying the other nodes. Of two nodes that receive `init` concurrently, at least one
         // then sees the other.
         peers.set_cluster(Some(cluster));
-        let others = join.iter().filter(|address| **address != local.peer_address);
-        match try_join_all(others.map(|address| confirm_no_cluster(&peers.dialer, address, cluster, init.timeout)))
-            .await
-        {
-            Ok(_) => return (cluster, init),
+        match check_join_list(local, join, &peers.dialer, cluster, init.timeout).await {
+            Ok(()) => return (cluster, init),
             Err(error) => {
                 peers.set_cluster(None);
                 // The caller of `init` may have disconnected.
@@ -203,14 +200,36 @@ async fn await_init(
     std::future::pending().await
 }
 
-/// Waits until the node at `address` confirms that it has no cluster. Retries because the node may still be starting,
-/// and fails on timeout because an unreachable node may have one.
+/// Verifies that no node in `join` has a cluster, and that this node is one of them unless the list is empty.
+async fn check_join_list(
+    local: &Contact,
+    join: &[String],
+    dialer: &Dialer,
+    proposed: ClusterId,
+    timeout: Duration,
+) -> Result<(), InitRejected> {
+    let others = join.iter().filter(|address| **address != local.peer_address);
+    let is_local = try_join_all(others.map(|address| confirm_no_cluster(dialer, address, proposed, timeout))).await?;
+    // The other nodes look for a cluster only at these addresses. They would not find one that is created elsewhere,
+    // and the next `init` would create a second.
+    if join.is_empty() || join.contains(&local.peer_address) || is_local.contains(&true) {
+        return Ok(());
+    }
+    Err(InitRejected::Failed(format!(
+        "this node ({}) is not in its own --join list, so the other nodes would not find the cluster; run `flotilla \
+         init` against one of the nodes in that list",
+        local.peer_address
+    )))
+}
+
+/// Waits until the node at `address` confirms that it has no cluster, and returns whether it is this node. Retries
+/// because the node may still be starting, and fails on timeout because an unreachable node may have a cluster.
 async fn confirm_no_cluster(
     dialer: &Dialer,
     address: &str,
     proposed: ClusterId,
     timeout: Duration,
-) -> Result<(), InitRejected> {
+) -> Result<bool, InitRejected> {
     let unreachable = |cause: &str| {
         format!(
             "no Flotilla node responds at {address} ({cause}), so it may already have a cluster; start that node \
@@ -223,7 +242,8 @@ async fn confirm_no_cluster(
         loop {
             obstacle = match request_root(dialer, address).await {
                 // Our own cluster ID means that the address leads back to this node.
-                Ok(other) if other.cluster_id.is_empty() || other.cluster_id == proposed.0[..] => return Ok(()),
+                Ok(other) if other.cluster_id == proposed.0[..] => return Ok(true),
+                Ok(other) if other.cluster_id.is_empty() => return Ok(false),
                 Ok(other) if !other.members.is_empty() => return Err(InitRejected::Joining),
                 // A node that is only about to bootstrap has no members yet. Among such nodes, the lowest cluster ID
                 // wins. The winner may still fail, so the others must not report that a cluster exists.
