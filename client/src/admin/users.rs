@@ -115,14 +115,16 @@ impl Client {
         Ok(changed)
     }
 
-    /// Sets the password of the client's own user, like [`Client::set_password`]. Every user may do this.
+    /// Replaces the password with which this client logs in, like [`Client::set_password`]. Every user may do this.
     ///
     /// # Errors
     /// [`Error::Tls`] if the client does not use TLS. After [`Error::Ambiguous`], either password may be the valid one.
-    /// See also [`Error`].
+    /// `INVALID` if the client connects with a certificate. See also [`Error`].
     pub async fn change_password(&self, password: &Password) -> Result<(), Error> {
         let text = self.sendable(password)?;
-        let request = |request_id| v1::ChangePasswordRequest { request_id, password: text };
+        let current = self.shared.pool.login().map(|login| self.sendable(&login.password())).transpose()?;
+        let current_password = current.unwrap_or_default();
+        let request = |request_id| v1::ChangePasswordRequest { request_id, password: text, current_password };
         self.change(request, |mut stub, r| async move { stub.change_password(r).await }).await?;
         if let Some(login) = self.shared.pool.login() {
             login.password_changed(None, password);

@@ -74,6 +74,8 @@ impl Failure {
             Unreachable { .. } => Some(
                 "check that a node is running at that address, or set other addresses with --host or FLOTILLA_HOST",
             ),
+            // The node has rejected a plaintext connection, and its message says what to do.
+            Failed { code: tonic::Code::Unauthenticated, .. } => None,
             Failed { .. } | BadResponse { .. } => {
                 Some("check that --host is the client address of a node with a compatible version")
             }

@@ -53,6 +53,11 @@ struct Token {
 pub(crate) struct TokenId(u64);
 
 impl Login {
+    /// Returns the password with which the client logs in.
+    pub(crate) fn password(&self) -> Password {
+        self.state().credentials.password.clone()
+    }
+
     pub(crate) fn new(credentials: Credentials) -> Self {
         Self {
             state: Mutex::new(State { credentials, token: None, rejection: None }),

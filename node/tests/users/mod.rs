@@ -2,12 +2,15 @@
 
 mod cli;
 
+use std::time::Duration;
+
 use flotilla_client::{
     Access, Client, Discovery, Error, NewUser, Options, Password, Reason, ScanOptions, Span, TxnOptions,
 };
 use flotilla_node::run::Node;
 use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
+use flotilla_security::authority::Validity;
 use flotilla_types::RequestId;
 
 use crate::test_node::secure::Certs;
@@ -98,6 +101,15 @@ async fn tokens_follow_the_password(certs: &Certs, root: &Client, node: &Node) {
     // This revokes the token and ends the shared stream. The SDK logs in again without failing a request.
     root.set_password("bob", Some(&password("one"))).await.unwrap();
     bob.get("a").await.unwrap();
+
+    // Somebody who has stolen a certificate or a token does not know the password.
+    certs.issue_client("bob", Validity::from_now(Duration::from_secs(3600)));
+    let mut thief = AuthClient::new(certs.channel(node, Some("bob")).await);
+    for (guess, expected) in [("", Reason::Invalid), ("wrong", Reason::Unauthenticated)] {
+        let change =
+            v1::ChangePasswordRequest { request_id: None, password: "mine".into(), current_password: guess.into() };
+        assert_eq!(reason(&thief.change_password(change).await.unwrap_err()), expected);
+    }
 
     bob.change_password(&password("two")).await.unwrap();
     bob.get("a").await.unwrap();

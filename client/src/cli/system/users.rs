@@ -57,14 +57,14 @@ async fn set_password(
     password_file: Option<&Path>,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let own = client.whoami().await?.name;
+    let v1::Role { name: own, member_of, .. } = client.whoami().await?;
     let name = name.as_ref().unwrap_or(&own);
     if remove {
         let changed = client.set_password(name, None).await?;
         return report(output, changed, format!("removed the password of {name}"), format!("{name} has no password"));
     }
     let password = new_password(password_file, name)?;
-    if *name == own {
+    if *name == own && !member_of.iter().any(|role| role == "admin") {
         client.change_password(&password).await?;
     } else {
         client.set_password(name, Some(&password)).await?;

@@ -124,9 +124,17 @@ impl auth_server::Auth for AuthService {
     }
 
     async fn change_password(&self, request: Request<v1::ChangePasswordRequest>) -> RpcResult<v1::AuthChange> {
-        let v1::ChangePasswordRequest { request_id, password } = request.get_ref();
+        let v1::ChangePasswordRequest { request_id, password, current_password } = request.get_ref();
         let admitted = self.admission.admit_admin(&request)?;
-        let (user, password) = (admitted.principal.user().to_owned(), self.verifier(&request, Some(password)).await?);
+        // Otherwise a stolen token or certificate could be turned into a password that never expires.
+        if current_password.is_empty() {
+            let message = "changing your password needs the current one; an administrator can set it without";
+            return Err(error_status(Reason::Invalid, message));
+        }
+        let (user, remote) = (admitted.principal.user().to_owned(), connection(&request)?.remote);
+        let current = parse_password(&request, current_password)?;
+        Arc::clone(&self.logins).log_in(&self.admission, remote, user.clone(), current).await?;
+        let password = self.verifier(&request, Some(password)).await?;
         self.apply(admitted, request_id.as_ref(), Change::SetPassword { user, password }).await
     }
 

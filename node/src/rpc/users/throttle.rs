@@ -5,8 +5,10 @@
 //! let anybody lock a user out. Each process counts by itself, in bounded memory.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
+
+use crate::listener::remote_host;
 
 /// The number of consecutive failures that starts the first delay.
 const FAILURES_ALLOWED: u32 = 5;
@@ -15,22 +17,21 @@ const DELAY_MAX: Duration = Duration::from_secs(30);
 /// Time after the last failure at which counting starts again.
 const FORGET_AFTER: Duration = Duration::from_secs(15 * 60);
 const SOURCES_MAX: usize = 4096;
+/// The number of user names that are counted separately for one address. Further names share one count, so that an
+/// address cannot evict its own entries by failing with many names.
+const NAMES_MAX: usize = 64;
 
 /// The client address and the user name of a login attempt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Source {
     network: IpAddr,
-    user: String,
+    /// `None` stands for all names beyond [`NAMES_MAX`].
+    user: Option<String>,
 }
 
 impl Source {
     pub(super) fn new(address: IpAddr, user: &str) -> Self {
-        let network = match address.to_canonical() {
-            // One IPv6 host can usually choose any address of a /64 network.
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-            address @ IpAddr::V4(_) => address,
-        };
-        Self { network, user: user.to_owned() }
+        Self { network: remote_host(address), user: Some(user.to_owned()) }
     }
 }
 
@@ -47,7 +48,7 @@ pub(super) struct Throttle(BTreeMap<Source, Failures>);
 impl Throttle {
     /// Returns how long `source` must still wait before its next login, or `None` if it may try now.
     pub(super) fn delay(&self, source: &Source, now: Instant) -> Option<Duration> {
-        let Failures { count, last } = self.0.get(source)?;
+        let Failures { count, last } = self.0.get(&self.key(source))?;
         let delay = DELAY_MIN.saturating_mul(2_u32.saturating_pow(count.checked_sub(FAILURES_ALLOWED)?)).min(DELAY_MAX);
         (*last + delay).checked_duration_since(now).filter(|left| !left.is_zero())
     }
@@ -58,6 +59,7 @@ impl Throttle {
 
     pub(super) fn record_failure(&mut self, source: Source, now: Instant) {
         self.0.retain(|_, failures| now < failures.last + FORGET_AFTER);
+        let source = self.key(&source);
         let count = self.0.remove(&source).map_or(1, |failures| failures.count.saturating_add(1));
         // Evict the source with the fewest failures, so that one failure each for many names does not lift a delay.
         if self.0.len() == SOURCES_MAX
@@ -66,6 +68,13 @@ impl Throttle {
             self.0.remove(&evicted.clone());
         }
         self.0.insert(source, Failures { count, last: now });
+    }
+
+    /// Returns the entry in which the failures of `source` are counted.
+    fn key(&self, source: &Source) -> Source {
+        let shared = Source { network: source.network, user: None };
+        let names = self.0.range(&shared..).take_while(|(other, _)| other.network == source.network).count();
+        if names < NAMES_MAX || self.0.contains_key(source) { source.clone() } else { shared }
     }
 }
 
@@ -96,10 +105,23 @@ mod tests {
     fn a_delay_applies_to_one_user_on_one_network_and_survives_a_flood() {
         let (mut throttle, now) = (Throttle::default(), Instant::now());
         (0..FAILURES_ALLOWED).for_each(|_| throttle.record_failure(source("2001:db8::1", "ann"), now));
-        (0..SOURCES_MAX).for_each(|user| throttle.record_failure(source("10.0.0.1", &user.to_string()), now));
+        (0..SOURCES_MAX).for_each(|n| throttle.record_failure(source(&format!("2001:db9:{n:x}::1"), "ann"), now));
         assert_eq!(throttle.0.len(), SOURCES_MAX);
         let sources = [source("2001:db8::2", "ann"), source("2001:db8:1::1", "ann"), source("2001:db8::1", "bob")];
         assert_eq!(sources.map(|source| throttle.delay(&source, now).is_some()), [true, false, false]);
         assert_eq!(source("::ffff:10.0.0.1", "ann"), source("10.0.0.1", "ann"));
+    }
+
+    #[test]
+    fn failing_with_many_names_does_not_reset_the_count_of_one() {
+        let (mut throttle, ann, now) = (Throttle::default(), source("10.0.0.1", "ann"), Instant::now());
+        let junk = |n: usize| source("10.0.0.1", &n.to_string());
+        (0..2 * SOURCES_MAX).for_each(|n| throttle.record_failure(junk(n / 2), now));
+        for n in 0..FAILURES_ALLOWED as usize {
+            throttle.record_failure(ann.clone(), now);
+            throttle.record_failure(junk(SOURCES_MAX + n), now);
+        }
+        assert!(throttle.delay(&ann, now).is_some());
+        assert_eq!(throttle.delay(&source("10.0.0.2", "ann"), now), None);
     }
 }
