@@ -4,7 +4,7 @@
 //! Each connection with a certificate therefore has a [`Trust`], which is withdrawn when the certificate expires or its
 //! CA is removed from the bundle. Connections whose certificates are still valid are not affected by a rotation.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -18,6 +18,9 @@ use crate::lock::lock;
 
 /// Interval at which the files are read, and the certificates of established connections are checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of polls over which the closing of peer connections is spread. All of them lose their trust at once when
+/// a CA is retired. Closed together, they would interrupt the heartbeats of the whole cluster.
+const PEER_CLOSE_POLLS: u32 = 8;
 
 /// The trust in the certificate chain that the other end of a connection presented.
 pub(super) struct Trust {
@@ -27,6 +30,8 @@ pub(super) struct Trust {
     port: Port,
     /// The generation of the certificate set against which the chain was last verified.
     generation: AtomicU64,
+    /// The number of further polls for which the connection stays open once its certificate is invalid.
+    grace_polls: AtomicU32,
     withdrawn: AtomicBool,
     reader: AtomicWaker,
 }
@@ -81,6 +86,7 @@ impl Certificates {
             chain: chain.to_vec(),
             port,
             generation: AtomicU64::new(generation),
+            grace_polls: AtomicU32::new(if port == Port::Peer { rand::random_range(0..PEER_CLOSE_POLLS) } else { 0 }),
             withdrawn: AtomicBool::new(false),
             reader: AtomicWaker::new(),
         });
@@ -131,11 +137,16 @@ impl Certificates {
         };
         let generation = self.generation();
         let is_invalid = |trust: &&Arc<Trust>| {
-            let is_outdated = trust.generation.swap(generation, Ordering::Relaxed) != generation;
-            now > trust.certificate.not_after || is_outdated && !self.current.accepts(trust.port, &trust.chain)
+            let is_verified = trust.generation.load(Ordering::Relaxed) == generation;
+            if now > trust.certificate.not_after || !(is_verified || self.current.accepts(trust.port, &trust.chain)) {
+                return true;
+            }
+            trust.generation.store(generation, Ordering::Relaxed);
+            false
         };
+        let is_out_of_grace = |trust: &&Arc<Trust>| trust.grace_polls.fetch_sub(1, Ordering::Relaxed) == 0;
         let trusted = open.iter().filter(|trust| !trust.withdrawn.load(Ordering::Acquire));
-        let invalid: Vec<_> = trusted.filter(is_invalid).collect();
+        let invalid: Vec<_> = trusted.filter(is_invalid).filter(is_out_of_grace).collect();
         invalid.iter().for_each(|trust| trust.withdraw());
         if !invalid.is_empty() {
             let connections = invalid.len();
@@ -153,5 +164,36 @@ fn export_expiry(certificates: &[CertificateInfo]) {
         let expiry = same_file.map(|other| other.not_after).fold(*not_after, combine);
         let seconds = expiry.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         metrics::gauge!("flotilla_certificate_expiry_timestamp_seconds", "file" => file.clone()).set(seconds);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_security::authority::{Authority, Existing, Validity};
+    use flotilla_security::rustls::pki_types::pem::PemObject as _;
+
+    use super::*;
+
+    #[test]
+    fn peer_connections_of_a_retired_ca_are_not_all_closed_at_once() {
+        let (dir, day) = (tempfile::tempdir().unwrap(), Duration::from_secs(86_400));
+        let (mut authority, certs) = (Authority::create(&dir.path().join("ca"), day).unwrap(), dir.path().join("node"));
+        let issue = |ca: &Authority| ca.issue_node(&certs, &[], Validity::from_now(day), Existing::Replace).unwrap();
+        issue(&authority);
+        let certificates = Certificates::new(NodeTls::load(&certs).unwrap());
+        let chain = [CertificateDer::from_pem_file(certs.join("node.crt")).unwrap()];
+        let peers: Vec<_> = (0..100).map(|_| certificates.track(Port::Peer, &chain, 0).unwrap()).collect();
+        let closed_after_poll = || {
+            certificates.reload();
+            certificates.check_connections(SystemTime::now());
+            peers.iter().filter(|trust| trust.withdrawn.load(Ordering::Acquire)).count()
+        };
+        authority.rotate(day).unwrap();
+        issue(&authority);
+        assert_eq!(closed_after_poll(), 0);
+        authority.retire().unwrap();
+        authority.trust(&certs).unwrap();
+        let closed: Vec<_> = (0..PEER_CLOSE_POLLS).map(|_| closed_after_poll()).collect();
+        assert!(closed[0] < 50 && closed.last() == Some(&100), "{closed:?}");
     }
 }
