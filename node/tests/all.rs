@@ -5,25 +5,18 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "helpers of a test may unwrap as the test may")]
 
-mod api;
 mod authorization;
 mod binary;
-mod bulk_load;
 mod cluster;
 mod gateway;
+mod kv;
 mod lifecycle;
 mod listener;
-mod logging;
 mod orchestration;
 mod placement;
-mod protect;
 mod rejections;
 mod store;
-mod streams;
 mod system;
 mod test_node;
-mod txns;
 mod users;
-mod versions;
-mod whatif;
 mod world;

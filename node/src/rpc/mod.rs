@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   HTTP/2 ──► authenticate, route ──► admit ─────► handle ──────────► KV router ──► response, or error status
-//!   serve.rs   router.rs               admission/   kv.rs, admin.rs                  status.rs
+//!   serve.rs   router.rs               admission/   kv/, admin/                      status.rs
 //! ```
 //!
 //! [`crate::auth`] decides who may do what. Every RPC needs a rule there.
@@ -11,28 +11,21 @@
 //! protobuf messages and domain types, and leave routing and retries to [`flotilla_kv::Router`]. Errors carry a stable
 //! reason (docs/reference/errors.md).
 //!
-//! Key-value operations have one implementation (operations.rs), which serves both unary RPCs and `Kv.Stream`
-//! (stream.rs). Interactive transactions are in txn.rs. Requests for the placement driver are forwarded to its node
+//! Key-value operations have one implementation (kv/operations.rs), which serves both unary RPCs and `Kv.Stream`
+//! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its node
 //! (driver.rs).
 
 mod admin;
 mod admission;
 mod context;
-mod convert;
 mod driver;
 mod health;
 mod kv;
-mod nodes;
-mod operations;
 mod placement;
-mod protect;
 mod router;
 mod serve;
 mod status;
-mod stream;
-mod system;
 mod trace;
-mod txn;
 mod users;
 
 use std::sync::Arc;
@@ -57,13 +50,13 @@ pub use router::GrpcRouter;
 pub use serve::serve;
 
 use admin::AdminService;
+use admin::nodes::NodesService;
+use admin::system::SystemService;
 use admission::{Admission, ReceiveMemory};
 use driver::DriverRouter;
 use health::HealthService;
 use kv::KvService;
-use nodes::NodesService;
 use placement::PlacementService;
-use system::SystemService;
 use users::AuthService;
 
 use crate::auth::{Authenticator, Principal};

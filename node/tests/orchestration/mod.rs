@@ -2,4 +2,6 @@
 
 mod disk_fault;
 mod init;
+mod logging;
 mod rolling_restart;
+mod versions;

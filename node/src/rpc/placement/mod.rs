@@ -17,9 +17,9 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use self::policy::PolicyChange;
+use super::admin::protect::parse_span;
 use super::admission::{Admitted, not_serving};
 use super::driver::{DriverRouter, OnDriver, driver_status};
-use super::protect::parse_span;
 use super::status::{error_status, system_status};
 use crate::auth::audit;
 

@@ -19,8 +19,8 @@ use tonic::{Request, Response, Status};
 
 use self::hashing::HashingPool;
 use self::login::Logins;
+use super::admin::protect::parse_span;
 use super::admission::{Admission, Admitted};
-use super::protect::parse_span;
 use super::status::{error_status, internal, system_status};
 use crate::auth::{Principal, audit};
 use crate::listener::ConnectionInfo;

@@ -6,7 +6,7 @@ use flotilla_placement::Membership;
 use flotilla_proto::v1;
 use flotilla_types::{Key, NodeId, RangeDescriptor, ReplicaDescriptor, ReplicaHash, milliseconds};
 
-use super::context::{NodeView, ReplicaView};
+use crate::rpc::context::{NodeView, ReplicaView};
 
 pub(crate) fn node(node: NodeView) -> v1::Node {
     v1::Node {

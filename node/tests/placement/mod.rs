@@ -1,5 +1,7 @@
 //! Tests of the placement driver on real nodes, through the command line.
 
+mod whatif;
+
 use std::collections::BTreeSet;
 
 use clap::Parser;

@@ -1,5 +1,9 @@
 //! `flotilla kv`: get, put, delete, scan and compare-and-swap.
 
+mod export;
+mod import;
+mod rows;
+
 use std::io::Read;
 
 use bytes::Bytes;
@@ -8,7 +12,6 @@ use serde_json::json;
 use super::args::{Encoding, Kv, KvCommand};
 use super::failure::{Failure, Outcome, printed};
 use super::output::{Output, counted};
-use super::{export, import, rows};
 use crate::{Client, ScanOptions, Span, Swap, Timestamp};
 
 /// Number of rows that a scan prints without `--limit`.

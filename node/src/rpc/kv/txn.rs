@@ -22,12 +22,12 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
-use super::kv::scan_response;
-use super::status::{denial_status, error_status, kv_status, reason};
+use super::scan_response;
 use super::stream::decode_error;
-use super::trace::Traced;
 use crate::auth::Principal;
+use crate::rpc::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
+use crate::rpc::status::{denial_status, error_status, kv_status, reason};
+use crate::rpc::trace::Traced;
 
 const HANDLE_VERSION: u8 = 1;
 /// Maximum number of open savepoints per transaction.

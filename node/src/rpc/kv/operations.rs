@@ -7,8 +7,8 @@ use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Increment,
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
-use super::admission::{Admission, Admitted, redact};
-use super::status::{error_status, internal, kv_status};
+use crate::rpc::admission::{Admission, Admitted, redact};
+use crate::rpc::status::{error_status, internal, kv_status};
 
 type OpResult<T> = Result<T, Status>;
 

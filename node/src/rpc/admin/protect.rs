@@ -9,8 +9,8 @@ use flotilla_proto::v1;
 use flotilla_types::{Key, KeySpan, Protection, RequestId, keys};
 use tonic::Status;
 
-use super::admission::{Admission, Admitted};
-use super::status::{error_status, kv_status};
+use crate::rpc::admission::{Admission, Admitted};
+use crate::rpc::status::{error_status, kv_status};
 
 pub(super) async fn protect(
     admission: &Admission,
@@ -62,7 +62,7 @@ fn parse_id(bytes: &Bytes) -> Result<RequestId, Status> {
     RequestId::try_from(&bytes[..]).map_err(|error| error_status(Reason::Invalid, &format!("protection_id: {error}")))
 }
 
-pub(super) fn parse_span(span: v1::KeySpan) -> Result<KeySpan, Status> {
+pub(crate) fn parse_span(span: v1::KeySpan) -> Result<KeySpan, Status> {
     let end = span.end.map_or(Key::MAX, Key::new);
     KeySpan::new(Key::new(span.start), end).map_err(|error| error_status(Reason::Invalid, &error.to_string()))
 }

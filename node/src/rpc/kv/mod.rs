@@ -1,6 +1,10 @@
 //! The `flotilla.v1.Kv` service. Each method admits, authorizes and validates the request, calls the KV router, and
 //! converts the result into a response.
 
+mod operations;
+mod stream;
+mod txn;
+
 use std::pin::pin;
 use std::time::Duration;
 
@@ -15,7 +19,6 @@ use tonic::{Request, Response, Status};
 
 use super::admission::{Admission, Admitted, Method, Unauthorized};
 use super::status::{internal, kv_status};
-use super::{operations, stream, txn};
 use crate::auth::{Operation, Principal};
 
 /// Number of scan chunks or transaction responses buffered for a slow client.

@@ -11,10 +11,10 @@ use flotilla_system::settings::{self, Assignment, Change, Overrides, SETTINGS, S
 use flotilla_types::{NodeId, RangeId};
 use tonic::{Request, Response, Status};
 
-use super::admission::Admission;
-use super::status::{error_status, system_status};
 use crate::auth::audit;
 use crate::cluster::{MemberVersions, VersionStatus};
+use crate::rpc::admission::Admission;
+use crate::rpc::status::{error_status, system_status};
 use crate::system::System;
 
 /// Number of events listed if the client sets no limit.
@@ -204,7 +204,7 @@ fn event_message(event: Event) -> v1::Event {
     }
 }
 
-pub(super) fn job_message(job: Job) -> v1::Job {
+fn job_message(job: Job) -> v1::Job {
     let state = match job.state {
         JobState::Pending => v1::JobState::Pending,
         JobState::Running => v1::JobState::Running,

@@ -1,6 +1,11 @@
 //! The `flotilla.v1.Admin` service: cluster initialization and status, range operations, consistency checks, open
 //! transactions and protected timestamps.
 
+mod convert;
+pub(super) mod nodes;
+pub(super) mod protect;
+pub(super) mod system;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,8 +24,6 @@ use tonic::{Request, Response, Status};
 
 use super::admission::Admission;
 use super::context::{InitError, NodeContext, NodeView, ReplicaView};
-use super::convert;
-use super::protect;
 use super::status::{error_status, kv_status, system_status};
 use crate::auth::audit;
 

@@ -32,10 +32,10 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::admission::{Admission, Admitted, Method, StreamSlots, Unauthorized, too_many_requests};
 use super::operations;
-use super::status::error_status;
 use crate::auth::Principal;
+use crate::rpc::admission::{Admission, Admitted, Method, StreamSlots, Unauthorized, too_many_requests};
+use crate::rpc::status::error_status;
 
 /// Base limit on the operations in flight per stream: enough to saturate a node, and a quarter of the default
 /// `--requests-max`.

@@ -18,11 +18,11 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::args::{Encoding, Import};
-use super::failure::{Failure, Outcome};
-use super::output::{Output, counted, print_stderr};
-use super::progress;
 use super::rows::{self, Line};
+use crate::cli::args::{Encoding, Import};
+use crate::cli::failure::{Failure, Outcome};
+use crate::cli::output::{Output, counted, print_stderr};
+use crate::cli::progress;
 use crate::{Client, Error};
 
 /// Number of parsed lines to buffer: enough to keep the writes busy, but few enough that large rows fit in memory.

@@ -16,11 +16,11 @@ use flotilla_system::placement::DriverError;
 use flotilla_types::StoreId;
 use tonic::{Request, Response, Status};
 
-use super::admission::not_serving;
 use super::convert;
-use super::driver::{DriverRouter, OnDriver, driver_status};
-use super::status::error_status;
 use crate::auth::audit;
+use crate::rpc::admission::not_serving;
+use crate::rpc::driver::{DriverRouter, OnDriver, driver_status};
+use crate::rpc::status::error_status;
 use crate::system::NodeLifecycle;
 
 /// Maximum number of ranges in a `CanStopResponse`.

@@ -14,7 +14,7 @@ use flotilla_types::Timestamp;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::args::{Encoding, Format};
+use crate::cli::args::{Encoding, Format};
 
 /// Maximum line length. It fits the largest row in JSON, where an escaped byte takes up to six bytes.
 const LINE_BYTES_MAX: u64 = 128 << 20;

@@ -9,11 +9,11 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::args::{Encoding, Export};
-use super::failure::{Failure, Outcome};
-use super::output::{Output, counted};
-use super::progress;
 use super::rows::{self, RowWriter};
+use crate::cli::args::{Encoding, Export};
+use crate::cli::failure::{Failure, Outcome};
+use crate::cli::output::{Output, counted};
+use crate::cli::progress;
 use crate::{Client, ScanOptions};
 
 pub(crate) async fn run(
