@@ -1,5 +1,6 @@
 //! The audit log of a real process, which logs at the highest level of detail.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::process::{Child, Command};
 
@@ -37,9 +38,7 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
     let address = eventually("the node to listen", listening).await;
     let connect = |options| Client::connect([address.clone()], options);
 
-    let mut one_connection = Options::secure(&certs.dir, "root");
-    one_connection.connections_per_node = 1;
-    let root = connect(one_connection).await.unwrap();
+    let root = connect(Options::secure(&certs.dir, "root")).await.unwrap();
     root.init().await.unwrap();
     root.create_user("alice", NewUser { password: Some(password(PASSWORD)), ..NewUser::default() }).await.unwrap();
     root.set_setting("gc.ttl", "2h").await.unwrap();
@@ -76,8 +75,12 @@ async fn logins_denials_and_actions_are_logged_without_secrets() {
     ] {
         assert!(audited.iter().any(|line| line.starts_with(expected)), "{expected} is not in {audited:#?}");
     }
-    let logins = audited.iter().filter(|line| line.starts_with("root login")).count();
-    assert_eq!(logins, 1, "a login is logged per connection, not per request: {audited:#?}");
+    // The SDK opens a new connection whenever the node is not serving yet, so the number of logins varies.
+    let is_root_login = |line: &Value| line["fields"]["user"] == "root" && line["fields"]["action"] == "login";
+    let logins: Vec<_> =
+        lines().into_iter().filter(is_root_login).map(|line| line["fields"]["remote"].to_string()).collect();
+    let connections: BTreeSet<_> = logins.iter().collect();
+    assert_eq!(logins.len(), connections.len(), "a login is logged per connection, not per request: {logins:?}");
 
     let request = v1::EventsRequest { kind: Some("setting".to_owned()), ..Default::default() };
     assert_eq!(root.events(request).await.unwrap()[0].user.as_deref(), Some("root"));

@@ -88,6 +88,7 @@ async fn gateways_shield_a_secure_node_from_connections_crashes_and_bad_clocks()
     balancer.target.set(node.node.client_address()).unwrap();
     let balanced = connect(&[balancer.address], root.clone()).await;
     users_are_checked(&client, &gateway, &certs).await;
+    eventually("the node to be ready", async || node.node.not_ready().is_none().then_some(())).await;
     wrong_clocks_are_rejected(&config, &root).await;
     assert_eq!(node.node.not_ready(), None, "the node still trusts its clock");
     transaction_of_a_killed_gateway_is_aborted(&gateway, &config, &root).await;

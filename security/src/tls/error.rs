@@ -28,7 +28,10 @@ pub enum TlsError {
         error: io::Error,
     },
     /// Every user of the machine has access to a private key.
-    #[error("private key {path} is accessible to all users (mode {mode:04o}); run `chmod o= {path}`", path = path.display())]
+    #[error(
+        "private key {path} is accessible to all users (mode {mode:04o}); run `chmod o= {path}`",
+        path = path.display()
+    )]
     ExposedKey {
         /// The key file.
         path: PathBuf,

@@ -84,7 +84,10 @@ pub enum DirError {
         found: String,
     },
     /// The store's cluster version is not one that this binary supports.
-    #[error("{dir} is at cluster version {found}, but this binary supports {supported}; {}", version_advice(*found, *supported))]
+    #[error(
+        "{dir} is at cluster version {found}, but this binary supports {supported}; {}",
+        version_advice(*found, *supported)
+    )]
     Version {
         /// The directory.
         dir: PathBuf,
