@@ -99,6 +99,12 @@ impl Cluster {
         (!routes).then(|| format!("gateway reaches only {reachable} of {members} nodes, and not the system range"))
     }
 
+    /// Like [`Self::cannot_route`], but costs only an atomic load while the system range is available.
+    #[must_use]
+    pub fn cut_off(&self) -> Option<String> {
+        if self.registry_current.load(Ordering::Relaxed) { None } else { self.cannot_route() }
+    }
+
     async fn poll_registry(self: Arc<Self>, join: Vec<String>) {
         loop {
             let read = Registry::read(&self.router, self.router.clock().mono() + TIMEOUT).await;

@@ -38,6 +38,8 @@ pub trait NodeContext: Send + Sync + 'static {
     /// Returns the reason why the node is not ready, or `None` if it is. This backs `/readyz` and the gRPC health
     /// service. A node that is catching up, draining or decommissioning has a reason, but still serves requests.
     fn not_serving(&self) -> Option<String>;
+    /// Returns the reason why this gateway is cut off from the cluster, or `None` if it is not, or is a node.
+    fn cut_off(&self) -> Option<String>;
     /// Returns the number of replicas on this node, and how many of them are leaders.
     fn counts(&self) -> BoxFuture<'static, (u64, u64)>;
     /// Returns the current HLC timestamp, or `None` if the clock cannot be read.

@@ -176,6 +176,13 @@ impl NodeContext for NodeState {
         }
     }
 
+    fn cut_off(&self) -> Option<String> {
+        match self.role {
+            Role::Node(_) => None,
+            Role::Gateway(_) => self.components.load().as_ref()?.cluster.cut_off(),
+        }
+    }
+
     fn counts(&self) -> BoxFuture<'static, (u64, u64)> {
         let store = self.store();
         Box::pin(async move {

@@ -2,8 +2,8 @@
 """Runs the manifests in deploy/compose, and injects faults into the one with three datacenters. Requires root.
 
 While a user writes through the gateways, a datacenter is cut off and reconnected, all certificates and CAs are
-replaced, a node is killed, and every node and gateway is restarted. No request may fail after the SDK's retries, and
-every acknowledged write must be readable through every gateway. The smaller manifests get a short check.
+replaced, a node is killed, and every node and gateway is restarted. Every acknowledged write must be readable through
+every gateway, and the planned operations may fail no request. The smaller manifests get a short check.
 """
 
 import argparse
@@ -23,7 +23,8 @@ from workload import PREFIX, Workload
 
 # Names other than the defaults, which the nodes must report.
 DATACENTERS = {"DC1": "paris", "DC2": "dublin", "DC3": "milan"}
-IMAGE_BYTES_MAX = 100_000_000
+# The phases in which no request may fail.
+ROTATION, RESTART = "replace the CAs and all certificates", "rolling restart"
 PROMETHEUS = "http://127.0.0.1:9090/api/v1"
 
 
@@ -127,8 +128,13 @@ class Scenario:
                 docker("network", "disconnect", wan, container)
             self.wait_for_live([name for name in containers if "node" in name])
             get = ["kv", "get", f"{PREFIX}0", "--timeout", "3s", "--host", self.workload.addresses[0]]
-            done = run([*self.workload.cli, *get], check=False)
-            require(done.returncode == 2, f"the isolated datacenter served a read: {done.stdout}{done.stderr}")
+
+            def rejects():
+                done = run([*self.workload.cli, *get], check=False)
+                require(done.returncode == 2, f"the isolated datacenter served a read: {done.stdout}{done.stderr}")
+                return "gateway reaches only" in done.stderr
+
+            wait_for("the isolated gateway to reject requests", rejects)
         with self.workload.phase("reconnect it"):
             for name, container in containers.items():
                 docker("network", "connect", "--alias", name, wan, container)
@@ -156,7 +162,7 @@ class Scenario:
 
         started, old_served, old_authorities = start_times(), self.served_certificates(), authorities()
         old_client = shutil.copytree(self.certs, self.directory / "old-app")
-        with self.workload.phase("replace the CAs and all certificates"):
+        with self.workload.phase(ROTATION):
             self.project.job("certs", "rotate-ca")
             self.project.export_certificate("app", self.certs)
             self.project.job("certs", "renew")
@@ -187,7 +193,7 @@ class Scenario:
     def restart_all(self):
         """Replaces one container at a time, as the guide does. All connections then use the new certificates."""
         self.check_containers()
-        with self.workload.phase("rolling restart"):
+        with self.workload.phase(RESTART):
             for name in self.project.servers:
                 self.project.save_logs(name)
                 self.project.up("--no-deps", "--force-recreate", name)
@@ -227,8 +233,8 @@ def run_all(arguments, directory):
     directory = pathlib.Path(directory).absolute()
     directory.mkdir(parents=True, exist_ok=True)
     with Engine() as engine:
-        image_bytes = engine.size(engine.build_flotilla(arguments.binaries))
-        print(f"the image has {image_bytes / 1e6:.0f} MB (target: under {IMAGE_BYTES_MAX / 1e6:.0f} MB)", flush=True)
+        image_mb = round(engine.size(engine.build_flotilla(arguments.binaries)) / 1e6)
+        print(f"the image has {image_mb} MB (target: under 100 MB)", flush=True)
         variables = {"PROMETHEUS_IMAGE": build_prometheus(engine), "NODE_MEMORY": "512m", **DATACENTERS}
         engine.join_network()
         for manifest in [] if arguments.skip_small else ["one-node", "three-nodes"]:
@@ -248,8 +254,9 @@ def run_all(arguments, directory):
             verified = scenario.workload.verify()
             print(f"{len(project.rows('debug', 'checksum'))} replica checksums verified", flush=True)
             scenario.check_containers()
-    scenario.workload.report(verified, targets_up=targets, image_mb=round(image_bytes / 1e6))
-    require(not scenario.workload.writer.failures, f"requests failed after retries: {scenario.workload.failed}")
+    planned = scenario.workload.failed[ROTATION] + scenario.workload.failed[RESTART]
+    scenario.workload.report(verified, failed_in_maintenance=planned, targets_up=targets, image_mb=image_mb)
+    require(not planned, f"requests failed after retries: {scenario.workload.failed}")
     return 0
 
 

@@ -128,7 +128,8 @@ impl Admission {
     }
 
     fn admit<M>(&self, method: Method, request: &Request<M>) -> Result<Admitted, Status> {
-        let (principal, router) = (Principal::of(request)?, self.router()?);
+        let principal = Principal::of(request)?;
+        let router = if matches!(method, Method::Admin) { self.router()? } else { self.kv_router()? };
         let acquired = match method {
             Method::Admin => self.limiter.acquire_admin(),
             // The priority is unknown until the transaction begins; `check_txn_priority` applies it then.
@@ -157,6 +158,13 @@ impl Admission {
             ),
             _ => not_serving(&self.context.not_serving().unwrap_or_else(|| "node is starting".to_owned())),
         })
+    }
+
+    /// Like [`Self::router`], but also fails on a gateway that is cut off. Its requests would wait until their deadline
+    /// and then blame a range, so the SDK would keep sending it a share of all requests.
+    pub(crate) fn kv_router(&self) -> Result<Router, Status> {
+        let router = self.router()?;
+        self.context.cut_off().map_or(Ok(router), |reason| Err(not_serving(&reason)))
     }
 
     /// Returns the access to the cluster version, or an error that explains why the node is not serving.

@@ -229,7 +229,7 @@ impl Inbound {
     }
 
     fn enqueue(&mut self, message: v1::StreamRequest, response: &mut StreamResponse) {
-        match self.admission.router() {
+        match self.admission.kv_router() {
             Ok(router) => {
                 self.collect_hints(&router, &message.operations);
                 let arrived = router.clock().mono();
