@@ -50,7 +50,7 @@ pub struct Claims {
     pub expires: SystemTime,
 }
 
-/// A signed token. Whoever has it can act as its user, so its `Debug` output is redacted.
+/// A signed token. Its holder can act as its user, so its `Debug` output is redacted.
 #[derive(Clone)]
 pub struct Token(String);
 
