@@ -152,10 +152,11 @@ impl Authority {
     /// Copies the current CA bundles to `certs_dir`: `ca.crt`, and also `client-ca.crt` if the directory has one.
     ///
     /// # Errors
-    /// Fails if a file cannot be written, or if the directory has a certificate that the new bundles would no longer
-    /// trust, because its owner would be locked out.
+    /// Fails if a file cannot be written, or if the directory's owner would be locked out: because the new bundles do
+    /// not trust its `node.crt`, or have no CA in common with its `ca.crt`.
     pub fn trust(&self, certs_dir: &Path) -> Result<(), TlsError> {
         self.nodes.check_trusts(&certs_dir.join(files::NODE_CERTIFICATE))?;
+        self.nodes.check_overlaps(&certs_dir.join(files::NODE_CA))?;
         self.nodes.copy_bundle(certs_dir)?;
         if certs_dir.join(files::CLIENT_CA).exists() {
             self.clients.copy_bundle(certs_dir)?;
@@ -276,6 +277,19 @@ impl Ca {
              create-node --overwrite`",
             self.files.bundle.display()
         );
+        Err(TlsError::invalid(path, problem))
+    }
+
+    /// Fails if a bundle exists at `path` and has no CA in common with this one. It then belongs to another cluster.
+    fn check_overlaps(&self, path: &Path) -> Result<(), TlsError> {
+        if !path.exists() {
+            return Ok(());
+        }
+        if PemFile::read(path.to_owned(), "retry")?.certificates()?.iter().any(|ca| self.bundle.contains(ca)) {
+            return Ok(());
+        }
+        let bundle = self.files.bundle.display();
+        let problem = format!("none of its CAs is in {bundle}; check --ca-dir, or remove this file to replace it");
         Err(TlsError::invalid(path, problem))
     }
 

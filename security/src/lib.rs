@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod authority;
+pub mod name;
 pub mod password;
 pub mod tls;
 pub mod token;

@@ -11,6 +11,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::{CertificateInfo, TlsError, provider};
+use crate::name::check_name;
 
 pub(crate) const NODE_CA: &str = "ca.crt";
 pub(crate) const CLIENT_CA: &str = "client-ca.crt";
@@ -23,17 +24,10 @@ pub(crate) const PUBLIC: u32 = 0o644;
 pub(crate) const PRIVATE: u32 = 0o600;
 
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// The longest common name that X.509 allows (RFC 5280, appendix A.1).
-const USER_BYTES_MAX: usize = 64;
 
 /// Returns the paths of the certificate and of the key of `user`.
 pub(crate) fn client_paths(dir: &Path, user: &str) -> Result<(PathBuf, PathBuf), TlsError> {
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.@".contains(c);
-    if user.is_empty() || user.len() > USER_BYTES_MAX || !user.chars().all(is_allowed) {
-        return Err(TlsError::Argument(format!(
-            "invalid user name {user:?}: expected 1 to {USER_BYTES_MAX} letters, digits or characters of \"_-.@\""
-        )));
-    }
+    check_name(user).map_err(TlsError::Argument)?;
     Ok((dir.join(format!("client.{user}.crt")), dir.join(format!("client.{user}.key"))))
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -169,6 +169,14 @@ fn retired_bundle_is_not_copied_over_a_certificate_that_needs_the_old_ca() {
 }
 
 #[test]
+fn ca_of_another_cluster_does_not_replace_the_bundle_of_a_client() {
+    let (cluster, other) = (Cluster::new(), Cluster::new());
+    let issued = other.authority.issue_client(&cluster.path("client"), "bob", Validity::from_now(DAY), Existing::Fail);
+    assert!(issued.unwrap_err().to_string().contains("check --ca-dir"));
+    assert!(handshake(cluster.client(Some("alice")), &cluster.node(), Port::Client).is_ok());
+}
+
+#[test]
 fn bad_files_are_explained_and_the_old_ones_stay_in_use() {
     let (cluster, other) = (Cluster::new(), Cluster::new());
     let node = cluster.node();
@@ -228,8 +236,10 @@ fn names_are_validated() {
         let issued = cluster.authority.issue_node(&cluster.path("new"), &[host], day, Existing::Fail);
         assert!(matches!(issued, Err(TlsError::Argument(_))), "{host}");
     }
-    let issued = cluster.authority.issue_client(Path::new("unused"), "../root", day, Existing::Fail);
-    assert!(matches!(issued, Err(TlsError::Argument(_))));
+    for user in ["../root", "Root"] {
+        let issued = cluster.authority.issue_client(&cluster.path("new"), user, day, Existing::Fail);
+        assert!(matches!(issued, Err(TlsError::Argument(_))), "{user}");
+    }
     for extension in ["crt", "key"] {
         let path = |user: &str| cluster.path(&format!("client/client.{user}.{extension}"));
         fs::rename(path("alice"), path("root")).unwrap();

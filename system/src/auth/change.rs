@@ -12,8 +12,6 @@ use super::spans::SpanSet;
 use crate::SystemError;
 use crate::events::Event;
 
-/// Maximum length of a name, in bytes: PostgreSQL's limit, which also fits the common name of a certificate.
-pub const NAME_BYTES_MAX: usize = 63;
 /// `node` is the subject of node certificates, and SQL uses `public` for "everybody".
 const RESERVED_NAMES: [&str; 2] = ["node", "public"];
 /// Number of changes whose request IDs are remembered.
@@ -289,13 +287,7 @@ const fn noun(login: bool) -> &'static str {
 /// Checks that a new user or role may be called `name`. Names appear in file names, tokens and log lines, and SQL folds
 /// them to lower case.
 fn check_name(name: &str) -> Result<(), SystemError> {
-    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-.".contains(c);
-    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.chars().all(inner) || name.starts_with(['-', '.']) {
-        return Err(SystemError::Invalid(format!(
-            "{name:?} is not a valid name: use 1 to {NAME_BYTES_MAX} lower-case letters, digits, '_', '-' and '.', and \
-             do not start with '-' or '.'"
-        )));
-    }
+    flotilla_security::name::check_name(name).map_err(SystemError::Invalid)?;
     if RESERVED_NAMES.contains(&name) {
         return Err(SystemError::Invalid(format!("the name {name} is reserved: choose another one")));
     }

@@ -25,8 +25,10 @@ use flotilla_kv::Router;
 use flotilla_types::{Key, RequestId, keys};
 
 pub use self::catalog::Catalog;
+pub use flotilla_security::name::NAME_BYTES_MAX;
+
 use self::change::Record;
-pub use self::change::{Access, Actor, Change, Grant, Membership, NAME_BYTES_MAX};
+pub use self::change::{Access, Actor, Change, Grant, Membership};
 pub use self::role::{ADMIN, METRICS, MONITOR, Privileges, ROOT, Role, is_builtin};
 pub use self::spans::SpanSet;
 use crate::events::EventLog;
