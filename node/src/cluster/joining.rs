@@ -232,8 +232,8 @@ async fn confirm_no_cluster(
 ) -> Result<bool, InitRejected> {
     let unreachable = |cause: &str| {
         format!(
-            "no Flotilla node responds at {address} ({cause}), so it may already have a cluster; start that node \
-             first, or remove it from --join (which takes peer addresses, not client addresses)"
+            "cannot reach {address}, which may already have a cluster: {cause}; every node in --join must be running, \
+             be listed by its peer address, and have certificates from the same CAs"
         )
     };
     let concurrent = || format!("the node at {address} is being initialized too; retry");

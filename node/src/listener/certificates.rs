@@ -22,6 +22,21 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// a CA is retired. Closed together, they would interrupt the heartbeats of the whole cluster.
 const PEER_CLOSE_POLLS: u32 = 8;
 
+const EXPIRED: &str = "node.crt has expired, so clients and peers reject this node; renew it with `flotilla cert \
+                       create-node --overwrite`, which needs no restart";
+
+/// Reports whether others can still accept this process's certificate. Cloning is cheap.
+#[derive(Clone, Default)]
+pub struct CertificateStatus(pub(super) Option<Arc<Certificates>>);
+
+impl CertificateStatus {
+    /// Returns the reason why they cannot, or `None` if they can or the process runs without TLS.
+    #[must_use]
+    pub fn problem(&self) -> Option<&'static str> {
+        self.0.as_ref()?.expired.load(Ordering::Acquire).then_some(EXPIRED)
+    }
+}
+
 /// The trust in the certificate chain that the other end of a connection presented.
 pub(super) struct Trust {
     pub(super) certificate: CertificateInfo,
@@ -58,6 +73,10 @@ pub(super) struct Certificates {
     /// The error of the latest reload, if it failed.
     reload_error: Mutex<Option<String>>,
     reload_errors: Counter,
+    /// The addresses through which others dial this process.
+    advertised: Mutex<Vec<String>>,
+    /// Whether the node certificate had expired at the latest poll.
+    expired: AtomicBool,
 }
 
 impl Certificates {
@@ -69,7 +88,35 @@ impl Certificates {
             connections: Mutex::default(),
             reload_error: Mutex::default(),
             reload_errors: metrics::counter!("flotilla_certificate_reload_errors_total"),
+            advertised: Mutex::default(),
+            expired: AtomicBool::new(false),
         })
+    }
+
+    /// Sets the addresses that the node certificate should cover, now and after every reload.
+    pub(super) fn set_advertised(&self, addresses: Vec<String>) {
+        *lock(&self.advertised) = addresses;
+        self.warn_about_uncovered_addresses();
+    }
+
+    fn warn_about_uncovered_addresses(&self) {
+        for address in lock(&self.advertised).iter().filter(|address| !self.current.is_valid_for(address)) {
+            tracing::warn!(
+                address,
+                "node.crt does not cover this advertised address, so clients and peers will reject the certificate; \
+                 add the host with `flotilla cert create-node --overwrite`"
+            );
+        }
+    }
+
+    /// Records whether the node certificate has expired, and logs a change.
+    fn check_expiry(&self, now: SystemTime) {
+        let expired = self.current.certificates().iter().any(|own| own.file == "node.crt" && now > own.not_after);
+        match (self.expired.swap(expired, Ordering::AcqRel), expired) {
+            (false, true) => tracing::error!("{EXPIRED}"),
+            (true, false) => tracing::info!("the expired node certificate has been renewed"),
+            _ => {}
+        }
     }
 
     /// Returns the generation of the current set. Read it before fetching the configuration for a handshake, so that a
@@ -101,6 +148,7 @@ impl Certificates {
             let certificates = Arc::clone(&self);
             let poll = move || {
                 certificates.reload();
+                certificates.check_expiry(SystemTime::now());
                 certificates.check_connections(SystemTime::now());
             };
             // After a panic, which the panic hook has reported, the next poll tries again.
@@ -116,6 +164,7 @@ impl Certificates {
                 self.generation.fetch_add(1, Ordering::Release);
                 export_expiry(&self.current.certificates());
                 tracing::info!("reloaded the certificates");
+                self.warn_about_uncovered_addresses();
             }
             Ok(false) if previous_error.is_some() => tracing::info!("the certificate files are valid again"),
             Ok(false) => {}

@@ -43,6 +43,7 @@ use thiserror::Error;
 
 pub use self::accept::Listener;
 pub use self::budget::{FileBudget, TooFewFiles, open_file_limit};
+pub use self::certificates::CertificateStatus;
 pub use self::connection::{Connection, ConnectionInfo, Control};
 pub use self::dial::{DialError, Dialer};
 pub use self::slots::remote_host;
@@ -136,7 +137,8 @@ impl Sockets {
     }
 
     /// Logs a warning if connections are not encrypted, or if the node certificate does not cover one of the
-    /// `advertised` addresses (`host:port`). The latter is not an error, because a new certificate needs no restart.
+    /// `advertised` addresses (`host:port`). The latter is checked again after every reload. It is not an error,
+    /// because a new certificate needs no restart.
     pub fn log_warnings<'a>(&self, advertised: impl IntoIterator<Item = &'a String>) {
         let Some(tls) = &self.tls else {
             tracing::warn!(
@@ -145,12 +147,12 @@ impl Sockets {
             );
             return;
         };
-        for address in advertised.into_iter().filter(|address| !tls.covers(address)) {
-            tracing::warn!(
-                address,
-                "node.crt does not cover this advertised address, so those who dial it will reject the certificate; \
-                 add the host with `flotilla cert create-node --overwrite`"
-            );
-        }
+        tls.certificates.set_advertised(advertised.into_iter().cloned().collect());
+    }
+
+    /// Returns the status of this process's own certificate, on which its readiness depends.
+    #[must_use]
+    pub fn certificate_status(&self) -> CertificateStatus {
+        CertificateStatus(self.tls.as_ref().map(|tls| Arc::clone(&tls.certificates)))
     }
 }

@@ -42,7 +42,7 @@ impl From<io::Error> for Failed {
 
 /// Owns the thread that runs handshakes and polls the certificate files. Dropping it stops the thread.
 pub(super) struct Tls {
-    certificates: Arc<Certificates>,
+    pub(super) certificates: Arc<Certificates>,
     thread: Handle,
     /// `None` only during the drop.
     runtime: Option<Runtime>,
@@ -54,11 +54,6 @@ impl Tls {
         let certificates = Certificates::new(loaded);
         runtime.spawn(Arc::clone(&certificates).follow());
         Ok(Arc::new(Self { certificates, thread: runtime.handle().clone(), runtime: Some(runtime) }))
-    }
-
-    /// Returns whether the node certificate is valid for the host of `address`.
-    pub(super) fn covers(&self, address: &str) -> bool {
-        self.certificates.current.is_valid_for(address)
     }
 
     /// Runs the server side of a handshake.

@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 
 use crate::clock::NodeClock;
 use crate::cluster::{Cluster, InitHandler, InitRejected, Versions};
+use crate::listener::CertificateStatus;
 use crate::rpc::{InitError, NodeContext, NodeView, ReplicaView};
 use crate::store::StoreHandle;
 use crate::system::{CatalogCache, NodeLifecycle, System};
@@ -34,6 +35,7 @@ pub(super) struct NodeState {
     components: ArcSwapOption<Components>,
     stopping: AtomicBool,
     catalog: Arc<CatalogCache>,
+    certificate: CertificateStatus,
 }
 
 /// What kind of process this is.
@@ -50,10 +52,10 @@ struct Components {
 }
 
 impl NodeState {
-    pub(super) fn new(clock: Arc<NodeClock>, role: Role) -> Arc<Self> {
+    pub(super) fn new(clock: Arc<NodeClock>, role: Role, certificate: CertificateStatus) -> Arc<Self> {
         let components = ArcSwapOption::empty();
         let (identity, stopping) = (OnceLock::new(), AtomicBool::new(false));
-        Arc::new(Self { clock, role, identity, components, stopping, catalog: CatalogCache::new() })
+        Arc::new(Self { clock, role, identity, components, stopping, catalog: CatalogCache::new(), certificate })
     }
 
     /// Records that the node belongs to a cluster, and rejects `init` from now on. Called before the store is opened.
@@ -149,6 +151,9 @@ impl NodeContext for NodeState {
     }
 
     fn not_serving(&self) -> Option<String> {
+        if let Some(problem) = self.certificate.problem() {
+            return Some(problem.to_owned());
+        }
         if matches!(self.role, Role::Gateway(_)) {
             return self.gateway_not_serving();
         }
@@ -156,7 +161,8 @@ impl NodeContext for NodeState {
             return Some("node is shutting down".to_owned());
         }
         if self.identity.get().is_none() {
-            let advice = "run `flotilla init` once on one node of a new cluster, or start this node with --join";
+            let advice = "for a new cluster, run `flotilla init` once; to join an existing one, check that --join has \
+                          peer addresses, and see this node's log";
             return Some(format!("{NOT_INITIALIZED}: {advice}"));
         }
         let Some(components) = self.components.load_full() else {

@@ -68,7 +68,11 @@ impl Gateway {
         let clock = Arc::new(NodeClock::for_gateway(config.max_offset));
         clock.set_skew_ns(config.clock_skew_ms.saturating_mul(1_000_000));
         let (peers, fenced) = new_peers(&Directory::in_memory(), &clock, &sockets, &config.memory);
-        let context = NodeState::new(Arc::clone(&clock), Role::Gateway(contact.client_address.clone()));
+        let context = NodeState::new(
+            Arc::clone(&clock),
+            Role::Gateway(contact.client_address.clone()),
+            sockets.certificate_status(),
+        );
         let (servers, _) =
             listeners.serve(Arc::clone(&context) as _, config.admission, metrics, config.profiling).await?;
         let (stop_lifecycle, failed, drain_wait) =

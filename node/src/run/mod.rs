@@ -188,7 +188,8 @@ impl Node {
         let (peers, fenced) = new_peers(&directory, &clock, &sockets, &config.memory);
         let (init_handler, init_requests) = InitHandler::new();
         let init_handler = Arc::new(init_handler);
-        let context = NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)));
+        let context =
+            NodeState::new(Arc::clone(&clock), Role::Node(Arc::clone(&init_handler)), sockets.certificate_status());
         if let Opened::Store(dir) = &opened {
             // Set the identity before the servers start, so that a member never reports that it has no cluster.
             context.set_identity(dir.identity().cluster, dir.identity().store.into());

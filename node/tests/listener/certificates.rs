@@ -212,3 +212,26 @@ async fn cluster_replicates_and_replaces_its_cas_without_a_restart() {
     let stop = async |server: TestNode| server.node.stop().await;
     try_join_all(servers.into_iter().map(stop)).await.unwrap();
 }
+
+#[tokio::test]
+async fn node_is_not_ready_while_its_own_certificate_has_expired() {
+    let certs = Certs::create();
+    let server = certs.start(|_| {}).await;
+    let has_expired = || server.node.not_ready().is_some_and(|reason| reason.contains("node.crt has expired"));
+    // On a busy machine, a certificate may expire before the node has loaded it.
+    for lifetime in (0..).map(|attempt| Duration::from_secs(4 << attempt)) {
+        certs.issue_node(&certs.dir, Validity::from_now(lifetime));
+        let expiry = async {
+            while !has_expired() {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        if tokio::time::timeout(3 * lifetime, expiry).await.is_ok() {
+            break;
+        }
+        assert!(lifetime < Duration::from_secs(30), "the node is not aware of the expiry");
+    }
+    certs.issue_node(&certs.dir, Validity::from_now(LIFETIME));
+    eventually("the node to load the new certificate", || async { (!has_expired()).then_some(()) }).await;
+    server.node.stop().await.unwrap();
+}
