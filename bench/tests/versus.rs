@@ -152,10 +152,10 @@ fn txn_cost_reports_cpu_relative_to_puts() {
 
 #[test]
 fn tls_cost_compares_a_secure_cluster_with_an_insecure_one() {
-    let quick = ["--clients", "4", "--keys", "200", "--rounds", "1", "--duration", "200ms", "--warm-up", "100ms"];
+    let quick = ["--clients", "4", "--keys", "200", "--rounds", "1", "--duration", "1s", "--warm-up", "100ms"];
     let (lines, _) = run_scenario("tls-cost", &quick);
     assert_eq!(lines.len(), 2, "streams and unary RPCs: {lines:#?}");
-    assert!(lines.iter().all(|line| line.starts_with("ok=true ") && field(line, "ratio") >= 0.0), "{lines:#?}");
+    assert!(lines.iter().all(|line| line.starts_with("ok=true ") && field(line, "ratio") > 0.0), "{lines:#?}");
 }
 
 #[test]

@@ -22,6 +22,8 @@ const LOG_STALL: Duration = Duration::from_secs(2);
 /// The raftstore is stuck if it has not iterated for this many samples; when idle, it iterates every second. Samples
 /// are counted instead of time, so that a pause of the whole process is not attributed to the raftstore.
 const STUCK_SAMPLES: u32 = 5;
+/// A gap of this length between two samples means that the whole process was paused.
+const PAUSE: Duration = Duration::from_secs(4);
 /// How long a peer may be unresponsive. This leaves time to reconnect after a single connection has failed.
 const PEER_SILENCE: Duration = Duration::from_secs(5);
 /// How long a peer may take to start or to restart after a graceful shutdown.
@@ -54,9 +56,10 @@ struct Monitor {
     iterations: (u64, u32),
     /// Until this time the node is starting, and replicas without a leader are normal.
     starting_until: Duration,
-    /// A store whose log is stalled loses its connections and its leaders. Until this time, they get no warning of
-    /// their own, which would wrongly point to the network.
+    /// A process that was paused, or whose log is stalled, loses its connections and its leaders. Until this time, they
+    /// get no warning of their own, which would wrongly point to the network.
     recovering_until: Duration,
+    last_sample: Duration,
 }
 
 /// When the current occurrence of a fault was logged, if there is one.
@@ -95,10 +98,19 @@ impl Monitor {
             iterations: (0, 0),
             starting_until: START_TIME,
             recovering_until: Duration::ZERO,
+            last_sample: Duration::ZERO,
         }
     }
 
     fn observe(&mut self, store: Option<&StoreProgress>, absences: &[Absence], mono: Duration) {
+        let gap = mono.saturating_sub(std::mem::replace(&mut self.last_sample, mono));
+        if gap >= PAUSE {
+            tracing::warn!(
+                paused = %whole_seconds(gap),
+                "this process did not run for a while; it was stopped, swapped out or starved of CPU"
+            );
+            self.recovering_until = mono + SETTLE_TIME;
+        }
         if absences.is_empty() {
             self.starting_until = self.starting_until.min(mono + SETTLE_TIME);
         }
@@ -239,6 +251,18 @@ mod tests {
     fn peer_that_does_not_return_from_a_shutdown_is_logged() {
         let log = log_of(|second, _, absences| absences.push(absent(2, second, true)));
         assert_log(&log, &[("WARN peers are unreachable", "peers=[s2]")]);
+    }
+
+    #[test]
+    fn pause_of_this_process_is_not_attributed_to_its_peers() {
+        let log = capture_log(|| {
+            let mut monitor = Monitor::new();
+            for second in (0..20).chain(40..60) {
+                let absences = if (40..42).contains(&second) { vec![absent(2, second - 19, false)] } else { vec![] };
+                monitor.observe(None, &absences, Duration::from_secs(second));
+            }
+        });
+        assert_log(&log, &[("WARN this process did not run", "paused=21s")]);
     }
 
     #[test]

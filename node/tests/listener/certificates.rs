@@ -226,7 +226,7 @@ async fn node_is_not_ready_while_its_own_certificate_has_expired() {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        if tokio::time::timeout(3 * lifetime, expiry).await.is_ok() {
+        if timeout(3 * lifetime, expiry).await.is_ok() {
             break;
         }
         assert!(lifetime < Duration::from_secs(30), "the node is not aware of the expiry");
