@@ -211,7 +211,7 @@ impl CaFiles {
 
     /// Generates a CA, and writes it in front of the `older` ones.
     fn add_ca(&self, lifetime: Duration, older: &[CertificateDer<'static>]) -> Result<(), TlsError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         // Some TLS libraries look up an issuer by name alone, so two CAs in a bundle need different names.
         let suffix: String = key.der_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect();
         let mut params = parameters(&format!("{} {suffix}", self.title), Vec::new(), Validity::from_now(lifetime))?;
@@ -259,7 +259,7 @@ impl Ca {
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
         Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?.pem(), key: key.serialize_pem() })
     }
 
@@ -346,4 +346,9 @@ fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     let blocks: Vec<_> = certificates.iter().map(|der| pem::Pem::new("CERTIFICATE", der.to_vec())).collect();
     pem::encode_many_config(&blocks, config)
+}
+
+/// Generates an ECDSA P-256 key. rcgen's default is P-384, which makes every handshake many times as expensive.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }

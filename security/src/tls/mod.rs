@@ -41,5 +41,8 @@ pub const ALPN_RAFT: &[u8] = b"flotilla-raft";
 /// program that links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds and needs no other tools")]
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    let mut provider = rustls::crypto::ring::default_provider();
+    // Prefer X25519 to the provider's first choice, P-384, which takes many times as much CPU.
+    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    Arc::new(provider)
 }

@@ -59,8 +59,8 @@ fn expired() -> Validity {
     Validity { not_before: SystemTime::now() - 2 * DAY, not_after: SystemTime::now() - DAY }
 }
 
-/// Runs a handshake to `address`. Returns the subject of the client's certificate, or the first error of either side.
-fn handshake_to(address: &str, client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Option<String>, Error> {
+/// Runs a handshake to `address`. Returns the server's end of the connection, or the first error of either side.
+fn connect(address: &str, client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Connection, Error> {
     let mut client = Connection::from(ClientConnection::new(client, server_name(address).unwrap())?);
     let mut server = Connection::from(ServerConnection::new(node.server_config(port))?);
     let transfer = |from: &mut Connection, to: &mut Connection| {
@@ -79,6 +79,12 @@ fn handshake_to(address: &str, client: Arc<ClientConfig>, node: &NodeTls, port: 
         transfer(&mut client, &mut server)?;
         transfer(&mut server, &mut client)?;
     }
+    Ok(server)
+}
+
+/// Runs a handshake to `address`. Returns the subject of the client's certificate, or the first error of either side.
+fn handshake_to(address: &str, client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Option<String>, Error> {
+    let server = connect(address, client, node, port)?;
     Ok(server.peer_certificates().map(|chain| CertificateInfo::parse("", &chain[0]).unwrap().subject))
 }
 
@@ -87,6 +93,17 @@ fn handshake(client: Arc<ClientConfig>, node: &NodeTls, port: Port) -> Result<Op
 }
 
 const UNKNOWN_ISSUER: Result<Option<String>, Error> = Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
+
+#[test]
+fn handshakes_use_the_fast_curves() {
+    let cluster = Cluster::new();
+    let server = connect("n1.example:1", cluster.client(Some("alice")), &cluster.node(), Port::Client).unwrap();
+    assert_eq!(server.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+    for file in ["node/node.key", "client/client.alice.key", "ca/ca.key", "ca/client-ca.key"] {
+        let key = files::PemFile::read(cluster.path(file), "").unwrap().key().unwrap();
+        assert_eq!(rcgen::KeyPair::try_from(&key).unwrap().algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256, "{file}");
+    }
+}
 
 #[test]
 fn each_port_accepts_only_its_own_ca() {
