@@ -56,7 +56,8 @@ impl fmt::Display for RangeAtRisk {
 /// Returns the ranges, in key order, that would be left without a quorum of live, up-to-date and healthy voters if the
 /// nodes in `stopping` were stopped. Stopping them is safe if there are none.
 ///
-/// A range without a present or future voter on these nodes is not affected, and is not returned even if it is already unavailable.
+/// A range without a present or future voter on these nodes is not affected, and is not returned even if it is already
+/// unavailable.
 #[must_use]
 pub fn can_stop(snapshot: &ClusterSnapshot, stopping: &BTreeSet<StoreId>) -> Vec<RangeAtRisk> {
     let up = stores(snapshot, is_up);

@@ -12,8 +12,8 @@
 //! reason (docs/reference/errors.md).
 //!
 //! Key-value operations have one implementation (kv/operations.rs), which serves both unary RPCs and `Kv.Stream`
-//! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its node
-//! (driver.rs).
+//! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its
+//! node (driver.rs).
 
 mod admin;
 mod admission;

@@ -24,6 +24,7 @@ mod tests;
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::ring::kx_group;
 
 pub use self::certificate::CertificateInfo;
 pub use self::client::{client_config, server_name};
@@ -42,7 +43,8 @@ pub const ALPN_RAFT: &[u8] = b"flotilla-raft";
 #[expect(deprecated, reason = "ring has no post-quantum key exchange, but builds in seconds and needs no other tools")]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
-    // Prefer X25519 to the provider's first choice, P-384, which takes many times as much CPU.
-    provider.kx_groups.sort_by_key(|group| group.name() != rustls::NamedGroup::X25519);
+    // A rustls server chooses P-384 whenever both sides support it, and it takes many times as much CPU as these two.
+    // Every TLS 1.3 implementation has P-256 (RFC 8446, section 9.1).
+    provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
     Arc::new(provider)
 }

@@ -201,7 +201,8 @@ impl Flusher {
         }
         let done = self.marks.done();
         // A flush that runs during an ingest covers none of the changes that follow the ingest, so it is repeated when
-        // the ingest has ended. A destroyed replica could otherwise not be replaced until the next flush, minutes later.
+        // the ingest has ended. A destroyed replica could otherwise not be replaced until the next flush, minutes
+        // later.
         let is_request_unfinished = progress.reported < progress.requested && progress.requested <= done;
         if done != progress.newest.0 {
             progress.newest = (done, Instant::now());
