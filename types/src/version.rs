@@ -12,6 +12,8 @@ impl ClusterVersion {
     pub const INITIAL: Self = Self(1);
     /// Adds the records of users, roles and grants, the connections of gateways, and the readiness RPCs.
     pub const USERS_AND_GATEWAYS: Self = Self(2);
+    /// Adds the range operations for batched reads and for the one-phase commit of interactive transactions.
+    pub const BATCHED_TXNS: Self = Self(3);
 }
 
 impl Default for ClusterVersion {
@@ -37,7 +39,7 @@ pub struct VersionRange {
 
 impl VersionRange {
     /// The versions that this binary supports.
-    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::USERS_AND_GATEWAYS };
+    pub const BINARY: Self = Self { min: ClusterVersion::INITIAL, max: ClusterVersion::BATCHED_TXNS };
 
     /// Decodes a range from a message in which zero means that the sender predates versions.
     #[must_use]
