@@ -137,51 +137,38 @@ pub fn get(reader: &dyn Reader, key: &Key, window: ReadWindow) -> Result<Option<
     }
 }
 
-/// The result of [`find_request`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Search {
-    /// The request wrote this version.
-    Found(Version),
-    /// The request wrote none of the versions in question.
-    NotFound,
-    /// The search ran out of budget, so the result is unknown.
-    BudgetExceeded,
-}
-
-/// Searches the versions of `key` above `issued_after`, newest first, for one that `request` wrote.
+/// Calls `visit` with the timestamp and request id of each version of `key` in (`after`, `up_to`], newest first.
 ///
-/// Each version costs its size plus [`STEP_COST_BYTES`]. The search stops when the total reaches `budget_bytes`.
+/// Each version costs its size plus [`STEP_COST_BYTES`]. Returns `false` if the walk stopped because the total reached
+/// `budget_bytes`.
 ///
 /// # Errors
 /// Fails on a read error or a corrupt version.
-pub fn find_request(
+pub fn each_writer(
     reader: &dyn Reader,
     key: &Key,
-    request: RequestId,
-    issued_after: Timestamp,
+    after: Timestamp,
+    up_to: Timestamp,
     budget_bytes: usize,
-) -> Result<Search, EngineError> {
-    let prefix = keys::version_prefix(key);
-    let upper = keys::prefix_end(&prefix);
-    let mut cursor = reader.cursor(&prefix, &upper);
-    let (mut valid, mut skipped_bytes) = (cursor.seek(&prefix)?, 0);
+    mut visit: impl FnMut(Timestamp, Option<RequestId>),
+) -> Result<bool, EngineError> {
+    if up_to <= after {
+        return Ok(true);
+    }
+    let (lower, upper) = (keys::version(key, up_to), keys::version(key, after));
+    let mut cursor = reader.cursor(&lower, &upper);
+    let (mut valid, mut cost) = (cursor.seek(&lower)?, 0);
     while valid {
         let (physical, value) = (cursor.key(), cursor.value());
-        // Values can be large, so copy only the one that matches.
         let version = decode(physical, value, |_| Bytes::new())?;
-        if version.timestamp <= issued_after {
-            break;
-        }
-        if version.request == Some(request) {
-            return decode(physical, value, Bytes::copy_from_slice).map(Search::Found);
-        }
-        skipped_bytes += STEP_COST_BYTES + physical.len() + value.len();
-        if skipped_bytes >= budget_bytes {
-            return Ok(Search::BudgetExceeded);
+        visit(version.timestamp, version.request);
+        cost += STEP_COST_BYTES + physical.len() + value.len();
+        if cost >= budget_bytes {
+            return Ok(false);
         }
         valid = cursor.next()?;
     }
-    Ok(Search::NotFound)
+    Ok(true)
 }
 
 /// The result of [`changed_in`].

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use flotilla_storage::engine::{Engine, Reader, WriteBatch};
 use flotilla_storage::memory::MemoryEngine;
-use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds, Search};
+use flotilla_storage::mvcc::{self, Changed, MvccError, ReadWindow, ScanBounds};
 use flotilla_storage::rocks::{RocksEngine, RocksOptions};
 use flotilla_storage::{SstFile, keys, locks};
 use flotilla_types::{
@@ -319,9 +319,17 @@ fn mvcc_reads_match_the_reference_model() {
             mvcc::write(&mut batch, &key, timestamp, value.as_deref(), Some(request));
             engine.write(&batch).unwrap();
             model.entry(key.clone()).or_default().insert(timestamp, value);
-            let search = |after| mvcc::find_request(engine.as_ref(), &key, request, after, usize::MAX).unwrap();
-            assert!(matches!(search(Timestamp::ZERO), Search::Found(version) if version.timestamp == timestamp));
-            assert_eq!(search(timestamp), Search::NotFound);
+            let after = Timestamp::from_wall(random.random_range(0..=timestamp.wall));
+            for up_to in [Timestamp::MAX, Timestamp::from_wall(random.random_range(0..=timestamp.wall))] {
+                let mut visited = Vec::new();
+                let visit = |at, writer| {
+                    assert_eq!(writer == Some(request), at == timestamp);
+                    visited.push(at);
+                };
+                assert!(mvcc::each_writer(engine.as_ref(), &key, after, up_to, usize::MAX, visit).unwrap());
+                let expected = model[&key].keys().rev().copied().filter(|at| after < *at && *at <= up_to);
+                assert_eq!(visited, expected.collect::<Vec<_>>());
+            }
             check_reads(engine.as_ref(), &model, &mut random);
             check_resumed_scan(engine.as_ref(), &model, &mut random);
         }

@@ -7,11 +7,12 @@
 use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
-use flotilla_storage::mvcc::{self, Search, Version};
+use flotilla_storage::mvcc::{self, Version};
 use flotilla_types::{Key, RangeError, RequestId, Timestamp};
 
 use super::outcome::EvalError;
 use super::recent_writes::WriteHint;
+use super::request_index::RequestIndex;
 
 /// Allowance for the difference between a client's clock and the leaseholder's. Earlier attempts of a request are
 /// searched for among versions newer than its issue time minus this.
@@ -52,34 +53,43 @@ pub(super) enum Lookup {
 /// possible and the key was written after the request was issued.
 pub(super) fn lookup(
     reader: &dyn Reader,
+    requests: &RequestIndex,
     key: &Key,
     id: RequestId,
     now: Timestamp,
     hint: WriteHint,
 ) -> Result<Lookup, EvalError> {
-    let newest = mvcc::newest(reader, key)?;
-    if hint != WriteHint::Unknown || newest.as_ref().is_none_or(|version| version.timestamp <= attempts_lower_bound(id))
-    {
+    let (newest, after) = (mvcc::newest(reader, key)?, attempts_lower_bound(id));
+    if hint != WriteHint::Unknown || newest.as_ref().is_none_or(|version| version.timestamp <= after) {
         return Ok(Lookup::Newest(newest));
     }
-    // Bound the search for a request that is past the retry window: the key may have millions of newer versions.
     let oldest = now.minus(RETRY_WINDOW);
-    let budget = if issue_time(id) < oldest { mvcc::SCAN_BUDGET_BYTES } else { usize::MAX };
-    match mvcc::find_request(reader, key, id, attempts_lower_bound(id), budget)? {
-        Search::Found(version) => Ok(Lookup::Applied(version)),
-        Search::NotFound => Ok(Lookup::Newest(newest)),
-        Search::BudgetExceeded => Err(EvalError::TooOld(oldest)),
-    }
+    let written_at = if issue_time(id) >= oldest {
+        requests.find(reader, key, id, after)?
+    } else {
+        // Bound the search for a request that is past the retry window: the key may have millions of newer versions.
+        let mut found = None;
+        let visit = |at, writer| found = found.or((writer == Some(id)).then_some(at));
+        if !mvcc::each_writer(reader, key, after, Timestamp::MAX, mvcc::SCAN_BUDGET_BYTES, visit)? && found.is_none() {
+            return Err(EvalError::TooOld(oldest));
+        }
+        found
+    };
+    let Some(at) = written_at else { return Ok(Lookup::Newest(newest)) };
+    // The index does not notice garbage collection.
+    let version = mvcc::newest_at(reader, key, at)?.filter(|version| version.timestamp == at);
+    version.map(Lookup::Applied).ok_or(EvalError::TooOld(oldest))
 }
 
 /// Returns the timestamp at which an earlier attempt of the request wrote `key`, if one did.
 pub(super) fn earlier_attempt(
     reader: &dyn Reader,
+    requests: &RequestIndex,
     key: &Key,
     id: RequestId,
     now: Timestamp,
 ) -> Result<Option<Timestamp>, EvalError> {
-    Ok(match lookup(reader, key, id, now, WriteHint::Unknown)? {
+    Ok(match lookup(reader, requests, key, id, now, WriteHint::Unknown)? {
         Lookup::Applied(version) => Some(version.timestamp),
         Lookup::Newest(_) => None,
     })

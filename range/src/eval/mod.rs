@@ -1,8 +1,8 @@
 //! Request evaluation: computes the response to a read, and the command and response for a write.
 //!
 //! Evaluation is pure and changes no state. Writes are evaluated on the leaseholder, under latches, against a reader
-//! that reflects all applied commands. This module handles non-transactional requests and `txn` handles transactions.
-//! Both use the result types in `outcome` and the helpers in `dedup` and `counter`.
+//! that reflects all earlier writes of their keys. This module handles non-transactional requests and `txn` handles
+//! transactions. Both use the result types in `outcome` and the helpers in `dedup` and `counter`.
 //!
 //! A write takes effect at most once. A retry finds the result of the earlier attempt by its request id and returns the
 //! same response (docs/design/durability.md, "Requests take effect once").
@@ -11,6 +11,7 @@ mod counter;
 mod dedup;
 mod outcome;
 pub(crate) mod recent_writes;
+pub(crate) mod request_index;
 pub(crate) mod txn;
 
 use bytes::Bytes;
@@ -28,6 +29,7 @@ pub(crate) use crate::eval::dedup::{ISSUE_TIME_SLACK, RETRY_WINDOW, attempts_low
 use crate::eval::dedup::{Lookup, lookup, request_id_reused};
 pub(crate) use crate::eval::outcome::{Blocker, EvalError, Evaluated};
 use crate::eval::recent_writes::WriteHint;
+use crate::eval::request_index::RequestIndex;
 use crate::eval::txn::conditional::{self, Executed};
 use crate::eval::txn::ops::DELETE_CHUNK_BYTES;
 
@@ -57,6 +59,7 @@ pub(crate) fn read(reader: &dyn Reader, read: &Read, window: ReadWindow) -> Resu
 /// its keys. `now` is the leaseholder's clock.
 pub(crate) fn write(
     reader: &dyn Reader,
+    requests: &RequestIndex,
     id: RequestId,
     write: &Write,
     floor: Timestamp,
@@ -64,22 +67,23 @@ pub(crate) fn write(
     hint: WriteHint,
 ) -> Result<Evaluated, EvalError> {
     check_issue_time(id, floor)?;
+    let lookup = |key: &Key| lookup(reader, requests, key, id, floor, hint);
     let blind = |changes| match hint {
         WriteHint::SkipRead(newest) => Ok(propose(floor.max(newest.next()), changes, WriteResult::Done)),
-        _ => blind(reader, id, floor, changes, hint),
+        _ => blind(lookup, floor, changes),
     };
     match write {
         Write::Put { key, value } => blind(vec![(key.clone(), Some(value.clone()))]),
         Write::Delete { key } => blind(vec![(key.clone(), None)]),
         Write::Batch { ops } => blind(validate_batch(ops)?),
         Write::CompareAndSwap { key, expected, new } => {
-            compare_and_swap(reader, id, floor, key, expected.as_ref(), new.as_ref(), hint)
+            Ok(compare_and_swap(lookup(key)?, floor, key, expected.as_ref(), new.as_ref()))
         }
-        Write::Increment(Increment { key, by }) => increment(reader, id, floor, key, *by, hint),
+        Write::Increment(Increment { key, by }) => increment(lookup(key)?, floor, key, *by),
         Write::DeleteRange { span, keys_max } => delete_range(reader, id, floor, span, *keys_max),
         Write::ConditionalTxn(txn) => {
             let Executed { timestamp, changes, dedup_record, result } =
-                conditional::evaluate(reader, id, txn, floor, now, hint)?;
+                conditional::evaluate(reader, requests, id, txn, floor, now, hint)?;
             let reply = done(timestamp, result);
             Ok(if changes.is_empty() {
                 Evaluated::Respond(reply)
@@ -134,16 +138,14 @@ fn validate_batch(ops: &[BatchOp]) -> Result<Vec<(Key, Option<Bytes>)>, EvalErro
 /// Evaluates a blind write, which reads its keys only to detect an earlier attempt and to write above existing
 /// versions.
 fn blind(
-    reader: &dyn Reader,
-    id: RequestId,
+    lookup: impl Fn(&Key) -> Result<Lookup, EvalError>,
     floor: Timestamp,
     changes: Vec<(Key, Option<Bytes>)>,
-    hint: WriteHint,
 ) -> Result<Evaluated, EvalError> {
     let mut timestamp = floor;
     for (key, _) in &changes {
         // Every version of a batch carries the request id, so a match on one key means that the batch was applied.
-        let newest = match lookup(reader, key, id, floor, hint)? {
+        let newest = match lookup(key)? {
             Lookup::Applied(version) => return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Done))),
             Lookup::Newest(newest) => newest,
         };
@@ -153,24 +155,22 @@ fn blind(
 }
 
 fn compare_and_swap(
-    reader: &dyn Reader,
-    id: RequestId,
+    found: Lookup,
     floor: Timestamp,
     key: &Key,
     expected: Option<&Bytes>,
     new: Option<&Bytes>,
-    hint: WriteHint,
-) -> Result<Evaluated, EvalError> {
-    let newest = match lookup(reader, key, id, floor, hint)? {
-        Lookup::Applied(version) => return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Done))),
+) -> Evaluated {
+    let newest = match found {
+        Lookup::Applied(version) => return Evaluated::Respond(done(version.timestamp, WriteResult::Done)),
         Lookup::Newest(newest) => newest,
     };
     let timestamp = newest.as_ref().map_or(floor, |version| floor.max(version.timestamp.next()));
     let actual = newest.and_then(|version| version.value);
     if actual.as_ref() != expected {
-        return Ok(Evaluated::Respond(done(timestamp, WriteResult::ConditionFailed { actual })));
+        return Evaluated::Respond(done(timestamp, WriteResult::ConditionFailed { actual }));
     }
-    Ok(propose(timestamp, vec![(key.clone(), new.cloned())], WriteResult::Done))
+    propose(timestamp, vec![(key.clone(), new.cloned())], WriteResult::Done)
 }
 
 /// Deletes one chunk of `span`, of at most `keys_max` keys. A retry cannot tell from the versions which keys the first
@@ -218,15 +218,8 @@ fn decode_dedup_record(bytes: &[u8], end: &Key) -> Result<RangeReply, RecordErro
     Ok(done(timestamp, WriteResult::Deleted { keys, resume }))
 }
 
-fn increment(
-    reader: &dyn Reader,
-    id: RequestId,
-    floor: Timestamp,
-    key: &Key,
-    by: i64,
-    hint: WriteHint,
-) -> Result<Evaluated, EvalError> {
-    let newest = match lookup(reader, key, id, floor, hint)? {
+fn increment(found: Lookup, floor: Timestamp, key: &Key, by: i64) -> Result<Evaluated, EvalError> {
+    let newest = match found {
         Lookup::Applied(version) => {
             let value = decode_counter(key, version.value.as_ref())?;
             return Ok(Evaluated::Respond(done(version.timestamp, WriteResult::Number(value))));
@@ -271,8 +264,8 @@ mod tests {
         mvcc::write(&mut batch, &n, now, Some(&5i64.to_be_bytes()), None);
         engine.write(&batch).unwrap();
         let increment = Write::Increment(Increment { key: n, by: 1 });
-        let evaluated =
-            write(&NoCursors(engine), RequestId::new(0, 1, 1), &increment, now, now, WriteHint::FirstAttempt);
+        let (id, requests) = (RequestId::new(0, 1, 1), RequestIndex::default());
+        let evaluated = write(&NoCursors(engine), &requests, id, &increment, now, now, WriteHint::FirstAttempt);
         let Ok(Evaluated::Propose(_, reply)) = evaluated else { panic!("{evaluated:?}") };
         assert_eq!(reply.reply, Reply::Write(WriteResult::Number(6)));
     }

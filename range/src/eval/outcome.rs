@@ -4,7 +4,7 @@ use flotilla_storage::engine::EngineError;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{Key, LockRecord, PushKind, RangeError, RangeReply, RecordError, Timestamp, TxnMeta};
 
-use crate::codec::command::Command;
+use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
 
 /// The result of evaluating a request. The type is large, but it is returned once and never stored, and boxing would
@@ -28,6 +28,12 @@ impl Evaluated {
     /// Returns a proposal of `edits`, or only the response if there are no edits.
     pub(crate) fn edit(edits: Vec<Edit>, reply: RangeReply) -> Self {
         if edits.is_empty() { Self::Respond(reply) } else { Self::Propose(Command::Edit(edits), reply) }
+    }
+
+    /// Returns a proposal that changes nothing. It makes the response depend on the commit of a Raft entry.
+    pub(crate) fn empty_write(reply: RangeReply) -> Self {
+        let empty = Versions { timestamp: reply.timestamp, changes: Vec::new(), dedup_record: None };
+        Self::Propose(Command::Write(empty), reply)
     }
 }
 

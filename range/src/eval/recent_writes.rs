@@ -6,11 +6,12 @@
 //! this leader, which remembers their request ids and the newest timestamp of each key. Both are keyed by fingerprint.
 //! A collision may cost an extra read or a later write timestamp, but never gives a wrong result.
 
+use std::hash::BuildHasher;
 use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_types::{Key, RequestId, Timestamp};
-use rustc_hash::FxBuildHasher;
+use rustc_hash::{FxBuildHasher, FxHashSet};
 
 use crate::util::hash::{ByFingerprint, fingerprint};
 
@@ -26,8 +27,9 @@ const SAMPLE_BYTES: usize = 128 << 10;
 struct Generation {
     /// Timestamp of the newest version of each key.
     keys: ByFingerprint<Timestamp>,
-    /// The ids of the requests that wrote.
-    requests: ByFingerprint<()>,
+    /// The ids of the requests that wrote, by 64-bit fingerprint. With 32 bits, a hot key would see a collision every
+    /// few seconds, and each would cause a search through thousands of its versions.
+    requests: FxHashSet<u64>,
     /// The highest timestamp in `keys`.
     newest: Timestamp,
     /// When the generation started, in monotonic time.
@@ -37,7 +39,7 @@ struct Generation {
 impl Generation {
     const NEW: Self = Self {
         keys: ByFingerprint::with_hasher(FxBuildHasher),
-        requests: ByFingerprint::with_hasher(FxBuildHasher),
+        requests: FxHashSet::with_hasher(FxBuildHasher),
         newest: Timestamp::ZERO,
         started_at: Duration::ZERO,
     };
@@ -111,16 +113,16 @@ impl RecentWrites {
         }
         let newest = self.young.keys.entry(fingerprint(key.as_bytes())).or_default();
         *newest = at.max(*newest);
-        self.young.requests.insert(fingerprint(&request.0), ());
+        self.young.requests.insert(FxBuildHasher.hash_one(request.0));
         self.young.newest = self.young.newest.max(at);
     }
 
     /// Returns whether it is certain that no earlier attempt of `request` was applied, given that any such attempt
     /// wrote above `above`.
     pub(crate) fn is_first_attempt(&self, request: RequestId, above: Timestamp) -> bool {
-        let request = fingerprint(&request.0);
+        let request = FxBuildHasher.hash_one(request.0);
         above > self.complete_above
-            && ![&self.young, &self.old].iter().any(|generation| generation.requests.contains_key(&request))
+            && ![&self.young, &self.old].iter().any(|generation| generation.requests.contains(&request))
     }
 
     /// Returns the hint for a blind write to `keys`. Earlier attempts, and all versions that matter to the write, must

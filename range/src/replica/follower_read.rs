@@ -11,6 +11,7 @@ use flotilla_storage::mvcc::{ReadWindow, SCAN_BUDGET_BYTES};
 use flotilla_types::{Command as RangeCommand, KeySpan, RangeError, RangeReply, Strength, Timestamp};
 
 use super::core::ReplicaCore;
+use crate::eval::request_index::RequestIndex;
 use crate::eval::txn::lock_view::LockView;
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::{self, EvalError, Evaluated};
@@ -80,7 +81,8 @@ fn evaluate(
             let (pushed_txns, unreplicated, aborted) = Default::default();
             let locks = LockView { reader: engine, replicated: false, unreplicated: &unreplicated, aborted: &aborted };
             let (now, floor, pushed_txns) = (ctx.now, Timestamp::ZERO, &pushed_txns);
-            let evaluation = Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks };
+            let requests = &RequestIndex::default();
+            let evaluation = Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks, requests };
             Ok(if let Evaluated::Respond(reply) = evaluation.run(op)? { Some(reply) } else { None })
         }
         _ => Ok(None),

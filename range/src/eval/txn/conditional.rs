@@ -17,6 +17,7 @@ use crate::eval::counter::{checked_add, decode_counter};
 use crate::eval::dedup::{earlier_attempt, request_id_reused};
 use crate::eval::outcome::EvalError;
 use crate::eval::recent_writes::WriteHint;
+use crate::eval::request_index::RequestIndex;
 
 /// The result of evaluating a conditional transaction.
 pub(crate) struct Executed {
@@ -50,6 +51,7 @@ impl View {
 /// `WriteHint::SkipRead` is valid only for a transaction that reads nothing.
 pub(crate) fn evaluate(
     reader: &dyn Reader,
+    requests: &RequestIndex,
     id: RequestId,
     conditional: &ConditionalTxn,
     floor: Timestamp,
@@ -63,7 +65,7 @@ pub(crate) fn evaluate(
         timestamp = timestamp.max(newest.next());
         None
     } else if hint == WriteHint::Unknown
-        && let Some(done) = earlier_result(reader, id, conditional, now)?
+        && let Some(done) = earlier_result(reader, requests, id, conditional, now)?
     {
         return Ok(done);
     } else {
@@ -141,6 +143,7 @@ fn anchor(conditional: &ConditionalTxn) -> Option<&Key> {
 /// Returns the result of an earlier attempt, if one committed.
 fn earlier_result(
     reader: &dyn Reader,
+    requests: &RequestIndex,
     id: RequestId,
     conditional: &ConditionalTxn,
     now: Timestamp,
@@ -151,7 +154,7 @@ fn earlier_result(
     };
     if conditional.compares.is_empty() {
         let Some(written) = conditional.success.iter().find(|step| step.writes()) else { return Ok(None) };
-        return Ok(earlier_attempt(reader, written.key(), id, now)?.and_then(|at| done(at, None)));
+        return Ok(earlier_attempt(reader, requests, written.key(), id, now)?.and_then(|at| done(at, None)));
     }
     let Some(anchor) = anchor(conditional) else { return Ok(None) };
     let Some(record) = reader.get(&keys::dedup_record(anchor, id))? else { return Ok(None) };

@@ -20,6 +20,7 @@ use crate::codec::edit::Edit;
 use crate::eval::counter::{checked_add, decode_counter};
 use crate::eval::dedup::earlier_attempt;
 use crate::eval::outcome::{Blocker, EvalError, Evaluated};
+use crate::eval::request_index::RequestIndex;
 
 /// The transaction's own locks, one per key. A replicated lock, which may have a value, takes precedence over an
 /// unreplicated one.
@@ -46,6 +47,8 @@ pub(crate) struct Evaluation<'a> {
     /// The transactions that this request has already pushed.
     pub(crate) pushed_txns: &'a PushedTxns,
     pub(crate) locks: LockView<'a>,
+    /// Speeds up the search for an earlier attempt of a one-shot. Only writes use it.
+    pub(crate) requests: &'a RequestIndex,
 }
 
 /// The locks that an operation finds on a key that it wants to lock.
@@ -297,7 +300,7 @@ impl Evaluation<'_> {
         if !meta.is_one_shot() {
             return Ok(());
         }
-        match earlier_attempt(self.reader, key, meta.commit_id, self.now)? {
+        match earlier_attempt(self.reader, self.requests, key, meta.commit_id, self.now)? {
             Some(at) => reject(TxnRejection::AlreadyCommitted { at, succeeded: None }),
             None => Ok(()),
         }
@@ -512,6 +515,7 @@ mod tests {
         pushed_txns: PushedTxns,
         unreplicated: UnreplicatedLocks,
         aborted: AbortedTxns,
+        requests: RequestIndex,
     }
 
     impl Case {
@@ -524,15 +528,15 @@ mod tests {
             engine.write(&batch).unwrap();
             let at = Timestamp::from_wall(9);
             let header = TxnHeader::new(txn(1), at, Seq(2));
-            let (pushed_txns, unreplicated, aborted) = Default::default();
-            Self { engine, header, pushed_txns, unreplicated, aborted }
+            let (pushed_txns, unreplicated, aborted, requests) = Default::default();
+            Self { engine, header, pushed_txns, unreplicated, aborted, requests }
         }
 
         fn evaluation(&self) -> Evaluation<'_> {
-            let Self { engine, header, pushed_txns, unreplicated, aborted } = self;
+            let Self { engine, header, pushed_txns, unreplicated, aborted, requests } = self;
             let locks = LockView { reader: engine, replicated: true, unreplicated, aborted };
             let (read, now, floor) = (header.read, header.read, Timestamp::ZERO);
-            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks }
+            Evaluation { reader: engine, header, read, now, floor, pushed_txns, locks, requests }
         }
 
         /// Scans the whole range. Returns the rows, the number of chunks, and the key whose lock blocked the scan, if

@@ -32,6 +32,7 @@ use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
 use crate::concurrency::timestamp_cache::TimestampCache;
 use crate::eval::recent_writes::{RecentWrites, WriteHint};
+use crate::eval::request_index::RequestIndex;
 use crate::eval::txn::conflicts::{self, PushedTxns};
 use crate::eval::txn::lock_view::LockView;
 use crate::eval::txn::ops::Evaluation;
@@ -55,6 +56,7 @@ const MAX_FORWARD_RETRIES: u32 = 4;
 pub(super) struct LeaseCaches {
     reads: TimestampCache,
     writes: RecentWrites,
+    pub(super) requests: RequestIndex,
     pub(super) txns: TxnState,
 }
 
@@ -89,6 +91,7 @@ impl LeaseCaches {
     pub(super) fn shrink(&mut self) {
         self.writes.shrink();
         self.reads.shrink();
+        self.requests = RequestIndex::default();
     }
 }
 
@@ -239,7 +242,7 @@ impl Evaluator<'_> {
             _ => WriteHint::Unknown,
         };
         let engine = MeteredReader::new(self.engine);
-        let evaluated = eval::write(&engine, id, write, floor, ctx.now, hint)?;
+        let evaluated = eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?;
         if let Evaluated::Propose(Command::Write(versions), _) = &evaluated {
             if let Write::ConditionalTxn(txn) = write
                 && let Some(window) = self.record_compared_keys(txn, versions, proof)
@@ -270,8 +273,7 @@ impl Evaluator<'_> {
         }
         // The lease does not cover the read, so prove leadership by committing an empty command before replying.
         self.record_read(span, reply.timestamp, None);
-        let empty = Versions { timestamp: reply.timestamp, changes: Vec::new(), dedup_record: None };
-        Evaluated::Propose(Command::Write(empty), reply)
+        Evaluated::empty_write(reply)
     }
 
     /// Records a read at the commit timestamp for each key that a conditional transaction reads without writing it.
@@ -339,8 +341,9 @@ impl Evaluator<'_> {
             if counts_as_read && !self.core.can_serve(ctx, window, proof) {
                 return Ok(Evaluated::NeedsReadIndex(window));
             }
-            let locks = self.caches.txns.locks(&engine, may_have_locks);
-            let result = Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks }.run(op);
+            let (locks, requests) = (self.caches.txns.locks(&engine, may_have_locks), &self.caches.requests);
+            let result =
+                Evaluation { reader: &engine, header, read, now: ctx.now, floor, pushed_txns, locks, requests }.run(op);
             if let Err(EvalError::Rejected(
                 RangeError::Uncertain { existing, .. } | RangeError::Txn(TxnRejection::WriteTooOld { existing, .. }),
             )) = &result
