@@ -74,6 +74,21 @@ fn waiters_are_served_in_order_without_waking_the_rest() {
 }
 
 #[test]
+fn waiters_push_only_a_holder_that_keeps_the_lock() {
+    let mut world = World::new();
+    world.write(1, put("k", "v")).unwrap();
+    let mut queue = WaitQueue { world, submitted: Vec::new() };
+    (0..40).for_each(|_| queue.request_lock(Strength::Exclusive));
+    let pushes = |queue: &WaitQueue| queue.world.counts.get("flotilla_txn_pushes_total").copied().unwrap_or_default();
+    queue.world.tick();
+    // Each transaction holds the lock for one tick, so the last one waits for many times the first pause.
+    (0..30).for_each(|n| queue.abort(n));
+    assert_eq!(pushes(&queue), 0);
+    (0..6).for_each(|_| queue.world.tick());
+    assert_eq!(pushes(&queue), 9, "each remaining waiter pushes the last holder");
+}
+
+#[test]
 fn waiter_keeps_its_position_across_retries() {
     let mut queue = WaitQueue::new();
     (0..2).for_each(|_| queue.request_lock(Strength::Exclusive));
@@ -163,7 +178,7 @@ fn rejected_first_waiter_unblocks_the_next() {
 #[test]
 fn full_wait_queue_blocks_neither_holder_nor_other_keys() {
     let mut queue = WaitQueue::new();
-    // Spread the requests over several iterations. Within one, each would wait for the latches of all earlier ones.
+    // Spread the requests over several iterations, so that they do not fill the latch queue.
     for _ in 0..64 {
         (0..64).for_each(|_| queue.request_lock(Strength::Exclusive));
         queue.world.tick();

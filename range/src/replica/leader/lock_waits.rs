@@ -5,12 +5,14 @@
 //!          └──► writer: joins the key's lock wait queue ──► reaches its head ──► admitted again ──► next in the queue
 //! ```
 //!
-//! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, or
-//! a run of shared ones. Everyone else, including new arrivals, waits until those have released their latches. This
-//! keeps locking fair, and a contended key costs one evaluation per iteration instead of one per waiter.
+//! Waiters hold no latches. When a key is unlocked, only the head of its queue is evaluated: one exclusive request, a
+//! run of shared ones, or a run of non-transactional writes, which leave no lock behind. Everyone else, including new
+//! arrivals, waits until those have released their latches. This keeps locking fair, and a contended key costs one
+//! evaluation per iteration instead of one per waiter.
 //!
 //! A waiter pushes the transactions that block it, with growing pauses. A push finds out whether the holder has ended
-//! without resolving its locks, whether its coordinator has died, or whether there is a deadlock.
+//! without resolving its locks, whether its coordinator has died, or whether there is a deadlock. While a key keeps
+//! getting new holders, none of that is likely, and the pushes of its queue are postponed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,6 +33,9 @@ use crate::replica::request::{MAX_QUEUED_REQUESTS, PendingRequest, overloaded};
 /// completing a deadlock, so it pushes early. Any other waiter only needs to notice a dead holder.
 const DEADLOCK_PUSH_PAUSES_MS: [u64; 4] = [5, 25, 100, 250];
 const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
+/// A push is not postponed beyond this time after the previous one. A waiter may also be blocked on other keys, and
+/// the list of lock waits that operators see is built from pushes.
+const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for the result of a push before it is repeated.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -45,6 +50,8 @@ struct Waiter {
     pending: PendingRequest,
     blockers: Vec<Blocker>,
     push_at: Duration,
+    /// When the waiter last pushed, or began to wait.
+    pushed_at: Duration,
     /// The pushes in flight, by push id, each with its pushee and kind.
     pushes: BTreeMap<u64, (TxnId, PushKind)>,
 }
@@ -66,8 +73,14 @@ struct KeyQueue {
     waiting: BTreeSet<Arrival>,
     /// Requests that have left the head of the queue and are being evaluated.
     active: BTreeSet<Arrival>,
+    /// Whether those requests are non-transactional writes.
+    active_are_writes: bool,
     /// The locks on the key that the most recently blocked request saw.
     holders: Vec<Blocker>,
+    /// When the set of holders last changed.
+    holders_since: Duration,
+    /// The waiters that may hold other locks and have pushed the current holders, so that their pauses have grown.
+    backed_off: BTreeSet<Arrival>,
 }
 
 /// How a push result ends a request's wait.
@@ -93,7 +106,7 @@ pub(super) struct LockWaits {
     /// Keys whose queue may advance.
     ready: BTreeSet<Key>,
     /// The active requests of all queues, by their latches.
-    active: BTreeMap<LatchId, (Key, Arrival)>,
+    active: BTreeMap<LatchId, Vec<(Key, Arrival)>>,
     /// The positions of requests that timed out in a queue, with the time at which each position expires.
     saved_positions: BTreeMap<(RequestId, Key), (Arrival, Duration)>,
     push_timers: BTreeSet<(Duration, Arrival)>,
@@ -133,7 +146,9 @@ impl LockWaits {
         let KeySpan { start: key, end } = pending.request.command.span()?;
         let queue = self.queues.get(&key).filter(|_| end == key.next())?;
         let arrival = if pending.lock_wait.has_waited() { pending.lock_wait.arrival } else { Arrival::MAX };
-        let has_earlier = queue.waiting.first().into_iter().chain(queue.active.first()).any(|first| *first < arrival);
+        // A write need not wait for active writes. If it did, the queue of a hot key would never become empty again.
+        let active = queue.active.first().filter(|_| !(queue.active_are_writes && is_write(pending)));
+        let has_earlier = queue.waiting.first().into_iter().chain(active).any(|first| *first < arrival);
         if !has_earlier || queue.active.contains(&arrival) {
             return None;
         }
@@ -199,7 +214,7 @@ impl LockWaits {
         let push_at = if immediately { mono } else { mono + push_pause(&pending) };
         self.push_timers.insert((push_at, arrival));
         self.deadlines.insert((pending.deadline, arrival));
-        self.waiters.insert(arrival, Waiter { pending, blockers, push_at, pushes: BTreeMap::new() });
+        self.waiters.insert(arrival, Waiter { pending, blockers, push_at, pushed_at: mono, pushes: BTreeMap::new() });
     }
 
     /// Returns the request's arrival number, assigning one on its first wait.
@@ -234,16 +249,15 @@ impl LockWaits {
         if previous.iter().map(|holder| holder.txn.id).eq(queue.holders.iter().map(|holder| holder.txn.id)) {
             return;
         }
-        for arrival in &queue.waiting {
-            let Some(waiter) = self.waiters.get_mut(arrival).filter(|waiter| may_hold_locks(&waiter.pending)) else {
-                continue;
-            };
+        queue.holders_since = mono;
+        for arrival in std::mem::take(&mut queue.backed_off) {
+            let Some(waiter) = self.waiters.get_mut(&arrival) else { continue };
             waiter.pending.lock_wait.pushes = 0;
             let push_at = mono + push_pause(&waiter.pending);
             if push_at < waiter.push_at {
-                self.push_timers.remove(&(waiter.push_at, *arrival));
+                self.push_timers.remove(&(waiter.push_at, arrival));
                 waiter.push_at = push_at;
-                self.push_timers.insert((push_at, *arrival));
+                self.push_timers.insert((push_at, arrival));
             }
         }
     }
@@ -251,13 +265,13 @@ impl LockWaits {
     /// Associates an active request with its latches, so that their release advances its queue.
     pub(super) fn on_latch_requested(&mut self, latch: LatchId, pending: &PendingRequest) {
         if let Some(key) = &pending.lock_wait.queue {
-            self.active.insert(latch, (key.clone(), pending.lock_wait.arrival));
+            self.active.entry(latch).or_default().push((key.clone(), pending.lock_wait.arrival));
         }
     }
 
-    /// Advances the queue of the request that held `latch`, if that request was active in one.
+    /// Advances the queue of the requests that held `latch`, if they were active in one.
     pub(super) fn on_latch_released(&mut self, latch: LatchId) {
-        if let Some((key, arrival)) = self.active.remove(&latch) {
+        for (key, arrival) in self.active.remove(&latch).unwrap_or_default() {
             self.deactivate(&key, arrival);
         }
     }
@@ -278,8 +292,8 @@ impl LockWaits {
         }
     }
 
-    /// Removes the head of every ready queue: one exclusive request, or all shared requests up to the first exclusive
-    /// one.
+    /// Removes the head of every ready queue: one exclusive request, a run of shared requests, or a run of
+    /// non-transactional writes.
     pub(super) fn take_queue_heads(&mut self) -> Vec<PendingRequest> {
         let mut heads = Vec::new();
         for key in std::mem::take(&mut self.ready) {
@@ -288,9 +302,10 @@ impl LockWaits {
                 self.queues.remove(&key);
                 continue;
             }
-            let shared =
-                |arrival: &&Arrival| self.waiters.get(arrival).is_some_and(|waiter| is_shared(&waiter.pending));
-            let count = queue.waiting.iter().take_while(shared).count().max(1);
+            let requests = queue.waiting.iter().filter_map(|arrival| Some(&self.waiters.get(arrival)?.pending));
+            let writes = requests.clone().take_while(|pending| is_write(pending)).count();
+            let count = requests.take_while(|pending| is_shared(pending)).count().max(writes).max(1);
+            queue.active_are_writes = writes > 0;
             let head: Vec<Arrival> = queue.waiting.iter().take(count).copied().collect();
             queue.active.extend(&head);
             heads.extend(head.into_iter().filter_map(|arrival| self.remove(arrival)));
@@ -305,6 +320,7 @@ impl LockWaits {
             Some(key) => {
                 if let Some(queue) = self.queues.get_mut(key) {
                     queue.waiting.remove(&arrival);
+                    queue.backed_off.remove(&arrival);
                     if queue.waiting.is_empty() && queue.active.is_empty() {
                         self.queues.remove(key);
                     }
@@ -413,8 +429,27 @@ impl LockWaits {
             && at <= mono
         {
             self.push_timers.pop_first();
-            self.push_blockers(range, arrival, mono, effects);
+            if !self.postpone_push(arrival, mono) {
+                self.push_blockers(range, arrival, mono, effects);
+            }
         }
+    }
+
+    /// Postpones a waiter's push until the current holders of its key have had the first pause to finish. Returns
+    /// whether it did.
+    fn postpone_push(&mut self, arrival: Arrival, mono: Duration) -> bool {
+        let Some(waiter) = self.waiters.get_mut(&arrival) else { return false };
+        let Some(queue) = waiter.pending.lock_wait.queue.as_ref().and_then(|key| self.queues.get(key)) else {
+            return false;
+        };
+        let first_pause = Duration::from_millis(push_pauses_ms(&waiter.pending)[0]);
+        let push_at = (queue.holders_since + first_pause).min(waiter.pushed_at + MAX_PUSH_PAUSE);
+        if push_at <= mono {
+            return false;
+        }
+        waiter.push_at = push_at;
+        self.push_timers.insert((push_at, arrival));
+        true
     }
 
     fn expire(&mut self, range: RangeId, arrival: Arrival, mono: Duration, effects: &mut Vec<Effect>) {
@@ -443,6 +478,12 @@ impl LockWaits {
         let first_push_id = self.next_number(mono);
         let Some(waiter) = self.waiters.get_mut(&arrival) else { return };
         waiter.pending.lock_wait.pushes += 1;
+        waiter.pushed_at = mono;
+        if may_hold_locks(&waiter.pending)
+            && let Some(queue) = waiter.pending.lock_wait.queue.as_ref().and_then(|key| self.queues.get_mut(key))
+        {
+            queue.backed_off.insert(arrival);
+        }
         // If the previous round is still unanswered, abandon it and wait longer for this one.
         let pause = push_pause(&waiter.pending);
         waiter.push_at = mono + if waiter.pushes.is_empty() { pause } else { PUSH_TIMEOUT.min(pause * 4) };
@@ -520,8 +561,12 @@ fn may_hold_locks(pending: &PendingRequest) -> bool {
     txn_of(pending).is_some_and(|txn| pending.request.command.span().is_none_or(|span| !span.contains(&txn.anchor)))
 }
 
+fn push_pauses_ms(pending: &PendingRequest) -> &'static [u64] {
+    if may_hold_locks(pending) { &DEADLOCK_PUSH_PAUSES_MS } else { &LIVENESS_PUSH_PAUSES_MS }
+}
+
 fn push_pause(pending: &PendingRequest) -> Duration {
-    let pauses = if may_hold_locks(pending) { &DEADLOCK_PUSH_PAUSES_MS[..] } else { &LIVENESS_PUSH_PAUSES_MS[..] };
+    let pauses = push_pauses_ms(pending);
     Duration::from_millis(pauses[pending.lock_wait.pushes.min(pauses.len() - 1)])
 }
 
@@ -529,6 +574,10 @@ fn push_pause(pending: &PendingRequest) -> Duration {
 /// belong to a transaction that has ended.
 fn is_nowait(pending: &PendingRequest) -> bool {
     matches!(&pending.request.command, RangeCommand::Txn { header, .. } if header.wait != Wait::Block)
+}
+
+const fn is_write(pending: &PendingRequest) -> bool {
+    matches!(pending.request.command, RangeCommand::Write { .. })
 }
 
 fn is_shared(pending: &PendingRequest) -> bool {
