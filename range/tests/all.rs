@@ -8,6 +8,7 @@ mod consistency_checks;
 mod dedup;
 mod follower_reads;
 mod gc;
+mod hot_keys;
 mod instruction_count;
 mod leader_transfer;
 mod linearizability;

@@ -1,5 +1,5 @@
 //! Checks each key's history for linearizability under random operations, crashes, partitions, leadership transfers,
-//! idle periods and clock skew.
+//! idle periods and clock skew. Bursts of operations on one key make writes share entries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -74,6 +74,7 @@ struct Run {
     handovers: usize,
     asleep: usize,
     by_index: u64,
+    grouped: u64,
     histories: BTreeMap<u8, Vec<Operation<Bytes>>>,
 }
 
@@ -87,9 +88,12 @@ fn run(seed: u64) -> Run {
         world.ahead.insert(StoreId(store), Duration::from_millis(random.random_range(0..=240)));
     }
     while n < OPERATIONS || !open.is_empty() {
-        if n < OPERATIONS && open.len() < 6 && world.time >= lull && random.random_bool(0.9) {
+        let (key, burst) = (random.random_range(0..KEYS), if random.random_bool(0.1) { 5 } else { 1 });
+        for _ in 0..burst {
+            if n >= OPERATIONS || open.len() >= 6 || world.time < lull || random.random_bool(0.1) {
+                break;
+            }
             n += 1;
-            let key = random.random_range(0..KEYS);
             let what = random_command(&mut random, &world, n, &format!("k{key}"));
             // Usually send to the leader, and sometimes to a random store.
             let anybody = StoreId(random.random_range(1..=3));
@@ -152,6 +156,7 @@ fn run(seed: u64) -> Run {
         }
     }
     run.by_index = world.counts.get("flotilla_read_index_total").copied().unwrap_or_default();
+    run.grouped = world.counts.get("flotilla_grouped_writes_total").copied().unwrap_or_default();
     run
 }
 
@@ -170,8 +175,10 @@ fn every_key_is_linearizable_under_crashes_and_partitions() {
         (all.answered, all.unknown) = (all.answered + run.answered, all.unknown + run.unknown);
         (all.kills, all.handovers) = (all.kills + run.kills, all.handovers + run.handovers);
         (all.asleep, all.by_index) = (all.asleep + run.asleep, all.by_index + run.by_index);
+        all.grouped += run.grouped;
     }
-    let Run { answered, unknown, kills, handovers, asleep, by_index, .. } = all;
+    let Run { answered, unknown, kills, handovers, asleep, by_index, grouped, .. } = all;
+    assert!(grouped > 500, "only {grouped} writes shared an entry with an earlier write of their key");
     assert!(answered > 10_000 && unknown > 30 && kills > 20 && handovers > 50, "the seeds produced too few faults");
     assert!(asleep > 100 && by_index > 20, "{asleep} ticks with sleepers, {by_index} reads by index");
 }

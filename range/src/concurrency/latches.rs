@@ -6,9 +6,10 @@
 //! stream of readers therefore cannot starve a writer. Deadlock is impossible, because a command waits only for earlier
 //! ones.
 //!
-//! A point latch finds its conflicts with an index lookup, however many commands are in flight. A multi-key span is
-//! compared with all commands, because few such spans are in flight at a time. The caller bounds the number of
-//! commands.
+//! A waiting command watches only the last earlier command that it conflicts with, and continues its search from there
+//! when that one is released. A point latch finds that command with an index lookup, so its cost does not depend on the
+//! number of waiters. A multi-key span is compared with each earlier command once, because few such spans are in flight
+//! at a time. The caller bounds the number of commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,13 +28,14 @@ pub enum Access {
     Write,
 }
 
+/// A waiting command, and the position of the span on which it waits. Its spans before that one have no conflicts.
+type Waiter = (LatchId, usize);
+
 #[derive(Debug)]
 struct Command {
     spans: Vec<(KeySpan, Access)>,
-    /// Earlier commands that this one waits for. Empty once it holds its latches.
-    waits_for: BTreeSet<LatchId>,
-    /// Later commands that wait for this one.
-    blocks: Vec<LatchId>,
+    /// The later commands that watch this one.
+    waiters: Vec<Waiter>,
 }
 
 /// The latches of one range.
@@ -42,10 +44,17 @@ pub struct Latches {
     /// The id of the next command.
     next: u64,
     commands: BTreeMap<LatchId, Command>,
-    /// Latches on single keys, held or requested.
-    points: BTreeMap<(Key, LatchId), Access>,
-    /// Latches on multi-key spans, held or requested.
+    /// Read latches on single keys, held or requested.
+    point_reads: BTreeSet<(Key, LatchId)>,
+    /// Write latches on single keys, held or requested.
+    point_writes: BTreeSet<(Key, LatchId)>,
+    /// Latches on multi-key spans, held or requested, in arrival order.
     wide: Vec<(LatchId, KeySpan, Access)>,
+}
+
+/// Returns the last command before `before` that has a latch on `key` in `points`.
+fn last_on_key(points: &BTreeSet<(Key, LatchId)>, key: &Key, before: LatchId) -> Option<LatchId> {
+    points.range(..(key.clone(), before)).next_back().filter(|(other, _)| other == key).map(|(_, id)| *id)
 }
 
 impl Latches {
@@ -54,71 +63,88 @@ impl Latches {
     pub fn acquire(&mut self, spans: Vec<(KeySpan, Access)>) -> (LatchId, bool) {
         let id = LatchId(self.next);
         self.next += 1;
-        let mut waits_for = BTreeSet::new();
-        spans.iter().for_each(|(span, access)| self.find_conflicts(span, *access, &mut waits_for));
-        for earlier in &waits_for {
-            if let Some(earlier) = self.commands.get_mut(earlier) {
-                earlier.blocks.push(id);
-            }
-        }
+        let conflict = self.next_conflict(&spans, (id, 0), id);
         for (span, access) in &spans {
             if span.is_point() {
-                let known = self.points.entry((span.start.clone(), id)).or_insert(*access);
-                *known = (*known).max(*access);
+                self.points(*access).insert((span.start.clone(), id));
             } else {
                 self.wide.push((id, span.clone(), *access));
             }
         }
-        let held = waits_for.is_empty();
-        self.commands.insert(id, Command { spans, waits_for, blocks: Vec::new() });
-        (id, held)
+        self.commands.insert(id, Command { spans, waiters: Vec::new() });
+        (id, !self.watch(conflict))
     }
 
-    /// Adds to `found` the commands that conflict with `access` to `span`.
-    fn find_conflicts(&self, span: &KeySpan, access: Access, found: &mut BTreeSet<LatchId>) {
-        let conflicts = |other: &Access| access.max(*other) == Access::Write;
-        if span.is_point() {
-            let same =
-                self.points.range((span.start.clone(), LatchId(0))..).take_while(|((key, _), _)| *key == span.start);
-            found.extend(same.filter(|(_, other)| conflicts(other)).map(|((_, id), _)| *id));
-            let wide = self.wide.iter().filter(|(_, other, access)| other.overlaps(span) && conflicts(access));
-            found.extend(wide.map(|(id, _, _)| *id));
-        } else {
-            let overlaps = |command: &Command| {
-                command.spans.iter().any(|(other, access)| other.overlaps(span) && conflicts(access))
-            };
-            found.extend(self.commands.iter().filter(|(_, command)| overlaps(command)).map(|(id, _)| *id));
+    /// Returns the last command to write the first key that `spans` write, provided that it has exactly these spans.
+    #[must_use]
+    pub fn last_writer_with(&self, spans: &[(KeySpan, Access)]) -> Option<LatchId> {
+        let (written, _) = spans.iter().find(|(_, access)| *access == Access::Write)?;
+        let id = last_on_key(&self.point_writes, &written.start, LatchId(self.next))?;
+        (self.commands.get(&id)?.spans == spans).then_some(id)
+    }
+
+    const fn points(&mut self, access: Access) -> &mut BTreeSet<(Key, LatchId)> {
+        match access {
+            Access::Read => &mut self.point_reads,
+            Access::Write => &mut self.point_writes,
         }
+    }
+
+    /// Returns the next command that a waiter with these `spans` must wait for, and the waiter's new position. On its
+    /// current span, it has no conflicts from `before` on.
+    fn next_conflict(
+        &self,
+        spans: &[(KeySpan, Access)],
+        (id, current): Waiter,
+        before: LatchId,
+    ) -> Option<(LatchId, Waiter)> {
+        spans.iter().enumerate().skip(current).find_map(|(position, (span, access))| {
+            let earlier = self.last_conflict(span, *access, if position == current { before } else { id })?;
+            Some((earlier, (id, position)))
+        })
+    }
+
+    /// Returns the last command before `before` that conflicts with `access` to `span`.
+    fn last_conflict(&self, span: &KeySpan, access: Access, before: LatchId) -> Option<LatchId> {
+        let conflicts = |other: &KeySpan, theirs: Access| access.max(theirs) == Access::Write && other.overlaps(span);
+        if !span.is_point() {
+            let overlaps = |command: &Command| command.spans.iter().any(|(other, theirs)| conflicts(other, *theirs));
+            return self.commands.range(..before).rev().find(|(_, command)| overlaps(command)).map(|(id, _)| *id);
+        }
+        let write = last_on_key(&self.point_writes, &span.start, before);
+        let read = if access == Access::Write { last_on_key(&self.point_reads, &span.start, before) } else { None };
+        let wide = self.wide.iter().rev().find(|(id, other, theirs)| *id < before && conflicts(other, *theirs));
+        write.max(read).max(wide.map(|(id, ..)| *id))
+    }
+
+    /// Registers a waiter with the command that `next_conflict` returned. Returns whether there is one.
+    fn watch(&mut self, conflict: Option<(LatchId, Waiter)>) -> bool {
+        let Some((earlier, waiter)) = conflict else { return false };
+        let Some(earlier) = self.commands.get_mut(&earlier) else { unreachable!("{earlier:?} was released") };
+        earlier.waiters.push(waiter);
+        true
     }
 
     /// Removes a command, whether it holds its latches or is still waiting. Returns the commands that are granted their
     /// latches as a result, in arrival order. Releasing an id twice has no effect.
     pub fn release(&mut self, id: LatchId) -> Vec<LatchId> {
         let Some(command) = self.commands.remove(&id) else { return Vec::new() };
-        for (span, _) in command.spans {
+        for (span, access) in command.spans {
             if span.is_point() {
-                self.points.remove(&(span.start, id));
+                self.points(access).remove(&(span.start, id));
             } else {
                 self.wide.retain(|(other, _, _)| *other != id);
             }
         }
-        let mut woken = Vec::new();
-        for blocked in command.blocks {
-            if let Some(later) = self.commands.get_mut(&blocked)
-                && later.waits_for.remove(&id)
-                && later.waits_for.is_empty()
-            {
-                woken.push(blocked);
+        let mut granted = Vec::new();
+        for waiter in command.waiters {
+            let Some(later) = self.commands.get(&waiter.0) else { continue };
+            if !self.watch(self.next_conflict(&later.spans, waiter, id)) {
+                granted.push(waiter.0);
             }
         }
-        woken.sort_unstable();
-        woken
-    }
-
-    /// Returns the number of commands that hold latches or wait for them.
-    #[must_use]
-    pub fn len(&self) -> usize {
-        self.commands.len()
+        granted.sort_unstable();
+        granted
     }
 
     /// Returns whether no command holds a latch or waits for one.
@@ -174,6 +200,22 @@ mod tests {
         assert!(latches.is_empty());
     }
 
+    #[test]
+    fn work_grows_linearly_with_the_waiters_for_a_key() {
+        const COMMANDS: usize = 3000;
+        let mut latches = Latches::default();
+        for n in 0..COMMANDS {
+            let access = if n % 5 < 2 { Access::Write } else { Access::Read };
+            latches.acquire(vec![(KeySpan::point(keys::user(b"k")), access)]);
+        }
+        let mut examined = 0;
+        while let Some((&id, command)) = latches.commands.first_key_value() {
+            examined += command.waiters.len();
+            latches.release(id);
+        }
+        assert!(examined <= 2 * COMMANDS, "{examined} times");
+    }
+
     /// The reference model: each command's spans, and whether it holds its latches.
     type Model = BTreeMap<LatchId, (Vec<(KeySpan, Access)>, bool)>;
 
@@ -227,7 +269,8 @@ mod tests {
                 }
                 prop_assert!(check(&model));
             }
-            prop_assert!(latches.is_empty() && latches.points.is_empty() && latches.wide.is_empty());
+            prop_assert!(latches.is_empty() && latches.wide.is_empty());
+            prop_assert!(latches.point_reads.is_empty() && latches.point_writes.is_empty());
         }
     }
 }

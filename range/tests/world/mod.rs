@@ -6,8 +6,10 @@
 
 #![allow(unreachable_pub)]
 
+mod counting;
 pub mod txns;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +39,8 @@ use flotilla_types::{
     RangeDescriptor, RangeError, RangeId, RangeReply, RangeRequest, RangeSettings, Read, ReadAt, ReplicaDescriptor,
     ReplicaHash, ReplicaId, ReplicaKind, Reply, RequestId, StoreId, Timestamp, Write, WriteResult, keys,
 };
+
+use self::counting::Counting;
 
 pub const USER: RangeId = RangeId(5);
 pub const START: Duration = Duration::from_secs(1_000_000);
@@ -148,6 +152,10 @@ pub struct World {
     pub without_protections: BTreeSet<StoreId>,
     /// The counters of all raftstores, summed.
     pub counts: BTreeMap<&'static str, u64>,
+    /// The lookups and cursor movements of all raftstores in their engines.
+    pub engine_reads: Cell<u64>,
+    /// The number of times that a request has left a wait for a lock.
+    pub lock_waits: u64,
     pub responses: BTreeMap<CallerId, Result<RangeReply, RangeError>>,
     /// The iteration in which each response was produced.
     pub responded_in: BTreeMap<CallerId, u32>,
@@ -234,6 +242,8 @@ impl World {
             protections: Vec::new(),
             without_protections: BTreeSet::new(),
             counts: BTreeMap::new(),
+            engine_reads: Cell::new(0),
+            lock_waits: 0,
             responses: BTreeMap::new(),
             responded_in: BTreeMap::new(),
             next_caller: 0,
@@ -391,6 +401,7 @@ impl World {
             let now = Now { hlc, mono: self.time };
             let unreadable = Unreadable;
             let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { engine };
+            let reader = &Counting { inner: reader, reads: &self.engine_reads };
             self.iterations += 1;
             for effect in node.raftstore.step(std::mem::take(&mut node.events), now, reader, view.as_ref()) {
                 match effect {
@@ -464,6 +475,7 @@ impl World {
                     }
                     Effect::Quarantined { range, reason } => panic!("{range} is quarantined on {store}: {reason}"),
                     Effect::Count(what, by) => *self.counts.entry(what).or_default() += by,
+                    Effect::Timing("flotilla_txn_lock_wait_seconds", _) => self.lock_waits += 1,
                     _ => {}
                 }
             }

@@ -9,8 +9,9 @@
 //! ```
 //!
 //! A write holds its latches from before its evaluation until its entry is applied, so every evaluation sees the result
-//! of all earlier writes to its keys. A request that waits for a lock, the clock or a ReadIndex round releases its
-//! latches and starts again at admission, because the range may have split or changed leader in the meantime.
+//! of all earlier writes to its keys. Writes that wait for the same keys share a latch and an entry (see
+//! `write_group`). A request that waits for a lock, the clock or a ReadIndex round releases its latches and starts
+//! again at admission, because the range may have split or changed leader in the meantime.
 //!
 //! The lease is *usable* once this term's `LeaseStart` is applied, and until the leader starts to end its term. That
 //! does not include a test for expiry: each read checks separately that the lease covers its timestamp.
@@ -32,6 +33,7 @@ mod read_waits;
 mod sequencer;
 mod split;
 mod txn_state;
+mod write_group;
 
 pub use abandoned_locks::LockStats;
 
@@ -54,6 +56,7 @@ use self::lock_waits::LockWaitOutcome;
 use self::metered_reader::MeteredReader;
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
 use self::sequencer::Sequencer;
+use self::write_group::WriteGroup;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
 use super::request::{PendingRequest, overloaded};
@@ -61,7 +64,7 @@ use super::sleep::{self, SleepOffer};
 use crate::codec::command::Command;
 use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::{Access, LatchId};
-use crate::eval::Evaluated;
+use crate::eval::{Evaluated, RETRY_WINDOW};
 use crate::event::{CallerId, Effect};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
@@ -133,7 +136,7 @@ impl Leader {
 
     /// Returns the number of requests that count against the range's queue limit.
     pub(super) fn queued(&self) -> usize {
-        self.sequencer.queued()
+        self.sequencer.queued() + self.proposals.len()
     }
 
     pub(super) fn has_unproposed(&self) -> bool {
@@ -238,25 +241,36 @@ impl Leader {
             assert_eq!(self.term, core.group.term(), "{} would serve with leader state of another term", core.range());
             self.closed.advance(ctx.now);
         }
+        self.caches.requests.clear_if_older(ctx.now.minus(RETRY_WINDOW));
         let engine = MeteredReader::new(engine);
         let mut entry = EntryBuilder::default();
+        let has_budget = |entry: &EntryBuilder, out: &IterationOutput| {
+            entry.total_bytes() + engine.cost() < MAX_ITERATION_BYTES && out.has_read_budget(&engine)
+        };
         // Requests that are granted their latches during this loop wait for the next iteration.
         for _ in 0..self.sequencer.granted_len() {
-            if entry.total_bytes() + engine.cost() >= MAX_ITERATION_BYTES || !out.has_read_budget(&engine) {
+            if !has_budget(&entry, out) {
                 break;
             }
-            let Some((latch, pending)) = self.sequencer.pop_granted() else { continue };
-            let effects = &mut out.effects;
-            let proposed = if matches!(pending.request.command, RangeCommand::Admin(_)) {
-                self.propose_split(core, ctx, latch, *pending, effects)
-            } else if let Some((command, reply, pending)) =
-                self.evaluate_request(core, ctx, gc, &engine, pending, effects)
-            {
-                self.add_to_entry(core, ctx, &mut entry, latch, *pending, &command, reply, effects)
-            } else {
-                false
-            };
-            if !proposed {
+            let Some((latch, requests)) = self.sequencer.pop_granted() else { continue };
+            let (mut group, mut proposed_split) = (WriteGroup::new(&engine, requests), false);
+            while let Some(pending) = group.next_request(&entry) {
+                let effects = &mut out.effects;
+                if matches!(pending.request.command, RangeCommand::Admin(_)) {
+                    proposed_split = self.propose_split(core, ctx, latch, *pending, effects);
+                } else if let Some(write) = self.evaluate_request(core, ctx, gc, &mut group, pending, effects) {
+                    self.add_to_entry(core, ctx, &mut entry, &mut group, latch, write, effects);
+                }
+                if !has_budget(&entry, out) {
+                    break;
+                }
+            }
+            let commands = group.commands();
+            if commands > 1 {
+                out.effects.push(Effect::Count("flotilla_grouped_writes_total", commands - 1));
+            }
+            self.sequencer.defer(latch, group.into_remaining());
+            if commands == 0 && !proposed_split {
                 self.sequencer.release(latch);
             }
         }
@@ -267,17 +281,18 @@ impl Leader {
         }
     }
 
-    /// Evaluates one request. If it writes, returns the command, the reply to send once that is applied, and the
-    /// request. Otherwise the request has been replied to or is waiting.
+    /// Evaluates one request of `group`. If it writes, returns the command, the reply to send once that is applied, and
+    /// the request. Otherwise the request has been replied to or is waiting.
     fn evaluate_request(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         gc: &GcConfig,
-        engine: &dyn Reader,
+        group: &mut WriteGroup<'_>,
         mut pending: Box<PendingRequest>,
         effects: &mut Vec<Effect>,
     ) -> Option<(Command, RangeReply, Box<PendingRequest>)> {
+        let engine: &dyn Reader = group;
         let lock_waits = &mut self.sequencer.lock_waits;
         // Locks are looked up only for a contended key, so it is not worth checking first whether the range has any.
         let may_have_locks = true;
@@ -296,7 +311,11 @@ impl Leader {
             closed: self.closed.closed(),
             gc_ttl: gc.ttl,
         };
-        match evaluator.evaluate(&mut pending, effects) {
+        let Some(result) = group.bind(evaluator.evaluate(&mut pending, effects)) else {
+            group.defer(pending);
+            return None;
+        };
+        match result {
             Ok(Evaluated::Propose(command, reply)) => return Some((command, reply, pending)),
             Ok(Evaluated::Respond(reply)) => core.reply(ctx, pending.caller, reply, pending.deadline, effects),
             Ok(Evaluated::UnreplicatedLock(lock, reply)) => {
@@ -311,35 +330,37 @@ impl Leader {
         None
     }
 
-    /// Adds a command to the entry being built, first proposing that entry if it is full. Returns `false`, after
-    /// replying, if the command is too large.
+    /// Adds a command of `group` to the entry being built, or rejects its request if it is too large. If the entry is
+    /// full, proposes it first, unless that would divide the group's commands between two entries.
     #[expect(clippy::too_many_arguments)]
     fn add_to_entry(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         entry: &mut EntryBuilder,
+        group: &mut WriteGroup<'_>,
         latch: LatchId,
-        pending: PendingRequest,
-        command: &Command,
-        reply: RangeReply,
+        (command, reply, pending): (Command, RangeReply, Box<PendingRequest>),
         effects: &mut Vec<Effect>,
-    ) -> bool {
+    ) {
         let body = command.encode();
         // An entry that followers cannot receive would never commit, and would block all entries behind it.
         let limit = core.group.message_bytes_max().saturating_sub(MESSAGE_OVERHEAD_BYTES);
         if body.len() > limit {
             let message =
                 format!("the request writes {} bytes, above the limit of {limit}: write less at a time", body.len());
-            effects.push(pending.reject(RangeError::Invalid { message }));
-            return false;
+            return effects.push(pending.reject(RangeError::Invalid { message }));
         }
-        let PendingRequest { caller, request, deadline, .. } = pending;
-        let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
-        self.caches.record_writes(id, command, ctx.mono);
         if !entry.fits(body.len()) {
+            if group.commands() > 0 {
+                return group.defer(pending);
+            }
             self.propose(core, ctx, entry, effects);
         }
+        let PendingRequest { caller, request, deadline, .. } = *pending;
+        let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
+        self.caches.record_writes(id, &command, ctx.mono);
+        group.record(id, &command);
         let mut caller = Some(caller);
         // A pipelined write is acknowledged now. Its coordinator verifies the intent before it commits.
         if matches!(&request.command, RangeCommand::Txn { header, op: TxnOp::Write { .. } } if header.pipelined)
@@ -348,7 +369,6 @@ impl Leader {
             core.reply(ctx, caller, reply.clone(), deadline, effects);
         }
         entry.push(EntryCommand { request: id, body }, Proposal { caller, latch, reply, deadline });
-        true
     }
 
     /// Proposes the commands collected in `entry`, together with the closed timestamp if it has advanced.

@@ -75,6 +75,8 @@ pub(super) struct ProposedEntry {
 #[derive(Default)]
 pub(super) struct Proposals {
     entries: BTreeMap<LogIndex, ProposedEntry>,
+    /// The number of proposals in `entries`.
+    commands: usize,
     /// A lower bound for the deadlines of the waiting callers. It is recomputed when it passes, not when entries apply.
     earliest_deadline: Option<Duration>,
 }
@@ -88,7 +90,13 @@ impl Proposals {
         self.entries.is_empty()
     }
 
+    /// Returns the number of proposed commands.
+    pub(super) const fn len(&self) -> usize {
+        self.commands
+    }
+
     pub(super) fn insert(&mut self, pos: LogPos, mono: Duration, proposals: Vec<Proposal>) {
+        self.commands += proposals.len();
         self.earliest_deadline = self.earliest_deadline.into_iter().chain(earliest_deadline(&proposals)).min();
         let replaced = self.entries.insert(pos.index, ProposedEntry { term: pos.term, proposed_at: mono, proposals });
         assert!(replaced.is_none(), "two entries were proposed at {pos:?}");
@@ -96,7 +104,7 @@ impl Proposals {
 
     /// Removes and returns the commands proposed at `index`.
     pub(super) fn remove(&mut self, index: LogIndex) -> Option<ProposedEntry> {
-        self.entries.remove(&index)
+        self.entries.remove(&index).inspect(|entry| self.commands -= entry.proposals.len())
     }
 
     /// Returns all callers that still wait for a reply.

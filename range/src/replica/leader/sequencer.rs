@@ -3,6 +3,11 @@
 //! A request declares the spans that it reads and writes, and is evaluated only when it holds latches on all of them.
 //! The sequencer owns every request that has not been proposed yet, including those that have released their latches to
 //! wait in [`LockWaits`] or [`ReadWaits`].
+//!
+//! A non-transactional write shares the latch of the last write of its keys, if that one needs the same latches and has
+//! not been evaluated yet. They form a *write group* (see `write_group`). The new write may thereby overtake reads and
+//! other waiters, which is linearizable because none of them has been answered. It cannot starve them: they would wait
+//! for that latch anyway, and a group accepts no further writes once its evaluation has begun.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -40,16 +45,32 @@ impl ProposalBatcher {
     }
 }
 
+/// The requests that share a latch, in arrival order. Boxed because they move between the queues.
+pub(super) type Requests = Vec<Box<PendingRequest>>;
+
+/// Identifies a request by its latch, and by a number that orders the requests of that latch.
+type Slot = (LatchId, u64);
+
+/// A request that holds or waits for latches.
+struct Latched {
+    /// Boxed because a `BTreeMap` node allocates space for eleven values.
+    pending: Box<PendingRequest>,
+    /// Whether further writes may share the latch.
+    is_open: bool,
+}
+
 /// The latches of a range and all requests that wait to be evaluated.
 #[derive(Default)]
 pub(super) struct Sequencer {
     latches: Latches,
-    /// Requests that hold or wait for latches. Boxed because a `BTreeMap` node allocates space for eleven values.
-    latched: BTreeMap<LatchId, Box<PendingRequest>>,
+    latched: BTreeMap<Slot, Latched>,
+    last_number: u64,
     /// The deadlines of exactly the requests in `latched`.
-    deadlines: BTreeSet<(Duration, LatchId)>,
-    /// Requests that hold their latches, in evaluation order. May include requests that have expired since.
+    deadlines: BTreeSet<(Duration, Slot)>,
+    /// The latches that were granted, in evaluation order. All requests of such a latch may have expired since.
     granted: VecDeque<LatchId>,
+    /// The latches whose remaining requests wait for the next `release`.
+    deferred: BTreeSet<LatchId>,
     batcher: ProposalBatcher,
     pub(super) lock_waits: LockWaits,
     pub(super) read_waits: ReadWaits,
@@ -64,10 +85,12 @@ impl Sequencer {
         batch: bool,
         mono: Duration,
     ) {
-        let (latch, granted) = self.latches.acquire(spans);
+        let is_open = can_share_latch(&pending.request.command);
+        let last_writer = if is_open { self.latches.last_writer_with(&spans) } else { None };
+        let shared = last_writer.filter(|latch| self.first_of(*latch).is_some_and(|(_, first)| first.is_open));
+        let (latch, granted) = shared.map_or_else(|| self.latches.acquire(spans), |latch| (latch, false));
         self.lock_waits.on_latch_requested(latch, &pending);
-        self.deadlines.insert((pending.deadline, latch));
-        self.latched.insert(latch, Box::new(pending));
+        self.insert(latch, Latched { pending: Box::new(pending), is_open });
         if granted && batch {
             self.batcher.push(latch, mono);
         } else if granted {
@@ -75,23 +98,62 @@ impl Sequencer {
         }
     }
 
+    fn insert(&mut self, latch: LatchId, request: Latched) {
+        self.last_number += 1;
+        let slot = (latch, self.last_number);
+        self.deadlines.insert((request.pending.deadline, slot));
+        self.latched.insert(slot, request);
+    }
+
+    fn first_of(&self, latch: LatchId) -> Option<(&Slot, &Latched)> {
+        self.latched.range((latch, 0)..).next().filter(|((other, _), _)| *other == latch)
+    }
+
     pub(super) fn granted_len(&self) -> usize {
         self.granted.len()
     }
 
-    /// Removes the next request to evaluate. Its latches stay held until `release`. Returns `None` if that request has
-    /// expired in the meantime.
-    pub(super) fn pop_granted(&mut self) -> Option<(LatchId, Box<PendingRequest>)> {
+    /// Removes the requests to evaluate next: a write group, or a single request. Their latch stays held until
+    /// `release`. Returns `None` if they have all expired in the meantime.
+    pub(super) fn pop_granted(&mut self) -> Option<(LatchId, Requests)> {
         let latch = self.granted.pop_front()?;
-        let pending = self.latched.remove(&latch)?;
-        self.deadlines.remove(&(pending.deadline, latch));
-        Some((latch, pending))
+        let mut requests = Vec::new();
+        while let Some((&slot, _)) = self.first_of(latch)
+            && let Some(Latched { pending, .. }) = self.latched.remove(&slot)
+        {
+            self.deadlines.remove(&(pending.deadline, slot));
+            requests.push(pending);
+        }
+        (!requests.is_empty()).then_some((latch, requests))
     }
 
-    /// Releases a request's latches and grants them to the requests that waited for them.
+    /// Takes back requests that `pop_granted` returned. They keep their latch, and the next `release` grants it to them
+    /// again.
+    pub(super) fn defer(&mut self, latch: LatchId, requests: Requests) {
+        for pending in requests {
+            self.deferred.insert(latch);
+            self.insert(latch, Latched { pending, is_open: false });
+        }
+    }
+
+    /// Grants a latch to its deferred requests, or releases it if it has no requests left. Each command of a write
+    /// group calls this, and only the first call has an effect.
     pub(super) fn release(&mut self, latch: LatchId) {
-        self.lock_waits.on_latch_released(latch);
-        self.granted.extend(self.latches.release(latch));
+        let was_deferred = self.deferred.remove(&latch);
+        if self.first_of(latch).is_none() {
+            self.lock_waits.on_latch_released(latch);
+            self.granted.extend(self.latches.release(latch));
+        } else if was_deferred {
+            self.granted.push_back(latch);
+        }
+    }
+
+    /// Releases the latch of a request that leaves without being evaluated, unless a proposed command or another
+    /// request needs it.
+    fn abandon(&mut self, latch: LatchId) {
+        if !self.deferred.contains(&latch) {
+            self.release(latch);
+        }
     }
 
     /// Lets the writes that were held back for batching be evaluated.
@@ -102,12 +164,12 @@ impl Sequencer {
     /// Removes and returns the latched requests whose deadline has passed, and releases the batch if its delay is over.
     pub(super) fn poll(&mut self, mono: Duration) -> Vec<PendingRequest> {
         let mut expired = Vec::new();
-        while let Some(&(deadline, latch)) = self.deadlines.first()
+        while let Some(&(deadline, slot)) = self.deadlines.first()
             && deadline <= mono
         {
             self.deadlines.pop_first();
-            expired.extend(self.latched.remove(&latch).map(|pending| *pending));
-            self.release(latch);
+            expired.extend(self.latched.remove(&slot).map(|request| *request.pending));
+            self.abandon(slot.0);
         }
         if self.batcher.next_wake().is_some_and(|until| until <= mono) {
             self.release_batch();
@@ -118,9 +180,9 @@ impl Sequencer {
     /// Removes all requests. The latches of proposed commands stay held.
     pub(super) fn take_all(&mut self) -> Vec<PendingRequest> {
         let mut requests = Vec::new();
-        for (latch, pending) in std::mem::take(&mut self.latched) {
-            self.release(latch);
-            requests.push(*pending);
+        for ((latch, _), request) in std::mem::take(&mut self.latched) {
+            self.abandon(latch);
+            requests.push(*request.pending);
         }
         self.deadlines.clear();
         self.granted.clear();
@@ -130,10 +192,10 @@ impl Sequencer {
         requests
     }
 
-    /// Returns the number of requests that count against the range's queue limit. Lock waiters have a limit of their
-    /// own, because they must not keep out the requests that release their locks.
+    /// Returns the number of its requests that count against the range's queue limit. Lock waiters have a limit of
+    /// their own, because they must not keep out the requests that release their locks.
     pub(super) fn queued(&self) -> usize {
-        self.latches.len() + self.read_waits.len()
+        self.latched.len() + self.read_waits.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -143,7 +205,7 @@ impl Sequencer {
     /// Returns whether all requests, if any, are non-transactional reads that wait for nothing but their evaluation.
     pub(super) fn has_only_reads(&self) -> bool {
         let is_read = |command: &Command| matches!(command, Command::Read { .. });
-        self.latched.values().all(|pending| is_read(&pending.request.command))
+        self.latched.values().all(|latched| is_read(&latched.pending.request.command))
             && self.read_waits.is_empty()
             && self.lock_waits.is_empty()
     }
@@ -157,6 +219,19 @@ impl Sequencer {
         let waits = [self.batcher.next_wake(), self.read_waits.next_wake(), self.lock_waits.next_wake()];
         waits.into_iter().flatten().chain(deadline).min()
     }
+}
+
+/// Returns whether `command` can be part of a write group. That needs a write that reads and writes only the newest
+/// versions of the keys that it names.
+const fn can_share_latch(command: &RangeCommand) -> bool {
+    use Write::{Batch, CompareAndSwap, ConditionalTxn, Delete, Increment, Put};
+    matches!(
+        command,
+        RangeCommand::Write {
+            write: Put { .. } | Delete { .. } | CompareAndSwap { .. } | Increment(_) | Batch { .. } | ConditionalTxn(_),
+            ..
+        }
+    )
 }
 
 /// Transaction and dedup records are latched under this prefix followed by their id, which sorts above all real keys.
