@@ -20,7 +20,7 @@ use crate::runtime::time::lock;
 use crate::setup::Setup;
 use crate::workload::kv::{
     Completion, Completions, KEYS, Op, PROTECTED, PastScans, RESOLVED_BY_RETRY, SCAN_MATCHED, SCAN_MATCHED_BEYOND_TTL,
-    SCAN_TOO_OLD, draw, key, perform, possible_writes,
+    SCAN_TOO_OLD, draw, key, perform, possible_writes, start_time,
 };
 use crate::workload::one_shots;
 use crate::workload::transactions::{self, TxnStatus};
@@ -386,7 +386,8 @@ impl Run {
                 _ => Op::RepeatScan(past_scans[self.world.random.random_range(0..past_scans.len())].clone()),
             };
         }
-        draw(&mut self.world.random, self.ops_started)
+        let now = self.world.now();
+        draw(&mut self.world.random, self.ops_started, now)
     }
 
     fn collect_completions(&mut self) {
@@ -443,7 +444,7 @@ impl Run {
         if begins <= now && now < ends {
             pause += ends - now;
         }
-        self.plan(pause, Plan::Client(client));
+        self.plan(start_time(now + pause) - now, Plan::Client(client));
     }
 
     /// Records the in-flight operations of crashed gateways as ambiguous.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_check::Seen;
 use flotilla_kv::{KvError, ProtectRequest, Router, ScanRequest};
-use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys};
+use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys, nanoseconds};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -24,6 +24,8 @@ pub(crate) const KEYS: u8 = 12;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of retries, with the same request id, after an ambiguous result.
 const RETRIES: u32 = 2;
+/// Time between two bursts of operations on a hot key.
+const BURST_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Byte limits for a scan's chunks. They fit all rows, or about one, two or three rows.
 const CHUNKS: [u64; 4] = [1 << 16, 8, 16, 24];
@@ -93,9 +95,25 @@ pub(crate) struct Completion {
 /// Finished operations that the run has not collected yet.
 pub(crate) type Completions = Arc<Mutex<Vec<Completion>>>;
 
-/// Chooses a random operation. `n` must be unique within the run; it makes the written values unique.
-pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
-    let any = |random: &mut ChaCha8Rng| key(random.random_range(0..KEYS));
+/// Returns the key that all clients use at time `now`, if there is one. Every third second has such a hot key.
+fn hot_key(now: Duration) -> Option<u8> {
+    let (period, second) = (now.as_secs() / 3, now.as_secs() % 3);
+    (second == 0).then_some((period % u64::from(KEYS)) as u8)
+}
+
+/// Returns when a client that is ready at time `at` starts its next operation. Clients of a hot key start together, so
+/// that their writes share Raft entries.
+pub(crate) fn start_time(at: Duration) -> Duration {
+    if hot_key(at).is_none() {
+        return at;
+    }
+    Duration::from_nanos(nanoseconds(at).next_multiple_of(nanoseconds(BURST_INTERVAL)))
+}
+
+/// Chooses a random operation at time `now`. `n` must be unique within the run; it makes the written values unique.
+pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64, now: Duration) -> Op {
+    let hot = hot_key(now);
+    let any = |random: &mut ChaCha8Rng| key(hot.unwrap_or_else(|| random.random_range(0..KEYS)));
     let value = |part: u64| Bytes::from(format!("{n}.{part}"));
     let span = |random: &mut ChaCha8Rng| {
         let start = random.random_range(0..KEYS);
@@ -107,7 +125,7 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64) -> Op {
         55..63 => Op::Write(Write::Delete { key: any(random) }),
         63..78 => {
             // Expect either no value or one that a recent operation may have written.
-            let recent = n.saturating_sub(random.random_range(1..40));
+            let recent = n.saturating_sub(random.random_range(1..if hot.is_some() { 6 } else { 40 }));
             let expected = random.random_bool(0.6).then(|| Bytes::from(format!("{recent}.0")));
             Op::Write(Write::CompareAndSwap { key: any(random), expected, new: Some(value(0)) })
         }
