@@ -242,8 +242,8 @@ impl Client {
         self.administer(safety, message, |channel, request| method(stub(channel), request)).await
     }
 
-    /// Calls an administrative RPC with retries. RPCs that are not idempotent may have to wait for several nodes, so a
-    /// single attempt may use the whole timeout.
+    /// Calls an administrative RPC with retries. RPCs that are not idempotent may have to wait for several nodes, so an
+    /// attempt on a node that responds may use the whole timeout.
     pub(crate) async fn administer<M, T, F, Fut>(&self, safety: RetrySafety, message: M, attempt: F) -> Result<T, Error>
     where
         M: Clone,
@@ -265,9 +265,9 @@ impl Client {
         timestamp(response)
     }
 
-    const fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
+    fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
         let ambiguous = self.is_resuming() && matches!(safety, RetrySafety::Deduplicated(_));
-        RetryPolicy { safety, timeout: self.timeout, attempt_timeout, ambiguous }
+        RetryPolicy { ambiguous, ..RetryPolicy::new(safety, self.timeout, attempt_timeout) }
     }
 }
 
@@ -282,10 +282,12 @@ pub(crate) fn timestamp(wire: Option<&v1::Timestamp>) -> Timestamp {
 }
 
 async fn status(pool: &Pool, options: &Options, timeout: Duration) -> Result<v1::StatusResponse, Error> {
-    // Divide the time among the nodes, so that a hung one cannot use all of it.
-    let nodes = u32::try_from(pool.len()).unwrap_or(u32::MAX).max(1);
-    let attempt_timeout = options.attempt_timeout.min(timeout / nodes);
-    let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
+    let policy = RetryPolicy {
+        // This request waits for nothing, unless the node's disk is stalled.
+        hedge_after: Some(options.silence_timeout.min(timeout) / 8),
+        refused_wait: options.refused_wait,
+        ..RetryPolicy::new(RetrySafety::Idempotent, timeout, options.attempt_timeout)
+    };
     let bytes_max = options.message_bytes_max;
     let attempt = |channel, request| async move { admin_client(channel, bytes_max).status(request).await };
     Ok(call(pool, options, policy, v1::StatusRequest {}, attempt).await?.response)

@@ -65,9 +65,13 @@ pub struct Options {
     /// Timeout for a request, including its retries. Writes are retried for at most one minute, because the cluster may
     /// not deduplicate older request ids. Default: 30 s.
     pub timeout: Duration,
-    /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A hung node delays a
-    /// request by this long, and a request that takes longer is sent again. Default: 5 s.
+    /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A request that takes
+    /// longer is sent again. Default: 5 s.
     pub attempt_timeout: Duration,
+    /// How long a node may send nothing, not even the response to a health check, before a waiting request is also
+    /// sent to another node. This is the delay that a hung node causes. At most a quarter of the request's timeout is
+    /// used. A new connection gets an eighth of the shorter of the two. Default: 2 s.
+    pub silence_timeout: Duration,
     /// Timeout for establishing a TCP connection, and again for the TLS handshake. Default: 2 s.
     pub connect_timeout: Duration,
     /// Number of connections to each node, used round-robin. More than one helps only if the CPU core that drives a
@@ -91,6 +95,8 @@ pub struct Options {
     /// Size limit for requests and responses, in bytes. Raise it if the cluster's size limits were raised. Default:
     /// enough for the cluster's default limits.
     pub message_bytes_max: usize,
+    /// If set, connecting fails after this time if all addresses keep refusing the connection.
+    pub(crate) refused_wait: Option<Duration>,
 }
 
 impl Options {
@@ -132,6 +138,7 @@ impl Options {
             credentials: None,
             timeout: Duration::from_secs(30),
             attempt_timeout: Duration::from_secs(5),
+            silence_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(2),
             connections_per_node: 1,
             streams: true,
@@ -141,6 +148,7 @@ impl Options {
             discovery: Discovery::Auto,
             discovery_interval: Duration::from_secs(30),
             message_bytes_max: Limits::default().message_bytes(),
+            refused_wait: None,
         }
     }
 }

@@ -3,17 +3,20 @@
 //! A scan is a server-streaming RPC. If the stream breaks, the client resumes on any node, after the last chunk that it
 //! received and at the timestamp of the first chunk. The whole scan therefore reads one snapshot.
 
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use flotilla_proto::v1;
 use flotilla_types::Timestamp;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 
 use crate::client::{Client, timestamp};
 use crate::error::Error;
 use crate::transport::failure::{Failure, Next};
-use crate::transport::retry::{ATTEMPT_MIN, Backoff, RetrySafety};
+use crate::transport::pool::{Connections, Node};
+use crate::transport::retry::{Completed, RetrySafety};
 
 /// The half-open key interval `[start, end)`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -77,11 +80,43 @@ pub struct Scan {
     options: ScanOptions,
     /// The maximum number of rows still to fetch, or `u64::MAX` for no limit.
     rows_left: u64,
-    stream: Option<Streaming<v1::ScanResponse>>,
+    stream: Option<ScanStream>,
     /// Rows that have been fetched but not yet returned.
     rows: std::vec::IntoIter<v1::Row>,
     /// Whether the last chunk has been fetched.
     done: bool,
+}
+
+/// The open stream of a scan.
+struct ScanStream {
+    chunks: Streaming<v1::ScanResponse>,
+    node: Arc<Node>,
+    connections: Arc<Connections>,
+    opened: Instant,
+}
+
+impl ScanStream {
+    /// Returns the next chunk, or `None` if the scan should continue on a new stream. Leaves half of the client's
+    /// timeout for that.
+    async fn next_chunk(&mut self, client: &Client) -> Result<Option<v1::ScanResponse>, Error> {
+        let (options, timeout) = (&client.shared.options, client.timeout());
+        let next = pin!(tokio::time::timeout(options.attempt_timeout.min(timeout / 2), self.chunks.message()));
+        let node_failed = match self.connections.unless_silent(options.silence_timeout.min(timeout / 4), next).await {
+            // A node ends a stream early if it is shutting down.
+            Some(Ok(Ok(chunk))) => return Ok(chunk),
+            Some(Ok(Err(status))) => match Failure::from_status(&status, &self.node.address) {
+                Failure { error, next: Next::GiveUp, .. } => return Err(error),
+                failure => failure.next == Next::OtherNode,
+            },
+            Some(Err(_)) => false,
+            None => true,
+        };
+        if node_failed {
+            client.shared.pool.mark_failed(&self.node);
+            self.node.reconnect(self.opened);
+        }
+        Ok(None)
+    }
 }
 
 impl Client {
@@ -132,55 +167,28 @@ impl Scan {
         self.options.at
     }
 
-    /// Fetches the next chunk, reopening the stream as needed.
+    /// Fetches the next chunk, from the open stream if possible and otherwise from a new one.
     async fn fetch_chunk(&mut self) -> Result<(), Error> {
-        let deadline = Instant::now() + self.client.timeout();
-        let mut backoff = Backoff::new(&self.client.shared.options);
-        let mut attempt_timeout = self.client.shared.options.attempt_timeout;
-        loop {
-            // The node limits every chunk of a stream to the timeout that the stream was opened with. A stream opened
-            // close to the deadline would produce small chunks, so it is used for only one.
-            let (mut stream, is_new) = match self.stream.take() {
-                Some(stream) => (stream, false),
-                None => (self.open(deadline).await?, true),
-            };
-            let began_late = is_new && Instant::now() + self.client.timeout() / 2 > deadline;
-            let timeout = attempt_timeout.min(deadline.saturating_duration_since(Instant::now()));
-            let failure = match tokio::time::timeout(timeout, stream.message()).await {
-                Ok(Ok(Some(chunk))) => {
-                    self.stream = (!began_late).then_some(stream);
-                    return self.buffer_chunk(chunk);
-                }
-                // The node ended the stream early, for example because it is shutting down. Open a new one.
-                Ok(Ok(None)) => None,
-                Ok(Err(status)) => Some(Failure::from_status(&status, "the node serving the scan")),
-                Err(_) => {
-                    // A slow chunk, such as a large row on a busy link, restarts from scratch and would time out again.
-                    attempt_timeout = timeout * 2;
-                    Some(Failure::timed_out("the node serving the scan", timeout))
-                }
-            };
-            let retry_after = match failure.as_ref().map(|failure| failure.next) {
-                Some(Next::Later(after)) => after,
-                _ => None,
-            };
-            let pause = backoff.pause(retry_after);
-            // An attempt that the deadline cuts off would return a less useful error and mark its node as failed.
-            let no_time = Instant::now() + pause + ATTEMPT_MIN >= deadline;
-            match failure {
-                Some(Failure { error, next: Next::GiveUp, .. }) => return Err(error),
-                Some(Failure { error, .. }) if no_time => return Err(error),
-                None if no_time => {
-                    return Err(Error::BadResponse { message: "the scan's stream repeatedly ended without data" });
-                }
-                _ => tokio::time::sleep(pause).await,
+        let began = Instant::now();
+        let mut client = self.client.clone();
+        if let Some(mut stream) = self.stream.take() {
+            if let Some(chunk) = stream.next_chunk(&client).await? {
+                self.stream = Some(stream);
+                return self.buffer_chunk(chunk);
             }
+            client = client.with_timeout(client.timeout().saturating_sub(began.elapsed()));
         }
+        let Completed { response: (chunk, chunks), node, connections, .. } = self.open(&client).await?;
+        // The node limits every chunk of a stream to the timeout that the stream was opened with. A stream opened close
+        // to the deadline would produce small chunks, so it is used for only one.
+        let began_late = began.elapsed() > self.client.timeout() / 2;
+        self.stream = (!began_late).then_some(ScanStream { chunks, node, connections, opened: began });
+        self.buffer_chunk(chunk)
     }
 
-    /// Opens a stream for the rest of the span. The node receives the remaining time, so that it can report a specific
-    /// error before the deadline.
-    async fn open(&self, deadline: Instant) -> Result<Streaming<v1::ScanResponse>, Error> {
+    /// Opens a stream for the rest of the span. Its first chunk is part of the attempt, so that the scan is retried
+    /// like any other request if the node cannot serve it.
+    async fn open(&self, client: &Client) -> Result<Completed<(v1::ScanResponse, Streaming<v1::ScanResponse>)>, Error> {
         let request = v1::ScanRequest {
             causality_token: None,
             start: self.rest.start.clone(),
@@ -190,8 +198,13 @@ impl Scan {
             chunk_bytes: 0,
             at: self.options.at.map(Into::into),
         };
-        let bounded = self.client.with_timeout(deadline.saturating_duration_since(Instant::now()));
-        bounded.kv(RetrySafety::Idempotent, request, |mut kv, r| async move { kv.scan(r).await }).await
+        let opened = client.kv_completed(RetrySafety::Idempotent, request, |mut kv, request| async move {
+            let mut response = kv.scan(request).await?;
+            let first = response.get_mut().message().await?;
+            let first = first.ok_or_else(|| Status::unavailable("the scan's stream ended without data"))?;
+            Ok(response.map(|chunks| (first, chunks)))
+        });
+        opened.await
     }
 
     /// Buffers a chunk's rows and advances the resume position.

@@ -6,6 +6,7 @@
 mod cli;
 #[allow(dead_code, reason = "the tests of flotilla-bench use other parts of this module")]
 mod fake;
+mod hung_nodes;
 mod load_balancer;
 mod sdk;
 mod streams;

@@ -80,20 +80,3 @@ async fn dropping_the_client_closes_its_connection() {
     drop(client);
     tokio::time::timeout(Duration::from_secs(30), proxy).await.expect("the connection is still open").unwrap();
 }
-
-#[tokio::test]
-async fn connect_fails_over_from_a_node_that_accepts_but_never_responds() {
-    let cluster = Cluster::start(1).await;
-    let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = vec![hung.local_addr().unwrap().to_string(), cluster.addresses[0].clone()];
-    let mut options = cluster.options();
-    (options.timeout, options.attempt_timeout) = (Duration::from_secs(5), Duration::from_secs(5));
-    // Each client starts with a random node, so use enough of them for some to start with the hung one.
-    let mut clients = tokio::task::JoinSet::new();
-    for _ in 0..16 {
-        clients.spawn(Client::connect(addresses.clone(), options.clone()));
-    }
-    for connected in clients.join_all().await {
-        connected.unwrap();
-    }
-}

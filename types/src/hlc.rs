@@ -100,7 +100,7 @@ impl FromStr for Timestamp {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ClockError {
     /// A peer's clock is ahead of local physical time by more than the maximum offset (docs/design/leases.md, 1.2).
-    #[error("a peer's clock is {ahead:?} ahead of this node's, more than the allowed {max_offset:?}")]
+    #[error("a peer's clock is {:?} ahead of this node's, more than the allowed {max_offset:?}", rounded(*.ahead))]
     Ahead {
         /// How far the peer's clock is ahead.
         ahead: Duration,
@@ -208,9 +208,23 @@ pub fn milliseconds(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Rounds a measured duration for a message: to milliseconds below a second, and to tenths of a second above.
+#[must_use]
+pub fn rounded(duration: Duration) -> Duration {
+    let step_ms = if duration < Duration::from_secs(1) { 1 } else { 100 };
+    let half_step = Duration::from_millis(step_ms) / 2;
+    Duration::from_millis(milliseconds(duration.saturating_add(half_step)) / step_ms * step_ms)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_rounded_for_messages() {
+        let text = |micros| format!("{:?}", rounded(Duration::from_micros(micros)));
+        assert_eq!([4_999_871, 1_749_000, 249_600, 1_400].map(text), ["5s", "1.7s", "250ms", "1ms"]);
+    }
 
     const SECOND: Duration = Duration::from_secs(1);
 

@@ -42,7 +42,7 @@ mod version;
 pub use descriptor::{DescriptorError, RangeDescriptor, ReplicaDescriptor, ReplicaKind};
 pub use error::RangeError;
 pub use hash::stable_hash;
-pub use hlc::{ClockError, Hlc, Timestamp, TimestampError, milliseconds, nanoseconds};
+pub use hlc::{ClockError, Hlc, Timestamp, TimestampError, milliseconds, nanoseconds, rounded};
 pub use id::{
     ClusterId, Generation, IdError, LogIndex, NodeId, RangeId, ReplicaId, RequestId, StoreId, StoreUuid, Term, TxnId,
 };

@@ -47,6 +47,5 @@ fn options(args: &ClusterArgs) -> Result<Options, TargetError> {
     options.discovery = args.discovery;
     options.streams = !args.unary;
     options.wait_for_capacity = !args.no_wait;
-    options.attempt_timeout = options.attempt_timeout.min(args.timeout);
     Ok(options)
 }

@@ -30,8 +30,9 @@ use crate::{Client, Discovery, Options};
 use args::{Kv, KvCommand, Node, NodeCommand, Placement, PlacementCommand, User, UserCommand};
 use output::{Output, print_stderr};
 
-/// Timeout for reaching the first node. It is short so that a wrong address is reported quickly.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a command retries while all addresses refuse its connections. It is short so that a wrong address is
+/// reported quickly.
+const REFUSED_WAIT: Duration = Duration::from_secs(5);
 
 /// Runs a command, prints its result or error, and returns the exit status. `planner` serves `placement plan`.
 ///
@@ -95,16 +96,13 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
             | Command::Txn(_)
     );
     let discovery = if needs_discovery { common.discovery } else { Discovery::Never };
-    let timeout = CONNECT_TIMEOUT.min(common.timeout);
     // `ready` needs no credentials, so it must not prompt for a password.
     let defaults = match &command {
         Command::Ready(_) => Options::new(common.security.security()?),
         _ => common.security.options()?,
     };
-    let options = Options { timeout, discovery, ..defaults };
-    let connect = || async {
-        Client::connect(&common.host, options.clone()).await.map(|client| client.with_timeout(common.timeout))
-    };
+    let options = Options { timeout: common.timeout, discovery, refused_wait: Some(REFUSED_WAIT), ..defaults };
+    let connect = || Client::connect(&common.host, options.clone());
     let mut output = Output { to, json: common.json };
     let outcome = match command {
         Command::Kv(kv) => kv::run(&connect().await?, kv, &mut output).await,

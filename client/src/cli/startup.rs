@@ -16,6 +16,8 @@ use crate::options::TIMEOUT_MAX;
 use crate::{Client, Error, Options, Readiness, Reason, readiness};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Longest wait for a response before the command reports what it is waiting for, and connects again.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The deadline of a wait, and the latest reason for waiting.
 struct Wait {
@@ -56,7 +58,7 @@ pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>
     let id = loop {
         let attempt = async {
             // The connection attempt ends early, so that its own error is reported instead of the deadline.
-            let options = Options { timeout: options.timeout.min(wait.left() * 3 / 4), ..options.clone() };
+            let options = Options { timeout: ATTEMPT_TIMEOUT.min(wait.left() * 3 / 4), ..options.clone() };
             Client::connect([&host], options).await?.with_timeout(wait.left()).init_with(&settings).await
         };
         let reason = match timeout_at(wait.deadline, attempt).await {
@@ -86,9 +88,12 @@ pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>
 /// Checks each `--host` in turn, and stops at the first that is not ready.
 pub(super) async fn ready(args: &Ready, options: &Options, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let mut wait = Wait::new(args.wait.unwrap_or(args.common.timeout));
+    // A wait leaves time for a new connection, which a load balancer may pass to another node.
+    let attempt_timeout =
+        args.wait.map_or(options.timeout, |total| options.timeout.min(ATTEMPT_TIMEOUT).min(total / 2));
     for host in &args.common.host {
         let state = loop {
-            let options = Options { timeout: options.timeout.min(wait.left()), ..options.clone() };
+            let options = Options { timeout: attempt_timeout.min(wait.left()), ..options.clone() };
             let state = readiness(host, &options).await;
             let reason = match &state {
                 Ok(Readiness::NotReady(reason)) => format!("{host} is not ready: {reason}"),

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use flotilla_security::rustls::{self, AlertDescription, CertificateError, ClientConfig};
 use flotilla_security::tls::{self, ALPN_GRPC, ALPN_HTTP};
@@ -26,6 +26,7 @@ use tonic::transport::Uri;
 use tower::{Service, ServiceExt};
 
 use super::connection::Connection;
+use super::liveness::{Liveness, Observed};
 use crate::error::Error;
 use crate::options::Security;
 
@@ -48,6 +49,7 @@ pub struct Connector {
     /// that only after its side of the handshake has succeeded, and hyper reports it as a closed connection. The next
     /// attempt to connect returns the reason instead.
     rejection: Arc<Mutex<Option<TlsFailure>>>,
+    liveness: Arc<Liveness>,
 }
 
 impl Connector {
@@ -68,19 +70,24 @@ impl Connector {
     }
 
     pub(crate) fn insecure(timeout: Duration) -> Self {
-        Self { tls: None, timeout, rejection: Arc::default() }
+        Self { tls: None, timeout, rejection: Arc::default(), liveness: Arc::default() }
     }
 
     async fn for_protocol(security: &Security, timeout: Duration, protocol: &'static [u8]) -> Result<Self, Error> {
         let Security::Tls { certs_dir, user } = security else { return Ok(Self::insecure(timeout)) };
         let source = Source { dir: certs_dir.clone(), user: user.clone(), protocol };
         let latest = Mutex::new(source.clone().load().await.map_err(|message| Error::Tls { message })?);
-        Ok(Self { tls: Some(Arc::new(Certificates { source, latest })), timeout, rejection: Arc::default() })
+        Ok(Self { tls: Some(Arc::new(Certificates { source, latest })), ..Self::insecure(timeout) })
     }
 
     /// Returns a connector with the same settings, for a channel of its own.
     pub(super) fn for_new_channel(&self) -> Self {
         Self { rejection: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns a clone whose connections report to `liveness`.
+    pub(super) fn observed_by(&self, liveness: &Arc<Liveness>) -> Self {
+        Self { liveness: Arc::clone(liveness), ..self.clone() }
     }
 
     /// Opens a connection to `address` (`host:port`).
@@ -94,7 +101,10 @@ impl Connector {
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(self.timeout));
-        let tcp = tcp.oneshot(Uri::try_from(format!("http://{address}"))?).await?.into_inner();
+        let began = Instant::now();
+        let socket = tcp.oneshot(Uri::try_from(format!("http://{address}"))?).await?.into_inner();
+        self.liveness.record_round_trip(began.elapsed());
+        let tcp = Observed { socket, liveness: Arc::clone(&self.liveness) };
         let Some(certificates) = &self.tls else { return Ok(Box::new(tcp)) };
         let handshake = TlsConnector::from(certificates.config().await).connect(tls::server_name(address)?, tcp);
         match timeout(self.timeout, handshake).await {
@@ -197,7 +207,7 @@ fn explain(error: &rustls::Error) -> TlsFailure {
 
 /// A TLS stream that records the node's rejection of the client certificate.
 struct WatchedStream {
-    stream: TlsStream<TcpStream>,
+    stream: TlsStream<Observed<TcpStream>>,
     rejection: Arc<Mutex<Option<TlsFailure>>>,
 }
 

@@ -34,7 +34,7 @@ pub(crate) async fn refresh(pool: &Pool, options: &Options, timeout: Duration) -
         return Ok(false);
     }
     let (attempt_timeout, bytes_max) = (options.attempt_timeout, options.message_bytes_max);
-    let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout, ambiguous: false };
+    let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, attempt_timeout);
     let request = v1::NodesRequest { for_discovery: true, ..v1::NodesRequest::default() };
     let attempt = |channel, request| async move { admin_client(channel, bytes_max).nodes(request).await };
     let nodes = call(pool, options, policy, request, attempt).await?.response.nodes;

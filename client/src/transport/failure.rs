@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use flotilla_proto::reason::{DOMAIN, NODE_WIDE, Reason};
 use flotilla_proto::v1;
+use flotilla_types::rounded;
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt;
 
@@ -70,7 +71,7 @@ impl Failure {
 
     /// Returns the failure for an operation that was not sent because the node's concurrency window is full.
     pub(crate) fn window_full(node: &str, after: Duration) -> Self {
-        let message = format!("{node} is overloaded; retry in {after:?}");
+        let message = format!("{node} is overloaded; retry in {:?}", rounded(after));
         Self { node_healthy: false, ..Self::rejected(Reason::Overloaded, message, Some(after), node) }
     }
 
@@ -82,7 +83,7 @@ impl Failure {
 
     /// Returns the failure for an attempt that timed out, which is ambiguous.
     pub(crate) fn timed_out(node: &str, after: Duration) -> Self {
-        let message = format!("{node} did not respond within {after:?}");
+        let message = format!("{node} did not respond within {:?}", rounded(after));
         let error = Error::Unreachable { message };
         Self { error, maybe_applied: true, next: Next::OtherNode, node_overloaded: false, node_healthy: false }
     }

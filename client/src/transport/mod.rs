@@ -5,6 +5,8 @@
 //!    ├─────► login               obtains a token, if the client has a password
 //!    ├─────► window              limits the operations in flight to that node
 //!    ├─────► stream ──► grpc     sends the operation over the shared stream, or as a unary RPC
+//!    ├─────► liveness            detects that the node hangs
+//!    ├─────► hedge               keeps waiting for an overdue attempt beside the next one
 //!    └─────► failure             classifies an error: was the request applied, and should it be retried?
 //! ```
 //!
@@ -18,7 +20,9 @@ pub(crate) mod connector;
 pub(crate) mod discovery;
 pub(crate) mod failure;
 pub(crate) mod grpc;
+mod hedge;
 mod leaders;
+mod liveness;
 mod login;
 pub(crate) mod pool;
 pub(crate) mod retry;

@@ -12,6 +12,7 @@
 //! A "node" here is any address, which may be that of a gateway or a load balancer. A load balancer chooses its target
 //! when a connection opens, so a failure also replaces the connections (see [`Node::reconnect`]).
 
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -27,6 +28,7 @@ use super::connector::Connector;
 use super::failure::Failure;
 use super::grpc::lazy_channel;
 use super::leaders::LeaderCache;
+use super::liveness::Liveness;
 use super::login::{Login, TokenId};
 use super::stream::SharedStream;
 use super::window::Window;
@@ -37,6 +39,54 @@ use crate::options::{Discovery, Options};
 const EXCLUSION_MIN: Duration = Duration::from_millis(100);
 /// Upper bound on the exclusion period.
 const EXCLUSION_MAX: Duration = Duration::from_secs(3);
+
+/// The channels to one node. They are replaced together after a failure.
+pub(crate) struct Connections {
+    /// Never empty.
+    channels: Vec<Channel>,
+    created: Instant,
+    liveness: Arc<Liveness>,
+}
+
+impl Connections {
+    fn new(endpoint: &Endpoint, connectors: &[Connector]) -> Arc<Self> {
+        let liveness = Arc::default();
+        let channel = |connector: &Connector| lazy_channel(endpoint.clone(), &connector.observed_by(&liveness));
+        Arc::new(Self { channels: connectors.iter().map(channel).collect(), created: Instant::now(), liveness })
+    }
+
+    /// Returns whether the node has ever sent anything on these connections.
+    pub(super) fn have_responded(&self) -> bool {
+        self.liveness.last_heard().is_some()
+    }
+
+    /// Waits up to `timeout` for any response from the node at `address`.
+    pub(super) async fn check(&self, address: &str, timeout: Duration) -> Result<(), Failure> {
+        let check = self.liveness.check(self.channels[0].clone(), tokio::time::Instant::now());
+        let failure = match tokio::time::timeout(timeout, check).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(status)) => Failure::from_status(&status, address),
+            Err(_) => Failure::timed_out(address, timeout),
+        };
+        // A rejection of the check is a response too.
+        let responded = !matches!(failure.error, Error::Unreachable { .. } | Error::Tls { .. });
+        if responded { Ok(()) } else { Err(Failure { maybe_applied: false, ..failure }) }
+    }
+
+    /// Completes when the node has been silent for `limit` (liveness.rs).
+    pub(super) async fn silence(&self, limit: Duration) {
+        self.liveness.silence(&self.channels[0], limit).await;
+    }
+
+    /// Runs `work`, but returns `None` if the node is silent for `limit` in the meantime.
+    pub(crate) async fn unless_silent<F: Future>(&self, limit: Duration, work: Pin<&mut F>) -> Option<F::Output> {
+        tokio::select! {
+            biased;
+            output = work => Some(output),
+            () = self.silence(limit) => None,
+        }
+    }
+}
 
 /// A node's connections, concurrency window and health.
 pub(crate) struct Node {
@@ -53,9 +103,8 @@ pub(crate) struct Node {
     endpoint: Endpoint,
     /// One for each channel. They outlive the channels, because they remember why a connection was rejected.
     connectors: Vec<Connector>,
-    /// The channels, and when they were created.
-    channels: RwLock<(Vec<Channel>, Instant)>,
-    /// Round-robin position in `channels`.
+    connections: RwLock<Arc<Connections>>,
+    /// Round-robin position in the channels.
     cursor: AtomicUsize,
     /// Number of consecutive failures. 0 means that the circuit breaker is closed.
     failures: AtomicU32,
@@ -75,7 +124,7 @@ impl Node {
         let endpoint = Endpoint::from_shared(format!("http://{bare}")).map_err(|_| invalid())?;
         let connectors: Vec<_> =
             (0..options.connections_per_node.max(1)).map(|_| connector.for_new_channel()).collect();
-        let channels = RwLock::new(new_channels(&endpoint, &connectors));
+        let connections = RwLock::new(Connections::new(&endpoint, &connectors));
         Ok(Self {
             address: bare.to_owned(),
             stream: SharedStream::default(),
@@ -83,7 +132,7 @@ impl Node {
             has_streams: AtomicBool::new(options.streams),
             endpoint,
             connectors,
-            channels,
+            connections,
             cursor: AtomicUsize::new(0),
             failures: AtomicU32::new(0),
             excluded_until_ms: AtomicU64::new(0),
@@ -93,8 +142,13 @@ impl Node {
     /// Returns one of the node's channels, round-robin.
     pub(crate) fn channel(&self) -> Channel {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
-        let (channels, _) = &*self.channels.read().unwrap_or_else(PoisonError::into_inner);
+        let channels = &self.connections.read().unwrap_or_else(PoisonError::into_inner).channels;
         channels[cursor % channels.len()].clone()
+    }
+
+    /// Returns the connections from which [`Self::channel`] currently chooses.
+    pub(crate) fn connections(&self) -> Arc<Connections> {
+        Arc::clone(&self.connections.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Makes later requests open new connections, after the failure of an attempt that began at `began`. Requests in
@@ -103,13 +157,13 @@ impl Node {
     /// Does nothing if the connections were replaced since `began`, so that the many requests that fail together cause
     /// only one replacement.
     pub(crate) fn reconnect(&self, began: Instant) {
-        let mut channels = self.channels.write().unwrap_or_else(PoisonError::into_inner);
-        if channels.1 > began {
+        let mut connections = self.connections.write().unwrap_or_else(PoisonError::into_inner);
+        if connections.created > began {
             return;
         }
-        *channels = new_channels(&self.endpoint, &self.connectors);
+        *connections = Connections::new(&self.endpoint, &self.connectors);
         // Opening a stream takes the two locks in the opposite order.
-        drop(channels);
+        drop(connections);
         self.stream.retire();
     }
 
@@ -148,10 +202,6 @@ impl Node {
             self.excluded_until_ms.store(0, Ordering::Relaxed);
         }
     }
-}
-
-fn new_channels(endpoint: &Endpoint, connectors: &[Connector]) -> (Vec<Channel>, Instant) {
-    (connectors.iter().map(|connector| lazy_channel(endpoint.clone(), connector)).collect(), Instant::now())
 }
 
 /// The nodes known to one client.
@@ -215,7 +265,11 @@ impl Pool {
     /// Returns the client's token, after logging in at `node` if necessary. Returns `None` if it has no password.
     pub(crate) async fn log_in(&self, node: &Node, timeout: Duration) -> Result<Option<TokenId>, Failure> {
         let Some(login) = &self.login else { return Ok(None) };
-        let call = |request| async move { AuthClient::new(node.channel()).login(request).await };
+        let call = |message| async move {
+            let mut request = Request::new(message);
+            request.set_timeout(timeout);
+            AuthClient::new(node.channel()).login(request).await
+        };
         login.prepare(&node.address, call, timeout).await.map(Some)
     }
 

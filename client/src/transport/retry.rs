@@ -3,9 +3,13 @@
 //! ```text
 //!  pick a node ─► attempt ─► success ────────────────────────────► Ok
 //!       ▲            ├─────► permanent error, or deadline ───────► that error, or Ambiguous if any
-//!       ├─ at once ──┤ node failed, another is untried             attempt may have been applied
+//!       ├─ at once ──┤ node failed or is silent                    attempt may have been applied
 //!       └─ backoff ──┘ range unavailable or node overloaded
 //! ```
+//!
+//! No single node can use up the deadline, however short that is. The next attempt begins when the node is silent
+//! (liveness.rs), or when the first attempt has taken half of the time. The earlier attempt continues (hedge.rs), so a
+//! request that waits for a lock or crosses a slow link can still use all of its time.
 //!
 //! All attempts of a write carry the same request id, so the write is applied at most once. The loop remembers whether
 //! any attempt had an ambiguous result. A later success resolves the ambiguity, because the range deduplicates by id. A
@@ -15,6 +19,8 @@
 //! rejected it with `OVERLOADED`.
 
 use std::future::Future;
+use std::ops::ControlFlow;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -30,7 +36,10 @@ use tonic::{Code, Request, Response, Status};
 
 use super::failure::{Failure, Next};
 use super::grpc::kv_client;
-use super::pool::{Node, Pool};
+pub(crate) use super::hedge::Completed;
+use super::hedge::{Attempts, Sent};
+use super::login::TokenId;
+use super::pool::{Connections, Node, Pool};
 use super::stream::{StreamError, call_unary};
 use crate::error::Error;
 use crate::options::{Options, RETRY_WINDOW, TIMEOUT_MAX};
@@ -38,7 +47,7 @@ use crate::options::{Options, RETRY_WINDOW, TIMEOUT_MAX};
 /// Larger operations use a unary RPC instead of the shared stream.
 const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
 /// The least time worth giving to an attempt. Timers and busy machines are often late by a few milliseconds.
-pub(crate) const ATTEMPT_MIN: Duration = Duration::from_millis(10);
+const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 /// How long to wait for an uninitialized cluster to be initialized, even if the request's timeout is longer.
 pub(crate) const INIT_WAIT: Duration = Duration::from_secs(5);
 /// Upper bound on the remaining time that a retry after a rejection requires. The requirement is twice the duration of
@@ -66,35 +75,37 @@ pub(crate) struct RetryPolicy {
     pub(crate) attempt_timeout: Duration,
     /// Whether an earlier request with the same id had an ambiguous result.
     pub(crate) ambiguous: bool,
+    /// The time after which a second node is tried even if the first is not silent. That node may be unable to serve,
+    /// for example because it has just been cut off from its peers. Ignored for [`RetrySafety::Unsafe`].
+    pub(crate) hedge_after: Option<Duration>,
+    /// If set, the time after which the request fails if all its connections were refused.
+    pub(crate) refused_wait: Option<Duration>,
+}
+
+impl RetryPolicy {
+    /// Returns the policy of a new request whose first attempt has half of `timeout` to itself.
+    pub(crate) fn new(safety: RetrySafety, timeout: Duration, attempt_timeout: Duration) -> Self {
+        Self { safety, timeout, attempt_timeout, ambiguous: false, hedge_after: Some(timeout / 2), refused_wait: None }
+    }
 }
 
 /// Exponential backoff, with jitter so that clients do not retry in lockstep.
-pub(crate) struct Backoff {
+struct Backoff {
     next: Duration,
     max: Duration,
 }
 
 impl Backoff {
-    pub(crate) fn new(options: &Options) -> Self {
+    fn new(options: &Options) -> Self {
         Self { next: options.backoff_min, max: options.backoff_max }
     }
 
     /// Returns the next delay, which is at least the node's `retry_after` hint.
-    pub(crate) fn pause(&mut self, retry_after: Option<Duration>) -> Duration {
+    fn pause(&mut self, retry_after: Option<Duration>) -> Duration {
         let pause = self.next.mul_f64(rand::random_range(0.5..1.0));
         self.next = (self.next * 2).min(self.max);
         pause.max(retry_after.unwrap_or_default())
     }
-}
-
-/// The successful result of a request.
-pub(crate) struct Completed<T> {
-    pub(crate) response: T,
-    /// Whether an earlier attempt may have been applied, or may still be. This only matters if the response reports
-    /// that nothing was written, as a failed compare-and-swap does.
-    pub(crate) ambiguous: bool,
-    /// The node that responded.
-    pub(crate) node: Arc<Node>,
 }
 
 /// Sends `message` with retries, calling `method` once per attempt.
@@ -121,6 +132,9 @@ pub(crate) async fn execute(
     operation: &Operation,
 ) -> Result<Completed<Reply>, Error> {
     let avoid_stream = AtomicBool::new(false);
+    // A second copy in flight would make a failed comparison ambiguous, so only a silent node justifies one.
+    let compares = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));
+    let policy = RetryPolicy { hedge_after: policy.hedge_after.filter(|_| !compares), ..policy };
     retry(pool, options, policy, operation.key(), |node, timeout| {
         attempt_within_window(pool, node, timeout, operation, &avoid_stream)
     })
@@ -139,89 +153,27 @@ where
     F: Fn(Arc<Node>, Duration) -> Fut,
     Fut: Future<Output = Result<T, Failure>>,
 {
-    let timeout_max = if matches!(policy.safety, RetrySafety::Deduplicated(_)) { RETRY_WINDOW } else { TIMEOUT_MAX };
-    let request_start = Instant::now();
-    let deadline = request_start + policy.timeout.min(timeout_max);
-    let mut backoff = Backoff::new(options);
-    let mut tried: Vec<Arc<Node>> = Vec::new();
-    // `last_failure` is the previous attempt's error, with the remaining time that another attempt requires.
-    let (mut maybe_applied, mut last_failure) = (policy.ambiguous, None);
-    // True while every failure so far was `NOT_INITIALIZED`.
-    let mut uninitialized = !policy.ambiguous;
-    // The nodes with which a TLS handshake has failed in a way that retrying will not fix.
-    let mut incompatible: Vec<Arc<Node>> = Vec::new();
-    let mut attempt_timeout = policy.attempt_timeout;
-    let mut token_rejected = false;
-    loop {
-        let began = Instant::now();
-        let left = deadline.saturating_duration_since(began);
-        // The backoff sleep may have overrun, so check the remaining time again.
-        if let Some((error, time_needed)) = last_failure.take()
-            && left <= time_needed
-        {
-            return Err(final_error(policy.safety, maybe_applied, error));
-        }
-        let node = pool.pick(&tried, key);
-        let timeout = attempt_timeout.min(left);
-        let (token, outcome) = match pool.log_in(&node, timeout).await {
-            Ok(None) => (None, attempt(Arc::clone(&node), timeout).await),
-            Ok(token) => (token, attempt(Arc::clone(&node), timeout.saturating_sub(began.elapsed())).await),
-            Err(failure) => (None, Err(failure)),
+    let mut state = RetryState::new(pool, options, policy, key);
+    let writes = policy.safety != RetrySafety::Idempotent;
+    let mut attempts = Attempts::new(writes, policy.ambiguous, state.deadline - ATTEMPT_MIN);
+    let error = loop {
+        let (began, node) = (Instant::now(), pool.pick(&state.tried, key));
+        let timeout = state.attempt_timeout.min(state.deadline.saturating_duration_since(began));
+        let outcome = attempts.beside(pin!(state.run(&node, timeout, &attempt))).await;
+        let (token, failure, overdue) = match outcome {
+            ControlFlow::Break(completed) => return Ok(completed),
+            ControlFlow::Continue(Outcome::Succeeded(sent, response)) => return Ok(attempts.complete(sent, response)),
+            ControlFlow::Continue(Outcome::Failed(token, failure)) => (token, failure, false),
+            ControlFlow::Continue(Outcome::Overdue(sent, failure)) => {
+                sent.into_iter().for_each(|sent| attempts.keep(sent));
+                (None, failure, true)
+            }
         };
-        let mut failure = match outcome {
-            Ok(response) => {
-                node.mark_healthy();
-                return Ok(Completed { response, ambiguous: maybe_applied, node });
-            }
-            Err(failure) => failure,
-        };
-        // The token may have expired or been revoked while the password is still valid.
-        if let (Some(login), Some(token)) = (pool.login(), token)
-            && failure.error.reason() == Some(Reason::Unauthenticated)
-            && !std::mem::replace(&mut token_rejected, true)
-        {
-            login.reject(token);
-            failure.next = Next::Later(None);
-        }
-        maybe_applied |= failure.maybe_applied && policy.safety != RetrySafety::Idempotent;
-        if failure.node_healthy {
-            node.mark_healthy();
-        }
-        uninitialized &= failure.error.reason() == Some(Reason::NotInitialized);
-        // A slow request, such as a large value on a busy link or a lock wait, restarts from scratch and would time out
-        // again. The threshold is below 100% because a node reports its deadline slightly early.
-        if began.elapsed() * 4 >= timeout * 3 {
-            attempt_timeout = timeout * 2;
-        }
-        let pause = match failure.next {
-            Next::Later(_) if !options.wait_for_capacity && failure.error.reason() == Some(Reason::Overloaded) => {
-                return Err(final_error(policy.safety, maybe_applied, failure.error));
-            }
-            Next::GiveUp => return Err(final_error(policy.safety, maybe_applied, failure.error)),
-            Next::OtherNode => {
-                pool.mark_failed(&node);
-                node.reconnect(began);
-                if matches!(failure.error, Error::Tls { .. }) && !incompatible.iter().any(|n| Arc::ptr_eq(n, &node)) {
-                    incompatible.push(Arc::clone(&node));
-                }
-                tried.push(node);
-                let waited_for_init =
-                    uninitialized && tried.len() >= pool.len() && request_start.elapsed() >= INIT_WAIT;
-                if waited_for_init || incompatible.len() >= pool.len() {
-                    return Err(final_error(policy.safety, maybe_applied, failure.error));
-                }
-                if tried.len() < pool.len() { Duration::ZERO } else { backoff.pause(None) }
-            }
-            Next::Later(after) => backoff.pause(after),
-            Next::Elsewhere(after) => {
-                pool.evict_leader(key, &node);
-                // Behind a load balancer, only a new connection can lead elsewhere.
-                if pool.len() == 1 && failure.error.reason() == Some(Reason::RangeUnavailable) {
-                    node.reconnect(began);
-                }
-                tried.push(node);
-                backoff.pause(after)
-            }
+        attempts.record_failure(&node, &failure);
+        state.record_failure(&failure, overdue, began, timeout);
+        let pause = state.pause_after(&failure, token, node, began);
+        let Some(pause) = pause.filter(|_| policy.safety != RetrySafety::Unsafe || !attempts.maybe_applied()) else {
+            return Err(final_error(policy.safety, attempts.maybe_applied(), failure.error));
         };
         // Skip an attempt that the deadline would cut off: it would turn this definite error into an ambiguous one.
         let time_needed = if failure.node_healthy {
@@ -229,15 +181,205 @@ where
         } else {
             Duration::ZERO
         };
-        let no_time = Instant::now() + pause + time_needed >= deadline;
-        if no_time || (maybe_applied && policy.safety == RetrySafety::Unsafe) {
-            return Err(final_error(policy.safety, maybe_applied, failure.error));
+        if Instant::now() + pause + time_needed >= state.deadline {
+            break failure.error;
         }
-        last_failure = Some((failure.error, time_needed));
-        if tried.len() >= pool.len() {
-            tried.clear();
+        if let ControlFlow::Break(completed) = attempts.beside(pin!(tokio::time::sleep(pause))).await {
+            return Ok(completed);
         }
-        tokio::time::sleep(pause).await;
+        // The sleep may have overrun, so check the remaining time again.
+        if Instant::now() + time_needed >= state.deadline {
+            break failure.error;
+        }
+    };
+    match attempts.finish().await {
+        Some(completed) => Ok(completed),
+        None => Err(final_error(policy.safety, attempts.maybe_applied(), attempts.best_error(error))),
+    }
+}
+
+/// How the wait for an attempt ended.
+enum Outcome<T, F> {
+    Succeeded(Sent<F>, T),
+    /// The attempt failed. It carried this token, if any.
+    Failed(Option<TokenId>, Failure),
+    /// The next attempt should begin. This one continues if it was sent.
+    Overdue(Option<Sent<F>>, Failure),
+}
+
+/// What the failures of a request so far mean for its next attempt.
+struct RetryState<'a> {
+    pool: &'a Pool,
+    options: &'a Options,
+    policy: RetryPolicy,
+    key: Option<&'a Bytes>,
+    started: Instant,
+    deadline: Instant,
+    backoff: Backoff,
+    /// The nodes that have failed in the current round.
+    tried: Vec<Arc<Node>>,
+    /// The nodes with which a TLS handshake has failed in a way that retrying will not fix.
+    incompatible: Vec<Arc<Node>>,
+    attempt_timeout: Duration,
+    /// [`RetryPolicy::hedge_after`], until the first attempt has ended.
+    hedge_after: Option<Duration>,
+    /// The number of attempts that were overdue. Each doubles the time for which a node may be silent.
+    overdue: u32,
+    /// True while every failure so far was `NOT_INITIALIZED`.
+    uninitialized: bool,
+    /// True while every attempt so far has promptly failed to connect.
+    refused: bool,
+    token_rejected: bool,
+}
+
+impl<'a> RetryState<'a> {
+    fn new(pool: &'a Pool, options: &'a Options, policy: RetryPolicy, key: Option<&'a Bytes>) -> Self {
+        let deduplicated = matches!(policy.safety, RetrySafety::Deduplicated(_));
+        let started = Instant::now();
+        Self {
+            pool,
+            options,
+            policy,
+            key,
+            started,
+            deadline: started + policy.timeout.min(if deduplicated { RETRY_WINDOW } else { TIMEOUT_MAX }),
+            backoff: Backoff::new(options),
+            tried: Vec::new(),
+            incompatible: Vec::new(),
+            attempt_timeout: policy.attempt_timeout,
+            hedge_after: policy.hedge_after.filter(|after| *after < policy.attempt_timeout && pool.len() > 1),
+            overdue: 0,
+            uninitialized: !policy.ambiguous,
+            refused: true,
+            token_rejected: false,
+        }
+    }
+
+    /// Returns for how long a node may be silent on `connections`.
+    fn silence_limit(&self, connections: &Connections) -> Duration {
+        let (limit, timeout) = (self.options.silence_timeout, self.deadline - self.started);
+        let first = if connections.have_responded() { limit.min(timeout / 4) } else { limit.min(timeout) / 8 };
+        (first * (1 << self.overdue.min(16))).min(TIMEOUT_MAX)
+    }
+
+    /// Makes one attempt on `node`, and waits until it has ended or is overdue.
+    async fn run<T, F: Future<Output = Result<T, Failure>>>(
+        &self,
+        node: &Arc<Node>,
+        timeout: Duration,
+        attempt: &impl Fn(Arc<Node>, Duration) -> F,
+    ) -> Outcome<T, F> {
+        let (began, safety, connections) = (Instant::now(), self.policy.safety, node.connections());
+        // `Attempts` accounts for an attempt that is still in flight, so this failure is not ambiguous.
+        let overdue = || Failure { maybe_applied: false, ..Failure::timed_out(&node.address, began.elapsed()) };
+        // A write to a hung node is ambiguous, and cannot be repeated without an id. So the node must respond first.
+        let check_first = safety == RetrySafety::Unsafe
+            || (matches!(safety, RetrySafety::Deduplicated(_)) && !connections.have_responded());
+        let prepare = async {
+            if check_first {
+                Box::pin(connections.check(&node.address, timeout)).await?;
+            }
+            self.pool.log_in(node, timeout.saturating_sub(began.elapsed())).await
+        };
+        let token = match connections.unless_silent(self.silence_limit(&connections), pin!(prepare)).await {
+            Some(Ok(token)) => token,
+            Some(Err(failure)) => return Outcome::Failed(None, failure),
+            None => return Outcome::Overdue(None, overdue()),
+        };
+        let prepared = check_first || token.is_some();
+        let timeout = if prepared { timeout.saturating_sub(began.elapsed()) } else { timeout };
+        let connections = if prepared { node.connections() } else { connections };
+        let response = Box::pin(attempt(Arc::clone(node), timeout));
+        let mut sent = Sent { response, node: Arc::clone(node), connections };
+        let (repeatable, limit) = (safety != RetrySafety::Unsafe, self.silence_limit(&sent.connections));
+        let hedge = async { tokio::time::sleep(self.hedge_after.unwrap_or_default()).await };
+        let result = tokio::select! {
+            biased;
+            result = &mut sent.response => Ok(result),
+            () = sent.connections.silence(limit), if repeatable => Err(Next::OtherNode),
+            () = hedge, if repeatable && self.hedge_after.is_some() => Err(Next::Elsewhere(None)),
+        };
+        match result {
+            Ok(Ok(response)) => Outcome::Succeeded(sent, response),
+            Ok(Err(failure)) => Outcome::Failed(token, failure),
+            Err(next) => Outcome::Overdue(Some(sent), Failure { next, ..overdue() }),
+        }
+    }
+
+    /// Adjusts the time limits after an attempt that began at `began` and had `timeout`.
+    fn record_failure(&mut self, failure: &Failure, overdue: bool, began: Instant, timeout: Duration) {
+        self.hedge_after = None;
+        self.overdue += u32::from(overdue);
+        self.uninitialized &= failure.error.reason() == Some(Reason::NotInitialized);
+        // A slow request, such as a large value on a busy link or a lock wait, restarts from scratch and would time out
+        // again. The threshold is below 100% because a node reports its deadline slightly early.
+        let slow = began.elapsed() * 4 >= timeout * 3;
+        if slow {
+            self.attempt_timeout = timeout * 2;
+        }
+        self.refused &= !overdue && !slow && !failure.maybe_applied && failure.error.reason().is_none();
+    }
+
+    /// Updates the health of `node` after a failure. Returns the pause before the next attempt, or `None` to give up.
+    fn pause_after(
+        &mut self,
+        failure: &Failure,
+        token: Option<TokenId>,
+        node: Arc<Node>,
+        began: Instant,
+    ) -> Option<Duration> {
+        let (pool, reason, mut next) = (self.pool, failure.error.reason(), failure.next);
+        // The token may have expired or been revoked while the password is still valid.
+        if let (Some(login), Some(token)) = (pool.login(), token)
+            && reason == Some(Reason::Unauthenticated)
+            && !std::mem::replace(&mut self.token_rejected, true)
+        {
+            login.reject(token);
+            next = Next::Later(None);
+        }
+        if failure.node_healthy {
+            node.mark_healthy();
+        }
+        match next {
+            Next::GiveUp => None,
+            Next::Later(_) if !self.options.wait_for_capacity && reason == Some(Reason::Overloaded) => None,
+            Next::Later(after) => Some(self.backoff.pause(after)),
+            Next::OtherNode => {
+                pool.mark_failed(&node);
+                node.reconnect(began);
+                let known = self.incompatible.iter().any(|other| Arc::ptr_eq(other, &node));
+                if matches!(failure.error, Error::Tls { .. }) && !known {
+                    self.incompatible.push(Arc::clone(&node));
+                }
+                let (tried_all, waited) = (self.mark_tried(node), self.started.elapsed());
+                let hopeless = (self.uninitialized && waited >= INIT_WAIT)
+                    || (self.refused && self.policy.refused_wait.is_some_and(|wait| waited >= wait));
+                if (tried_all && hopeless) || self.incompatible.len() >= pool.len() {
+                    return None;
+                }
+                Some(if tried_all { self.backoff.pause(None) } else { Duration::ZERO })
+            }
+            Next::Elsewhere(after) => {
+                pool.evict_leader(self.key, &node);
+                // Behind a load balancer, only a new connection can lead elsewhere.
+                if pool.len() == 1 && reason == Some(Reason::RangeUnavailable) {
+                    node.reconnect(began);
+                }
+                // The delay that a node suggests does not apply to the others: it may be the one that is cut off.
+                let tried_all = self.mark_tried(node);
+                Some(self.backoff.pause(after.filter(|_| tried_all)))
+            }
+        }
+    }
+
+    /// Excludes `node` from the current round. Returns true, and starts a new round, if no node is left.
+    fn mark_tried(&mut self, node: Arc<Node>) -> bool {
+        self.tried.push(node);
+        let tried_all = self.tried.len() >= self.pool.len();
+        if tried_all {
+            self.tried.clear();
+        }
+        tried_all
     }
 }
 
@@ -375,8 +517,7 @@ mod tests {
         let options = Options::insecure();
         let pool = Pool::new(&["a:1".to_owned()], &options, Connector::insecure(options.connect_timeout)).unwrap();
         for timeout in (30..60).map(Duration::from_millis) {
-            let policy =
-                RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: timeout, ambiguous: false };
+            let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, timeout);
             let result: Result<Completed<()>, _> = retry(&pool, &options, policy, None, |_, left| {
                 std::future::ready(Err(match left < ATTEMPT_MIN {
                     true => Failure::timed_out("a:1", left),
@@ -397,8 +538,7 @@ mod tests {
                 .unwrap();
         pool.record_leaders([RangeLeader { address: "a:1".to_owned(), ..RangeLeader::default() }]);
         let timeout = Duration::from_secs(30);
-        let policy =
-            RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: timeout, ambiguous: false };
+        let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, timeout);
         let key = Bytes::from_static(b"k");
         let attempts = AtomicUsize::new(0);
         let result = retry(&pool, &options, policy, Some(&key), |node, _| {
@@ -423,7 +563,7 @@ mod tests {
             Pool::new(&["a:1".to_owned(), "b:1".to_owned()], &options, Connector::insecure(options.connect_timeout))
                 .unwrap();
         let (timeout, first) = (Duration::from_secs(20), Duration::from_millis(10));
-        let policy = RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: first, ambiguous: false };
+        let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, first);
         // Covers both client-side timeouts and deadline errors from the node.
         for next in [Next::OtherNode, Next::Elsewhere(None), Next::Later(None)] {
             // The request takes equally long on every node.
@@ -443,8 +583,7 @@ mod tests {
         let options = Options::insecure();
         let pool = Pool::new(&["a:1".to_owned()], &options, Connector::insecure(options.connect_timeout)).unwrap();
         let timeout = Duration::from_secs(6);
-        let policy =
-            RetryPolicy { safety: RetrySafety::Idempotent, timeout, attempt_timeout: timeout, ambiguous: false };
+        let policy = RetryPolicy::new(RetrySafety::Idempotent, timeout, timeout);
         let attempted = AtomicBool::new(false);
         let result = retry(&pool, &options, policy, None, |_, _| async {
             if attempted.swap(true, Ordering::Relaxed) {

@@ -5,6 +5,7 @@
 //! a commit that is still in flight cannot succeed afterwards.
 
 use std::collections::{BTreeSet, HashMap};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ use super::outcome::Outcome;
 use crate::client::{Client, timestamp};
 use crate::error::{Conflict, Error};
 use crate::transport::failure::{Failure, Next};
-use crate::transport::pool::Node;
+use crate::transport::pool::{Connections, Node};
 use crate::transport::retry::{Completed, RetrySafety};
 use crate::txn_handle::TxnHandle;
 
@@ -39,6 +40,8 @@ const RESOLVE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 pub(super) struct Session {
     client: Client,
     node: Arc<Node>,
+    /// The connections, one of which carries `stream`.
+    connections: Arc<Connections>,
     stream: TxnStream,
     /// The handle for querying the commit's outcome. `None` while the transaction has locked nothing.
     pub(super) handle: Option<TxnHandle>,
@@ -117,11 +120,12 @@ impl Session {
         let first = v1::TxnRequest { step: Some(Step::Begin(begin)), ..v1::TxnRequest::default() };
         let bounded = client.with_timeout(time_left(client, deadline));
         // Beginning a transaction has no side effects, so it can be retried on any node.
-        let Completed { response: stream, node, .. } =
+        let Completed { response: stream, node, connections, .. } =
             bounded.kv_completed(RetrySafety::Idempotent, first, TxnStream::open).await?;
         Ok(Self {
             client: client.clone(),
             node,
+            connections,
             stream,
             handle: None,
             began: Instant::now(),
@@ -137,6 +141,13 @@ impl Session {
     /// Returns the timeout for the next step.
     pub(super) fn time_left(&self) -> Duration {
         time_left(&self.client, self.deadline)
+    }
+
+    /// Returns for how long the gateway may be silent during a step. Giving up on it aborts the transaction, so this is
+    /// more patient than for a request that can be hedged. It leaves `Client::run` time to start again elsewhere.
+    fn silence_limit(&self) -> Duration {
+        let limit = self.client.shared.options.silence_timeout.min(self.client.timeout()) * 2;
+        if self.deadline.is_some() { limit.min(self.client.timeout() / 3) } else { limit }
     }
 
     /// Sends a step and waits up to `timeout` for its reply.
@@ -158,11 +169,15 @@ impl Session {
         }
         let request = request(step, wait, timeout);
         self.step_in_flight = true;
-        let result = tokio::time::timeout(timeout, self.stream.exchange(request)).await;
+        let (began, limit) = (Instant::now(), self.silence_limit());
+        let exchange = tokio::time::timeout(timeout, self.stream.exchange(request));
+        let result = self.connections.unless_silent(limit, pin!(exchange)).await;
         let response = match result {
-            Ok(Ok(response)) => response,
-            Ok(Err(status)) => return Err(self.stream_failed(Failure::from_status(&status, &self.node.address))),
-            Err(_) => return Err(self.stream_failed(Failure::timed_out(&self.node.address, timeout))),
+            Some(Ok(Ok(response))) => response,
+            Some(Ok(Err(status))) => return Err(self.stream_failed(Failure::from_status(&status, &self.node.address))),
+            Some(Err(_)) | None => {
+                return Err(self.stream_failed(Failure::timed_out(&self.node.address, began.elapsed())));
+            }
         };
         if let Some(handle) = response.handle {
             self.handle = Some(TxnHandle::new(handle));

@@ -182,6 +182,18 @@ impl Cluster {
         std::thread::spawn(move || server.shutdown_timeout(Duration::from_secs(5))).join().unwrap();
     }
 
+    /// Blocks a node's only thread until the returned value is dropped. As under SIGSTOP, its kernel still accepts
+    /// connections and data.
+    pub fn stop(&self, node: usize) -> std::sync::mpsc::Sender<()> {
+        let ((resume, resumed), (report, stopped)) = (std::sync::mpsc::channel(), std::sync::mpsc::channel());
+        self.servers[node].as_ref().unwrap().spawn(async move {
+            report.send(()).unwrap();
+            let _ = resumed.recv();
+        });
+        stopped.recv().unwrap();
+        resume
+    }
+
     pub fn alive(&self) -> usize {
         self.servers.iter().flatten().count()
     }
@@ -208,6 +220,7 @@ pub fn options() -> Options {
     let mut options = Options::insecure();
     options.timeout = Duration::from_secs(30);
     options.attempt_timeout = Duration::from_secs(3);
+    options.silence_timeout = Duration::from_secs(30);
     options.discovery = Discovery::Never;
     options
 }
