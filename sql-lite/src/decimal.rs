@@ -49,7 +49,8 @@ impl Decimal {
             return Some(Self::Finite { negative: false, digits: Vec::new(), exponent: 0 });
         }
         let exponent = exponent.checked_sub(i64::try_from(leading).ok()?)?;
-        let exponent = i32::try_from(exponent).ok().filter(|exponent| exponent.abs() <= Self::EXPONENT_MAX)?;
+        let allowed = -Self::EXPONENT_MAX..=Self::EXPONENT_MAX;
+        let exponent = i32::try_from(exponent).ok().filter(|exponent| allowed.contains(exponent))?;
         Some(Self::Finite { negative, digits: digits[leading..digits.len() - trailing].to_vec(), exponent })
     }
 
@@ -174,6 +175,18 @@ mod tests {
     fn invalid_decimals_are_rejected() {
         for bad in ["", "-", ".", "1.2.3", "1e", "x", "--1", "1e99999999", "1e9223372036854775807", "infinity "] {
             assert!(bad.parse::<Decimal>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn exponent_is_limited_in_both_directions() {
+        let limit = i64::from(Decimal::EXPONENT_MAX);
+        for exponent in [i64::MIN, i32::MIN.into(), -limit - 1, -limit, limit, limit + 1, i32::MAX.into(), i64::MAX] {
+            assert_eq!(
+                Decimal::new(false, &[1], exponent).is_some(),
+                (-limit..=limit).contains(&exponent),
+                "{exponent}"
+            );
         }
     }
 
