@@ -128,7 +128,12 @@ impl SnapshotReceiver {
         if chunk.start < *start || chunk.end > *end {
             return Ok(());
         }
+        let replica_id = keys::range_record(range, RangeRecord::ReplicaId);
         for (key, value) in &mut chunk.pairs {
+            // The replica id is added last. The engine would report a greater key before it as its own failure.
+            if *key >= replica_id {
+                return Err(FrameError::Key);
+            }
             match keys::decode_range_record(key) {
                 Ok((of, RangeRecord::Applied)) if of == range => {
                     let applied = Applied::decode(value)
@@ -146,8 +151,7 @@ impl SnapshotReceiver {
             }
         }
         if chunk.end == *end {
-            // The replica id sorts after all other range records, so the pairs stay in order.
-            chunk.pairs.push((keys::range_record(range, RangeRecord::ReplicaId), encode_replica_id(self.me)));
+            chunk.pairs.push((replica_id, encode_replica_id(self.me)));
         }
         Ok(())
     }
@@ -263,6 +267,17 @@ mod tests {
         let record = |record| to.get(&keys::range_record(RANGE, record)).unwrap().unwrap();
         assert!(Applied::decode(&record(RangeRecord::Applied)).unwrap().via_snapshot);
         assert_eq!(record(RangeRecord::ReplicaId), encode_replica_id(ReplicaId(4)));
+    }
+
+    #[test]
+    fn range_record_above_the_replica_id_is_a_bad_frame_and_not_a_disk_failure() {
+        let (from, mut batch) = (sender(&descriptor("b", "m")), WriteBatch::default());
+        let mut key = keys::range_record(RANGE, RangeRecord::Applied);
+        *key.last_mut().unwrap() = 0xff;
+        batch.put(key, Bytes::new());
+        from.write(&batch).unwrap();
+        let received = transfer(&from, &MemoryEngine::new(), &header(descriptor("b", "m")));
+        assert_eq!(received, Err(ReceiveError::Frame(FrameError::Key)));
     }
 
     #[test]
