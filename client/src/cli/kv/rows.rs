@@ -16,12 +16,12 @@ use serde_json::{Map, Value};
 
 use crate::cli::args::{Encoding, Format};
 
-/// Maximum line length. It fits the largest row in JSON, where an escaped byte takes up to six bytes.
+/// Maximum length of a JSON line or a CSV row. It fits the largest row in JSON, where an escaped byte takes up to six bytes.
 const LINE_BYTES_MAX: u64 = 128 << 20;
 
 /// A parsed input line.
 pub(crate) struct Line {
-    /// The line number, starting at 1.
+    /// The number of the line on which the row begins, starting at 1.
     pub(crate) number: u64,
     /// The byte offset of the next line.
     pub(crate) end: u64,
@@ -44,7 +44,7 @@ pub(crate) fn read(
 ) -> io::Result<()> {
     match format {
         Format::Jsonl => read_jsonl(reader, encoding, each),
-        Format::Csv => read_csv(reader, encoding, each),
+        Format::Csv => read_csv(CsvInput::new(reader, LINE_BYTES_MAX), encoding, each),
     }
 }
 
@@ -98,9 +98,56 @@ fn parse_json(encoding: Encoding, text: &[u8]) -> Result<(Bytes, Bytes), String>
     Ok((key, field("value", [row.value, row.value_hex, row.value_base64])?))
 }
 
-fn read_csv(reader: impl BufRead, encoding: Encoding, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
+/// Passes the input to the CSV parser one line at a time, and so knows where the current row began.
+///
+/// The parser cannot limit the size of a row, so an unclosed quote would make it load the rest of the file. The line
+/// that it reports is also too low for a row that follows a CRLF or an empty line.
+struct CsvInput<R> {
+    reader: R,
+    row_bytes_max: u64,
+    /// The number of the line that the next byte is on.
+    line: u64,
+    /// The first line of the current row and its size so far, or `None` between rows.
+    row: Option<(u64, u64)>,
+}
+
+impl<R> CsvInput<R> {
+    const fn new(reader: R, row_bytes_max: u64) -> Self {
+        Self { reader, row_bytes_max, line: 1, row: None }
+    }
+
+    /// Returns the first line of the row that the parser has just completed.
+    fn end_row(&mut self) -> u64 {
+        self.row.take().map_or(self.line, |(line, _)| line)
+    }
+}
+
+impl<R: BufRead> Read for CsvInput<R> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let available = self.reader.fill_buf()?;
+        let available = &available[..available.len().min(to.len())];
+        let terminator = available.iter().position(|byte| matches!(byte, b'\r' | b'\n'));
+        let part = terminator.map_or(available, |at| &available[..=at]);
+        if self.row.is_some() || !matches!(part, [] | [b'\r' | b'\n']) {
+            let (line, bytes) = self.row.get_or_insert((self.line, 0));
+            *bytes += part.len() as u64;
+            if *bytes > self.row_bytes_max {
+                let limit = self.row_bytes_max;
+                let message = format!("the row on line {line} is longer than {limit} bytes; check its quotes");
+                return Err(io::Error::other(message));
+            }
+        }
+        self.line += u64::from(part.ends_with(b"\n"));
+        let count = part.len();
+        to[..count].copy_from_slice(part);
+        self.reader.consume(count);
+        Ok(count)
+    }
+}
+
+fn read_csv(input: CsvInput<impl BufRead>, encoding: Encoding, mut each: impl FnMut(Line) -> bool) -> io::Result<()> {
     // `flexible` accepts any number of fields, so that a bad record fails only its own line.
-    let mut csv = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(reader);
+    let mut csv = csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(input);
     let mut record = csv::ByteRecord::new();
     let mut header = None;
     loop {
@@ -108,7 +155,7 @@ fn read_csv(reader: impl BufRead, encoding: Encoding, mut each: impl FnMut(Line)
         if !more {
             return Ok(());
         }
-        let number = record.position().map_or(0, csv::Position::line);
+        let number = csv.get_mut().end_row();
         let end = csv.position().byte();
         let Some(encoding) = header else {
             let forms =
@@ -252,6 +299,25 @@ mod tests {
         }
         let mut writer = RowWriter::new(Vec::new(), Encoding::default(), Format::Csv).unwrap();
         assert!(writer.row(b"\xff", b"").is_err());
+    }
+
+    #[test]
+    fn csv_row_has_the_number_of_its_first_line() {
+        for newline in ["\n", "\r\n"] {
+            let text = ["", "key,value", "a,1", "", "", "b,\"two", "lines\"", "c,3"].join(newline);
+            let found = lines(text.as_bytes(), Encoding::default(), Format::Csv);
+            assert_eq!(found.iter().map(|line| line.number).collect::<Vec<_>>(), [3, 6, 8], "{newline:?}");
+        }
+    }
+
+    #[test]
+    fn csv_row_with_an_unclosed_quote_does_not_load_the_whole_file() {
+        let mut rest = io::repeat(b'x').take(1 << 20);
+        let start = format!("key,value\n{}a,\"\n", "short,row\n".repeat(100));
+        let input = CsvInput::new(io::BufReader::new(start.as_bytes().chain(&mut rest)), 100);
+        let error = read_csv(input, Encoding::default(), |_| true).unwrap_err();
+        assert!(error.to_string().contains("line 102 "), "{error}");
+        assert!(rest.limit() > 0);
     }
 
     #[test]
