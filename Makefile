@@ -7,9 +7,10 @@ export CXX := ccache c++
 
 NODES ?= 6
 SEEDS ?= 1000
+SECONDS ?= 300
 IMAGE ?= flotilla:local
 
-.PHONY: help demo test lint build dist dist-binaries image sim bench instruction-count packages
+.PHONY: help demo test lint build dist dist-binaries image sim fuzz bench instruction-count packages
 .PHONY: e2e e2e-placement e2e-monitoring e2e-compose e2e-kubernetes e2e-systemd
 
 define HELP
@@ -22,6 +23,8 @@ Usage: make TARGET [VARIABLE=value ...]
   dist               Build the same with link-time optimisation, and the Debian package bin/flotilla_*.deb.
   image              Build the container image with Docker.  IMAGE=flotilla:local  BASE=debian:trixie-slim
   sim                Run the deterministic simulator.  SEEDS=1000
+  fuzz               Fuzz the decoders, each target for SECONDS=300. Default: all targets.
+                     TARGET=peer_frames|peer_messages|raft_entries|snapshot_frames|storage_keys|sql_keys|import_rows
   e2e                Test three real processes under faults. Default: load, bank and histories.
                      SCENARIO=load|bank|histories|abandon|contend|power|latency  ARGS="--help"
   e2e-placement      Test splits, balancing, the loss of a datacenter and decommissioning on nine real
@@ -37,7 +40,8 @@ Usage: make TARGET [VARIABLE=value ...]
                      These load a running one: SCENARIO=kv|bank|counter|ycsb|txn|consistency  ARGS="--help"
   instruction-count  Count the CPU instructions of a put with callgrind.  ARGS=FUNCTION lists its callees.
 
-demo, test, sim and the e2e targets end with a line `result key=value ...`, and exit with a nonzero status on failure.
+demo, test, sim, fuzz and the e2e targets end with a line `result key=value ...`, and exit with a nonzero status on
+failure.
 endef
 
 help:
@@ -50,7 +54,7 @@ demo: build
 
 # Optimising the workspace's crates would take longer than running their tests. Only the crates that the simulator runs
 # need some optimisation. Dependencies stay as they are, and are shared with the other targets.
-CRATES := $(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml))
+CRATES := $(filter-out fuzz,$(patsubst %/Cargo.toml,%,$(wildcard */Cargo.toml)))
 IO_CRATES := node client bench proto
 # Expands to the options that set the optimisation level $(1) for the crates $(2).
 opt-level = $(2:%=--config profile.release.package.flotilla-%.opt-level=$(1))
@@ -67,6 +71,7 @@ test: packages
 
 lint: packages
 	cargo fmt --all --check
+	cargo fmt --manifest-path fuzz/Cargo.toml --check
 	cargo clippy --release --workspace --all-targets -- -D warnings
 	cargo test $(TEST_PROFILE) -p flotilla-xtask
 
@@ -86,6 +91,9 @@ image: dist-binaries
 
 sim: build
 	@$(CARGO_TARGET_DIR)/release/flotilla-sim --seeds $(SEEDS)
+
+fuzz: packages
+	@scripts/fuzz $(SECONDS) $(TARGET)
 
 # The scenarios are described in docs/design/testing.md.
 e2e: build

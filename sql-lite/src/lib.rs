@@ -17,6 +17,8 @@
 mod decimal;
 mod decode;
 mod encode;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod table;
 mod value;
 

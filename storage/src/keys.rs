@@ -16,6 +16,9 @@
 //! `enc` escapes `00` as `00 FF` and appends the terminator `00 01`. The encoding preserves order and is prefix-free,
 //! so the suffixes of one key never interleave with longer keys and RocksDB's bytewise comparator sorts correctly.
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+
 use flotilla_types::{Key, KeySpan, RangeId, RequestId, Strength, Timestamp, TxnId};
 use thiserror::Error;
 
@@ -272,12 +275,8 @@ pub fn split_version(physical: &[u8]) -> Option<(&[u8], Timestamp)> {
 #[must_use]
 pub fn spans(range: RangeId, span: &KeySpan) -> [PhysicalSpan; 4] {
     let in_region = |region| (encoded(region, &span.start), encoded(region, &span.end));
-    [
-        (range_prefix(RANGE, range), range_prefix(RANGE, range.next())),
-        in_region(ANCHOR),
-        in_region(LOCK),
-        in_region(VERSION),
-    ]
+    let next_range = range.0.checked_add(1).map_or_else(|| vec![RANGE + 1], |next| range_prefix(RANGE, RangeId(next)));
+    [(range_prefix(RANGE, range), next_range), in_region(ANCHOR), in_region(LOCK), in_region(VERSION)]
 }
 
 /// Returns the part of `key` that the bloom filters cover: `05 enc(key)` for versions, `04 enc(key)` for locks, and the
@@ -392,6 +391,13 @@ mod tests {
                 prop_assert_eq!(version(&key, timestamp), bytes);
             }
         }
+    }
+
+    #[test]
+    fn the_highest_range_id_has_a_span_for_its_records() {
+        let [(start, end), ..] = spans(RangeId(u64::MAX), &KeySpan::ALL);
+        assert!((&start..&end).contains(&&range_record(RangeId(u64::MAX), RangeRecord::Applied)));
+        assert!(end <= replica_tombstone(RangeId(0)));
     }
 
     #[test]

@@ -24,6 +24,8 @@ use std::time::Duration;
 
 pub use args::{Cert, Command, Common, SecurityArgs};
 pub use failure::{Failure, Outcome};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use kv::fuzz;
 pub use placement::whatif::{PlannedLayout, Planner};
 
 use crate::{Client, Discovery, Options};

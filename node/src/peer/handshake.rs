@@ -154,7 +154,7 @@ impl LocalNode {
     }
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 impl LocalNode {
     /// Returns store `n` of a test cluster, listening on a loopback port.
     pub(super) fn local(n: u8, port: u16) -> Self {

@@ -21,7 +21,7 @@ pub struct Contact {
     pub versions: VersionRange,
 }
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fuzzing"))]
 impl Contact {
     /// Returns a loopback contact with `port` as the peer port, and the other ports derived from it.
     pub(crate) fn local(port: u16) -> Self {
@@ -30,7 +30,7 @@ impl Contact {
             peer_address: address(0),
             client_address: address(1000),
             http_address: address(2000),
-            locality: "region=eu,dc=eu-1".parse().unwrap(),
+            locality: "region=eu,dc=eu-1".parse().expect("the locality is valid"),
             version: "1".to_owned(),
             versions: VersionRange::BINARY,
         }

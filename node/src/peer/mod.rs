@@ -62,6 +62,8 @@ use self::link::{HeartbeatItem, Link, RaftItem};
 pub use self::listener::serve;
 use self::member::Contact;
 use self::metrics::{ConnectionClass, LocalityMetrics, PeerMetrics};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use self::raft::fuzz;
 use crate::clock::NodeClock;
 use crate::listener::Dialer;
 use crate::lock::lock;

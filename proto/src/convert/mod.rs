@@ -7,14 +7,18 @@
 
 mod descriptor;
 mod error;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod reply;
 mod report;
 mod request;
+#[cfg(any(test, feature = "fuzzing"))]
+mod samples;
 #[cfg(test)]
 mod tests;
 mod txn;
-#[cfg(test)]
-mod txn_tests;
+#[cfg(any(test, feature = "fuzzing"))]
+mod txn_samples;
 
 use bytes::Bytes;
 use flotilla_types::{Key, KeySpan, Timestamp};

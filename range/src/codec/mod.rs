@@ -3,3 +3,5 @@
 pub mod command;
 pub mod edit;
 pub mod entry;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod samples;

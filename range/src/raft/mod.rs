@@ -29,6 +29,8 @@
 mod elections;
 mod failover;
 mod filter;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod group;
 mod lease;
 mod log;

@@ -24,9 +24,9 @@ fn has_valid_checksum(range: RangeId, entry: &Entry) -> bool {
 
 /// Returns whether an append's entries follow its previous index without a gap. raft-rs does not check this, and would
 /// acknowledge entries that it never received.
-fn is_contiguous(message: &Message) -> bool {
+pub(super) fn is_contiguous(message: &Message) -> bool {
     message.get_msg_type() != MessageType::MsgAppend
-        || message.entries.iter().zip(message.index + 1..).all(|(entry, index)| entry.index == index)
+        || message.entries.iter().zip(1..).all(|(entry, offset)| message.index.checked_add(offset) == Some(entry.index))
 }
 
 impl Group {
@@ -211,5 +211,6 @@ mod tests {
         assert!(!is_contiguous(&append(127, &[127])), "begins below");
         assert!(!is_contiguous(&append(126, &[128])), "begins above");
         assert!(!is_contiguous(&append(126, &[127, 129])), "a gap");
+        assert!(!is_contiguous(&append(u64::MAX - 1, &[u64::MAX, 0])), "the index wraps around");
     }
 }

@@ -22,13 +22,13 @@ use thiserror::Error;
 
 use crate::message::SnapshotId;
 
-const VERSION: u8 = 1;
-const HEADER: usize = 1 + 16 + 4 + 1 + 4 + 4;
-const TRAILER_SPAN: u8 = 255;
+pub(super) const VERSION: u8 = 1;
+pub(super) const HEADER: usize = 1 + 16 + 4 + 1 + 4 + 4;
+pub(super) const TRAILER_SPAN: u8 = 255;
 /// Target size of a frame before compression: small enough for pacing, large enough to compress well.
 const FRAME_BYTES: usize = 1 << 20;
 /// Limit on the decompressed size of a frame. It allows for a full frame plus one 8 MiB value and its key.
-const FRAME_BYTES_MAX: usize = 32 << 20;
+pub(super) const FRAME_BYTES_MAX: usize = 32 << 20;
 /// Size at which an SST chunk is closed. It bounds the receiver's memory.
 pub(super) const CHUNK_BYTES: usize = 16 << 20;
 

@@ -10,6 +10,8 @@
 //! `incoming` track the transfers of a store for the raftstore.
 
 pub mod frames;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod incoming;
 mod outgoing;
 pub mod receiver;

@@ -1,6 +1,8 @@
 //! `flotilla kv`: get, put, delete, scan and compare-and-swap.
 
 mod export;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 mod import;
 mod rows;
 

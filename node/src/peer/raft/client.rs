@@ -129,7 +129,7 @@ fn handle_response(peers: &Peers, link: &Link, response: wire::RaftFrameResponse
     }
 }
 
-fn result_from_wire(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {
+pub(super) fn result_from_wire(result: Option<wire::forwarded_reply::Result>) -> Result<RangeReply, SendError> {
     use wire::forwarded_reply::Result as R;
     let malformed = |error: flotilla_proto::convert::WireError| SendError::Lost(error.to_string());
     match result {

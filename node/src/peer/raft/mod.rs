@@ -10,6 +10,8 @@
 //! results of forwarded requests.
 
 pub(super) mod client;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
 pub(super) mod server;
 
 use std::io;

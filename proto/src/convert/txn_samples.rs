@@ -1,4 +1,4 @@
-//! Sample transactional commands, replies and errors for the round-trip tests.
+//! Sample transactional commands, replies and errors, which [`super::samples`] includes.
 
 use bytes::Bytes;
 use flotilla_types::{

@@ -1,0 +1,120 @@
+//! Sample commands, replies and errors of every kind, for the round-trip tests and as seeds for fuzzing.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_types::{
+    Admin, BatchOp, CheckId, Command, ConfTarget, Generation, Key, KeySpan, RangeDescriptor, RangeError, RangeId, Read,
+    ReadAt, ReplicaDescriptor, ReplicaId, ReplicaKind, Reply, RequestId, Row, ScanResult, StoreId, Term, Timestamp,
+    Write, WriteResult, keys,
+};
+
+use super::txn_samples;
+
+fn key(n: u8) -> Key {
+    keys::user(&[n])
+}
+
+pub(super) fn descriptor() -> RangeDescriptor {
+    let replica = |n: u64, kind| ReplicaDescriptor { replica: ReplicaId(n), store: StoreId(n + 10), kind };
+    RangeDescriptor {
+        range: RangeId(42),
+        span: KeySpan { start: key(1), end: Key::MAX },
+        generation: Generation(9),
+        replicas: [
+            replica(1, ReplicaKind::Voter),
+            replica(2, ReplicaKind::VoterIncoming),
+            replica(3, ReplicaKind::VoterOutgoing),
+            replica(4, ReplicaKind::Learner),
+            replica(5, ReplicaKind::VoterDemoting),
+        ]
+        .into_iter()
+        .collect(),
+        next_replica: ReplicaId(6),
+    }
+}
+
+pub(super) fn at(n: u64) -> Timestamp {
+    Timestamp { wall: n, logical: n as u32 }
+}
+
+pub(super) fn commands() -> impl Iterator<Item = Command> {
+    let (id, value) = (RequestId([7; 16]), Bytes::from_static(b"value"));
+    let span = KeySpan { start: key(1), end: key(9) };
+    let write = |write| Command::Write { id, write };
+    let gateway = ReadAt::Timestamp { timestamp: at(5), limit: at(9) };
+    let ops = vec![BatchOp::Put { key: key(1), value: value.clone() }, BatchOp::Delete { key: key(2) }];
+    [
+        Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key(1) } },
+        Command::Read {
+            at: gateway,
+            read: Read::Scan { span: span.clone(), reverse: true, rows_max: 3, bytes_max: 4 },
+        },
+        Command::Read { at: gateway, read: Read::Protect { span: span.clone(), timestamp: at(4) } },
+        write(Write::Put { key: key(1), value: value.clone() }),
+        write(Write::Put { key: key(1), value: Bytes::new() }),
+        write(Write::Delete { key: key(1) }),
+        write(Write::CompareAndSwap { key: key(1), expected: None, new: Some(value.clone()) }),
+        write(Write::CompareAndSwap { key: key(1), expected: Some(Bytes::new()), new: None }),
+        write(Write::Batch { ops }),
+        write(Write::DeleteRange { span, keys_max: 7 }),
+        write(Write::PutMeta { key: key(1), descriptor: descriptor() }),
+        Command::Admin(Admin::Split { generation: Generation(3), key: key(4), right: RangeId(8) }),
+        Command::Admin(Admin::TransferLeader { to: StoreId(2) }),
+        Command::Admin(Admin::ChangeReplicas {
+            generation: Generation(3),
+            target: ConfTarget {
+                voters: [StoreId(1), StoreId(2)].into_iter().collect(),
+                learners: [StoreId(3)].into_iter().collect(),
+            },
+        }),
+        Command::Admin(Admin::Check { check: CheckId(77) }),
+        Command::Admin(Admin::SetSuccessors { stores: vec![StoreId(3), StoreId(1)] }),
+    ]
+    .into_iter()
+    .chain(txn_samples::commands())
+}
+
+pub(super) fn replies() -> impl Iterator<Item = Reply> {
+    let row = Row { key: key(1), value: Bytes::from_static(b"v"), timestamp: at(3) };
+    [
+        Reply::Get(None),
+        Reply::Get(Some(row.clone())),
+        Reply::Scan(ScanResult { rows: vec![row], resume: Some(key(2)) }),
+        Reply::Scan(ScanResult::default()),
+        Reply::Protected,
+        Reply::Write(WriteResult::Done),
+        Reply::Write(WriteResult::ConditionFailed { actual: None }),
+        Reply::Write(WriteResult::ConditionFailed { actual: Some(Bytes::new()) }),
+        Reply::Write(WriteResult::Deleted { keys: 4, resume: Some(key(5)) }),
+        Reply::Admin(vec![descriptor()]),
+    ]
+    .into_iter()
+    .chain(txn_samples::replies())
+}
+
+pub(super) fn errors() -> impl Iterator<Item = RangeError> {
+    let (range, store, reason) = (RangeId(1), StoreId(2), "reason".to_owned());
+    let span = KeySpan { start: key(1), end: key(2) };
+    [
+        RangeError::NotLeaseholder { range, leader: Some(store), term: Term(3) },
+        RangeError::NotLeaseholder { range, leader: None, term: Term(3) },
+        RangeError::RangeNotFound { range, store },
+        RangeError::RangeMismatch { range, span, known: vec![descriptor()] },
+        RangeError::RangeUnavailable { range, reason: reason.clone() },
+        RangeError::StoreNotServing { store, reason: reason.clone() },
+        RangeError::Overloaded { queue: "the range's latches".into(), retry_after: Duration::from_millis(3) },
+        RangeError::DiskFull { store },
+        RangeError::Uncertain { key: key(1), read: at(1), existing: at(2) },
+        RangeError::FutureTimestamp { timestamp: at(1) },
+        RangeError::BelowGcThreshold { timestamp: at(1), threshold: at(2) },
+        RangeError::GenerationMismatch { current: Box::new(descriptor()) },
+        RangeError::DeadlineExceeded { range },
+        RangeError::Ambiguous { reason: reason.clone() },
+        RangeError::TooOld { range, floor: at(1) },
+        RangeError::Diverged { range },
+        RangeError::Invalid { message: reason },
+    ]
+    .into_iter()
+    .chain(txn_samples::errors())
+}
