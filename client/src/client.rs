@@ -13,7 +13,6 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::{RequestId, Timestamp};
 use tokio::task::AbortHandle;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::error::Error;
@@ -23,6 +22,7 @@ use crate::transport::connector::Connector;
 use crate::transport::discovery;
 use crate::transport::grpc::{admin_client, kv_client};
 use crate::transport::pool::Pool;
+use crate::transport::progress::{Channel, Progress};
 use crate::transport::retry::{Completed, INIT_WAIT, RetryPolicy, RetrySafety, call, execute};
 
 /// Delay between status requests while waiting for a node that can report the cluster time.
@@ -35,6 +35,8 @@ const CLUSTER_TIME_POLL: Duration = Duration::from_millis(50);
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     timeout: Duration,
+    /// See [`Options::hard_timeout`].
+    pub(crate) hard_timeout: bool,
     /// The request id that all writes of this clone reuse. Set by [`Client::resuming`].
     resumed: Option<RequestId>,
 }
@@ -78,14 +80,38 @@ impl Client {
             let task = discovery::run(Arc::clone(&pool), options.clone());
             tokio::spawn(task).abort_handle()
         });
-        let timeout = options.timeout.min(TIMEOUT_MAX);
-        Ok(Self { shared: Arc::new(Shared { pool, options, request_ids, discovery }), timeout, resumed: None })
+        let (timeout, hard_timeout) = (options.timeout.min(TIMEOUT_MAX), options.hard_timeout);
+        Ok(Self {
+            shared: Arc::new(Shared { pool, options, request_ids, discovery }),
+            timeout,
+            hard_timeout,
+            resumed: None,
+        })
     }
 
-    /// Returns a clone that uses `timeout` for each request, including its retries. The timeout is capped at one day.
+    /// Returns a clone that uses `timeout` for each request, including its retries and the transfer of its data. The
+    /// timeout is capped at one day.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { hard_timeout: true, ..self.with_time_left(timeout) }
+    }
+
+    /// Like [`Self::with_timeout`], but does not make the timeout a hard one.
+    pub(crate) fn with_time_left(&self, timeout: Duration) -> Self {
         Self { timeout: timeout.min(TIMEOUT_MAX), ..self.clone() }
+    }
+
+    /// Waits for a message of an open stream. Returns `None` after `limit` without `progress`, or after `time_left` if
+    /// the timeout is a hard one.
+    pub(crate) async fn receive<T>(
+        &self,
+        progress: &Progress,
+        limit: Duration,
+        time_left: Duration,
+        message: impl Future<Output = T>,
+    ) -> Option<T> {
+        let message = progress.timeout(limit, message);
+        if self.hard_timeout { tokio::time::timeout(time_left, message).await.ok()? } else { message.await }
     }
 
     /// Returns a clone whose writes carry `id` instead of a new request id.
@@ -267,7 +293,11 @@ impl Client {
 
     fn policy(&self, safety: RetrySafety, attempt_timeout: Duration) -> RetryPolicy {
         let ambiguous = self.is_resuming() && matches!(safety, RetrySafety::Deduplicated(_));
-        RetryPolicy { ambiguous, ..RetryPolicy::new(safety, self.timeout, attempt_timeout) }
+        RetryPolicy {
+            ambiguous,
+            hard_timeout: self.hard_timeout,
+            ..RetryPolicy::new(safety, self.timeout, attempt_timeout)
+        }
     }
 }
 

@@ -104,8 +104,8 @@ pub use options::{Credentials, Discovery, Options, Security};
 pub use protect::Protect;
 pub use scan::{Row, Scan, ScanOptions, Span};
 pub use transact::{Branch, Transact, Transacted};
-pub use transport::connection;
 pub use transport::connector::{Connector, Socket};
+pub use transport::{connection, progress};
 pub use txn::{Committed, Compared, HistoricalRead, Lock, OpenTxn, Outcome, Txn, TxnOptions, TxnScan, Wait};
 pub use txn_handle::TxnHandle;
 

@@ -65,8 +65,11 @@ pub struct Options {
     /// Timeout for a request, including its retries. Writes are retried for at most one minute, because the cluster may
     /// not deduplicate older request ids. Default: 30 s.
     pub timeout: Duration,
-    /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A request that takes
-    /// longer is sent again. Default: 5 s.
+    /// Whether `timeout` also ends a request whose data is still moving over a slow link. If false, it expires only
+    /// while there is no progress. [`Client::with_timeout`](crate::Client::with_timeout) sets this. Default: false.
+    pub hard_timeout: bool,
+    /// Timeout for the first attempt of a request. It doubles after each attempt that times out. A request that makes
+    /// no progress for longer is sent again. Default: 5 s.
     pub attempt_timeout: Duration,
     /// How long a node may send nothing, not even the response to a health check, before a waiting request is also
     /// sent to another node. This is the delay that a hung node causes. At most a quarter of the request's timeout is
@@ -137,6 +140,7 @@ impl Options {
             security,
             credentials: None,
             timeout: Duration::from_secs(30),
+            hard_timeout: false,
             attempt_timeout: Duration::from_secs(5),
             silence_timeout: Duration::from_secs(2),
             connect_timeout: Duration::from_secs(2),

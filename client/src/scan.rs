@@ -16,6 +16,7 @@ use crate::client::{Client, timestamp};
 use crate::error::Error;
 use crate::transport::failure::{Failure, Next};
 use crate::transport::pool::{Connections, Node};
+use crate::transport::progress::Progress;
 use crate::transport::retry::{Completed, RetrySafety};
 
 /// The half-open key interval `[start, end)`.
@@ -90,9 +91,19 @@ pub struct Scan {
 /// The open stream of a scan.
 struct ScanStream {
     chunks: Streaming<v1::ScanResponse>,
+    progress: Progress,
     node: Arc<Node>,
     connections: Arc<Connections>,
     opened: Instant,
+}
+
+/// A new stream and its first chunk.
+struct Opened {
+    first: v1::ScanResponse,
+    chunks: Streaming<v1::ScanResponse>,
+    progress: Progress,
+    /// When the request was sent.
+    sent: Instant,
 }
 
 impl ScanStream {
@@ -100,15 +111,16 @@ impl ScanStream {
     /// timeout for that.
     async fn next_chunk(&mut self, client: &Client) -> Result<Option<v1::ScanResponse>, Error> {
         let (options, timeout) = (&client.shared.options, client.timeout());
-        let next = pin!(tokio::time::timeout(options.attempt_timeout.min(timeout / 2), self.chunks.message()));
+        let limit = options.attempt_timeout.min(timeout / 2);
+        let next = pin!(client.receive(&self.progress, limit, timeout, self.chunks.message()));
         let node_failed = match self.connections.unless_silent(options.silence_timeout.min(timeout / 4), next).await {
             // A node ends a stream early if it is shutting down.
-            Some(Ok(Ok(chunk))) => return Ok(chunk),
-            Some(Ok(Err(status))) => match Failure::from_status(&status, &self.node.address) {
+            Some(Some(Ok(chunk))) => return Ok(chunk),
+            Some(Some(Err(status))) => match Failure::from_status(&status, &self.node.address) {
                 Failure { error, next: Next::GiveUp, .. } => return Err(error),
                 failure => failure.next == Next::OtherNode,
             },
-            Some(Err(_)) => false,
+            Some(None) => false,
             None => true,
         };
         if node_failed {
@@ -176,19 +188,22 @@ impl Scan {
                 self.stream = Some(stream);
                 return self.buffer_chunk(chunk);
             }
-            client = client.with_timeout(client.timeout().saturating_sub(began.elapsed()));
+            // Any time beyond half of the timeout was spent on a transfer.
+            let spent = if client.hard_timeout { began.elapsed() } else { began.elapsed().min(client.timeout() / 2) };
+            client = client.with_time_left(client.timeout().saturating_sub(spent));
         }
-        let Completed { response: (chunk, chunks), node, connections, .. } = self.open(&client).await?;
+        let Completed { response: Opened { first, chunks, progress, sent }, node, connections, .. } =
+            self.open(&client).await?;
         // The node limits every chunk of a stream to the timeout that the stream was opened with. A stream opened close
         // to the deadline would produce small chunks, so it is used for only one.
-        let began_late = began.elapsed() > self.client.timeout() / 2;
-        self.stream = (!began_late).then_some(ScanStream { chunks, node, connections, opened: began });
-        self.buffer_chunk(chunk)
+        let began_late = sent - began > self.client.timeout() / 2;
+        self.stream = (!began_late).then_some(ScanStream { chunks, progress, node, connections, opened: began });
+        self.buffer_chunk(first)
     }
 
     /// Opens a stream for the rest of the span. Its first chunk is part of the attempt, so that the scan is retried
     /// like any other request if the node cannot serve it.
-    async fn open(&self, client: &Client) -> Result<Completed<(v1::ScanResponse, Streaming<v1::ScanResponse>)>, Error> {
+    async fn open(&self, client: &Client) -> Result<Completed<Opened>, Error> {
         let request = v1::ScanRequest {
             causality_token: None,
             start: self.rest.start.clone(),
@@ -199,10 +214,12 @@ impl Scan {
             at: self.options.at.map(Into::into),
         };
         let opened = client.kv_completed(RetrySafety::Idempotent, request, |mut kv, request| async move {
+            let sent = Instant::now();
             let mut response = kv.scan(request).await?;
+            let progress = Progress::of(&response);
             let first = response.get_mut().message().await?;
             let first = first.ok_or_else(|| Status::unavailable("the scan's stream ended without data"))?;
-            Ok(response.map(|chunks| (first, chunks)))
+            Ok(response.map(|chunks| Opened { first, chunks, progress, sent }))
         });
         opened.await
     }

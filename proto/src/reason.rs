@@ -18,6 +18,10 @@ pub const NODE_WIDE: &str = "node_wide";
 /// The binary metadata key under which a gRPC health check response carries the reason for `NOT_SERVING`, as UTF-8.
 pub const NOT_READY_HEADER: &str = "flotilla-not-ready-bin";
 
+/// The request metadata key for a timeout that starts when the node has received the request. It has the format of
+/// `grpc-timeout`, which gRPC libraries and proxies also apply to the upload.
+pub const EXECUTION_TIMEOUT_HEADER: &str = "flotilla-timeout";
+
 /// A reason string that this version does not recognise.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("'{0}' is not an error reason known to this version")]
@@ -71,6 +75,9 @@ reasons! {
     DriverUnavailable = "DRIVER_UNAVAILABLE", Unavailable;
     /// The deadline expired, and the request had no effect.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded;
+    /// The client stopped sending its request or reading responses, so the node ended the stream. Writes whose
+    /// responses were not received may have been applied.
+    Stalled = "STALLED", DeadlineExceeded;
     /// A queue is full. Retry after the delay in `RetryInfo`.
     Overloaded = "OVERLOADED", ResourceExhausted;
     /// The disk is nearly full. Writes that add data are rejected; deletes and reads still succeed.

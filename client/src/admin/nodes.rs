@@ -4,11 +4,11 @@
 //! ids fail with `NODE_NOT_FOUND` for an unknown one.
 
 use flotilla_proto::v1::{self, nodes_client::NodesClient};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::transport::progress::Channel;
 use crate::transport::retry::RetrySafety::Idempotent;
 
 impl Client {

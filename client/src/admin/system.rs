@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use flotilla_proto::v1::system_client::SystemClient;
 use flotilla_proto::v1::{self, JobControl, JobState};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::transport::progress::Channel;
 use crate::transport::retry::RetrySafety;
 
 /// Interval at which [`Client::wait_for_job`] reads the job.

@@ -5,12 +5,12 @@ use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_security::password::Password;
 use flotilla_types::keys;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::scan::Span;
+use crate::transport::progress::Channel;
 use crate::transport::retry::RetrySafety;
 
 /// The access that a grant gives. Writing does not imply reading.

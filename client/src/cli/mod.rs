@@ -103,7 +103,8 @@ pub async fn execute(command: Command, to: &mut (dyn Write + Send)) -> Result<Ou
         Command::Ready(_) => Options::new(common.security.security()?),
         _ => common.security.options()?,
     };
-    let options = Options { timeout: common.timeout, discovery, refused_wait: Some(REFUSED_WAIT), ..defaults };
+    let (timeout, hard_timeout) = (common.timeout(), common.timeout.is_some());
+    let options = Options { timeout, hard_timeout, discovery, refused_wait: Some(REFUSED_WAIT), ..defaults };
     let connect = || Client::connect(&common.host, options.clone());
     let mut output = Output { to, json: common.json };
     let outcome = match command {

@@ -54,7 +54,7 @@ impl Wait {
 /// once, and only after all nodes in its `--join` have confirmed that they have no cluster.
 pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>) -> Result<Outcome, Failure> {
     let settings: Vec<_> = args.settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let (host, mut wait) = (args.common.host.first().cloned().unwrap_or_default(), Wait::new(args.common.timeout));
+    let (host, mut wait) = (args.common.host.first().cloned().unwrap_or_default(), Wait::new(args.common.timeout()));
     let id = loop {
         let attempt = async {
             // The connection attempt ends early, so that its own error is reported instead of the deadline.
@@ -69,7 +69,7 @@ pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>
             Err(_) => wait.reason.take().unwrap_or_else(|| format!("{host} did not respond")),
         };
         if !wait.retry(reason.clone()).await {
-            return Err(Failure::TimedOut { waited: args.common.timeout, reason });
+            return Err(Failure::TimedOut { waited: args.common.timeout(), reason });
         }
     };
     // An orchestrator may run the command several times, so an existing cluster is not a failure.
@@ -87,7 +87,7 @@ pub(super) async fn init(args: &Init, options: &Options, output: &mut Output<'_>
 
 /// Checks each `--host` in turn, and stops at the first that is not ready.
 pub(super) async fn ready(args: &Ready, options: &Options, output: &mut Output<'_>) -> Result<Outcome, Failure> {
-    let mut wait = Wait::new(args.wait.unwrap_or(args.common.timeout));
+    let mut wait = Wait::new(args.wait.unwrap_or(args.common.timeout()));
     // A wait leaves time for a new connection, which a load balancer may pass to another node.
     let attempt_timeout =
         args.wait.map_or(options.timeout, |total| options.timeout.min(ATTEMPT_TIMEOUT).min(total / 2));

@@ -26,7 +26,8 @@ use tonic::transport::Uri;
 use tower::{Service, ServiceExt};
 
 use super::connection::Connection;
-use super::liveness::{Liveness, Observed};
+use super::liveness::Liveness;
+use super::progress::{Keepalive, PING_TIMEOUT_DISABLED, Progress, limit_unsent_bytes};
 use crate::error::Error;
 use crate::options::Security;
 
@@ -50,6 +51,9 @@ pub struct Connector {
     /// attempt to connect returns the reason instead.
     rejection: Arc<Mutex<Option<TlsFailure>>>,
     liveness: Arc<Liveness>,
+    progress: Progress,
+    /// The time without progress after which a connection is closed.
+    keepalive: Duration,
 }
 
 impl Connector {
@@ -70,7 +74,8 @@ impl Connector {
     }
 
     pub(crate) fn insecure(timeout: Duration) -> Self {
-        Self { tls: None, timeout, rejection: Arc::default(), liveness: Arc::default() }
+        let (liveness, progress, keepalive) = (Arc::new(Liveness::new(0)), Progress::default(), PING_TIMEOUT_DISABLED);
+        Self { tls: None, timeout, rejection: Arc::default(), liveness, progress, keepalive }
     }
 
     async fn for_protocol(security: &Security, timeout: Duration, protocol: &'static [u8]) -> Result<Self, Error> {
@@ -85,9 +90,14 @@ impl Connector {
         Self { rejection: Arc::default(), ..self.clone() }
     }
 
-    /// Returns a clone whose connections report to `liveness`.
-    pub(super) fn observed_by(&self, liveness: &Arc<Liveness>) -> Self {
-        Self { liveness: Arc::clone(liveness), ..self.clone() }
+    /// Returns a clone whose connections report to `liveness`, as its channel number `channel`.
+    pub(super) fn observed_by(&self, liveness: &Arc<Liveness>, channel: usize) -> Self {
+        Self { liveness: Arc::clone(liveness), progress: liveness.progress(channel), ..self.clone() }
+    }
+
+    /// Closes connections that make no progress for `keepalive`. Their channel must send pings.
+    pub(super) fn with_keepalive(self, keepalive: Duration) -> Self {
+        Self { keepalive, ..self }
     }
 
     /// Opens a connection to `address` (`host:port`).
@@ -104,7 +114,8 @@ impl Connector {
         let began = Instant::now();
         let socket = tcp.oneshot(Uri::try_from(format!("http://{address}"))?).await?.into_inner();
         self.liveness.record_round_trip(began.elapsed());
-        let tcp = Observed { socket, liveness: Arc::clone(&self.liveness) };
+        limit_unsent_bytes(&socket)?;
+        let tcp = Keepalive::new(socket, self.progress.clone(), self.keepalive);
         let Some(certificates) = &self.tls else { return Ok(Box::new(tcp)) };
         let handshake = TlsConnector::from(certificates.config().await).connect(tls::server_name(address)?, tcp);
         match timeout(self.timeout, handshake).await {
@@ -207,7 +218,7 @@ fn explain(error: &rustls::Error) -> TlsFailure {
 
 /// A TLS stream that records the node's rejection of the client certificate.
 struct WatchedStream {
-    stream: TlsStream<Observed<TcpStream>>,
+    stream: TlsStream<Keepalive<TcpStream>>,
     rejection: Arc<Mutex<Option<TlsFailure>>>,
 }
 

@@ -103,12 +103,15 @@ impl Failure {
             Reason::Ambiguous | Reason::RangeUnavailable | Reason::DriverUnavailable | Reason::DeadlineExceeded => {
                 Next::Elsewhere(after)
             }
-            Reason::Overloaded | Reason::Locked | Reason::RetryTxn | Reason::TxnAborted => Next::Later(after),
+            Reason::Overloaded | Reason::Locked | Reason::RetryTxn | Reason::TxnAborted | Reason::Stalled => {
+                Next::Later(after)
+            }
             Reason::NodeNotServing | Reason::NotInitialized => Next::OtherNode,
             _ => Next::GiveUp,
         };
         let error = Error::Rejected { reason, message, node: node.to_owned(), retry_after: after, conflict: None };
-        let (maybe_applied, node_healthy) = (reason == Reason::Ambiguous, next != Next::OtherNode);
+        let (maybe_applied, node_healthy) =
+            (matches!(reason, Reason::Ambiguous | Reason::Stalled), next != Next::OtherNode);
         Self { error, maybe_applied, next, node_overloaded: false, node_healthy }
     }
 
@@ -189,7 +192,7 @@ mod tests {
     fn only_ambiguous_failures_may_have_been_applied() {
         for reason in Reason::ALL {
             let failure = Failure::from_status(&rejection(*reason), "n1");
-            assert_eq!(failure.maybe_applied, *reason == Reason::Ambiguous, "{reason}");
+            assert_eq!(failure.maybe_applied, matches!(reason, Reason::Ambiguous | Reason::Stalled), "{reason}");
             assert_eq!(failure.error.reason(), Some(*reason));
         }
         assert!(Failure::from_status(&Status::unavailable("broken pipe"), "n1").maybe_applied);

@@ -7,18 +7,15 @@
 //!
 //! ```text
 //!  request sent        health check sent          silent
-//!       ├── limit / 2 ────────┼────── limit / 2 ─────┤        any received byte starts the wait again
+//!       ├── limit / 2 ────────┼────── limit / 2 ─────┤        any progress starts the wait again
 //! ```
+//!
+//! The check queues behind an upload, so the [`Progress`] of the upload counts as well.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use flotilla_types::nanoseconds;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
@@ -26,33 +23,34 @@ use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
+use super::progress::Progress;
+
 /// Bounds on the time that a health check gets because of the node's distance. The lower one allows for scheduling
 /// delays. The upper one applies if connecting was slow for another reason, such as name resolution.
 const CHECK_TIME_MIN: Duration = Duration::from_millis(20);
 const CHECK_TIME_MAX: Duration = Duration::from_millis(500);
+/// The transit allowance of an upload is at most this many times the limit on silence. A hung node earns it too.
+const ALLOWANCE_FACTOR: u32 = 4;
 
 /// What the client has observed on the current connections to one node.
 pub(crate) struct Liveness {
-    created: Instant,
-    /// When bytes last arrived, in nanoseconds since `created`, or 0 if none have.
-    heard_ns: AtomicU64,
+    /// One for each channel.
+    progress: Vec<Progress>,
     /// How long the latest TCP handshake took, in nanoseconds.
     round_trip_ns: AtomicU64,
     /// Held by the caller that sends a health check, so that all waiting requests share one.
     checking: Mutex<()>,
 }
 
-impl Default for Liveness {
-    fn default() -> Self {
-        let (heard_ns, round_trip_ns) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { created: Instant::now(), heard_ns, round_trip_ns, checking: Mutex::new(()) }
-    }
-}
-
 impl Liveness {
-    /// Records a sign of life from the node.
-    pub(super) fn record(&self) {
-        self.heard_ns.store(nanoseconds(self.created.elapsed()).max(1), Ordering::Relaxed);
+    pub(super) fn new(channels: usize) -> Self {
+        let progress = (0..channels).map(|_| Progress::default()).collect();
+        Self { progress, round_trip_ns: AtomicU64::new(0), checking: Mutex::new(()) }
+    }
+
+    /// Returns where the connections of the channel with the given index record their traffic.
+    pub(super) fn progress(&self, channel: usize) -> Progress {
+        self.progress[channel].clone()
     }
 
     pub(super) fn record_round_trip(&self, time: Duration) {
@@ -61,8 +59,7 @@ impl Liveness {
 
     /// Returns when the node last sent anything, or `None` if it never has.
     pub(super) fn last_heard(&self) -> Option<Instant> {
-        let nanos = self.heard_ns.load(Ordering::Relaxed);
-        (nanos > 0).then(|| self.created + Duration::from_nanos(nanos))
+        self.progress.iter().filter_map(Progress::received_at).max()
     }
 
     fn heard_after(&self, since: Instant) -> Option<Instant> {
@@ -80,66 +77,27 @@ impl Liveness {
 
     /// Completes when the node has been silent for `limit`, or for four round trips if that is longer.
     pub(super) async fn silence(&self, channel: &Channel, limit: Duration) {
+        let progress_after = |since: Instant| {
+            let until = self.progress.iter().map(|progress| progress.until(limit * ALLOWANCE_FACTOR)).max();
+            until.filter(|until| *until > since)
+        };
         let mut since = Instant::now();
         loop {
             sleep_until(since + self.check_time(limit)).await;
-            if self.heard_after(since).is_none() {
+            if progress_after(since).is_none() {
                 // Boxed, so that the rare check does not enlarge the future of every request.
                 let check = Box::pin(self.check(channel.clone(), since));
                 // A failed check is not silence. A node that shuts down refuses new RPCs, but finishes the open ones.
-                if timeout(self.check_time(limit), check).await.is_err() && self.heard_after(since).is_none() {
+                if timeout(self.check_time(limit), check).await.is_err() && progress_after(since).is_none() {
                     return;
                 }
             }
-            since = self.heard_after(since).unwrap_or_else(Instant::now);
+            since = progress_after(since).unwrap_or_else(Instant::now);
         }
     }
 
     fn check_time(&self, limit: Duration) -> Duration {
         let round_trip = Duration::from_nanos(self.round_trip_ns.load(Ordering::Relaxed));
         (limit / 2).max((round_trip * 2).clamp(CHECK_TIME_MIN, CHECK_TIME_MAX))
-    }
-}
-
-/// A socket that reports the arrival of bytes to a [`Liveness`].
-pub(super) struct Observed<S> {
-    pub(super) socket: S,
-    pub(super) liveness: Arc<Liveness>,
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for Observed<S> {
-    fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let before = to.filled().len();
-        let result = Pin::new(&mut self.socket).poll_read(context, to);
-        if to.filled().len() > before {
-            self.liveness.record();
-        }
-        result
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Observed<S> {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffers: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write_vectored(context, buffers)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.socket.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
     }
 }

@@ -10,6 +10,8 @@
 //!    └─────► failure             classifies an error: was the request applied, and should it be retried?
 //! ```
 //!
+//! `progress` provides the timeouts and keepalives, which do not end a transfer that is merely slow.
+//!
 //! `discovery` adds the other nodes to the pool, unless the client was given a gateway or a load balancer.
 //!
 //! The layer reports a write as not applied only if every attempt was either not sent or rejected by a node. Any
@@ -25,6 +27,7 @@ mod leaders;
 mod liveness;
 mod login;
 pub(crate) mod pool;
+pub mod progress;
 pub(crate) mod retry;
 mod stream;
 mod window;

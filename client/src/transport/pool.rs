@@ -22,7 +22,7 @@ use flotilla_proto::v1;
 use flotilla_proto::v1::auth_client::AuthClient;
 use flotilla_types::milliseconds;
 use tonic::Request;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::{self, Endpoint};
 
 use super::connector::Connector;
 use super::failure::Failure;
@@ -30,6 +30,7 @@ use super::grpc::lazy_channel;
 use super::leaders::LeaderCache;
 use super::liveness::Liveness;
 use super::login::{Login, TokenId};
+use super::progress::{Channel, Progress};
 use super::stream::SharedStream;
 use super::window::Window;
 use crate::error::Error;
@@ -43,16 +44,16 @@ const EXCLUSION_MAX: Duration = Duration::from_secs(3);
 /// The channels to one node. They are replaced together after a failure.
 pub(crate) struct Connections {
     /// Never empty.
-    channels: Vec<Channel>,
+    channels: Vec<transport::Channel>,
     created: Instant,
     liveness: Arc<Liveness>,
 }
 
 impl Connections {
     fn new(endpoint: &Endpoint, connectors: &[Connector]) -> Arc<Self> {
-        let liveness = Arc::default();
-        let channel = |connector: &Connector| lazy_channel(endpoint.clone(), &connector.observed_by(&liveness));
-        Arc::new(Self { channels: connectors.iter().map(channel).collect(), created: Instant::now(), liveness })
+        let liveness = Arc::new(Liveness::new(connectors.len()));
+        let channel = |index: usize| lazy_channel(endpoint.clone(), connectors[index].observed_by(&liveness, index));
+        Arc::new(Self { channels: (0..connectors.len()).map(channel).collect(), created: Instant::now(), liveness })
     }
 
     /// Returns whether the node has ever sent anything on these connections.
@@ -139,11 +140,11 @@ impl Node {
         })
     }
 
-    /// Returns one of the node's channels, round-robin.
+    /// Returns one of the node's channels, round-robin, for one RPC.
     pub(crate) fn channel(&self) -> Channel {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
         let channels = &self.connections.read().unwrap_or_else(PoisonError::into_inner).channels;
-        channels[cursor % channels.len()].clone()
+        Channel::new(channels[cursor % channels.len()].clone(), Progress::default())
     }
 
     /// Returns the connections from which [`Self::channel`] currently chooses.

@@ -11,6 +11,9 @@
 //! (liveness.rs), or when the first attempt has taken half of the time. The earlier attempt continues (hedge.rs), so a
 //! request that waits for a lock or crosses a slow link can still use all of its time.
 //!
+//! An attempt does not time out while its data is moving (progress/). The time by which it overruns its timeout is
+//! added to the deadline, unless that is a hard one.
+//!
 //! All attempts of a write carry the same request id, so the write is applied at most once. The loop remembers whether
 //! any attempt had an ambiguous result. A later success resolves the ambiguity, because the range deduplicates by id. A
 //! later *rejection* does not, because the earlier attempt may still be in flight.
@@ -26,12 +29,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use flotilla_proto::reason::Reason;
+use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::RangeLeader;
 use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_types::RequestId;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::failure::{Failure, Next};
@@ -40,12 +42,13 @@ pub(crate) use super::hedge::Completed;
 use super::hedge::{Attempts, Sent};
 use super::login::TokenId;
 use super::pool::{Connections, Node, Pool};
+use super::progress::Channel;
 use super::stream::{StreamError, call_unary};
 use crate::error::Error;
 use crate::options::{Options, RETRY_WINDOW, TIMEOUT_MAX};
 
 /// Larger operations use a unary RPC instead of the shared stream.
-const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
+pub(crate) const STREAM_OPERATION_BYTES_MAX: usize = 64 << 10;
 /// The least time worth giving to an attempt. Timers and busy machines are often late by a few milliseconds.
 const ATTEMPT_MIN: Duration = Duration::from_millis(10);
 /// How long to wait for an uninitialized cluster to be initialized, even if the request's timeout is longer.
@@ -71,6 +74,8 @@ pub(crate) struct RetryPolicy {
     pub(crate) safety: RetrySafety,
     /// Timeout of the whole request, including its retries.
     pub(crate) timeout: Duration,
+    /// Whether `timeout` also ends an attempt that makes progress.
+    pub(crate) hard_timeout: bool,
     /// Timeout of the first attempt. Doubles after each attempt that used most of its time.
     pub(crate) attempt_timeout: Duration,
     /// Whether an earlier request with the same id had an ambiguous result.
@@ -85,7 +90,8 @@ pub(crate) struct RetryPolicy {
 impl RetryPolicy {
     /// Returns the policy of a new request whose first attempt has half of `timeout` to itself.
     pub(crate) fn new(safety: RetrySafety, timeout: Duration, attempt_timeout: Duration) -> Self {
-        Self { safety, timeout, attempt_timeout, ambiguous: false, hedge_after: Some(timeout / 2), refused_wait: None }
+        let (hard_timeout, hedge_after) = (false, Some(timeout / 2));
+        Self { safety, timeout, hard_timeout, attempt_timeout, ambiguous: false, hedge_after, refused_wait: None }
     }
 }
 
@@ -156,6 +162,8 @@ where
     let mut state = RetryState::new(pool, options, policy, key);
     let writes = policy.safety != RetrySafety::Idempotent;
     let mut attempts = Attempts::new(writes, policy.ambiguous, state.deadline - ATTEMPT_MIN);
+    let hard_deadline = policy.hard_timeout.then_some(state.deadline);
+    let attempt = |node: Arc<Node>, timeout| end_at(hard_deadline, Arc::clone(&node), timeout, attempt(node, timeout));
     let error = loop {
         let (began, node) = (Instant::now(), pool.pick(&state.tried, key));
         let timeout = state.attempt_timeout.min(state.deadline.saturating_duration_since(began));
@@ -196,6 +204,19 @@ where
         Some(completed) => Ok(completed),
         None => Err(final_error(policy.safety, attempts.maybe_applied(), attempts.best_error(error))),
     }
+}
+
+/// Runs an attempt that has `timeout`, but ends it shortly after `deadline` even if it makes progress.
+async fn end_at<T>(
+    deadline: Option<Instant>,
+    node: Arc<Node>,
+    timeout: Duration,
+    attempt: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let Some(deadline) = deadline else { return attempt.await };
+    let left = deadline.saturating_duration_since(Instant::now());
+    let outcome = tokio::time::timeout(with_grace(timeout).max(left), attempt).await;
+    outcome.unwrap_or_else(|_| Err(Failure::timed_out(&node.address, left)))
 }
 
 /// How the wait for an attempt ended.
@@ -247,7 +268,11 @@ impl<'a> RetryState<'a> {
             tried: Vec::new(),
             incompatible: Vec::new(),
             attempt_timeout: policy.attempt_timeout,
-            hedge_after: policy.hedge_after.filter(|after| *after < policy.attempt_timeout && pool.len() > 1),
+            // An attempt outlasts its timeout only in a transfer, which a copy would slow down. But a hung node may
+            // appear to accept an upload, and must not use up a hard timeout.
+            hedge_after: policy
+                .hedge_after
+                .filter(|after| (*after < policy.attempt_timeout || policy.hard_timeout) && pool.len() > 1),
             overdue: 0,
             uninitialized: !policy.ambiguous,
             refused: true,
@@ -308,6 +333,12 @@ impl<'a> RetryState<'a> {
 
     /// Adjusts the time limits after an attempt that began at `began` and had `timeout`.
     fn record_failure(&mut self, failure: &Failure, overdue: bool, began: Instant, timeout: Duration) {
+        if !self.policy.hard_timeout {
+            self.deadline += began.elapsed().saturating_sub(with_grace(timeout));
+            if matches!(self.policy.safety, RetrySafety::Deduplicated(_)) {
+                self.deadline = self.deadline.min(self.started + RETRY_WINDOW);
+            }
+        }
         self.hedge_after = None;
         self.overdue += u32::from(overdue);
         self.uninitialized &= failure.error.reason() == Some(Reason::NotInitialized);
@@ -397,15 +428,16 @@ where
 {
     let mut request = pool.request(message);
     request.set_timeout(timeout);
-    match tokio::time::timeout(with_grace(timeout), method(node.channel(), request)).await {
-        Ok(Ok(response)) => {
+    let channel = node.channel();
+    match channel.progress().timeout(with_grace(timeout), pin!(method(channel, request))).await {
+        Some(Ok(response)) => {
             if let Some(leader) = RangeLeader::from_metadata(response.metadata()) {
                 pool.record_leaders([leader]);
             }
             Ok(response.into_inner())
         }
-        Ok(Err(status)) => Err(Failure::from_status(&status, &node.address)),
-        Err(_) => Err(Failure::timed_out(&node.address, timeout)),
+        Some(Err(status)) => Err(Failure::from_status(&status, &node.address)),
+        None => Err(Failure::timed_out(&node.address, timeout)),
     }
 }
 
@@ -443,7 +475,7 @@ async fn attempt_operation(
 ) -> Result<Reply, Failure> {
     let (bytes, bytes_max) = (operation.encoded_len(), pool.message_bytes_max());
     if node.has_streams() && !avoid_stream.load(Ordering::Relaxed) && bytes <= STREAM_OPERATION_BYTES_MAX {
-        let response = node.stream.send(operation.clone(), timeout, || {
+        let (response, progress) = node.stream.send(operation.clone(), timeout, || {
             let request = pool.request(());
             // The pool owns the stream, so a strong reference would keep both alive forever.
             let pool = Arc::downgrade(pool);
@@ -452,13 +484,15 @@ async fn attempt_operation(
                     pool.record_leaders(leaders);
                 }
             };
-            (kv_client(node.channel(), bytes_max), request, on_leaders)
+            let channel = node.channel();
+            let progress = channel.progress();
+            (kv_client(channel, bytes_max), progress, request, on_leaders)
         });
-        match tokio::time::timeout(with_grace(timeout), response).await {
-            Ok(Ok(Ok(Reply::Failure(failure)))) => return Err(Failure::from_stream(failure, &node.address)),
-            Ok(Ok(Ok(reply))) => return Ok(reply),
-            Ok(Ok(Err(error))) if error.status.code() == Code::Unimplemented => node.disable_streams(),
-            Ok(Ok(Err(StreamError { status, maybe_started }))) => {
+        match progress.timeout(with_grace(timeout), response).await {
+            Some(Ok(Ok(Reply::Failure(failure)))) => return Err(Failure::from_stream(failure, &node.address)),
+            Some(Ok(Ok(reply))) => return Ok(reply),
+            Some(Ok(Err(error))) if error.status.code() == Code::Unimplemented => node.disable_streams(),
+            Some(Ok(Err(StreamError { status, maybe_started }))) => {
                 let failure = Failure::from_status(&status, &node.address);
                 if failure.next != Next::GiveUp {
                     return Err(Failure { maybe_applied: failure.maybe_applied && maybe_started, ..failure });
@@ -466,13 +500,21 @@ async fn attempt_operation(
                 avoid_stream.store(true, Ordering::Relaxed);
                 return Err(Failure { maybe_applied: maybe_started, next: Next::Later(None), ..failure });
             }
-            Ok(Err(_)) | Err(_) => return Err(Failure::timed_out(&node.address, timeout)),
+            Some(Err(_)) | None => return Err(Failure::timed_out(&node.address, timeout)),
         }
     }
     if bytes > bytes_max {
         return Err(Failure::too_large(&node.address, bytes, bytes_max));
     }
-    let method = |channel, request| call_unary(kv_client(channel, bytes_max), request);
+    let method = |channel, mut request: Request<Operation>| {
+        // tonic would cancel a slow upload when `grpc-timeout` expires.
+        if bytes > STREAM_OPERATION_BYTES_MAX
+            && let Some(timeout) = request.metadata_mut().remove("grpc-timeout")
+        {
+            request.metadata_mut().insert(EXECUTION_TIMEOUT_HEADER, timeout);
+        }
+        call_unary(kv_client(channel, bytes_max), request)
+    };
     let result = attempt_rpc(pool, Arc::clone(node), timeout, operation.clone(), &method).await;
     // The request was within the size limit, so a size error refers to the response. The write may have been applied.
     let may_return_values = matches!(operation, Operation::CompareAndSwap(_) | Operation::Transact(_));

@@ -27,8 +27,9 @@ use slab::Slab;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio_stream::Stream;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
+
+use super::progress::{Channel, Progress};
 
 /// A message takes no further operations once it has reached this size.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -50,6 +51,7 @@ pub(crate) struct SharedStream(Mutex<Option<OpenStream>>);
 
 struct OpenStream {
     shared: Arc<Shared>,
+    progress: Progress,
     /// `None` once the stream is retired. Its reader then ends together with the stream.
     reader: Option<AbortHandle>,
 }
@@ -61,16 +63,17 @@ impl Drop for OpenStream {
 }
 
 impl SharedStream {
-    /// Queues an operation and returns a receiver for its result. Dropping the receiver abandons the operation.
+    /// Queues an operation and returns a receiver for its result, and the progress of the stream. Dropping the receiver
+    /// abandons the operation.
     ///
-    /// If no stream is open, calls `connect` for a stub, for the request that opens the stream, and for a callback
-    /// that receives the node's leader hints.
+    /// If no stream is open, calls `connect` for a stub and its progress, for the request that opens the stream, and
+    /// for a callback that receives the node's leader hints.
     pub(crate) fn send<L: Fn(Vec<v1::RangeLeader>) + Send + 'static>(
         &self,
         operation: Operation,
         timeout: Duration,
-        connect: impl FnOnce() -> (KvClient<Channel>, Request<()>, L),
-    ) -> oneshot::Receiver<Outcome> {
+        connect: impl FnOnce() -> (KvClient<Channel>, Progress, Request<()>, L),
+    ) -> (oneshot::Receiver<Outcome>, Progress) {
         let (caller, result) = oneshot::channel();
         let mut opened = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let usable = opened.take_if(|opened| !opened.shared.state().ended);
@@ -78,16 +81,17 @@ impl SharedStream {
             let shared = Arc::new(Shared::default());
             let end = StreamError { status: Status::cancelled("the stream was closed"), maybe_started: true };
             let reader = Reader { shared: Arc::clone(&shared), end };
-            let (kv, request, on_leaders) = connect();
+            let (kv, progress, request, on_leaders) = connect();
             let reading = read(reader, kv, request, on_leaders);
-            OpenStream { shared, reader: Some(tokio::spawn(reading).abort_handle()) }
+            OpenStream { shared, progress, reader: Some(tokio::spawn(reading).abort_handle()) }
         });
-        opened.insert(usable).shared.push(operation, timeout, caller);
-        result
+        let opened = opened.insert(usable);
+        opened.shared.push(operation, timeout, caller);
+        (result, opened.progress.clone())
     }
 
     /// Makes the next operation open a new stream. The current one ends after the results of its operations, or with
-    /// its connection, which keepalive pings close if the node hangs.
+    /// its connection, which the keepalive closes if the node hangs.
     pub(crate) fn retire(&self) {
         let Some(mut opened) = self.0.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         opened.reader = None;

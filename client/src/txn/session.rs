@@ -16,7 +16,6 @@ use flotilla_proto::v1::{self, txn_request::Step, txn_response::Reply};
 use flotilla_types::{Timestamp, milliseconds};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -26,6 +25,7 @@ use crate::client::{Client, timestamp};
 use crate::error::{Conflict, Error};
 use crate::transport::failure::{Failure, Next};
 use crate::transport::pool::{Connections, Node};
+use crate::transport::progress::{Channel, PIECE_BYTES, Progress};
 use crate::transport::retry::{Completed, RetrySafety};
 use crate::txn_handle::TxnHandle;
 
@@ -65,6 +65,7 @@ pub(super) struct Session {
 struct TxnStream {
     requests: mpsc::Sender<v1::TxnRequest>,
     responses: Streaming<v1::TxnResponse>,
+    progress: Progress,
 }
 
 impl TxnStream {
@@ -77,9 +78,10 @@ impl TxnStream {
         let (requests, receiver) = mpsc::channel(1);
         requests.try_send(begin).map_err(|error| Status::internal(error.to_string()))?;
         let request = tonic::Request::from_parts(metadata, extensions, ReceiverStream::new(receiver));
-        let mut responses = kv.txn(request).await?.into_inner();
+        let response = kv.txn(request).await?;
+        let (progress, mut responses) = (Progress::of(&response), response.into_inner());
         match responses.message().await?.and_then(|response| response.reply) {
-            Some(Reply::Begun(_)) => Ok(Response::new(Self { requests, responses })),
+            Some(Reply::Begun(_)) => Ok(Response::new(Self { requests, responses, progress })),
             Some(Reply::Failure(failure)) => Err(status(&failure)),
             Some(_) => Err(Status::unimplemented("unexpected reply type for a transaction's begin step")),
             None => Err(Status::unavailable("the transaction's stream ended before the transaction began")),
@@ -118,7 +120,7 @@ impl Session {
             },
         };
         let first = v1::TxnRequest { step: Some(Step::Begin(begin)), ..v1::TxnRequest::default() };
-        let bounded = client.with_timeout(time_left(client, deadline));
+        let bounded = client.with_time_left(time_left(client, deadline));
         // Beginning a transaction has no side effects, so it can be retried on any node.
         let Completed { response: stream, node, connections, .. } =
             bounded.kv_completed(RetrySafety::Idempotent, first, TxnStream::open).await?;
@@ -170,12 +172,15 @@ impl Session {
         let request = request(step, wait, timeout);
         self.step_in_flight = true;
         let (began, limit) = (Instant::now(), self.silence_limit());
-        let exchange = tokio::time::timeout(timeout, self.stream.exchange(request));
+        let (progress, left) = (self.stream.progress.clone(), self.time_left());
+        let exchange = self.client.receive(&progress, timeout, left, self.stream.exchange(request));
         let result = self.connections.unless_silent(limit, pin!(exchange)).await;
         let response = match result {
-            Some(Ok(Ok(response))) => response,
-            Some(Ok(Err(status))) => return Err(self.stream_failed(Failure::from_status(&status, &self.node.address))),
-            Some(Err(_)) | None => {
+            Some(Some(Ok(response))) => response,
+            Some(Some(Err(status))) => {
+                return Err(self.stream_failed(Failure::from_status(&status, &self.node.address)));
+            }
+            Some(None) | None => {
                 return Err(self.stream_failed(Failure::timed_out(&self.node.address, began.elapsed())));
             }
         };
@@ -184,6 +189,10 @@ impl Session {
         }
         let Some(reply) = response.reply else { return Err(self.unexpected_reply()) };
         self.step_in_flight = false;
+        if !self.client.hard_timeout && bytes + reply.encoded_len() > PIECE_BYTES {
+            // The transfer must not use up the time of the remaining steps.
+            self.deadline = self.deadline.map(|deadline| deadline + began.elapsed());
+        }
         match reply {
             Reply::Failure(failure) => Err(self.step_failed(failure)),
             reply => Ok(reply),
@@ -280,7 +289,7 @@ impl Session {
     async fn resolve_commit(&mut self, handle: TxnHandle, cause: &Error) -> Result<Timestamp, Error> {
         let timeout = self.time_left().max(RESOLVE_TIMEOUT_MIN);
         self.retryable = false;
-        match self.client.with_timeout(timeout).outcome(&handle).await {
+        match self.client.with_time_left(timeout).outcome(&handle).await {
             Ok(Outcome::Committed(at)) => Ok(at),
             Ok(Outcome::Aborted) => {
                 self.retryable = true;

@@ -84,11 +84,19 @@ pub struct Common {
     /// Print JSON, one document per line, instead of text.
     #[arg(long, global = true)]
     pub json: bool,
-    /// Timeout for each request, including retries (for example 500ms, 30s, 2m).
-    #[arg(long, global = true, default_value = "30s", value_name = "TIME", value_parser = humantime::parse_duration)]
-    pub timeout: Duration,
+    /// Timeout for each request, including retries (for example 500ms, 30s, 2m). Default: 30s, extended while data is
+    /// moving.
+    #[arg(long, global = true, value_name = "TIME", value_parser = humantime::parse_duration)]
+    pub timeout: Option<Duration>,
     #[command(flatten)]
     pub security: SecurityArgs,
+}
+
+impl Common {
+    /// Returns `--timeout` or its default.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(30))
+    }
 }
 
 /// The arguments of a command that has only the common options.

@@ -23,10 +23,14 @@ use crate::cli::args::{Encoding, Import};
 use crate::cli::failure::{Failure, Outcome};
 use crate::cli::output::{Output, counted, print_stderr};
 use crate::cli::progress;
+use crate::transport::retry::STREAM_OPERATION_BYTES_MAX;
 use crate::{Client, Error};
 
 /// Number of parsed lines to buffer: enough to keep the writes busy, but few enough that large rows fit in memory.
 const LINES_AHEAD: usize = 64;
+/// Maximum number of writes in flight when a large row is added. Each such row is an RPC of its own, and these take
+/// turns on the connection. On a slow link, too many would all time out while waiting for their turn.
+const LARGE_IN_FLIGHT_MAX: usize = 8;
 
 pub(crate) async fn run(
     client: &Client,
@@ -128,7 +132,9 @@ impl<'a> Writes<'a> {
     /// Starts a write once a slot is free and no write to the same key is in flight. If an earlier write has failed,
     /// returns `line` and that write's error message instead.
     async fn add(&mut self, line: u64, key: Bytes, value: Bytes) -> Result<(), (u64, String)> {
-        while self.tasks.len() >= self.in_flight_max || self.keys.contains(&key) {
+        let is_large = key.len() + value.len() > STREAM_OPERATION_BYTES_MAX;
+        let in_flight_max = if is_large { self.in_flight_max.min(LARGE_IN_FLIGHT_MAX) } else { self.in_flight_max };
+        while self.tasks.len() >= in_flight_max || self.keys.contains(&key) {
             self.join_one().await;
         }
         if let Some(message) = &self.error {
