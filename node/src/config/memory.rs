@@ -7,7 +7,8 @@
 //! - the program, thread stacks and the allocator's free pages;
 //! - the state of each replica, including raft-engine's index of its log, its timestamp cache and its latches;
 //! - compactions, and the few snapshots in transit;
-//! - connections, their streams of operations, results of reads, and the locks of open transactions.
+//! - the state of connections and streams, and the locks of open transactions;
+//! - results between their read and their reservation.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -36,8 +37,9 @@ pub struct MemoryArgs {
     /// memory limit of the container or cgroup, or else the machine's memory.
     #[arg(long, env = "FLOTILLA_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub memory: Option<ByteSize>,
-    /// Maximum memory held by writes in flight. Further writes are rejected with a retryable error. Default: 1/16 of
-    /// --memory on a node and 1/8 on a gateway, at most 256MiB.
+    /// Maximum memory held by writes in flight, and again by requests and responses in transit. Further requests wait
+    /// or are rejected with a retryable error. Default: 1/16 of --memory on a node and 1/8 on a gateway, at most
+    /// 256MiB.
     #[arg(long, env = "FLOTILLA_REQUEST_MEMORY", value_name = "SIZE", help_heading = "Memory")]
     pub request_memory: Option<ByteSize>,
 }
@@ -99,7 +101,7 @@ pub struct MemoryBudget {
     pub entry_cache: usize,
     /// The requests and messages that wait for the raftstore.
     pub mailbox: usize,
-    /// The keys and values of the clients' writes in flight. Requests that are being received may hold as much again.
+    /// The keys and values of the clients' writes in flight. Requests and responses in transit may hold as much again.
     pub requests: usize,
     /// One send queue or response queue to one peer.
     pub peer_queue: usize,
@@ -194,7 +196,7 @@ impl MemoryBudget {
             ("entry_cache", self.entry_cache),
             ("mailbox", self.mailbox),
             ("requests", self.requests),
-            ("receive_buffers", self.requests),
+            ("network_buffers", self.requests),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
         ]
     }

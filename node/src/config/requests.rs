@@ -51,6 +51,11 @@ pub struct RequestArgs {
     #[arg(long, env = "FLOTILLA_REQUEST_TIMEOUT", value_name = "TIME")]
     #[arg(default_value = "10s", value_parser = parse_duration, help_heading = "Request limits")]
     pub request_timeout: Duration,
+    /// Time after which a stream is ended if its client stops sending a request or reading a response. While
+    /// --request-memory is short, 1/30 of it applies.
+    #[arg(long, env = "FLOTILLA_STALL_TIMEOUT", value_name = "TIME")]
+    #[arg(default_value = "60s", value_parser = parse_duration, help_heading = "Request limits")]
+    pub stall_timeout: Duration,
 }
 
 impl RequestArgs {
@@ -65,11 +70,15 @@ impl RequestArgs {
     }
 
     pub(super) fn admission(&self, memory: &MemoryBudget) -> Result<AdmissionConfig, ConfigError> {
+        if self.stall_timeout.is_zero() {
+            return Err(ConfigError::Zero("stall-timeout"));
+        }
         Ok(AdmissionConfig {
             limits: limits(self.key_max, self.value_max, self.request_max)?,
             in_flight_max: self.requests_max,
             in_flight_bytes_max: memory.requests,
             timeout: self.request_timeout,
+            stall_timeout: self.stall_timeout,
         })
     }
 }

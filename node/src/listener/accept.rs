@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use flotilla_client::progress::limit_unsent_bytes;
 use flotilla_security::rustls;
 use flotilla_security::tls::{ALPN_RAFT, Port};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, lookup_host};
@@ -187,7 +188,8 @@ impl Acceptor {
         handshake_done: &Arc<AtomicBool>,
     ) -> Result<Connection, Rejection> {
         let mut first = [0];
-        if socket.set_nodelay(true).is_err() || !matches!(socket.peek(&mut first).await, Ok(1..)) {
+        let configured = socket.set_nodelay(true).and_then(|()| limit_unsent_bytes(&socket));
+        if configured.is_err() || !matches!(socket.peek(&mut first).await, Ok(1..)) {
             return Err(Rejection::Disconnected);
         }
         let (transport, trust, is_raft) = match (&self.tls, first[0] == TLS_FIRST_BYTE) {

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::progress::limit_unsent_bytes;
 use flotilla_security::rustls;
 use flotilla_security::tls::{PeerProtocol, TlsError, server_name};
 use hyper::Uri;
@@ -111,5 +112,7 @@ async fn connect(address: &str) -> Result<TcpStream, Box<dyn Error + Send + Sync
     tcp.set_keepalive_interval(Some(Duration::from_secs(1)));
     tcp.set_tcp_user_timeout(Some(TCP_TIMEOUT));
     let uri = Uri::try_from(format!("http://{address}"))?;
-    Ok(tcp.oneshot(uri).await?.into_inner())
+    let socket = tcp.oneshot(uri).await?.into_inner();
+    limit_unsent_bytes(&socket)?;
+    Ok(socket)
 }

@@ -15,12 +15,15 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
 
 use bytes::{Buf as _, Bytes};
 use flotilla_client::connection::Connection as Coalescing;
+use flotilla_client::progress::{Keepalive, PING_TIMEOUT_DISABLED, Progress};
 use futures::future::{BoxFuture, Either};
 use futures::task::AtomicWaker;
 use hyper::body::{Frame, Incoming};
+use hyper::rt::{Sleep, Timer};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
@@ -49,19 +52,49 @@ const UNAUTHENTICATED_BURST_MAX: usize = 2 * UNAUTHENTICATED_REQUESTS_MAX;
 /// Number of bytes after which reading from an unauthenticated connection pauses until its requests have finished.
 const UNAUTHENTICATED_BYTES_MAX: usize = 32 << 10;
 
-/// Returns the settings that all ports share. The caller must add keepalive pings, which detect a client that stops
-/// responding after the handshake.
+/// The keepalive of a port. A client is pinged when it has sent nothing for `interval`. Its connection is closed when
+/// that has made no [`Progress`] for `interval + timeout`.
+#[derive(Debug, Clone, Copy)]
+pub struct Pings {
+    /// The silence after which the client is pinged.
+    pub interval: Duration,
+    /// The time that the client has to respond if no data is in transit.
+    pub timeout: Duration,
+}
+
+/// hyper's timer, whose current time is that of the connection's last read.
+///
+/// hyper postpones its ping whenever a handler consumes request data, which may have arrived long before. The client
+/// would then not be pinged before [`Keepalive`] closes its connection.
+struct PingTimer(Progress);
+
+impl Timer for PingTimer {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep(duration)
+    }
+
+    fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
+        TokioTimer::new().sleep_until(deadline)
+    }
+
+    fn now(&self) -> Instant {
+        self.0.received_at().map_or_else(Instant::now, Instant::from)
+    }
+}
+
+/// Returns the settings that all ports share.
 #[must_use]
 pub fn settings() -> Builder<TokioExecutor> {
     let mut settings = Builder::new(TokioExecutor::new());
-    settings.timer(TokioTimer::new()).max_header_list_size(HEADER_BYTES_MAX).auto_date_header(false);
+    settings.max_header_list_size(HEADER_BYTES_MAX).auto_date_header(false);
     settings
 }
 
 /// Serves requests with `handler` until the connection closes, or the listener stops and no request is in flight.
 pub async fn serve<H, F>(
     Connection { mut stream, control, .. }: Connection,
-    settings: Builder<TokioExecutor>,
+    mut settings: Builder<TokioExecutor>,
+    pings: Pings,
     handler: H,
 ) where
     H: Fn(Request<Incoming>) -> F,
@@ -86,7 +119,10 @@ pub async fn serve<H, F>(
         let response = handler(request);
         if info.is_authenticated() { Either::Left(response) } else { Either::Right(requests.limit(response)) }
     });
-    let mut connection = pin!(settings.serve_connection(TokioIo::new(Coalescing::from(input)), service));
+    let progress = Progress::default();
+    let stream = Keepalive::new(Coalescing::from(input), progress.clone(), pings.interval + pings.timeout);
+    settings.timer(PingTimer(progress)).keep_alive_interval(pings.interval).keep_alive_timeout(PING_TIMEOUT_DISABLED);
+    let mut connection = pin!(settings.serve_connection(TokioIo::new(stream), service));
     let result = tokio::select! {
         result = &mut connection => result,
         () = control.closing.cancelled() => {

@@ -71,7 +71,8 @@ pub async fn run(args: MicrobenchArgs) -> Result<(), MicrobenchError> {
         Part::Grpc { listen } => {
             let budget = FileBudget::for_gateway(open_file_limit()).map_err(io::Error::other)?;
             let sockets = Sockets::open(None, ConnectionLimits::default(), budget).await.map_err(io::Error::other)?;
-            rpc::serve(grpc::handle, sockets.bind(Port::Client, &listen).await?, pending()).await;
+            let buffers = rpc::AdmissionConfig::default().buffers();
+            rpc::serve(grpc::handle, sockets.bind(Port::Client, &listen).await?, buffers, pending()).await;
             Ok(())
         }
         // Blocking the runtime is harmless here, because it has no other tasks.

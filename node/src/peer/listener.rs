@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use flotilla_client::progress::Progress;
 use flotilla_proto::internal::peer_server::PeerServer;
 use futures::TryFutureExt as _;
 use hyper::Request;
@@ -18,8 +19,7 @@ use super::service::PeerService;
 use super::{Peers, connection, handshake};
 use crate::listener::{Connection, Listener, http2};
 
-const KEEPALIVE: Duration = Duration::from_secs(10);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+const PINGS: http2::Pings = http2::Pings { interval: Duration::from_secs(10), timeout: Duration::from_secs(3) };
 /// HTTP/2 flow-control window of a connection, in bytes.
 const CONNECTION_WINDOW: u32 = 32 << 20;
 /// Maximum number of concurrent RPCs on one connection. The caller queues further ones.
@@ -36,12 +36,14 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
     let directory = Arc::clone(&peers.directory);
     let check_caller = move |request| handshake::check_caller(request, &directory);
     let routes = InterceptedService::new(forwarded.add_service(service).prepare(), check_caller);
-    let handler =
-        move |request: Request<Incoming>| routes.clone().oneshot(request).map_ok(|response| response.map(Body::new));
+    let handler = move |request: Request<Incoming>| {
+        let progress = Progress::default();
+        let mut request = request.map(|body| progress.receiving(Body::new(body)));
+        request.extensions_mut().insert(progress);
+        routes.clone().oneshot(request).map_ok(|response| response.map(Body::new))
+    };
     let mut settings = http2::settings();
     settings
-        .keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .initial_stream_window_size(connection::STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(STREAMS_MAX);
@@ -50,7 +52,7 @@ pub fn serve(peers: &Arc<Peers>, listener: Listener, forwarded: Routes, stop: Ca
         if connection.is_raft {
             shared.stop.run_until_cancelled(server::serve(Arc::clone(&shared), connection)).await;
         } else {
-            shared.stop.run_until_cancelled(http2::serve(connection, settings, handler)).await;
+            shared.stop.run_until_cancelled(http2::serve(connection, settings, PINGS, handler)).await;
         }
     };
     let closed = peers.stop.clone();

@@ -9,7 +9,7 @@
 //!
 //! Admission validates sizes, computes the deadline and applies the concurrency limits. The handlers convert between
 //! protobuf messages and domain types, and leave routing and retries to [`flotilla_kv::Router`]. Errors carry a stable
-//! reason (docs/reference/errors.md).
+//! reason (docs/reference/errors.md). buffers/ bounds the memory of requests and responses in transit.
 //!
 //! Key-value operations have one implementation (kv/operations.rs), which serves both unary RPCs and `Kv.Stream`
 //! (kv/stream.rs). Interactive transactions are in kv/txn.rs. Requests for the placement driver are forwarded to its
@@ -17,6 +17,7 @@
 
 mod admin;
 mod admission;
+mod buffers;
 mod context;
 mod driver;
 mod health;
@@ -44,6 +45,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic_health::pb::health_server::HealthServer;
 
 pub use admission::AdmissionConfig;
+pub use buffers::Buffers;
 pub use context::{InitError, NodeContext, NodeView, ReplicaView};
 pub use placement::whatif::plan_topology;
 pub use router::GrpcRouter;
@@ -52,7 +54,7 @@ pub use serve::serve;
 use admin::AdminService;
 use admin::nodes::NodesService;
 use admin::system::SystemService;
-use admission::{Admission, ReceiveMemory};
+use admission::Admission;
 use driver::DriverRouter;
 use health::HealthService;
 use kv::KvService;
@@ -60,11 +62,11 @@ use placement::PlacementService;
 use users::AuthService;
 
 use crate::auth::{Authenticator, Principal};
+use crate::listener::http2::Pings;
 
-/// HTTP/2 ping interval. A vanished client is detected within `KEEPALIVE + KEEPALIVE_TIMEOUT`. That is no later than a
-/// dead gateway is detected, because other transactions may be waiting for the client's locks.
-const KEEPALIVE: Duration = Duration::from_secs(2);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
+/// A vanished client is detected after the sum of these times, unless much data was just sent to it. That is no later
+/// than a dead gateway is detected, because other transactions may be waiting for the client's locks.
+const PINGS: Pings = Pings { interval: Duration::from_secs(2), timeout: Duration::from_secs(3) };
 /// HTTP/2 receive windows, in bytes, sized for values of several MiB over high-latency links. The stream window is a
 /// small fraction of the connection window because h2 closes a connection that buffers too many small unread frames,
 /// which a burst of messages on one stream could otherwise cause.
@@ -83,6 +85,8 @@ pub enum ServeError {
 pub struct Services {
     /// The services of the client port.
     pub clients: GrpcRouter,
+    /// The memory for the requests and responses of `clients`.
+    pub buffers: Buffers,
     /// The services for the peer port, which handle the requests that other nodes forward to the placement driver.
     pub forwarded: Routes,
 }
@@ -119,6 +123,7 @@ pub async fn services(
     let forwarded = Routes::new(InterceptedService::new(placement(false), from_node.clone()))
         .add_service(InterceptedService::new(nodes(false), from_node));
     let (placement, nodes) = (placement(true), nodes(true));
+    let buffers = admission.buffers.clone();
     let admin = AdminServer::new(AdminService { admission });
     let describe = || {
         tonic_reflection::server::Builder::configure()
@@ -136,5 +141,5 @@ pub async fn services(
         .add_service(health)
         .add_service(reflection)
         .add_service(reflection_v1alpha);
-    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others, ReceiveMemory::new(&config)), forwarded })
+    Ok(Services { clients: GrpcRouter::new(authenticator, kv, others, buffers.clone(), max), buffers, forwarded })
 }

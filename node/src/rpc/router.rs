@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 use tracing::Instrument as _;
 
-use super::admission::ReceiveMemory;
+use super::buffers::{Buffers, RequestBody};
 use super::kv::KvService;
 use super::status::denial_status;
 use crate::auth::audit::Action;
@@ -28,7 +28,8 @@ struct Services {
     authenticator: Authenticator,
     kv: KvServer<KvService>,
     others: Routes,
-    receive_memory: ReceiveMemory,
+    buffers: Buffers,
+    message_bytes_max: usize,
 }
 
 fn is_kv_path(path: &str) -> bool {
@@ -40,9 +41,10 @@ impl GrpcRouter {
         authenticator: Authenticator,
         kv: KvServer<KvService>,
         others: Routes,
-        receive_memory: ReceiveMemory,
+        buffers: Buffers,
+        message_bytes_max: usize,
     ) -> Self {
-        Self(Arc::new(Services { authenticator, kv, others, receive_memory }))
+        Self(Arc::new(Services { authenticator, kv, others, buffers, message_bytes_max }))
     }
 
     /// Authenticates a request and dispatches it to its service. Skips `poll_ready`, because these services are always
@@ -59,8 +61,9 @@ impl GrpcRouter {
             };
             // Only the paths of known RPCs get here, so the span has no text that a client chose.
             let span = tracing::debug_span!(target: "request", "rpc", path = request.uri().path());
+            let request = RequestBody::wrap(request, &services.buffers, services.message_bytes_max);
             let response = if is_kv_path(request.uri().path()) {
-                services.kv.clone().call(services.receive_memory.limit(request)).instrument(span).await?
+                services.kv.clone().call(request).instrument(span).await?
             } else {
                 services.others.clone().call(request).instrument(span).await?
             };

@@ -2,13 +2,16 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use futures::TryFutureExt as _;
 use hyper::body::Incoming;
 use hyper::{Request, Response};
 use tonic::body::Body;
 
-use super::{CONNECTION_WINDOW, KEEPALIVE, KEEPALIVE_TIMEOUT, STREAM_WINDOW};
+use super::buffers::{Buffers, Responses};
+use super::{CONNECTION_WINDOW, PINGS, STREAM_WINDOW};
 use crate::listener::{Connection, Listener, http2};
 
 /// Maximum concurrent streams per connection, including those whose responses the client has not read. The client
@@ -17,19 +20,21 @@ const STREAMS_MAX: u32 = 1 << 16;
 /// Maximum number of streams per connection that the client may reset before they are accepted. h2 treats many of these
 /// as an attack, but on a busy node they are ordinary timeouts.
 const PENDING_RESETS_MAX: usize = 1 << 10;
+/// Maximum number of bytes that h2 queues for one stream. They cannot be freed if the client stops reading its socket.
+const SEND_BUFFER_BYTES: usize = 64 << 10;
 /// The node makes a client reconnect this long before its certificate expires, so that open transactions can finish.
 const RECONNECT_MARGIN: Duration = Duration::from_secs(60);
 
-/// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish.
-pub async fn serve<A, F>(handler: A, listener: Listener, stop: impl Future<Output = ()>)
+/// Serves connections with `handler` until `stop` resolves, then waits for the requests in flight to finish. Unsent
+/// responses count against `buffers`.
+pub async fn serve<A, F>(handler: A, listener: Listener, buffers: Buffers, stop: impl Future<Output = ()>)
 where
     A: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
     F: Future<Output = Result<Response<Body>, Infallible>> + Send + 'static,
 {
     let mut settings = http2::settings();
     settings
-        .keep_alive_interval(KEEPALIVE)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .max_send_buf_size(SEND_BUFFER_BYTES)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(STREAMS_MAX)
@@ -47,8 +52,15 @@ where
             }
             pending().await
         };
+        let (remote, responses) = (connection.control.info.remote, Responses::new(buffers));
+        let tracked = Arc::clone(&responses);
+        let handler = move |request: Request<Incoming>| {
+            let track = tracked.tracker(request.uri().path());
+            handler(request).map_ok(track)
+        };
         tokio::select! {
-            () = http2::serve(connection, settings, handler) => {}
+            () = http2::serve(connection, settings, PINGS, handler) => {}
+            () = responses.supervise() => tracing::warn!(%remote, "closed a connection that has many stalled streams"),
             () = close_before_expiry => {}
         }
     };

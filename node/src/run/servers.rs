@@ -58,9 +58,10 @@ impl Listeners {
         profiling: bool,
     ) -> Result<(Servers, Routes), NodeError> {
         let stop = CancellationToken::new();
-        let rpc::Services { clients, forwarded } = rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
+        let rpc::Services { clients, buffers, forwarded } =
+            rpc::services(Arc::clone(&context), admission, stop.clone()).await?;
         let dispatch = move |request| clients.dispatch(request);
-        let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, stop.clone().cancelled_owned()))];
+        let mut tasks = vec![tokio::spawn(rpc::serve(dispatch, self.client, buffers, stop.clone().cancelled_owned()))];
         if let Some(listener) = self.http {
             let endpoints = endpoints(context, metrics, profiling);
             tasks.push(tokio::spawn(http::serve(listener, endpoints, stop.clone().cancelled_owned())));

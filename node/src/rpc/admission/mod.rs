@@ -7,20 +7,19 @@
 //! - memory for the keys and values of writes in flight.
 //!
 //! Both are released by guards when the request ends. Admission also derives the request's deadline.
-//! receive.rs bounds the memory that large requests hold before they get this far.
+//! [`Buffers`] bounds the memory of requests before they get this far, and of their responses.
 //!
 //! An admitted `Kv` request must still be authorized (authorization.rs).
 
 mod authorization;
 mod limiter;
-mod receive;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use flotilla_kv::Router;
-use flotilla_proto::reason::Reason;
+use flotilla_proto::reason::{EXECUTION_TIMEOUT_HEADER, Reason};
 use flotilla_proto::v1::RangeLeader;
 use flotilla_types::{Key, KeySpan, Limits, NodeId, Priority, RequestId, keys};
 use metrics::{Counter, Gauge, Histogram};
@@ -32,7 +31,7 @@ use tonic::{Request, Status};
 
 pub(crate) use self::authorization::{Unauthorized, redact};
 use self::limiter::ConcurrencyLimiter;
-pub(super) use self::receive::ReceiveMemory;
+use super::buffers::Buffers;
 use super::context::NodeContext;
 use super::status::{error_status, kv_status, overloaded, register_error_counters};
 use super::trace::{Traced, record_request_id};
@@ -59,10 +58,20 @@ pub struct AdmissionConfig {
     /// Maximum number of requests in flight.
     pub in_flight_max: usize,
     /// Maximum total size of the keys and values of writes in flight, in bytes. A value below the maximum request size
-    /// is raised to that size.
+    /// is raised to that size. Requests and responses in transit may hold as much again.
     pub in_flight_bytes_max: usize,
     /// Timeout for requests that do not set a deadline.
     pub timeout: Duration,
+    /// Time after which a stream is ended if its client stops sending a request or reading a response.
+    pub stall_timeout: Duration,
+}
+
+impl AdmissionConfig {
+    /// Creates the pool for requests and responses in transit, which is large enough for the largest message.
+    #[must_use]
+    pub fn buffers(&self) -> Buffers {
+        Buffers::new(self.in_flight_bytes_max.max(self.limits.message_bytes()), self.stall_timeout)
+    }
 }
 
 impl Default for AdmissionConfig {
@@ -72,6 +81,7 @@ impl Default for AdmissionConfig {
             in_flight_max: 4096,
             in_flight_bytes_max: 256 << 20,
             timeout: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(60),
         }
     }
 }
@@ -81,6 +91,7 @@ impl Default for AdmissionConfig {
 pub(crate) struct Admission {
     pub(crate) context: Arc<dyn NodeContext>,
     pub(crate) config: AdmissionConfig,
+    pub(crate) buffers: Buffers,
     limiter: Arc<ConcurrencyLimiter>,
     /// Memory available to writes. One permit stands for `MEMORY_UNIT` bytes.
     memory: Arc<Semaphore>,
@@ -109,6 +120,7 @@ impl Admission {
         Self {
             context,
             config,
+            buffers: config.buffers(),
             limiter: ConcurrencyLimiter::start(config.in_flight_max),
             memory: Arc::new(Semaphore::new(units)),
             memory_queue: Arc::default(),
@@ -197,11 +209,10 @@ impl Admission {
         Some(RangeLeader { start: keys::user_body(&span.start)?, end, address: self.context.client_address(leader)? })
     }
 
-    /// Returns the timeout of an RPC, derived from its `grpc-timeout` header or the node's default.
+    /// Returns the timeout of an RPC, derived from its headers or the node's default.
     pub(crate) fn timeout(&self, metadata: &MetadataMap) -> Duration {
-        self.effective_timeout(
-            metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_timeout),
-        )
+        let header = metadata.get("grpc-timeout").or_else(|| metadata.get(EXECUTION_TIMEOUT_HEADER));
+        self.effective_timeout(header.and_then(|value| value.to_str().ok()).and_then(parse_timeout))
     }
 
     /// Returns the time available for executing a request: the client's timeout less a margin, or the node's default.

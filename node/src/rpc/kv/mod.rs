@@ -2,26 +2,27 @@
 //! converts the result into a response.
 
 mod operations;
+mod scan;
 mod stream;
 mod txn;
 
 use std::pin::pin;
-use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_kv::{ScanChunk, ScanRequest};
+use flotilla_kv::ScanRequest;
 use flotilla_proto::v1::{self, kv_server::Kv};
-use flotilla_types::{Key, KeySpan, keys};
-use futures::stream::BoxStream;
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::admission::{Admission, Admitted, Method, Unauthorized};
-use super::status::{internal, kv_status};
+use self::scan::{Scan, user_body};
+use super::admission::{Admission, Admitted, Method};
+use super::buffers::Reserved;
+use super::status::kv_status;
 use crate::auth::{Operation, Principal};
 
-/// Number of scan chunks or transaction responses buffered for a slow client.
+/// Number of response messages that the task of a stream may produce ahead of the connection.
 const STREAM_BUFFER: usize = 2;
 
 /// Implements `flotilla.v1.Kv`.
@@ -31,6 +32,13 @@ pub(crate) struct KvService {
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Builds a response whose handler reserves the memory of its messages.
+fn response<T>(message: T, reserved: Reserved) -> Response<T> {
+    let mut response = Response::new(message);
+    response.extensions_mut().insert(reserved);
+    response
+}
 
 impl KvService {
     /// Admits and executes a unary RPC. If another node leads the range, adds a leader hint to the response metadata.
@@ -46,7 +54,7 @@ impl KvService {
         let admitted = unauthorized.authorize(&request).await?;
         let leader = self.admission.leader_hint(&admitted.router, &admitted.principal, key(&request));
         let work = pin!(execute(&self.admission, admitted, request));
-        let mut response = Response::new(admitted.traced(method.name()).run(work).await?);
+        let mut response = response(admitted.traced(method.name()).run(work).await?, Reserved::UntilEncoded);
         if let Some(leader) = leader {
             leader.write_to(response.metadata_mut());
         }
@@ -89,7 +97,7 @@ impl Kv for KvService {
         Ok(Response::new(v1::DeleteRangeResponse { keys: deleted.keys, resume, timestamp }))
     }
 
-    type ScanStream = ReceiverStream<Result<v1::ScanResponse, Status>>;
+    type ScanStream = BoxStream<'static, Result<v1::ScanResponse, Status>>;
 
     async fn scan(&self, request: Request<v1::ScanRequest>) -> RpcResult<Self::ScanStream> {
         let unauthorized = self.admission.admit_kv(Method::Scan, &request)?;
@@ -100,10 +108,9 @@ impl Kv for KvService {
         let (bytes_max, at) = (self.admission.chunk_bytes(scan.chunk_bytes), scan.at.map(Into::into));
         let first = ScanRequest { span, reverse: scan.reverse, rows_max: scan.rows_max, bytes_max, at };
         let timeout = admitted.deadline.saturating_sub(admitted.router.clock().mono());
-        let (sender, chunks) = mpsc::channel(STREAM_BUFFER);
-        // The task ends when the scan completes or the client disconnects.
-        tokio::spawn(send_chunks(unauthorized, scan, first, timeout, sender));
-        Ok(Response::new(ReceiverStream::new(chunks)))
+        let memory = self.admission.buffers.reservation();
+        let scan = Scan { unauthorized, request: scan, next: Some(first), timeout, memory };
+        Ok(response(scan.into_stream(), Reserved::UntilDropped))
     }
 
     async fn compare_and_swap(
@@ -128,17 +135,21 @@ impl Kv for KvService {
     type StreamStream = BoxStream<'static, Result<v1::StreamResponse, Status>>;
 
     async fn stream(&self, request: Request<tonic::Streaming<v1::StreamRequest>>) -> RpcResult<Self::StreamStream> {
-        Ok(Response::new(stream::serve(self.admission.clone(), Principal::of(&request)?, request.into_inner())))
+        let (sender, responses) = mpsc::channel(STREAM_BUFFER);
+        // The task ends when the stream ends, or when the response is dropped.
+        tokio::spawn(stream::serve(self.admission.clone(), Principal::of(&request)?, request.into_inner(), sender));
+        Ok(response(ReceiverStream::new(responses).boxed(), Reserved::UntilEncoded))
     }
 
-    type TxnStream = ReceiverStream<Result<v1::TxnResponse, Status>>;
+    type TxnStream = BoxStream<'static, Result<v1::TxnResponse, Status>>;
 
     async fn txn(&self, request: Request<tonic::Streaming<v1::TxnRequest>>) -> RpcResult<Self::TxnStream> {
         let unauthorized = self.admission.admit_kv(Method::Txn, &request)?;
         let (sender, responses) = mpsc::channel(STREAM_BUFFER);
         // The task ends when the transaction or the client's stream ends.
         tokio::spawn(txn::serve(self.admission.clone(), unauthorized, request.into_inner(), sender));
-        Ok(Response::new(ReceiverStream::new(responses)))
+        let responses = ReceiverStream::new(responses).map_ok(|(response, _memory)| response);
+        Ok(response(responses.boxed(), Reserved::UntilEncoded))
     }
 
     async fn outcome(&self, request: Request<v1::OutcomeRequest>) -> RpcResult<v1::OutcomeResponse> {
@@ -148,61 +159,4 @@ impl Kv for KvService {
         let work = pin!(txn::outcome(admitted, &handle));
         admitted.traced(Method::Outcome.name()).run(work).await.map(Response::new)
     }
-}
-
-/// Streams a scan chunk by chunk, all at the timestamp of the first chunk. Each chunk gets the full timeout of the
-/// request, so that a long scan does not time out while it makes progress. Stops if the client disconnects, or is no
-/// longer allowed to read the span of `scan`.
-async fn send_chunks(
-    unauthorized: Unauthorized,
-    scan: v1::ScanRequest,
-    mut next: ScanRequest,
-    timeout: Duration,
-    sender: mpsc::Sender<Result<v1::ScanResponse, Status>>,
-) {
-    let rows_max = next.rows_max;
-    let mut rows: u64 = 0;
-    loop {
-        let admitted = match unauthorized.authorize(&scan).await {
-            Ok(admitted) => admitted,
-            Err(status) => return drop(sender.send(Err(status)).await),
-        };
-        let deadline = admitted.router.clock().mono() + timeout;
-        let scan = pin!(admitted.router.scan(next.clone(), deadline));
-        let chunk = tokio::select! {
-            chunk = admitted.traced(Method::Scan.name()).run(scan) => chunk,
-            () = sender.closed() => return,
-        };
-        let chunk = match chunk {
-            Ok(chunk) => chunk,
-            Err(error) => return drop(sender.send(Err(kv_status(&error))).await),
-        };
-        rows += chunk.rows.len() as u64;
-        let ended = rows_max > 0 && rows >= rows_max;
-        let rest = chunk.resume.clone().filter(|_| !ended);
-        next.at = Some(chunk.timestamp);
-        next.rows_max = if rows_max == 0 { 0 } else { rows_max - rows.min(rows_max) };
-        if sender.send(scan_response(chunk)).await.is_err() {
-            return;
-        }
-        match rest {
-            Some(key) if next.reverse => next.span = KeySpan { end: key, ..next.span },
-            Some(key) => next.span = KeySpan { start: key, ..next.span },
-            None => return,
-        }
-    }
-}
-
-pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
-    let row = |row: flotilla_types::Row| {
-        Ok(v1::Row { key: user_body(&row.key)?, value: row.value, timestamp: Some(row.timestamp.into()) })
-    };
-    let rows = chunk.rows.into_iter().map(row).collect::<Result<_, Status>>()?;
-    let resume = chunk.resume.as_ref().map(user_body).transpose()?;
-    Ok(v1::ScanResponse { rows, resume, timestamp: Some(chunk.timestamp.into()) })
-}
-
-/// Strips the user keyspace prefix from `key`.
-fn user_body(key: &Key) -> Result<Bytes, Status> {
-    keys::user_body(key).ok_or_else(|| internal("response contains a key outside the user keyspace"))
 }

@@ -1,6 +1,9 @@
 //! Key-value operations with one request and one response, shared by the unary RPCs and `Kv.Stream`.
+//!
+//! The values in a response carry their reservation of memory, however long the response is queued.
 
 use bytes::Bytes;
+use flotilla_kv::GetResult;
 use flotilla_proto::reason::Reason;
 use flotilla_proto::v1;
 use flotilla_types::{BatchOp, Compare, ConditionalOp, ConditionalTxn, Increment, Key, Write, WriteResult};
@@ -8,6 +11,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Status;
 
 use crate::rpc::admission::{Admission, Admitted, redact};
+use crate::rpc::buffers::{exhausted, response_dropped};
 use crate::rpc::status::{error_status, internal, kv_status};
 
 type OpResult<T> = Result<T, Status>;
@@ -15,12 +19,22 @@ type OpResult<T> = Result<T, Status>;
 pub(super) async fn get(admission: &Admission, admitted: &Admitted, get: v1::GetRequest) -> OpResult<v1::GetResponse> {
     let key = admission.user_key(&get.key)?;
     admitted.wait_for_token(get.causality_token).await?;
-    let result = match get.at {
-        None => admitted.router.get(key, admitted.deadline).await,
-        Some(at) => admitted.router.get_at(key, at.into(), admitted.deadline).await,
+    let (router, deadline, at) = (&admitted.router, admitted.deadline, get.at);
+    let read = || {
+        let key = key.clone();
+        async move {
+            let result = match at {
+                None => router.get(key, deadline).await,
+                Some(at) => router.get_at(key, at.into(), deadline).await,
+            };
+            result.map_err(|error| kv_status(&error))
+        }
     };
-    let result = result.map_err(|error| kv_status(&error))?;
-    let (value, written_at) = result.row.map(|row| (row.value, row.timestamp.into())).unzip();
+    let size = |result: &GetResult| result.row.as_ref().map_or(0, |row| row.value.len());
+    let mut memory = admission.buffers.reservation();
+    let result = memory.read(|| deadline.saturating_sub(router.clock().mono()), size, read).await?;
+    let (mut value, written_at) = result.row.map(|row| (row.value, row.timestamp.into())).unzip();
+    memory.attach_to(value.as_mut());
     Ok(v1::GetResponse { value, written_at, timestamp: Some(result.timestamp.into()) })
 }
 
@@ -57,13 +71,19 @@ pub(super) async fn compare_and_swap(
         admission.reserve_memory(swap.key.len() + values.iter().flatten().map(|value| value.len()).sum::<usize>())?;
     let command = Write::CompareAndSwap { key, expected: swap.expected, new: swap.new };
     let (result, timestamp) = write(admitted, swap.request_id.as_ref(), command).await?;
-    let (swapped, actual) = match result {
+    let (swapped, mut actual) = match result {
         WriteResult::Done => (true, None),
         WriteResult::ConditionFailed { actual } => (false, actual),
         WriteResult::Deleted { .. } | WriteResult::Number(_) | WriteResult::ConditionalTxn { .. } => {
             return Err(internal("unexpected result type for a compare-and-swap"));
         }
     };
+    let mut memory = admission.buffers.reservation();
+    // Only a failed comparison returns a value, and that has no effect.
+    if !memory.try_hold(actual.as_ref().map_or(0, Bytes::len)) {
+        return Err(exhausted());
+    }
+    memory.attach_to(actual.as_mut());
     Ok(v1::CompareAndSwapResponse { swapped, actual, timestamp })
 }
 
@@ -126,15 +146,20 @@ pub(super) async fn transact(
         done.rows.into_iter().map(|row| v1::TransactResult { value: row.map(|row| row.value) }).collect();
     let read_bytes: usize = results.iter().flat_map(|result| &result.value).map(Bytes::len).sum();
     let max = admission.config.limits.request_bytes;
+    let has_written = txn.branch(done.succeeded).iter().any(ConditionalOp::writes);
+    let mut memory = admission.buffers.reservation();
     if read_bytes > max {
-        if !txn.branch(done.succeeded).iter().any(ConditionalOp::writes) {
+        if !has_written {
             let text = format!("response is too large: {read_bytes} bytes, the limit is {max}; read fewer keys");
             return Err(error_status(Reason::TooLarge, &text));
         }
         // The writes have committed, so an error would mislead the client, and a retry would fail the same way. Report
         // success without the values that were read.
         results.clear();
+    } else if !memory.try_hold(read_bytes) {
+        return Err(if has_written { response_dropped() } else { exhausted() });
     }
+    memory.attach_to(results.iter_mut().find_map(|result| result.value.as_mut()));
     Ok(v1::TransactResponse { succeeded: done.succeeded, results, timestamp: Some(done.at.into()) })
 }
 

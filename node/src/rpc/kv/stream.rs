@@ -5,16 +5,18 @@
 //!                     (one message)   (InFlightLimit)
 //! ```
 //!
-//! The task that sends the responses also polls the operations. Most operations therefore need no task or channel of
-//! their own, and one wake-up serves all that are ready. At the in-flight limit the stream stops reading, so HTTP/2
-//! flow control pushes back on the client.
+//! One task polls the operations of a stream. Most operations therefore need no task or channel of their own, and one
+//! wake-up serves all that are ready. Batches and conditional transactions need more CPU time, and get their own task.
 //!
-//! The drawback is that operations stall, and keep their admission slots, while the client does not read responses.
-//! Operations that may hold locks in several ranges run in their own tasks, so that they cannot block other clients.
+//! At the in-flight limit, and while the client does not read its responses, the stream stops reading, so HTTP/2 flow
+//! control pushes back on the client. Operations that have started run to completion regardless. Otherwise they would
+//! keep their slots and locks, and their results would wait where no reservation counts them.
 //!
 //! Each operation is authorized when it starts. If the user's credential is revoked, the stream ends as it does at
 //! shutdown, so that the client can open another one with a new credential.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -26,7 +28,8 @@ use flotilla_proto::v1::stream_operation::Operation;
 use flotilla_proto::v1::stream_result::Reply;
 use flotilla_proto::v1::{self, StreamOperation, StreamResponse};
 use flotilla_types::milliseconds;
-use futures::stream::{self, BoxStream, FuturesUnordered, StreamExt};
+use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
+use tokio::sync::mpsc;
 use tokio::time::{Sleep, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status, Streaming};
@@ -142,12 +145,41 @@ struct Inbound {
     ended: Option<Result<(), Status>>,
 }
 
-/// Returns the response stream, which ends once the request stream has ended and every operation has a result.
-pub(super) fn serve(
+/// Serves a stream until the request stream has ended and every operation has a result, or until `sender` is closed.
+pub(super) async fn serve(
     admission: Admission,
     principal: Principal,
     requests: Streaming<v1::StreamRequest>,
-) -> BoxStream<'static, Result<StreamResponse, Status>> {
+    sender: mpsc::Sender<Result<StreamResponse, Status>>,
+) {
+    let mut poll_response = responses(admission, principal, requests);
+    // Holds at most the results of the operations that were in flight when it stopped being empty.
+    let mut unsent = VecDeque::new();
+    let mut has_ended = false;
+    while !has_ended || !unsent.is_empty() {
+        let may_start = unsent.is_empty();
+        tokio::select! {
+            biased;
+            permit = sender.reserve(), if !may_start => match (permit, unsent.pop_front()) {
+                (Ok(permit), Some(response)) => permit.send(response),
+                _ => return,
+            },
+            () = sender.closed() => return,
+            response = poll_fn(|context| poll_response(context, may_start)), if !has_ended => {
+                has_ended = !matches!(response, Some(Ok(_)));
+                unsent.extend(response);
+            }
+        }
+    }
+}
+
+/// Returns a function that polls for the next response message, and that starts further operations if its second
+/// argument is true.
+fn responses(
+    admission: Admission,
+    principal: Principal,
+    requests: Streaming<v1::StreamRequest>,
+) -> impl FnMut(&mut Context<'_>, bool) -> Poll<Option<Result<StreamResponse, Status>>> {
     let stop = admission.stop.clone().cancelled_owned();
     let mut inbound = Inbound {
         slots: StreamSlots::new(admission.clone()),
@@ -160,9 +192,10 @@ pub(super) fn serve(
     };
     let mut running = FuturesUnordered::new();
     let mut limit = InFlightLimit::new();
-    let poll_response = move |context: &mut Context<'_>| {
+    move |context: &mut Context<'_>, may_start: bool| {
         let mut response = StreamResponse::default();
-        while running.len() < limit.count
+        while may_start
+            && running.len() < limit.count
             && response.results.len() < IN_FLIGHT_BASE
             && inbound.has_queued(context, &mut response)
         {
@@ -204,8 +237,7 @@ pub(super) fn serve(
                 Poll::Pending
             }
         }
-    };
-    stream::poll_fn(poll_response).boxed()
+    }
 }
 
 impl Inbound {
@@ -308,8 +340,7 @@ impl Inbound {
     }
 }
 
-/// Runs an operation in its own task, so that it progresses even if the client stops reading responses. Other clients
-/// may be waiting for its locks.
+/// Runs an operation in its own task, so that it can use another thread.
 async fn execute_in_task(
     admission: Arc<Admission>,
     admitted: Unauthorized,
@@ -388,6 +419,10 @@ fn failure(status: &Status) -> v1::StreamFailure {
 /// Builds the status that ends a stream after an undecodable message. The stream cannot continue, because the start of
 /// the next message is unknown.
 pub(super) fn decode_error(status: &Status) -> Status {
+    // The request body has failed for a reason of its own, such as `STALLED`.
+    if status.get_details_error_info().is_some() {
+        return status.clone();
+    }
     let reason = if status.code() == Code::OutOfRange { Reason::TooLarge } else { Reason::Invalid };
     error_status(reason, &format!("cannot decode a stream message: {}", status.message()))
 }

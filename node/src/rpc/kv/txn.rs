@@ -22,10 +22,11 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use tonic_types::StatusExt;
 
-use super::scan_response;
+use super::scan::scan_response;
 use super::stream::decode_error;
 use crate::auth::Principal;
 use crate::rpc::admission::{Admission, Admitted, Unauthorized, not_serving, redact};
+use crate::rpc::buffers::{Reservation, exhausted};
 use crate::rpc::status::{denial_status, error_status, kv_status, reason};
 use crate::rpc::trace::Traced;
 
@@ -136,7 +137,7 @@ pub(super) async fn serve(
     admission: Admission,
     unauthorized: Unauthorized,
     steps: Streaming<v1::TxnRequest>,
-    sender: mpsc::Sender<Result<v1::TxnResponse, Status>>,
+    sender: mpsc::Sender<Result<(v1::TxnResponse, Reservation), Status>>,
 ) {
     let stop = admission.stop.clone();
     let mut steps = Steps { stream: steps, buffered: VecDeque::new(), bytes: 0 };
@@ -165,6 +166,10 @@ pub(super) async fn serve(
             () = stop.cancelled(), if !is_commit => break not_serving("node is shutting down"),
             denial = &mut revoked, if !is_commit => break denial_status(&denial),
         };
+        // Only reads have large replies. They do not wait for memory, because the transaction may hold locks.
+        let mut memory = session.admission.buffers.reservation();
+        let reply = reply
+            .and_then(|reply| if memory.try_hold(reply.encoded_len()) { Ok(reply) } else { Err(exhausted().into()) });
         let reply = reply.unwrap_or_else(|error| {
             session.failures += 1;
             Reply::Failure(error.into_failure(unauthorized.principal()))
@@ -172,7 +177,7 @@ pub(super) async fn serve(
         let handle = session.new_handle();
         let response = v1::TxnResponse { reply: Some(reply), handle };
         let sent = tokio::select! {
-            sent = sender.send(Ok(response)) => sent,
+            sent = sender.send(Ok((response, memory))) => sent,
             sent = steps.read_ahead() => sent,
             denial = &mut revoked, if session.txn.is_some() => break denial_status(&denial),
         };
@@ -312,7 +317,8 @@ impl Session {
             Step::Scan(scan) => {
                 let span = admission.user_span(&scan.start, scan.end.as_ref())?;
                 let (reverse, rows_max) = (scan.reverse, scan.rows_max);
-                let bytes_max = admission.chunk_bytes(scan.chunk_bytes);
+                let mut memory = admission.buffers.reservation();
+                let bytes_max = memory.reserve_chunk(admission.chunk_bytes(scan.chunk_bytes), rows_max);
                 let request = ScanRequest { span, reverse, rows_max, bytes_max, at: None };
                 let chunk = txn.scan(request, wait, deadline).await?;
                 Reply::Scan(scan_response(chunk)?)

@@ -1,0 +1,273 @@
+//! Counts the memory of encoded responses until it is in the kernel, and ends responses that the client does not read.
+//!
+//! ```text
+//!  handler ─► tonic encodes a message ─► Source ─► pieces ─► hyper and h2 ─► socket
+//!             └──────── freed when the stream stalls ──┘     └ freed when they are written
+//! ```
+//!
+//! Data that hyper has accepted cannot be taken back, and hyper does not poll a body for which the client grants no
+//! flow-control window. A body therefore hands over copies of one piece at a time, and keeps everything else where the
+//! connection's [`Responses::supervise`] can drop it. Dropping it also cancels the handler. If the client reads again,
+//! it receives the remaining pieces and then the status `STALLED`.
+//!
+//! The few pieces of a stalled stream are *abandoned*. If these fill a quarter of the pool, the connections that have
+//! the most of them are closed.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf as _, Bytes};
+use flotilla_client::progress::PIECE_BYTES;
+use futures::task::AtomicWaker;
+use hyper::Response;
+use hyper::body::{Body as _, Frame};
+use slab::Slab;
+use tokio::time::{Instant, sleep};
+use tonic::Status;
+use tonic::body::Body;
+
+use super::{Buffers, Reservation, SMALL_BYTES, receive, response_dropped, stalled};
+use crate::lock::lock;
+
+/// The memory that a queued piece needs besides its data, including its share of the stream's state.
+const PIECE_OVERHEAD_BYTES: usize = 1 << 10;
+
+/// An extension of a response, which says what its handler has reserved. Without one, a large message is dropped if the
+/// pool is full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reserved {
+    /// The handler reserves memory for each message until it is encoded.
+    UntilEncoded,
+    /// The handler reserves memory for its largest message until the response is dropped.
+    UntilDropped,
+}
+
+/// The responses of one connection that have not been written completely.
+pub(crate) struct Responses {
+    buffers: Buffers,
+    deliveries: Mutex<Slab<Weak<Delivery>>>,
+}
+
+impl Responses {
+    pub(crate) fn new(buffers: Buffers) -> Arc<Self> {
+        Arc::new(Self { buffers, deliveries: Mutex::default() })
+    }
+
+    /// Returns a function that puts the response to the RPC at `path` under supervision.
+    pub(crate) fn tracker(self: &Arc<Self>, path: &str) -> impl FnOnce(Response<Body>) -> Response<Body> + use<> {
+        let (responses, may_idle) = (Arc::clone(self), receive::is_client_stream(path));
+        move |response| {
+            if response.body().is_end_stream() {
+                return response;
+            }
+            let (reserved, buffers) = (response.extensions().get().copied(), &responses.buffers);
+            response.map(|body| {
+                let source = Source { body, rest: Bytes::new(), memory: buffers.reservation(), reserved, may_idle };
+                let delivery = Arc::new_cyclic(|delivery| Delivery {
+                    key: lock(&responses.deliveries).insert(Weak::clone(delivery)),
+                    responses: Arc::clone(&responses),
+                    source: Mutex::new(Ok(source)),
+                    queued: Mutex::new(Queued { memory: buffers.reservation(), moved_at: Instant::now() }),
+                    waker: AtomicWaker::new(),
+                });
+                Body::new(ResponseBody(delivery))
+            })
+        }
+    }
+
+    /// Ends the responses that stall. Returns if the connection must be closed to free its abandoned pieces.
+    pub(crate) async fn supervise(&self) {
+        let mut share = AbandonedShare { total: &self.buffers.0.abandoned, bytes: 0 };
+        loop {
+            sleep(self.buffers.check_interval()).await;
+            let deliveries: Vec<_> = lock(&self.deliveries).iter().filter_map(|(_, entry)| entry.upgrade()).collect();
+            let (timeout, mut abandoned) = (self.buffers.stall_timeout(), 0);
+            for delivery in deliveries {
+                let (bytes, moved_at) = {
+                    let queued = lock(&delivery.queued);
+                    (queued.memory.bytes, queued.moved_at)
+                };
+                if bytes > 0 && moved_at.elapsed() >= timeout {
+                    delivery.end(|| Some(stalled("reading responses", timeout, &self.buffers)));
+                    delivery.waker.wake();
+                    abandoned += bytes;
+                }
+            }
+            let (total, connections) = share.set(abandoned);
+            if total > self.buffers.0.limit / 4 && abandoned * connections >= total {
+                return;
+            }
+        }
+    }
+}
+
+/// The size of all abandoned pieces, and the number of connections that have any.
+#[derive(Default)]
+pub(super) struct Abandoned(Mutex<(usize, usize)>);
+
+/// One connection's part of [`Abandoned`].
+struct AbandonedShare<'a> {
+    total: &'a Abandoned,
+    bytes: usize,
+}
+
+impl AbandonedShare<'_> {
+    /// Updates this part, and returns the new totals.
+    fn set(&mut self, bytes: usize) -> (usize, usize) {
+        let (before, mut total) = (std::mem::replace(&mut self.bytes, bytes), lock(&self.total.0));
+        *total = (total.0 + bytes - before, total.1 + usize::from(bytes > 0) - usize::from(before > 0));
+        *total
+    }
+}
+
+impl Drop for AbandonedShare<'_> {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// One response, which its body, its pieces and the supervisor share.
+///
+/// h2 drops pieces while it holds its own lock, and a handler may take that lock when it is polled or dropped. A piece
+/// must therefore neither lock `source` nor drop it.
+struct Delivery {
+    responses: Arc<Responses>,
+    /// The index in `Responses::deliveries`.
+    key: usize,
+    /// After the response has ended, the status that remains to be sent.
+    source: Mutex<Result<Source, Option<Status>>>,
+    queued: Mutex<Queued>,
+    /// Wakes hyper when the supervisor ends the response.
+    waker: AtomicWaker,
+}
+
+/// The pieces that hyper holds.
+struct Queued {
+    memory: Reservation,
+    /// When a piece was last written, or was queued while there was no other.
+    moved_at: Instant,
+}
+
+impl Delivery {
+    /// Drops the source and replaces it with `status`, unless that has been done before.
+    fn end(&self, status: impl FnOnce() -> Option<Status>) {
+        let mut source = lock(&self.source);
+        if source.is_ok() {
+            *source = Err(status());
+        }
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        lock(&self.responses.deliveries).remove(self.key);
+    }
+}
+
+/// The part of a response that hyper has not seen yet.
+struct Source {
+    body: Body,
+    /// The remainder of the latest frame of `body`.
+    rest: Bytes,
+    /// Covers tonic's encoding buffer, which stays as large as the largest message.
+    memory: Reservation,
+    reserved: Option<Reserved>,
+    /// Whether the stream may be idle for any time. It then counts only `rest`, or it could exhaust the pool without
+    /// ever stalling.
+    may_idle: bool,
+}
+
+impl Source {
+    /// Returns a copy of the next piece, or the trailers. A slice would keep the whole message in memory.
+    fn poll_piece(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.rest.is_empty() {
+            if self.may_idle {
+                self.memory.resize(0);
+            }
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)?) else { return Poll::Ready(None) };
+            self.rest = match frame.into_data() {
+                Ok(data) => data,
+                Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
+            };
+            let bytes = self.rest.len();
+            if self.reserved.is_none() && bytes > SMALL_BYTES && !self.memory.try_hold(bytes) {
+                return Poll::Ready(Some(Err(response_dropped())));
+            }
+            if self.reserved != Some(Reserved::UntilDropped) && bytes > PIECE_BYTES {
+                self.memory.resize(bytes.max(self.memory.bytes));
+            }
+        }
+        let piece = Bytes::copy_from_slice(&self.rest[..self.rest.len().min(PIECE_BYTES)]);
+        self.rest.advance(piece.len());
+        if self.rest.is_empty() {
+            // Lets tonic reuse its buffer.
+            self.rest = Bytes::new();
+        }
+        Poll::Ready(Some(Ok(Frame::data(piece))))
+    }
+}
+
+struct ResponseBody(Arc<Delivery>);
+
+impl hyper::body::Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        self.0.waker.register(context.waker());
+        let frame = match &mut *lock(&self.0.source) {
+            Ok(source) => ready!(source.poll_piece(context)),
+            Err(status) => status.take().map(Err),
+        };
+        Poll::Ready(frame.map(|frame| match frame {
+            Ok(frame) => Ok(frame.map_data(|bytes| Bytes::from_owner(Piece::new(bytes, Arc::clone(&self.0))))),
+            // An error would make hyper reset the stream, which tells the client no reason.
+            Err(status) => {
+                let mut trailers = hyper::HeaderMap::new();
+                status.add_header(&mut trailers)?;
+                Ok(Frame::trailers(trailers))
+            }
+        }))
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        self.0.end(|| None);
+    }
+}
+
+/// A part of a response. h2 drops it when it has written it to the connection, or when the stream is reset.
+struct Piece {
+    bytes: Bytes,
+    delivery: Arc<Delivery>,
+}
+
+impl Piece {
+    fn new(bytes: Bytes, delivery: Arc<Delivery>) -> Self {
+        let mut queued = lock(&delivery.queued);
+        let before = queued.memory.bytes;
+        if before == 0 {
+            queued.moved_at = Instant::now();
+        }
+        queued.memory.resize(before + bytes.len() + PIECE_OVERHEAD_BYTES);
+        drop(queued);
+        Self { bytes, delivery }
+    }
+}
+
+impl AsRef<[u8]> for Piece {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Drop for Piece {
+    fn drop(&mut self) {
+        let mut queued = lock(&self.delivery.queued);
+        let after = queued.memory.bytes - self.bytes.len() - PIECE_OVERHEAD_BYTES;
+        queued.memory.resize(after);
+        queued.moved_at = Instant::now();
+    }
+}

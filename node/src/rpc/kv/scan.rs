@@ -1,0 +1,88 @@
+//! `Kv.Scan`: streams a span chunk by chunk, all at the timestamp of the first chunk.
+//!
+//! A chunk is read only when the previous one has been handed to the connection, so a scan holds one chunk at a time.
+//! Each chunk gets the full timeout of the request, and the time that the client takes to receive it does not count.
+//! The scan stops if the client disconnects, or is no longer allowed to read the span.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_kv::{ScanChunk, ScanRequest};
+use flotilla_proto::v1;
+use flotilla_types::{Key, keys};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use prost::Message as _;
+use tonic::Status;
+
+use crate::rpc::admission::{Method, Unauthorized};
+use crate::rpc::buffers::Reservation;
+use crate::rpc::status::{internal, kv_status};
+
+/// A scan in progress.
+pub(super) struct Scan {
+    pub(super) unauthorized: Unauthorized,
+    /// The client's request, which is authorized again for each chunk.
+    pub(super) request: v1::ScanRequest,
+    /// The request for the next chunk, or `None` after the last.
+    pub(super) next: Option<ScanRequest>,
+    /// The timeout of one chunk.
+    pub(super) timeout: Duration,
+    /// Covers the largest chunk so far, because tonic keeps its encoding buffer.
+    pub(super) memory: Reservation,
+}
+
+impl Scan {
+    pub(super) fn into_stream(self) -> BoxStream<'static, Result<v1::ScanResponse, Status>> {
+        let chunks = stream::unfold((self, true), |(mut scan, is_first)| async move {
+            let next = scan.next.take()?;
+            if !is_first {
+                // After a small chunk, tonic polls for another before it sends anything. A read that began then would
+                // not be polled while the client is slow, and would miss its deadline.
+                tokio::task::yield_now().await;
+            }
+            Some((scan.read_chunk(next).await, (scan, false)))
+        });
+        chunks.boxed()
+    }
+
+    async fn read_chunk(&mut self, mut next: ScanRequest) -> Result<v1::ScanResponse, Status> {
+        let admitted = self.unauthorized.authorize(&self.request).await?;
+        let (clock, held) = (admitted.router.clock(), self.memory.bytes());
+        let (deadline, bytes_max) =
+            (clock.mono() + self.timeout, self.memory.reserve_chunk(next.bytes_max, next.rows_max));
+        let read = || {
+            let request = ScanRequest { bytes_max, ..next.clone() };
+            async move {
+                let scan = pin!(admitted.router.scan(request, deadline));
+                let chunk = admitted.traced(Method::Scan.name()).run(scan).await.map_err(|error| kv_status(&error))?;
+                let (resume, at, response) = (chunk.resume.clone(), chunk.timestamp, scan_response(chunk)?);
+                Ok((response.encoded_len(), response, resume, at))
+            }
+        };
+        let time_left = || deadline.saturating_sub(clock.mono());
+        let (bytes, response, resume, at) = self.memory.read(time_left, |(bytes, ..)| *bytes, read).await?;
+        self.memory.resize(held.max(bytes));
+        let rows = response.rows.len() as u64;
+        if let Some(key) = resume.filter(|_| next.rows_max == 0 || rows < next.rows_max) {
+            let bound = if next.reverse { &mut next.span.end } else { &mut next.span.start };
+            *bound = key;
+            self.next = Some(ScanRequest { at: Some(at), rows_max: next.rows_max.saturating_sub(rows), ..next });
+        }
+        Ok(response)
+    }
+}
+
+pub(super) fn scan_response(chunk: ScanChunk) -> Result<v1::ScanResponse, Status> {
+    let row = |row: flotilla_types::Row| {
+        Ok(v1::Row { key: user_body(&row.key)?, value: row.value, timestamp: Some(row.timestamp.into()) })
+    };
+    let rows = chunk.rows.into_iter().map(row).collect::<Result<_, Status>>()?;
+    let resume = chunk.resume.as_ref().map(user_body).transpose()?;
+    Ok(v1::ScanResponse { rows, resume, timestamp: Some(chunk.timestamp.into()) })
+}
+
+/// Strips the user keyspace prefix from `key`.
+pub(super) fn user_body(key: &Key) -> Result<Bytes, Status> {
+    keys::user_body(key).ok_or_else(|| internal("response contains a key outside the user keyspace"))
+}
