@@ -31,7 +31,7 @@ fn sample_seeds_pass_and_cover_main_faults() {
         assert!(counts.get(fault).is_some_and(|count| *count > 0), "no {fault} in {operations} operations: {counts:?}");
     }
     let grouped = counts.get("flotilla_grouped_writes_total").copied().unwrap_or_default();
-    assert!(grouped >= 80, "only {grouped} writes shared an entry with an earlier write of their key");
+    assert!(grouped >= 400, "only {grouped} writes shared an entry with an earlier write of their key");
     let historical_scans = [
         "historical scans matched",
         "historical scans below the GC threshold",

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_check::Seen;
 use flotilla_kv::{KvError, ProtectRequest, Router, ScanRequest};
-use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys, nanoseconds};
+use flotilla_types::{BatchOp, Key, KeySpan, RequestId, Row, Timestamp, Write, WriteResult, keys};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
@@ -24,8 +24,9 @@ pub(crate) const KEYS: u8 = 12;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of retries, with the same request id, after an ambiguous result.
 const RETRIES: u32 = 2;
-/// Time between two bursts of operations on a hot key.
-const BURST_INTERVAL: Duration = Duration::from_millis(200);
+/// Time between two bursts of operations on a hot key, in nanoseconds. It is about the longest pause of a client, so
+/// that most clients take part in each burst.
+const BURST_INTERVAL_NS: u32 = 330_000_000;
 
 /// Byte limits for a scan's chunks. They fit all rows, or about one, two or three rows.
 const CHUNKS: [u64; 4] = [1 << 16, 8, 16, 24];
@@ -107,7 +108,7 @@ pub(crate) fn start_time(at: Duration) -> Duration {
     if hot_key(at).is_none() {
         return at;
     }
-    Duration::from_nanos(nanoseconds(at).next_multiple_of(nanoseconds(BURST_INTERVAL)))
+    Duration::new(at.as_secs(), at.subsec_nanos().next_multiple_of(BURST_INTERVAL_NS))
 }
 
 /// Chooses a random operation at time `now`. `n` must be unique within the run; it makes the written values unique.
@@ -119,7 +120,9 @@ pub(crate) fn draw(random: &mut ChaCha8Rng, n: u64, now: Duration) -> Op {
         let start = random.random_range(0..KEYS);
         KeySpan { start: key(start), end: key(random.random_range(start..KEYS) + 1) }
     };
-    match random.random_range(0..100) {
+    // Most operations on a hot key are writes of that key alone.
+    let kinds = if hot.is_some() && random.random_bool(0.8) { 25..78 } else { 0..100 };
+    match random.random_range(kinds) {
         0..30 => Op::Get(any(random)),
         30..55 => Op::Write(Write::Put { key: any(random), value: value(0) }),
         55..63 => Op::Write(Write::Delete { key: any(random) }),
