@@ -19,6 +19,7 @@
 //! [`flotilla_client::cli::run`] documents the exit codes of the client commands.
 
 use std::io::{ErrorKind, Read, Write};
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -95,7 +96,7 @@ fn main() -> ExitCode {
     // Threads inherit the scheduling policy, so it must be set before the runtime starts any.
     let use_batch = matches!(&cli.command, Command::Start(args) if args.sched_policy == SchedPolicy::Batch);
     let policy = if use_batch { scheduling::use_batch_policy() } else { Ok(()) };
-    let runtime = match runtime(matches!(cli.command, Command::Gateway(_))) {
+    let runtime = match runtime(&cli.command) {
         Ok(runtime) => runtime,
         Err(error) => return fail(&format!("cannot start the async runtime: {error}"), 1),
     };
@@ -280,12 +281,16 @@ fn exit_when_stdin_closes() -> std::io::Result<()> {
     std::thread::Builder::new().name("stdin".to_owned()).spawn(watch).map(drop)
 }
 
-/// Builds the tokio runtime with half of the CPUs, which leaves the rest to the raftstore, the log writer and
-/// compactions. A gateway has none of those, and uses all CPUs. If that is a single thread, the current-thread
+/// Builds the tokio runtime. Unless `--runtime-threads` says otherwise, it gets half of the CPUs, which leaves the rest
+/// to the store's threads. A gateway has no store, and uses all CPUs. With a single thread, the current-thread
 /// scheduler is used: it runs tasks in FIFO order, so responses that become ready together are sent together.
-fn runtime(is_gateway: bool) -> std::io::Result<Runtime> {
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    let threads = if is_gateway { cores } else { cores / 2 };
+fn runtime(command: &Command) -> std::io::Result<Runtime> {
+    let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    let threads = match command {
+        Command::Start(args) => args.process.runtime_threads.map_or(cores / 2, NonZeroUsize::get),
+        Command::Gateway(args) => args.process.runtime_threads.map_or(cores, NonZeroUsize::get),
+        _ => cores / 2,
+    };
     let mut builder = if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
     if threads > 1 {
         builder.worker_threads(threads);

@@ -8,6 +8,8 @@
 //! 3. If `RaftStore::has_work` is true, step again immediately. Otherwise wait for an event or until
 //!    `RaftStore::next_wake`.
 
+mod reads;
+
 use std::time::Duration;
 
 use flotilla_storage::SstFile;
@@ -18,6 +20,8 @@ use flotilla_types::{
     RangeRequest, RangeSettings, ReplicaId, StoreId, Timestamp,
 };
 
+pub use self::reads::{FinishedRead, PoolFull, ReadClass, ReadHandle, ReadTask, Readers};
+pub(crate) use self::reads::{PooledReads, Waiter};
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
 use crate::stats::measure::{MeasureJob, Measurement};
 
@@ -98,6 +102,8 @@ pub enum Event {
     },
     /// An [`Effect::Ingest`] completed: the SSTs are durably part of the engine.
     Ingested(SnapshotId),
+    /// The task of an [`Effect::Read`] was run or rejected.
+    ReadFinished(FinishedRead),
     /// An [`Effect::Measure`] ended.
     Measured {
         /// The job's range.
@@ -175,6 +181,9 @@ pub enum Event {
 /// Large payloads of rare variants are boxed to keep the enum small, because every iteration moves many effects.
 #[derive(Debug)]
 pub enum Effect {
+    /// Take an engine snapshot now, and run the task on it in the read pool, or reject the task if the pool is full.
+    /// Report [`Event::ReadFinished`] in both cases. Tasks may finish in any order.
+    Read(ReadTask),
     /// Write the batch to the engine before executing the next effect. A failure stops the store.
     Write(WriteBatch),
     /// Submit operations to the log writer, and report [`Event::Persisted`] once they are durable.

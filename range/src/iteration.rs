@@ -4,9 +4,8 @@
 //! a message is therefore paid once per iteration and not once per range.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use flotilla_storage::engine::{Reader, WriteBatch};
+use flotilla_storage::engine::WriteBatch;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{RangeId, StoreId};
 
@@ -14,12 +13,6 @@ use crate::event::{AppendSeq, Effect};
 use crate::flush::{FlushQueue, PostFlushAction};
 use crate::message::{PeerMessage, RaftHeartbeat, RaftHeartbeatResponse};
 use crate::raft::{GroupReady, Outbox};
-
-/// Once an iteration has spent this long on engine reads, it starts evaluating no more requests.
-///
-/// A thousand reads from a slow disk take seconds. Without this limit the store would acknowledge no entries, enforce
-/// no deadlines and renew no leases during that time.
-const READ_BUDGET: Duration = Duration::from_millis(50);
 
 /// The output of one iteration, grouped by kind until [`finish`](Self::finish) orders it.
 #[derive(Default)]
@@ -51,22 +44,9 @@ pub(crate) struct IterationOutput {
     pub(crate) entries_applied: u64,
     /// Actions to run once this iteration's engine changes are flushed.
     pub(crate) post_flush: Vec<PostFlushAction>,
-    /// The value of the engine's `time_spent` at which the read budget is exhausted, once the budget has started.
-    read_deadline: Option<Duration>,
 }
 
 impl IterationOutput {
-    /// Starts charging engine reads to the read budget. Earlier reads are free, so that the first range can always
-    /// evaluate a request.
-    pub(crate) fn start_read_budget(&mut self, engine: &dyn Reader) {
-        self.read_deadline = Some(engine.time_spent() + READ_BUDGET);
-    }
-
-    /// Returns whether another request may be evaluated in this iteration.
-    pub(crate) fn has_read_budget(&self, engine: &dyn Reader) -> bool {
-        self.read_deadline.is_none_or(|deadline| engine.time_spent() < deadline)
-    }
-
     /// Adds a group's outgoing messages. The caller has already filled in the heartbeat fields that the group leaves
     /// empty.
     pub(crate) fn send(&mut self, outbox: Outbox) {
@@ -104,14 +84,18 @@ impl IterationOutput {
         }
     }
 
-    /// Returns the effects in execution order: engine writes, the log append, messages, other effects, and finally the
-    /// replies to applied commands. Counts the engine changes in `flushes` and queues the post-flush actions there.
+    /// Returns the effects in execution order: tasks for the read pool, engine writes, the log append, messages, other
+    /// effects, and finally the replies to applied commands. Counts the engine changes in `flushes` and queues the
+    /// post-flush actions there.
     ///
     /// `append` is the sequence number of the log append, or `None` if there is nothing to append.
     pub(crate) fn finish(mut self, append: Option<AppendSeq>, flushes: &mut FlushQueue) -> Vec<Effect> {
         assert!(append.is_some() || self.log_ops.is_empty(), "{} log operations have no append", self.log_ops.len());
         self.close_batch();
+        // A task must see the engine as the iteration saw it when it checked the read. The iteration's own writes may
+        // already destroy the replica.
         let mut effects = self.engine_effects;
+        effects.splice(..0, self.effects.extract_if(.., |effect| matches!(effect, Effect::Read(_))));
         effects.iter().filter(|effect| matches!(effect, Effect::Write(_))).for_each(|_| flushes.count_change());
         flushes.push(self.post_flush);
         effects.extend(append.map(|seq| Effect::Append { seq, ops: self.log_ops, acks: self.acks }));

@@ -15,6 +15,7 @@ mod linearizability;
 mod lock_wait_queue;
 mod membership;
 mod non_voters;
+mod read_pool;
 mod reads;
 mod reports;
 mod sleep;

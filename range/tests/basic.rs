@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_range::event::Event;
 use flotilla_types::{
-    BatchOp, Command, Key, KeySpan, RangeDescriptor, RangeError, RangeReply, Read, ReadAt, Reply, RequestId, StoreId,
-    Timestamp, Write, WriteResult, keys,
+    BatchOp, Command, KeySpan, RangeError, RangeReply, Read, ReadAt, Reply, RequestId, Timestamp, Write, WriteResult,
+    keys,
 };
 
 use crate::world::{Node, START, USER, World, get, put, text, user};
@@ -347,35 +347,4 @@ fn busy_store_batches_writes_with_bounded_delay() {
     let submitted = world.time;
     world.run_until("the second write is proposed", |world| last(world) == before + 2);
     assert!(world.time - submitted < Duration::from_millis(40));
-}
-
-#[test]
-fn slow_reads_are_spread_fairly_over_short_iterations() {
-    let mut world = World::with_ranges(12);
-    let read = |key: &Key| Command::Read { at: ReadAt::Leaseholder, read: Read::Get { key: key.clone() } };
-    let ranges = world.nodes[&StoreId(1)].raftstore.status().into_iter().map(|status| status.descriptor);
-    let mut led: BTreeMap<StoreId, Vec<_>> = BTreeMap::new();
-    for range in ranges.filter(|range| range.span.start >= user("")) {
-        world.call_of(range.range, &read(&range.span.start)).unwrap();
-        led.entry(world.leader(range.range).unwrap()).or_default().push(range);
-    }
-    let (store, ranges) = led.into_iter().max_by_key(|(_, ranges)| ranges.len()).unwrap();
-    assert!(ranges.len() >= 3);
-    // Three reads exhaust an iteration's read budget.
-    world.disk(store).0.set_read_time(Duration::from_millis(20));
-    let mut submit_many = |range: &RangeDescriptor| -> Vec<_> {
-        (0..30).map(|_| world.submit_to(store, range.range, read(&range.span.start))).collect()
-    };
-    let submitted: Vec<_> = ranges.iter().map(&mut submit_many).collect();
-    world.run_until("all reads complete", |world| {
-        submitted.iter().flatten().all(|one| world.responses.contains_key(one))
-    });
-    assert!(submitted.iter().flatten().all(|one| world.responses[one].is_ok()));
-
-    let mut per_iteration: BTreeMap<u32, usize> = BTreeMap::new();
-    submitted.iter().flatten().for_each(|one| *per_iteration.entry(world.responded_in[one]).or_default() += 1);
-    assert_eq!(per_iteration.values().max(), Some(&3));
-    let last_begun = submitted.iter().map(|of_range| world.responded_in[&of_range[0]]).max();
-    let first_ended = submitted.iter().map(|of_range| world.responded_in[&of_range[29]]).min();
-    assert!(last_begun < first_ended, "a range was starved until another had finished");
 }

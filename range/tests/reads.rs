@@ -5,8 +5,8 @@ use std::time::Duration;
 use flotilla_range::event::CallerId;
 use flotilla_range::liveness::LivenessConfig;
 use flotilla_types::{
-    Admin, BatchOp, Command, Compare, ConditionalOp, ConditionalTxn, KeySpan, RangeError, RangeReply, Read, ReadAt,
-    Reply, RequestId, StoreId, Timestamp, Write, WriteResult,
+    Admin, Command, Compare, ConditionalOp, ConditionalTxn, RangeError, RangeReply, Read, ReadAt, Reply, RequestId,
+    StoreId, Timestamp, Write, WriteResult,
 };
 
 use crate::world::{USER, World, put, text, user};
@@ -219,21 +219,6 @@ fn future_read_beyond_lease_waits_for_clock() {
     assert!(world.counts["flotilla_reads_awaiting_clock_total"] > 0);
     let far = in_future(&world, leader, 1000);
     assert_eq!(world.request(leader, get(exactly(far))), Err(RangeError::FutureTimestamp { timestamp: far }));
-}
-
-#[test]
-fn scans_over_many_tombstones_yield_between_requests() {
-    let (mut world, leader) = settled(|_, _| 0);
-    let ops = (0..5000).map(|n| BatchOp::Delete { key: user(&format!("d{n:04}")) });
-    assert_eq!(world.write(10, Write::Batch { ops: ops.collect() }), Ok(WriteResult::Done));
-    let span = KeySpan::new(user("d"), user("e")).unwrap();
-    let read = Read::Scan { span, reverse: false, rows_max: 1, bytes_max: 1 << 20 };
-    let scan = Command::Read { at: ReadAt::Leaseholder, read };
-    let submitted: Vec<_> = (0..20).map(|_| world.submit(leader, scan.clone())).collect();
-    let before = world.iterations;
-    world.tick();
-    assert!(submitted.iter().all(|caller| matches!(world.responses.get(caller), Some(Ok(_)))));
-    assert!(world.iterations - before >= 20, "{} iterations", world.iterations - before);
 }
 
 /// A failed condition reveals the current value, so it needs the same guarantees as a read.

@@ -118,6 +118,8 @@ class Process:
 
     def start(self):
         environment = dict(os.environ, **self.settings, FLOTILLA_STORE=str(self.store))
+        # Every cluster runs both of tokio's schedulers, however many CPUs the machine has.
+        environment.setdefault("FLOTILLA_RUNTIME_THREADS", "3" if self.number % 2 else "1")
         with open(self.log, "ab") as log:
             # The stdin pipe closes however this script exits, so no node outlives it.
             command = [

@@ -26,7 +26,7 @@ pub(crate) enum Fault {
     Pause(StoreId),
     /// No fsync of the Raft log completes.
     Stall(StoreId),
-    /// Fsyncs are slow, and engine reads are so slow that a few of them exhaust an iteration's read budget.
+    /// Fsyncs are slow, and so are the reads of the engine, half of which miss the cache.
     SlowDisk(StoreId),
     /// The wall clock steps by this many milliseconds.
     Step(StoreId, i64),

@@ -1,8 +1,8 @@
 //! The simulated I/O layer of one store.
 //!
 //! A [`Host`] drives the production `RaftStore` and `Liveness` state machines and executes their effects, in place of
-//! the node's raftstore, liveness, log writer, flusher and I/O threads. It never accesses the world directly: each call
-//! appends [`HostOutput`]s to an [`Env`], and the world handles them afterwards.
+//! the node's raftstore, liveness, log writer, flusher, read pool and I/O threads. It never accesses the world
+//! directly: each call appends [`HostOutput`]s to an [`Env`], and the world handles them afterwards.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_kv::{Router, RouterConfig, TxnConfig};
 use flotilla_range::check::hash;
-use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now, ReadClass, Readers};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
@@ -37,6 +37,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::clock_monitor::ClockMonitor;
 use crate::runtime::disk::{Disk, Submitter};
 use crate::runtime::network::Packet;
+use crate::runtime::read_pool::{Progress, ReadPool};
 use crate::runtime::time::{NodeClock, Time, WallClock, lock};
 use crate::runtime::transport::{Outbox, SimTransport};
 use crate::services::Services;
@@ -101,6 +102,8 @@ pub(crate) enum Work {
     Ingest(SnapshotId),
     /// Reports the oldest finished measurement of a range.
     Measured,
+    /// Advances the read pool's task with this id.
+    Read(u64),
 }
 
 /// Derives the MVCC garbage collection settings from the seed. Two thirds of the seeds use a short TTL, so that old
@@ -153,10 +156,9 @@ pub(crate) struct Node {
     ingesting: BTreeMap<SnapshotId, (u64, Vec<String>, Vec<SstFile>)>,
     /// The results of measurements that have not been reported to the raftstore yet.
     measured: VecDeque<Event>,
+    reads: ReadPool,
     /// Time of the next scheduled raftstore iteration. `liveness_at` and `flush_at` are the same for their work.
     iteration_at: Option<Duration>,
-    /// The raftstore is blocked on slow engine reads until this time.
-    reads_until: Duration,
     liveness_at: Option<Duration>,
     flush_at: Option<Duration>,
 }
@@ -294,8 +296,9 @@ impl Host {
             written: 0,
             ingesting: BTreeMap::new(),
             measured: VecDeque::new(),
+            // Scripted tests, which run no services, choose their own faults.
+            reads: ReadPool::new(boot_seed, self.runs_services),
             iteration_at: None,
-            reads_until: Duration::ZERO,
             liveness_at: None,
             flush_at: None,
         });
@@ -321,7 +324,7 @@ impl Host {
 
     fn schedule_iteration(&mut self, env: &mut Env<'_>, after: Duration) {
         let Some(node) = &mut self.node else { return };
-        let at = node.reads_until.max(env.time + after);
+        let at = env.time + after;
         if node.iteration_at.is_none_or(|planned| at < planned) {
             node.iteration_at = Some(at);
             env.schedule_at(at, Work::Iteration);
@@ -349,6 +352,11 @@ impl Host {
                     self.send_event(env, event);
                 }
             }
+            Work::Read(id) => match node.reads.advance(id) {
+                Some(Progress::After(delay)) => env.schedule_at(env.time + delay, work),
+                Some(Progress::Finished(read)) => self.send_event(env, Event::ReadFinished(read)),
+                None => {}
+            },
             Work::Compact => self.compact(env),
             Work::Synced => return self.synced(env),
             Work::Ingest(id) => return self.ingest(env, id),
@@ -378,20 +386,14 @@ impl Host {
             };
             let now = Now { hlc, mono: env.time };
             let events = std::mem::take(&mut node.events);
-            let spent = self.disk.engine.time_spent();
-            let effects = node.raftstore.step(events, now, &self.disk.engine, node.view.as_ref());
-            let spent = self.disk.engine.time_spent() - spent;
+            let effects = {
+                let cached = node.reads.cached(&self.disk.engine, self.disk.has_slow_reads);
+                let readers = Readers { cached: &cached, blocking: &self.disk.engine };
+                node.raftstore.step(events, now, readers, node.view.as_ref())
+            };
             peers = self.execute_effects(env, effects, hlc).or(peers);
             let Some(node) = &mut self.node else { return Ok(()) };
             if node.events.is_empty() && !node.raftstore.has_work() {
-                break;
-            }
-            // The step blocked on slow reads. Defer the remaining work by that time, so that it interleaves with other
-            // events.
-            if !spent.is_zero() {
-                (node.reads_until, node.iteration_at) = (env.time + spent, None);
-                env.outputs.push(HostOutput::Count("iterations delayed by slow reads", 1));
-                self.schedule_iteration(env, spent);
                 break;
             }
         }
@@ -452,6 +454,16 @@ impl Host {
         let engine = &self.disk.engine;
         let Some(node) = &mut self.node else { return };
         match effect {
+            Effect::Read(task) => {
+                let counter = match task.class() {
+                    ReadClass::Point => "point reads in the read pool",
+                    ReadClass::Scan => "scans in the read pool",
+                    ReadClass::Background => "background pages in the read pool",
+                };
+                env.outputs.push(HostOutput::Count(counter, 1));
+                let (id, delay) = node.reads.submit(task, engine.snapshot(), self.disk.has_slow_reads);
+                env.schedule_at(env.time + delay, Work::Read(id));
+            }
             Effect::Write(batch) => {
                 // Writes to the in-memory engine do not fail.
                 if engine.write(&batch).is_ok() {

@@ -47,7 +47,8 @@ fn sample_seeds_pass_and_cover_main_faults() {
         "replica-balance",
         "quorum-at-risk",
     ];
-    for name in ["versions garbage-collected"].into_iter().chain(historical_scans).chain(placement) {
+    let read_pool = ["point reads in the read pool", "scans in the read pool", "flotilla_prefetches_total"];
+    for name in ["versions garbage-collected"].into_iter().chain(historical_scans).chain(placement).chain(read_pool) {
         assert!(counts.get(name).is_some_and(|count| *count > 0), "no {name} in {operations} operations: {counts:?}");
     }
 }

@@ -11,7 +11,6 @@
 //! Any call may block on disk I/O, so never call the engine from a tokio thread.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use thiserror::Error;
@@ -20,7 +19,8 @@ use crate::SstFile;
 use crate::gc::GcThresholds;
 use crate::keys::PhysicalSpan;
 
-/// A failure of the KV engine. Callers do not retry: they quarantine the replica or stop the store.
+/// A failure of the KV engine. Except after [`EngineError::WouldBlock`], callers do not retry: they quarantine the
+/// replica or stop the store.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EngineError {
     /// The disk reported an I/O error, or the engine rejects writes after an earlier one.
@@ -42,6 +42,10 @@ pub enum EngineError {
     /// The disk is full.
     #[error("the disk is full")]
     DiskFull,
+    /// A reader that must not block gave up, because the data is not in memory or is too much work to read. Nothing is
+    /// wrong with the engine, and the read succeeds on an ordinary reader.
+    #[error("the read cannot be completed without blocking")]
+    WouldBlock,
 }
 
 /// One operation of a [`WriteBatch`]. Keys are physical keys (see [`crate::keys`]).
@@ -146,13 +150,6 @@ pub trait Reader {
     /// # Errors
     /// Fails on an I/O error or corrupt data.
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError>;
-    /// Returns the total time spent in this reader's reads, including disk waits. The value never decreases.
-    ///
-    /// A cursor's time is added when the cursor is dropped. Readers that do not measure time return zero. A reader that
-    /// wraps another reader must forward this call.
-    fn time_spent(&self) -> Duration {
-        Duration::ZERO
-    }
 }
 
 /// Writes one SST for later ingestion. An unfinished file stays on disk until [`Engine::discard_ssts`] removes it.

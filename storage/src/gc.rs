@@ -15,8 +15,8 @@
 //! - *A threshold is published only after it is flushed.* A filter's deletions are permanent, while an unflushed
 //!   threshold can be lost in a crash. The replica would then serve reads of versions that no longer exist.
 //! - *A threshold becomes active only after all older engine snapshots are closed.* RocksDB snapshots do not protect
-//!   data from compaction filters. A consistency check or an outgoing Raft snapshot uses the threshold in its engine
-//!   snapshot, and would miss versions above that threshold.
+//!   data from compaction filters. A consistency check, an outgoing Raft snapshot or a read in the read pool uses the
+//!   threshold in its engine snapshot, and would miss versions above that threshold.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Included, Unbounded};

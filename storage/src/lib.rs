@@ -37,6 +37,7 @@ pub mod log;
 pub mod memory;
 pub mod memory_log;
 pub mod mvcc;
+pub mod nonblocking;
 pub mod open_files;
 mod preflight;
 pub mod raft_log;

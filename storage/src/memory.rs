@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -25,10 +24,6 @@ struct Inner {
     flushed: Arc<Image>,
     /// SSTs that were built but not yet ingested. Like real files, they survive a crash.
     files: HashMap<String, SstFile>,
-    /// The simulated duration of one read of the live image.
-    read_time: Duration,
-    /// The total simulated duration of all reads so far.
-    spent: Duration,
 }
 
 /// An in-memory KV engine. Clones share the same data.
@@ -43,12 +38,6 @@ impl MemoryEngine {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Makes each later read add `time` to [`Reader::time_spent`], to simulate a slow disk. Reads do not actually
-    /// block.
-    pub fn set_read_time(&self, time: Duration) {
-        self.lock().read_time = time;
     }
 
     /// Simulates a crash: discards all unflushed writes and all published GC thresholds.
@@ -90,13 +79,6 @@ impl MemoryEngine {
 
     fn image(&self) -> MemoryView {
         MemoryView(Arc::clone(&self.lock().live))
-    }
-
-    /// Returns the live image for one read, and accounts for the simulated read time.
-    fn read(&self) -> MemoryView {
-        let inner = &mut *self.lock();
-        inner.spent += inner.read_time;
-        MemoryView(Arc::clone(&inner.live))
     }
 }
 
@@ -143,19 +125,15 @@ impl Reader for MemorySnapshot {
 
 impl Reader for MemoryEngine {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        self.read().get(key)
+        self.image().get(key)
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(MemoryCursor::new(self.read().0, lower, upper))
+        Box::new(MemoryCursor::new(self.image().0, lower, upper))
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        self.read().first_in_prefix(seek, upper)
-    }
-
-    fn time_spent(&self) -> Duration {
-        self.lock().spent
+        self.image().first_in_prefix(seek, upper)
     }
 }
 

@@ -19,10 +19,10 @@ const FLAG_DELETE: u8 = 1;
 const FLAG_REQUEST: u8 = 2;
 
 /// Maximum number of keys that one scan or change check examines without returning them. Each key takes a few
-/// microseconds on the raftstore thread, which serves all ranges of the store.
+/// microseconds, during which the thread serves no other request.
 const SCAN_BUDGET_KEYS: usize = 4096;
-/// Maximum bytes of keys and values that one scan on the raftstore thread skips before it returns a resume key. Values
-/// count because the engine reads a value even to step over its key.
+/// Maximum bytes of keys and values that one scan skips before it returns a resume key. Values count because
+/// the engine reads a value even to step over its key.
 pub const SCAN_BUDGET_BYTES: usize = 4 << 20;
 /// The fixed cost of one cursor step, in bytes charged against a scan's budget.
 pub const STEP_COST_BYTES: usize = 1 << 10;

@@ -29,7 +29,6 @@ use crate::keys::PhysicalSpan;
 use crate::open_files;
 
 pub use point_reader::PointReader;
-use point_reader::Stopwatch;
 
 const MIB: usize = 1 << 20;
 /// Number of L0 files at which RocksDB starts to stall writes.
@@ -118,7 +117,7 @@ impl RocksEngine {
         })
     }
 
-    /// Creates a reader of the live state for a thread that performs many point lookups.
+    /// Creates a reader of the live state that never waits for the disk.
     #[must_use]
     pub fn point_reader(self: &Arc<Self>) -> PointReader {
         PointReader::new(Arc::clone(self))
@@ -248,6 +247,9 @@ impl CompactionFilter for Filter {
 
 /// Converts a RocksDB error into an [`EngineError`].
 fn engine_error(action: &'static str, error: &rocksdb::Error) -> EngineError {
+    if error.kind() == rocksdb::ErrorKind::Incomplete {
+        return EngineError::WouldBlock;
+    }
     let cause = error.to_string();
     if cause.contains("No space left") {
         EngineError::DiskFull
@@ -288,7 +290,7 @@ impl Reader for RocksEngine {
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(range_options(lower, upper)), _stopwatch: None })
+        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(range_options(lower, upper)) })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
@@ -464,7 +466,7 @@ impl Reader for RocksSnapshot {
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
         let options = range_options(lower, upper);
         self.0.with_dependent(|_, snapshot| -> Box<dyn Cursor + 'a> {
-            Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options), _stopwatch: None })
+            Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options) })
         })
     }
 
@@ -475,9 +477,6 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
-    /// Set for cursors of a `PointReader`. The cursor's whole lifetime is timed, because reading the clock at each step
-    /// would cost more than the step.
-    _stopwatch: Option<Stopwatch<'a>>,
 }
 
 impl RocksCursor<'_> {

@@ -101,6 +101,8 @@ pub struct MemoryBudget {
     pub entry_cache: usize,
     /// The requests and messages that wait for the raftstore.
     pub mailbox: usize,
+    /// The results of the read pool that wait for the raftstore.
+    pub read_results: usize,
     /// The keys and values of the clients' writes in flight. Requests and responses in transit may hold as much again.
     pub requests: usize,
     /// One send queue or response queue to one peer.
@@ -163,6 +165,7 @@ impl MemoryBudget {
             memtables: (total / 8).min(384 * MIB),
             entry_cache: (total / 16).min(256 * MIB),
             mailbox: (total / 16).min(160 * MIB),
+            read_results: (total / 64).min(64 * MIB),
             requests: (total / 16).min(256 * MIB),
             // A queue that is smaller than the writes in flight drops Raft messages under ordinary load.
             peer_queue: (total / 16).min(64 * MIB),
@@ -173,7 +176,15 @@ impl MemoryBudget {
     #[must_use]
     pub fn for_gateway(total: usize) -> Self {
         let requests = (total / 8).min(256 * MIB);
-        Self { block_cache: 0, memtables: 0, entry_cache: 0, mailbox: 0, requests, ..Self::for_node(total) }
+        Self {
+            block_cache: 0,
+            memtables: 0,
+            entry_cache: 0,
+            mailbox: 0,
+            read_results: 0,
+            requests,
+            ..Self::for_node(total)
+        }
     }
 
     /// Logs the shares, and exports them as `flotilla_memory_budget_bytes`.
@@ -189,12 +200,13 @@ impl MemoryBudget {
         self.shares().into_iter().chain([("headroom", self.headroom())]).filter(|(_, share)| *share > 0)
     }
 
-    const fn shares(&self) -> [(&'static str, usize); 7] {
+    const fn shares(&self) -> [(&'static str, usize); 8] {
         [
             ("block_cache", self.block_cache),
             ("memtables", self.memtables),
             ("entry_cache", self.entry_cache),
             ("mailbox", self.mailbox),
+            ("read_results", self.read_results),
             ("requests", self.requests),
             ("network_buffers", self.requests),
             ("peer_queues", self.peer_queue * FULL_PEER_QUEUES),
@@ -269,9 +281,9 @@ mod tests {
         let mebibytes = |limit| -> Vec<_> {
             budget(limit, [None; 3]).unwrap().components().map(|(_, share)| share / MIB).collect()
         };
-        assert_eq!(mebibytes(256), [32, 32, 16, 16, 16, 16, 32, 96]);
-        assert_eq!(mebibytes(512), [64, 64, 32, 32, 32, 32, 64, 192]);
-        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 256, 256, 128, 55_904]);
+        assert_eq!(mebibytes(256), [32, 32, 16, 16, 4, 16, 16, 32, 92]);
+        assert_eq!(mebibytes(512), [64, 64, 32, 32, 8, 32, 32, 64, 184]);
+        assert_eq!(mebibytes(65_536), [8192, 384, 256, 160, 64, 256, 256, 128, 55_840]);
         assert_eq!(budget(65_536, [Some(512), None, None]), budget(512, [None; 3]));
         assert_eq!(MemoryBudget::for_gateway(GATEWAY_BUDGET_MIN).headroom(), 40 * MIB);
     }

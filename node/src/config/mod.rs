@@ -12,6 +12,7 @@ mod requests;
 mod shutdown;
 
 use std::net::SocketAddr;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,13 +29,14 @@ use thiserror::Error;
 pub use self::gateway::{GatewayArgs, GatewayConfig};
 pub use self::listener::ListenerArgs;
 pub use self::memory::{MemoryArgs, MemoryBudget, MemoryError};
+use self::process::thread_count;
 pub use self::process::{LogFormat, ProcessArgs};
 pub use self::requests::RequestArgs;
 pub use self::shutdown::{FaultArgs, ShutdownArgs};
 use crate::listener::ConnectionLimits;
 use crate::peer::member::port;
 use crate::rpc::AdmissionConfig;
-use crate::store::FaultMarkers;
+use crate::store::{FaultMarkers, ReadPoolConfig};
 
 /// Time that store liveness support must last beyond three heartbeat intervals plus the maximum clock offset. Covers
 /// one network round trip and two slow fsyncs (docs/design/leases.md, section 2).
@@ -114,6 +116,14 @@ pub struct StartArgs {
     /// The limits on requests and transactions.
     #[command(flatten)]
     pub requests: RequestArgs,
+    /// Number of threads that read individual keys from the disk. Default: the number of CPUs, and at least 4.
+    #[arg(long, env = "FLOTILLA_READ_THREADS", value_name = "N")]
+    #[arg(value_parser = thread_count(), help_heading = "Process")]
+    pub read_threads: Option<NonZeroUsize>,
+    /// Number of threads that run scans, at a lower CPU priority. Default: half of the CPUs, and at least 2.
+    #[arg(long, env = "FLOTILLA_SCAN_THREADS", value_name = "N")]
+    #[arg(value_parser = thread_count(), help_heading = "Process")]
+    pub scan_threads: Option<NonZeroUsize>,
     /// Linux scheduling policy for the node's threads.
     #[arg(long, env = "FLOTILLA_SCHED_POLICY", value_enum)]
     #[arg(default_value_t = SchedPolicy::Normal, help_heading = "Process")]
@@ -225,6 +235,8 @@ pub struct NodeConfig {
     pub gc: GcConfig,
     /// Limits on the transactions that this node coordinates.
     pub txn: TxnConfig,
+    /// The threads of the read pool, and its share of `memory`.
+    pub read_pool: ReadPoolConfig,
     /// CPU priority of the log writer thread.
     pub raft_log_priority: LogPriority,
     /// Request size limits, concurrency limits and the default timeout.
@@ -337,6 +349,7 @@ impl TryFrom<StartArgs> for NodeConfig {
         let (certs_dir, connections) = args.listener.into_parts()?;
         args.removed.reject()?;
         let memory = args.memory.node_budget(args.cache)?;
+        let pool = ReadPoolConfig::default();
         let config = Self {
             store: args.store,
             certs_dir,
@@ -361,6 +374,11 @@ impl TryFrom<StartArgs> for NodeConfig {
             max_offset: args.max_offset,
             gc: GcConfig { interval: args.gc_interval, ..GcConfig::default() },
             txn: args.requests.txn(),
+            read_pool: ReadPoolConfig {
+                point_threads: args.read_threads.unwrap_or(pool.point_threads),
+                scan_threads: args.scan_threads.unwrap_or(pool.scan_threads),
+                result_bytes: memory.read_results,
+            },
             raft_log_priority: match args.raft_log_priority {
                 RaftLogPriority::Raised => LogPriority::Raised,
                 RaftLogPriority::Normal => LogPriority::Normal,
@@ -401,6 +419,7 @@ impl NodeConfig {
             max_offset: Duration::from_millis(250),
             gc: GcConfig::default(),
             txn: TxnConfig::default(),
+            read_pool: ReadPoolConfig::default(),
             raft_log_priority: LogPriority::Normal,
             admission: AdmissionConfig::default(),
             clock_skew_ms: 0,

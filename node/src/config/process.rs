@@ -1,10 +1,26 @@
-//! The options for logging and profiling, which nodes and gateways share.
+//! The options for logging, profiling and the async runtime, which nodes and gateways share.
 
+use std::num::NonZeroUsize;
+
+use clap::builder::{RangedU64ValueParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+
+/// The largest accepted number of threads of one kind. More would be a typing error that exhausts the process's limits.
+const THREADS_MAX: u64 = 1024;
+
+/// Returns the parser of an option that sets a number of threads.
+pub(super) fn thread_count() -> impl TypedValueParser<Value = NonZeroUsize> {
+    RangedU64ValueParser::<usize>::new().range(1..=THREADS_MAX).try_map(NonZeroUsize::try_from)
+}
 
 /// The options of the process that runs a node or a gateway.
 #[derive(Debug, Clone, Args)]
 pub struct ProcessArgs {
+    /// Number of threads that serve connections and coordinate transactions. Default: half of the CPUs on a node, and
+    /// all of them on a gateway.
+    #[arg(long, env = "FLOTILLA_RUNTIME_THREADS", value_name = "N")]
+    #[arg(value_parser = thread_count(), help_heading = "Process")]
+    pub runtime_threads: Option<NonZeroUsize>,
     /// Serve CPU profiles at /debug/pprof/profile on the --http address. Requires the role admin.
     #[arg(long, env = "FLOTILLA_PROFILING", help_heading = "Process")]
     pub profiling: bool,

@@ -136,6 +136,7 @@ fn store_config(config: &NodeConfig) -> StoreConfig {
         engine: RocksOptions { cache_bytes: memory.block_cache, memtable_bytes: memory.memtables, ..defaults.engine },
         group: GroupConfig { store_cache_bytes_max: memory.entry_cache, ..GroupConfig::default() },
         mailbox_bytes: memory.mailbox,
+        read_pool: config.read_pool,
         on_failure: OnFailure::exit_with_markers(config.fault_markers()),
         liveness: config.liveness,
         gc: config.gc,

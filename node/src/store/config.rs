@@ -11,6 +11,7 @@ use flotilla_storage::writer::LogPriority;
 
 use super::disk::{RealSpace, SpaceProbe};
 use super::fatal::OnFailure;
+use super::workers::read_pool::ReadPoolConfig;
 
 /// The settings of a store.
 #[derive(Clone)]
@@ -24,6 +25,8 @@ pub struct StoreConfig {
     pub group: GroupConfig,
     /// Maximum total size of the requests and messages that wait for the raftstore, in bytes.
     pub mailbox_bytes: usize,
+    /// The threads and the memory of the read pool.
+    pub read_pool: ReadPoolConfig,
     /// MVCC garbage collection settings.
     pub gc: GcConfig,
     /// Scheduling priority of the log writer thread.
@@ -51,6 +54,7 @@ impl Default for StoreConfig {
             liveness: LivenessConfig::default(),
             group: GroupConfig::default(),
             mailbox_bytes: 160 << 20,
+            read_pool: ReadPoolConfig::default(),
             gc: GcConfig::default(),
             log_priority: LogPriority::default(),
             snapshot_bytes_per_second: 32 << 20,

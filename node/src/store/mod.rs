@@ -8,7 +8,7 @@
 //!     │           ▲  ▲  ▲            │
 //!     │ records   │  │  └─ flusher ◄─┤ flush requests          disk: reserve and watermark
 //!     ▼           │  │               │
-//!   log-writer ───┘  └─── workers ◄──┘ io-N, snapshot-out, hasher, measurer
+//!   log-writer ───┘  └─── workers ◄──┘ read pool, io-N, snapshot-out, hasher, measurer
 //! ```
 //!
 //! All protocol decisions are made in `flotilla_range`. This module is the I/O layer that executes the resulting
@@ -50,6 +50,7 @@ pub(crate) use startup::dir::save_version;
 pub use startup::dir::{DirError, Opened, StoreDir};
 pub use startup::fresh::FreshDir;
 pub use startup::identity::Identity;
+pub use workers::read_pool::ReadPoolConfig;
 
 use crate::ports::Ports;
 use handle::Shared;
@@ -60,6 +61,7 @@ use workers::background::Background;
 use workers::hasher::Hasher;
 use workers::measurer::Measurer;
 use workers::rate_limiter::RateLimiter;
+use workers::read_pool::ReadPool;
 use workers::reclaim::Reclaim;
 use workers::threads::{self, Workers};
 use workers::{flusher, io};
@@ -139,6 +141,8 @@ impl Store {
         let (disk, stop, failure) = (booted.disk, workers.stop_signal(), on_failure.clone());
         let (mailbox, low_space) = (Arc::clone(&wiring.mailbox), Arc::clone(&wiring.low_space));
         workers.spawn("disk", move || disk.run(&stop, &mailbox, &low_space, &failure))?;
+        let reads =
+            ReadPool::start(config.read_pool, Arc::clone(&wiring.engine), Arc::clone(&wiring.mailbox), workers)?;
 
         let flusher = wiring.flusher(flush_requests);
         store.flusher = Some(threads::spawn("flusher", &on_failure, move || flusher.run())?);
@@ -151,6 +155,7 @@ impl Store {
             reclaim: Arc::clone(&store.reclaim),
             hashes,
             measurements,
+            reads,
             on_failure: on_failure.clone(),
         };
         let raftstore = wiring.raftstore_loop(raftstore, booted.point_reader, Arc::clone(&writer), background, flush);

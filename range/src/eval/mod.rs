@@ -10,6 +10,7 @@
 mod counter;
 mod dedup;
 mod outcome;
+pub(crate) mod reads;
 pub(crate) mod recent_writes;
 pub(crate) mod request_index;
 pub(crate) mod txn;
@@ -190,7 +191,10 @@ fn delete_range(
     }
     let bounds = ScanBounds { reverse: false, rows_max: keys_max.max(1), bytes_max: DELETE_CHUNK_BYTES };
     let found = mvcc::scan(reader, span, ReadWindow::exactly(Timestamp::MAX), bounds);
-    let found = found.map_err(|error| EvalError::Engine(error.to_string()))?;
+    let found = found.map_err(|error| match error {
+        MvccError::Engine(error) => EvalError::from(error),
+        MvccError::Uncertain { .. } => unreachable!("no version is above the highest timestamp"),
+    })?;
     let timestamp = found.rows.iter().map(|row| row.timestamp.next()).fold(floor, Timestamp::max);
     let keys = found.rows.len() as u64;
     let reply = done(timestamp, WriteResult::Deleted { keys, resume: found.resume });

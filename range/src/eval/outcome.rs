@@ -16,6 +16,9 @@ pub(crate) enum Evaluated {
     Blocked(Vec<Blocker>),
     /// The lease does not cover this window. Confirm leadership with ReadIndex, then evaluate again.
     NeedsReadIndex(ReadWindow),
+    /// The read is too long or too slow for the raftstore. It is recorded in the timestamp cache, and is to be
+    /// evaluated in this window in the read pool.
+    NeedsPool(ReadWindow),
     /// Respond immediately. There is nothing to write.
     Respond(RangeReply),
     /// Add this unreplicated lock to the leader's memory, and respond immediately.
@@ -58,6 +61,8 @@ pub(crate) enum EvalError {
     /// The request is past its retry window, and searching for an earlier attempt would take too long. Holds the oldest
     /// issue time that is within the window.
     TooOld(Timestamp),
+    /// The reader gave up instead of blocking. The request has had no effect, and needs the read pool.
+    WouldBlock,
     /// The engine failed or returned a corrupt record. The replica must be quarantined.
     Engine(String),
 }
@@ -70,7 +75,7 @@ impl From<RangeError> for EvalError {
 
 impl From<EngineError> for EvalError {
     fn from(error: EngineError) -> Self {
-        Self::Engine(error.to_string())
+        if error == EngineError::WouldBlock { Self::WouldBlock } else { Self::Engine(error.to_string()) }
     }
 }
 

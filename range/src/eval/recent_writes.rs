@@ -20,8 +20,8 @@ use crate::util::hash::{ByFingerprint, fingerprint};
 const GENERATION: Duration = Duration::from_secs(5);
 const KEYS_MAX: usize = 1 << 16;
 /// After this many bytes were written, the next write reads the engine anyway, as a sample for the estimate of MVCC
-/// garbage. Samples are rare because the estimate need only be accurate to a few MiB, and a read that waits for the
-/// disk blocks all ranges on the thread.
+/// garbage. Samples are rare because the estimate need only be accurate to a few MiB, and the write may have to wait
+/// for the disk.
 const SAMPLE_BYTES: usize = 128 << 10;
 
 struct Generation {

@@ -23,6 +23,7 @@ use super::destroy::{self, Destroyer};
 use super::health::StoreHealth;
 use super::mvcc_gc::{self, MvccGc};
 use super::reporter::Reporter;
+use super::requests::FollowerReads;
 use super::scheduler::Scheduler;
 use super::sleep::SleepTracker;
 use super::snapshots::Snapshots;
@@ -30,7 +31,7 @@ use super::splits::PendingSplits;
 use super::table::{ReplicaTable, Unstartable};
 use super::truncate::LogTruncator;
 use super::{RaftStore, RaftStoreConfig};
-use crate::event::Effect;
+use crate::event::{Effect, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
 use crate::iteration::IterationOutput;
 use crate::message::{PeerMessage, SnapshotHeader, SnapshotId};
@@ -68,6 +69,7 @@ impl RaftStore {
             truncator: LogTruncator::default(),
             gc: MvccGc::new(config.gc, mono),
             reporter: Reporter::new(config.boot, mono),
+            follower_reads: FollowerReads::default(),
         };
         let (mut effects, mut repairs) = (Vec::new(), Vec::new());
         for &(range, head) in heads.iter().filter(|(range, _)| !found.contains_key(range)) {
@@ -235,7 +237,7 @@ impl RaftStore {
 
     /// Makes the parents of pending split children replay their splits. This must precede the first message after a
     /// restart, which could otherwise destroy a parent before it has recreated its child.
-    pub(super) fn replay_splits(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, out: &mut IterationOutput) {
+    pub(super) fn replay_splits(&mut self, ctx: &Ctx<'_>, engine: Readers<'_>, out: &mut IterationOutput) {
         // A recreated child may itself be the parent of a pending child, so repeat until no parent makes progress.
         loop {
             let parents = self.pending_splits.replaying_parents(&self.replicas);
@@ -293,6 +295,7 @@ impl RaftStore {
         out: &mut IterationOutput,
     ) {
         let Some(range) = self.snapshots.finish_ingest(id) else { return };
+        self.gc.on_restored(range);
         let state = match boot::load_state(engine, range) {
             Ok(state) => state,
             Err(error) => {
@@ -421,7 +424,9 @@ mod tests {
         let config = RaftStoreConfig { store: StoreId(3), boot: 1, group, gc: GcConfig::default() };
         let (mut store, _) = RaftStore::boot(config, &engine, Arc::new(NoLog), &[], Duration::ZERO).unwrap();
         let now = Now { hlc: Timestamp::from_wall(1_000), mono: Duration::ZERO };
-        let mut step = |event| store.step(vec![event], now, &engine, &SupportView::default());
+        let mut step = |event| {
+            store.step(vec![event], now, Readers { cached: &engine, blocking: &engine }, &SupportView::default())
+        };
         let votes = |effects: &[Effect]| effects.iter().any(|effect| matches!(effect, Effect::Send { .. }));
         let mut logged = |event| {
             let effects = step(event);

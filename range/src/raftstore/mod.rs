@@ -8,8 +8,9 @@
 //!    earlier iterations.
 //! 3. Return the effects of all ranges, combined into one engine write and one log append where possible.
 //!
-//! `RaftStore` only coordinates. This file has the iteration, and `lifecycle` has the creation and destruction of
-//! replicas. The state belongs to these components, which take their collaborators as arguments:
+//! `RaftStore` only coordinates. This file has the iteration, `requests` has the dispatch of requests, and `lifecycle`
+//! has the creation and destruction of replicas. The state belongs to these components, which take their collaborators
+//! as arguments:
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -35,6 +36,7 @@ mod lifecycle;
 mod mvcc_gc;
 mod peers;
 mod reporter;
+mod requests;
 mod scheduler;
 mod sleep;
 mod sleepers;
@@ -50,9 +52,9 @@ use std::time::Duration;
 
 use flotilla_storage::engine::Reader;
 use flotilla_storage::log::{LogEntry, LogOp};
-use flotilla_types::{RangeChanges, RangeError, RangeId, RangeRequest, ReplicaId, ReportCursor, StoreId};
+use flotilla_types::{RangeChanges, RangeId, ReplicaId, ReportCursor, StoreId};
 
-use crate::event::{AppendSeq, CallerId, Effect, Event, FlushMark, Now};
+use crate::event::{AppendSeq, Effect, Event, FlushMark, Now, Readers};
 use crate::flush::{FlushQueue, PostFlushAction};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
@@ -68,6 +70,7 @@ use health::StoreHealth;
 use mvcc_gc::MvccGc;
 pub use reporter::MEASUREMENTS_MAX;
 use reporter::Reporter;
+use requests::FollowerReads;
 use scheduler::Scheduler;
 use sleep::SleepTracker;
 use snapshots::Snapshots;
@@ -106,6 +109,7 @@ pub struct RaftStore {
     cache_budget: CacheBudget,
     gc: MvccGc,
     reporter: Reporter,
+    follower_reads: FollowerReads,
 }
 
 /// The iteration.
@@ -114,7 +118,7 @@ impl RaftStore {
     ///
     /// `engine` must reflect all [`Effect::Write`]s of earlier iterations. `support` is the current view of store
     /// liveness.
-    pub fn step(&mut self, events: Vec<Event>, now: Now, engine: &dyn Reader, support: &dyn Support) -> Vec<Effect> {
+    pub fn step(&mut self, events: Vec<Event>, now: Now, engine: Readers<'_>, support: &dyn Support) -> Vec<Effect> {
         let (may_campaign, busy) = (self.health.may_campaign(), self.health.is_busy());
         let ctx = &Ctx { now: now.hlc, mono: now.mono, support, may_campaign, busy };
         let mut out = IterationOutput::default();
@@ -123,16 +127,12 @@ impl RaftStore {
         for event in events {
             self.handle_event(ctx, event, engine, &mut out);
         }
-        self.run_store_timers(ctx, engine, &mut out);
-        out.start_read_budget(engine);
+        self.run_store_timers(ctx, &mut out);
         for range in self.scheduler.take_ready(ctx.mono) {
-            if !out.has_read_budget(engine) {
-                self.scheduler.mark_starved(range);
-            }
             self.process_range(ctx, range, engine, &mut out);
         }
         self.evict_entry_caches(&mut out);
-        self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, engine, &mut out);
+        self.gc.collect_tombstones(ctx, &self.replicas, &self.snapshots, &mut out);
         self.snapshots.send_due(ctx, &mut self.replicas, &mut out);
         self.reporter.update_if_due(&mut self.replicas, ctx.mono);
         self.reporter.start_measurements(&mut self.replicas, ctx.mono, &mut out);
@@ -157,6 +157,7 @@ impl RaftStore {
     pub fn next_wake(&self) -> Option<Duration> {
         let timers = [
             self.scheduler.next_wake(),
+            self.follower_reads.next_wake(),
             self.snapshots.next_wake(),
             self.sleep.next_wake(),
             self.gc.next_wake(),
@@ -167,12 +168,13 @@ impl RaftStore {
         timers.into_iter().flatten().min()
     }
 
-    fn handle_event(&mut self, ctx: &Ctx<'_>, event: Event, engine: &dyn Reader, out: &mut IterationOutput) {
+    fn handle_event(&mut self, ctx: &Ctx<'_>, event: Event, engine: Readers<'_>, out: &mut IterationOutput) {
         match event {
-            Event::Message { from, message } => self.handle_message(ctx, from, message, engine, out),
+            Event::Message { from, message } => self.handle_message(ctx, from, message, engine.blocking, out),
             Event::Request { caller, gateway, request } => {
-                self.handle_request(ctx, caller, gateway, request, engine, out)
+                self.handle_request(ctx, caller, gateway, request, engine.cached, out)
             }
+            Event::ReadFinished(read) => self.read_finished(ctx, read, engine.cached, out),
             Event::Persisted(through) => self.log_persisted(ctx, through, out),
             Event::Flushed(through) => self.engine_flushed(ctx, through, out),
             Event::Pinned(ranges) => self.truncate_pinned(ctx, ranges, out),
@@ -187,7 +189,7 @@ impl RaftStore {
             }
             Event::Unreachable(store) => self.notify_awake(|group| group.unreachable(ctx, store)),
             Event::SnapshotReceived { header, files } => self.snapshot_received(ctx, header, files, out),
-            Event::Ingested(id) => self.snapshot_ingested(ctx, id, engine, out),
+            Event::Ingested(id) => self.snapshot_ingested(ctx, id, engine.blocking, out),
             Event::SnapshotSent { id, delivered } => {
                 if let Some(transfer) = self.snapshots.finish_send(id, delivered, ctx.mono)
                     && let Some(group) = self.schedule_group(transfer.range)
@@ -244,38 +246,6 @@ impl RaftStore {
             Event::Backlog(percent) => self.health.set_backlog(percent),
             Event::Busy(busy) => self.health.set_busy(busy),
         }
-    }
-
-    fn handle_request(
-        &mut self,
-        ctx: &Ctx<'_>,
-        caller: CallerId,
-        gateway: StoreId,
-        request: RangeRequest,
-        engine: &dyn Reader,
-        out: &mut IterationOutput,
-    ) {
-        let (range, store) = (request.range, self.replicas.store());
-        if let Err(error) = admission::check(ctx, &self.health, &self.replicas, &request) {
-            return out.effects.push(Effect::Reply { caller, result: Err(error) });
-        }
-        let Some(replica) = self.replicas.get_mut(range) else {
-            return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
-        };
-        let limits = self.reporter.limits(replica);
-        if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
-            out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));
-            return out.effects.push(Effect::Reply { caller, result: Err(error) });
-        }
-        // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
-        // is being installed, or while this iteration has unwritten changes, such as replayed splits.
-        let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
-        if engine_matches && replica.try_follower_read(ctx, engine, caller, &request, &mut out.effects) {
-            return;
-        }
-        self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
-        replica.request(ctx, caller, gateway, request, &mut out.effects);
-        self.scheduler.enqueue(range);
     }
 
     fn handle_message(
@@ -423,21 +393,21 @@ impl RaftStore {
     }
 
     /// Runs the store-wide timers. They may wake ranges, which this iteration then processes.
-    fn run_store_timers(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader, out: &mut IterationOutput) {
+    fn run_store_timers(&mut self, ctx: &Ctx<'_>, out: &mut IterationOutput) {
+        self.expire_follower_reads(ctx, out);
         if self.health.take_leader_wakeup(ctx.mono) {
             self.sleep.wake_leaders();
         }
         self.destroyer.look_up_unstartable(ctx.mono, &self.replicas, out);
         self.sleep.wake_queued(ctx, &mut self.replicas, &mut self.scheduler);
-        if let Some(range) =
-            self.gc.estimate_if_low_on_space(ctx, self.health.is_disk_full(), &mut self.replicas, engine)
+        if let Some(range) = self.gc.estimate_if_low_on_space(ctx, self.health.is_disk_full(), &mut self.replicas, out)
         {
             self.wake(ctx, range);
         }
     }
 
     /// Processes one range: ticks it, evaluates its requests, handles its Raft readies, and schedules its next run.
-    fn process_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: &dyn Reader, out: &mut IterationOutput) {
+    fn process_range(&mut self, ctx: &Ctx<'_>, range: RangeId, engine: Readers<'_>, out: &mut IterationOutput) {
         let Some(replica) = self.replicas.get_mut(range) else { return self.process_uninit(ctx, range, out) };
         // Periodic work is skipped while the range's timer is pending. It runs when the timer fires, and sets it again.
         let periodic = !self.scheduler.has_timer(range);
@@ -445,7 +415,7 @@ impl RaftStore {
         replica.poll_requests(ctx, &mut out.effects);
         replica.evaluate(ctx, self.gc.config(), engine, out);
         if periodic {
-            self.gc.run_maintenance(ctx, replica, engine, out);
+            self.gc.run_maintenance(ctx, replica, out);
         }
         replica.leave_joint(ctx);
         replica.quarantine_if_inconsistent(ctx);
@@ -460,7 +430,7 @@ impl RaftStore {
             && let Some(ready) = replica.group_mut().ready(ctx)
         {
             let has_snapshot = ready.snapshot.is_some();
-            self.handle_ready(ctx, range, ready, engine, out);
+            self.handle_ready(ctx, range, ready, engine.blocking, out);
             if has_snapshot {
                 break;
             }

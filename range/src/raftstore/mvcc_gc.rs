@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_storage::engine::Reader;
 use flotilla_types::{Protections, RangeDescriptor, RangeId, Timestamp};
 
 use super::snapshots::Snapshots;
@@ -62,17 +61,11 @@ impl MvccGc {
     }
 
     /// Runs a leader's periodic work, which includes proposing a higher GC threshold.
-    pub(super) fn run_maintenance(
-        &self,
-        ctx: &Ctx<'_>,
-        replica: &mut Replica,
-        engine: &dyn Reader,
-        out: &mut IterationOutput,
-    ) {
+    pub(super) fn run_maintenance(&self, ctx: &Ctx<'_>, replica: &mut Replica, out: &mut IterationOutput) {
         // Without the cluster's TTL, proceed as if the protections had never been read, which raises no threshold.
         let unread = Protections::default();
         let protections = if self.ttl_is_known { &self.protections } else { &unread };
-        replica.run_maintenance(ctx, &self.config, protections, engine, &mut out.effects);
+        replica.run_maintenance(ctx, &self.config, protections, &mut out.effects);
     }
 
     /// Publishes a threshold that is now durable, and schedules the tombstone GC scan if the leader requested one.
@@ -96,16 +89,20 @@ impl MvccGc {
         }
     }
 
-    /// Scans the next page of tombstone GC, if one is due.
+    /// Advances tombstone GC, if it has work that is due.
     pub(super) fn collect_tombstones(
         &mut self,
         ctx: &Ctx<'_>,
         replicas: &ReplicaTable,
         snapshots: &Snapshots,
-        engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        self.tombstones.run(ctx, replicas, snapshots, engine, out);
+        self.tombstones.run(ctx, replicas, snapshots, out);
+    }
+
+    /// Records that a Raft snapshot has replaced the data of a range.
+    pub(super) fn on_restored(&mut self, range: RangeId) {
+        self.tombstones.on_restored(range);
     }
 
     /// While space is low, lets one leader read one page to estimate its garbage, even if it is asleep. Leaders are
@@ -115,7 +112,7 @@ impl MvccGc {
         ctx: &Ctx<'_>,
         disk_full: bool,
         replicas: &mut ReplicaTable,
-        engine: &dyn Reader,
+        out: &mut IterationOutput,
     ) -> Option<RangeId> {
         self.low_on_space = disk_full || ctx.support.full_disks().iter().any(|peer| ctx.support.supports(*peer));
         if !self.low_on_space || self.next_estimate_at > ctx.mono {
@@ -127,7 +124,7 @@ impl MvccGc {
             return None;
         };
         let replica = replicas.get_mut(range).filter(|replica| replica.has_full_disk(ctx, disk_full))?;
-        if replica.scan_for_garbage(&self.config, engine) {
+        if replica.scan_for_garbage(&self.config, &mut out.effects) {
             self.estimate_queue.push_back(range);
         }
         replica.has_enough_garbage(&self.config).then_some(range)

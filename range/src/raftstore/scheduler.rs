@@ -13,8 +13,6 @@ use crate::util::hash::RangeMap;
 #[derive(Debug, Default)]
 pub(super) struct Scheduler {
     ready: BTreeSet<RangeId>,
-    /// The first range that found the previous iteration's read budget exhausted. The next iteration starts with it.
-    first_starved: Option<RangeId>,
     /// The timers, ordered by time and indexed by range. Both hold the same pairs.
     timers: BTreeSet<(Duration, RangeId)>,
     timer_of: RangeMap<Duration>,
@@ -33,8 +31,7 @@ impl Scheduler {
         !self.ready.is_empty()
     }
 
-    /// Fires the timers that are due and drains the ready queue. The ranges are in id order, rotated to start at the
-    /// first range that was starved in the previous iteration.
+    /// Fires the timers that are due and drains the ready queue, in id order.
     pub(super) fn take_ready(&mut self, mono: Duration) -> impl Iterator<Item = RangeId> + use<> {
         while let Some((at, range)) = self.timers.first().copied()
             && at <= mono
@@ -42,14 +39,7 @@ impl Scheduler {
             self.cancel_timer(range);
             self.ready.insert(range);
         }
-        let mut ready = std::mem::take(&mut self.ready);
-        let first = self.first_starved.take().map(|range| ready.split_off(&range)).unwrap_or_default();
-        first.into_iter().chain(ready)
-    }
-
-    /// Records that the read budget was exhausted before `range` was processed.
-    pub(super) fn mark_starved(&mut self, range: RangeId) {
-        self.first_starved.get_or_insert(range);
+        std::mem::take(&mut self.ready).into_iter()
     }
 
     pub(super) fn has_timer(&self, range: RangeId) -> bool {
@@ -104,14 +94,5 @@ mod tests {
         assert_eq!(take_ready(&mut scheduler, 2), [0; 0]);
         assert_eq!(take_ready(&mut scheduler, 3), [1]);
         assert_eq!((scheduler.has_timer(RangeId(1)), scheduler.next_wake()), (false, None));
-    }
-
-    #[test]
-    fn first_starved_range_starts_the_next_iteration() {
-        let mut scheduler = Scheduler::default();
-        scheduler.mark_starved(RangeId(3));
-        scheduler.mark_starved(RangeId(4));
-        scheduler.enqueue_all((1..=4).map(RangeId));
-        assert_eq!(take_ready(&mut scheduler, 0), [3, 4, 1, 2]);
     }
 }

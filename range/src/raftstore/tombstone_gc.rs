@@ -2,8 +2,8 @@
 //!
 //! A compaction may drop a tombstone only if it includes all SSTs, which rarely happens on a large store. When the
 //! leader has counted enough tombstones below a new GC threshold, each store therefore scans the range once, one page
-//! at a time. It deletes each tombstone at or below the threshold together with all older versions of the key. The
-//! deletes share one batch, so a crash cannot bring a deleted value back.
+//! at a time, in the read pool. It deletes each tombstone at or below the threshold together with all older versions of
+//! the key. The deletes share one batch, so a crash cannot bring a deleted value back.
 //!
 //! The scan needs neither the Raft log nor a lease, and does not wake the range. It changes no data that a read can see
 //! or that a consistency check hashes.
@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::{keys, mvcc};
-use flotilla_types::{KeySpan, RangeId, Timestamp};
+use flotilla_types::{Generation, KeySpan, RangeId, Timestamp};
 
 use super::snapshots::Snapshots;
 use super::table::ReplicaTable;
-use crate::event::Effect;
+use crate::event::{Effect, ReadHandle, ReadTask};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 
-/// The number of versions per page, and the pause between pages. Both bound how long disk reads block the raftstore.
+/// The number of versions per page, and the pause between pages. Both bound the load on the disk.
 const PAGE_VERSIONS: usize = 256;
 pub(super) const PAGE_INTERVAL: Duration = Duration::from_millis(20);
 /// A key is skipped if the versions below its tombstone exceed this number or size. Compactions will remove most of
@@ -34,9 +34,20 @@ const SHADOWED_BYTES_MAX: usize = 32 << 20;
 pub(super) struct TombstoneGc {
     queue: VecDeque<(RangeId, Scan)>,
     next_page_at: Duration,
+    /// The page of the first scan in `queue` that the read pool is reading.
+    page: Option<ReadHandle<Result<Page, EngineError>>>,
 }
 
-#[derive(Debug)]
+/// The result of reading one page.
+struct Page {
+    /// The generation of the range's descriptor when the page was started.
+    generation: Generation,
+    deletes: Vec<Vec<u8>>,
+    /// The new value of [`Scan::cursor`].
+    cursor: Option<Vec<u8>>,
+}
+
+#[derive(Debug, Clone)]
 struct Scan {
     threshold: Timestamp,
     /// The key at which the next page starts, or `None` at the start of the range.
@@ -49,46 +60,72 @@ impl TombstoneGc {
     /// Schedules a scan of a range below a durable GC threshold. A scan in progress continues with the higher threshold
     /// and then restarts.
     pub(super) fn add(&mut self, range: RangeId, threshold: Timestamp) {
+        let is_being_read = self.is_being_read(range);
         match self.queue.iter_mut().find(|(queued, _)| *queued == range) {
             Some((_, scan)) if scan.threshold < threshold => {
                 scan.threshold = threshold;
-                scan.rescan = scan.cursor.is_some();
+                scan.rescan = scan.cursor.is_some() || is_being_read;
             }
             Some(_) => {}
             None => self.queue.push_back((range, Scan { threshold, cursor: None, rescan: false })),
         }
     }
 
-    /// Scans the next page if one is due, and adds its deletes to the iteration's batch.
+    fn is_being_read(&self, range: RangeId) -> bool {
+        self.page.is_some() && self.queue.front().is_some_and(|(first, _)| *first == range)
+    }
+
+    /// Restarts the scan of a range whose data a Raft snapshot has replaced. The snapshot may hold older versions than
+    /// the scan has seen, and deleting the tombstones that hide them would bring them back.
+    pub(super) fn on_restored(&mut self, range: RangeId) {
+        if self.is_being_read(range) {
+            self.page = None;
+        }
+        self.queue.iter_mut().filter(|(queued, _)| *queued == range).for_each(|(_, scan)| scan.cursor = None);
+    }
+
+    /// Adds the deletes of a page that has been read to the iteration's batch, and starts the next page if it is due.
     pub(super) fn run(
         &mut self,
         ctx: &Ctx<'_>,
         replicas: &ReplicaTable,
         snapshots: &Snapshots,
-        engine: &dyn Reader,
         out: &mut IterationOutput,
     ) {
-        if self.next_wake().is_none_or(|at| at > ctx.mono) {
+        let finished = ReadHandle::take_from(&mut self.page);
+        if finished.is_none() && self.next_wake().is_none_or(|at| at > ctx.mono) {
             return;
         }
         self.next_page_at = ctx.mono + PAGE_INTERVAL;
         let Some((range, mut scan)) = self.queue.pop_front() else { return };
-        let Some(replica) = replicas.get_healthy(range) else { return };
-        if snapshots.is_receiving(range) {
-            // The snapshot could be ingested between this read and the write, and add older versions that the deleted
-            // tombstones were hiding. Restart the scan instead.
-            return self.add(range, scan.threshold);
-        }
-        let deletes = match scan.next_page(engine, &replica.descriptor().span) {
-            Ok(deletes) => deletes,
+        let Some(descriptor) = replicas.get_healthy(range).map(|replica| replica.descriptor()) else { return };
+        let generation = descriptor.generation;
+        match finished {
+            // The snapshot could be ingested before the deletes are written.
+            _ if snapshots.is_receiving(range) => self.queue.push_back((range, scan)),
+            None => {
+                let (span, mut copy) = (descriptor.span.clone(), scan.clone());
+                let (task, page) = ReadTask::background(range, move |snapshot| -> Result<Page, EngineError> {
+                    let deletes = copy.next_page(snapshot, &span)?;
+                    Ok(Page { generation, deletes, cursor: copy.cursor })
+                });
+                self.page = Some(page);
+                self.queue.push_front((range, scan));
+                out.effects.push(Effect::Read(task));
+            }
+            Some(Ok(Ok(page))) if page.generation == generation => {
+                if !page.deletes.is_empty() {
+                    out.effects.push(Effect::Count("flotilla_gc_versions_swept_total", page.deletes.len() as u64));
+                }
+                page.deletes.into_iter().for_each(|key| out.batch.delete(key));
+                scan.cursor = page.cursor;
+                self.requeue(range, scan);
+            }
             // The next request or consistency check that reads this data will hit the error and quarantine the replica.
-            Err(error) => return tracing::warn!(%range, %error, "tombstone GC could not read the range"),
-        };
-        if !deletes.is_empty() {
-            out.effects.push(Effect::Count("flotilla_gc_versions_swept_total", deletes.len() as u64));
+            Some(Ok(Err(error))) => tracing::warn!(%range, %error, "tombstone GC could not read the range"),
+            // The pool was full, or a split may have given some of the keys to another range. Repeat the page.
+            Some(Err(_) | Ok(Ok(_))) => self.queue.push_back((range, scan)),
         }
-        deletes.into_iter().for_each(|key| out.batch.delete(key));
-        self.requeue(range, scan);
     }
 
     /// Moves a scan to the back of the queue after a page, unless it is complete.
@@ -99,7 +136,7 @@ impl TombstoneGc {
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        (!self.queue.is_empty()).then_some(self.next_page_at)
+        (!self.queue.is_empty() && self.page.is_none()).then_some(self.next_page_at)
     }
 }
 

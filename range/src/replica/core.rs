@@ -177,6 +177,7 @@ impl ReplicaCore {
         match failure {
             EvalError::Rejected(error) => error,
             EvalError::TooOld(floor) => RangeError::TooOld { range: self.range(), floor },
+            EvalError::WouldBlock => unreachable!("{} did not pass a read to the read pool", self.range()),
             EvalError::Engine(reason) => {
                 self.group.quarantine(ctx, QuarantineReason::Damaged(reason));
                 self.not_leaseholder()
@@ -218,7 +219,11 @@ impl ReplicaCore {
     pub(super) fn may_have_locks(&mut self, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<bool, EngineError> {
         if !self.locks.known_empty && ctx.mono >= self.locks.next_probe {
             self.locks.next_probe = ctx.mono + LOCK_PROBE_INTERVAL;
-            self.locks.known_empty = !locks::any(engine, self.span())?;
+            self.locks.known_empty = match locks::any(engine, self.span()) {
+                // The leader's scan for abandoned locks finds out, in the read pool.
+                Err(EngineError::WouldBlock) => false,
+                found => !found?,
+            };
         }
         Ok(!self.locks.known_empty)
     }

@@ -30,6 +30,7 @@ mod sleep;
 mod tests;
 pub(crate) mod truncation;
 
+pub(crate) use follower_read::{FollowerRead, FollowerResult};
 pub use leader::LockStats;
 pub(crate) use sleep::Supporter;
 
@@ -45,11 +46,12 @@ use flotilla_types::{
 use self::apply::{AppliedEntry, RangeState, SplitChild};
 use self::checksums::ApplyChecksums;
 use self::core::ReplicaCore;
-use self::follower_read::FollowerRead;
 use self::leader::Leader;
 use self::request::PendingRequest;
 use self::truncation::LogRetention;
-use crate::event::{CallerId, Effect};
+use crate::concurrency::latches::LatchId;
+use crate::eval::EvalError;
+use crate::event::{CallerId, Effect, Readers};
 use crate::flush::PostFlushAction;
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
@@ -206,31 +208,43 @@ impl Replica {
 
     // Requests.
 
-    /// Serves a historical read at or below the closed timestamp, which any replica can do. Returns `false`, with no
-    /// reply, if the request needs the leaseholder. `engine` must contain everything that this replica has applied.
+    /// Attempts a historical read at or below the closed timestamp, which any replica can serve. `engine` must contain
+    /// everything that this replica has applied.
     pub(crate) fn try_follower_read(
         &mut self,
         ctx: &Ctx<'_>,
         engine: &dyn Reader,
+        command: &RangeCommand,
+    ) -> FollowerRead {
+        let attempt = follower_read::serve(&mut self.core, ctx, engine, command);
+        if let (FollowerRead::NotClosed(timestamp), Some((leader, core))) = (&attempt, self.leading()) {
+            leader.request_closed_timestamp(core, ctx, *timestamp);
+        }
+        attempt
+    }
+
+    /// Converts the failure of a follower read into the error for the caller. An engine error quarantines the replica.
+    pub(crate) fn handle_failure(&mut self, ctx: &Ctx<'_>, failure: EvalError) -> RangeError {
+        self.core.handle_failure(ctx, failure)
+    }
+
+    /// Continues the read of `caller` if the read pool has finished it. `engine` must not block.
+    pub(crate) fn on_read_finished(
+        &mut self,
+        ctx: &Ctx<'_>,
         caller: CallerId,
-        request: &RangeRequest,
+        engine: &dyn Reader,
         effects: &mut Vec<Effect>,
-    ) -> bool {
-        match follower_read::serve(&mut self.core, ctx, engine, &request.command) {
-            FollowerRead::Served(result) => {
-                if !self.group().usable() {
-                    effects.push(Effect::Count("flotilla_follower_reads_total", 1));
-                }
-                effects.push(Effect::Reply { caller, result });
-                true
-            }
-            FollowerRead::NotClosed(timestamp) => {
-                if let Some((leader, core)) = self.leading() {
-                    leader.request_closed_timestamp(core, ctx, timestamp);
-                }
-                false
-            }
-            FollowerRead::NeedsLeaseholder => false,
+    ) {
+        if let Some((leader, core)) = self.leading() {
+            leader.on_read_finished(core, ctx, caller, engine, effects);
+        }
+    }
+
+    /// Lets the request that holds `latch` be evaluated again if the read pool has prefetched its data.
+    pub(crate) fn on_prefetched(&mut self, latch: LatchId) {
+        if let Some(leader) = &mut self.leader {
+            leader.on_prefetched(latch);
         }
     }
 
@@ -301,7 +315,7 @@ impl Replica {
 
     /// Evaluates the requests that hold their latches, proposes their writes, and starts a ReadIndex round for the
     /// reads that the lease does not cover.
-    pub(crate) fn evaluate(&mut self, ctx: &Ctx<'_>, gc: &GcConfig, engine: &dyn Reader, out: &mut IterationOutput) {
+    pub(crate) fn evaluate(&mut self, ctx: &Ctx<'_>, gc: &GcConfig, engine: Readers<'_>, out: &mut IterationOutput) {
         self.core.propose_lease_start(ctx);
         if let Some((leader, core)) = self.leading() {
             leader.evaluate(core, ctx, gc, engine, out);
@@ -538,11 +552,10 @@ impl Replica {
         ctx: &Ctx<'_>,
         gc: &GcConfig,
         protections: &Protections,
-        engine: &dyn Reader,
         effects: &mut Vec<Effect>,
     ) {
         if let Some((leader, core)) = self.leading() {
-            leader.run_maintenance(core, ctx, gc, protections, engine, effects);
+            leader.run_maintenance(core, ctx, gc, protections, effects);
         }
     }
 
@@ -552,9 +565,9 @@ impl Replica {
         self.leader.as_ref().is_some_and(|leader| leader.has_enough_garbage(gc))
     }
 
-    /// Scans one page for garbage left by earlier terms. Returns whether more pages remain.
-    pub(crate) fn scan_for_garbage(&mut self, gc: &GcConfig, engine: &dyn Reader) -> bool {
-        self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, gc, engine))
+    /// Advances the scan for garbage left by earlier terms by one page. Returns whether more pages remain.
+    pub(crate) fn scan_for_garbage(&mut self, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
+        self.leading().is_some_and(|(leader, core)| leader.scan_for_garbage(core, gc, effects))
     }
 
     /// Returns whether this store, or a live store with a replica of the range, has a nearly full disk. Followers count

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use flotilla_storage::mvcc::ReadWindow;
-use flotilla_types::{Key, RangeError, RangeRequest, Term, Timestamp};
+use flotilla_types::{Command, Key, RangeError, RangeRequest, Read, ResolveTarget, Term, Timestamp, TxnOp, Write};
 
 use crate::eval::txn::conflicts::PushedTxns;
-use crate::event::{CallerId, Effect};
+use crate::event::{CallerId, Effect, ReadClass};
 
-/// Maximum number of requests per range that hold latches or wait for latches, the clock, a ReadIndex round or a
-/// leader: enough for several consensus rounds at full load. Requests that wait for locks have a separate limit of the
-/// same size.
+/// Maximum number of requests per range that hold latches or wait for latches, the clock, a ReadIndex round, the
+/// read pool or a leader: enough for several consensus rounds at full load. Requests that wait for locks have a
+/// separate limit of the same size.
 pub(super) const MAX_QUEUED_REQUESTS: usize = 4096;
 
 /// Backoff suggested to the caller when one of a range's request queues is full.
@@ -19,6 +19,19 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// Returns the error for a request that does not fit into `queue`.
 pub(super) fn overloaded(queue: &'static str) -> RangeError {
     RangeError::Overloaded { queue: queue.into(), retry_after: RETRY_AFTER }
+}
+
+/// Returns the class of the read pool that reads for `command`.
+pub(super) fn read_class(command: &Command) -> ReadClass {
+    let reads_span = match command {
+        Command::Read { read: Read::Scan { .. }, .. }
+        | Command::Write { write: Write::DeleteRange { .. }, .. }
+        | Command::Txn { op: TxnOp::Scan { .. } | TxnOp::DeleteRange { .. }, .. } => true,
+        Command::Txn { op: TxnOp::Refresh { span, .. }, .. } => !span.is_point(),
+        Command::Resolve(resolve) => matches!(resolve.target, ResolveTarget::Span(_)),
+        _ => false,
+    };
+    if reads_span { ReadClass::Scan } else { ReadClass::Point }
 }
 
 /// A request that has not been replied to or proposed yet, with what it has learned while waiting.
@@ -33,17 +46,26 @@ pub(super) struct PendingRequest {
     /// The result of the ReadIndex round that the request has waited for, if any.
     pub(super) proof: Option<LeadershipProof>,
     pub(super) lock_wait: LockWaitState,
+    pub(super) pool: PoolState,
 }
 
 impl PendingRequest {
     pub(super) fn new(caller: CallerId, request: RangeRequest, mono: Duration) -> Self {
         let deadline = mono + request.timeout;
-        Self { caller, request, deadline, window: None, proof: None, lock_wait: LockWaitState::default() }
+        Self {
+            caller,
+            request,
+            deadline,
+            window: None,
+            proof: None,
+            lock_wait: LockWaitState::default(),
+            pool: PoolState::default(),
+        }
     }
 
     /// Discards everything that the request learned under the current leader. The deadline stays.
     pub(super) fn restarted(self) -> Self {
-        Self { window: None, proof: None, lock_wait: LockWaitState::default(), ..self }
+        Self { window: None, proof: None, lock_wait: LockWaitState::default(), pool: PoolState::default(), ..self }
     }
 
     /// Consumes the request and returns its error reply.
@@ -58,6 +80,15 @@ impl PendingRequest {
 pub(super) struct LeadershipProof {
     pub(super) term: Term,
     pub(super) before: Timestamp,
+}
+
+/// What a request remembers about the read pool, from one evaluation to the next.
+#[derive(Debug, Default)]
+pub(super) struct PoolState {
+    /// The highest version that a read in the pool has found in its uncertainty interval.
+    pub(super) uncertain: Option<Timestamp>,
+    /// If an earlier evaluation chose this write as a sample for the garbage estimate, the writes that it represents.
+    pub(super) sample: Option<u64>,
 }
 
 /// What a request remembers about waiting for locks, from one evaluation to the next.

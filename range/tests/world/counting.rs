@@ -1,7 +1,6 @@
 //! An engine reader that counts the entries read through it.
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::engine::{Cursor, EngineError, Reader};
@@ -30,10 +29,6 @@ impl Reader for Counting<'_, &dyn Reader> {
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
         self.count(self.inner.first_in_prefix(seek, upper))
-    }
-
-    fn time_spent(&self) -> Duration {
-        self.inner.time_spent()
     }
 }
 

@@ -7,6 +7,7 @@
 #![allow(unreachable_pub)]
 
 mod counting;
+pub mod read_pool;
 pub mod txns;
 
 use std::cell::Cell;
@@ -16,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_range::check::hash;
-use flotilla_range::event::{CallerId, Effect, Event, FlushMark, Now};
+use flotilla_range::event::{CallerId, Effect, Event, FlushMark, Now, Readers};
 use flotilla_range::gc::GcConfig;
 use flotilla_range::liveness::{
     Liveness, LivenessConfig, LivenessEffect, LivenessEvent, LivenessMessage, LivenessNow, SupportView,
@@ -33,6 +34,7 @@ use flotilla_storage::keys::RangeRecord;
 use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::memory_log::MemoryLog;
+use flotilla_storage::nonblocking::NonBlocking;
 use flotilla_storage::state::{Applied, LeaseState, encode_replica_id};
 use flotilla_types::{
     Admin, CheckId, Command, ConfTarget, Generation, Hlc, Key, KeySpan, LogIndex, Protection, Protections,
@@ -41,6 +43,7 @@ use flotilla_types::{
 };
 
 use self::counting::Counting;
+use self::read_pool::ReadPool;
 
 pub const USER: RangeId = RangeId(5);
 pub const START: Duration = Duration::from_secs(1_000_000);
@@ -97,6 +100,7 @@ pub struct Node {
     pub down: bool,
     /// The number of engine changes since the store started.
     written: u64,
+    pub reads: ReadPool,
 }
 
 impl Node {
@@ -300,6 +304,7 @@ impl World {
             boot,
             down: false,
             written: 0,
+            reads: ReadPool::default(),
         };
         self.nodes.insert(store, node);
         for effect in effects {
@@ -403,8 +408,11 @@ impl World {
             let reader: &dyn Reader = if self.unreadable == Some(store) { &unreadable } else { engine };
             let reader = &Counting { inner: reader, reads: &self.engine_reads };
             self.iterations += 1;
-            for effect in node.raftstore.step(std::mem::take(&mut node.events), now, reader, view.as_ref()) {
+            let cached = NonBlocking::new(reader, |key: &[u8]| node.reads.is_cached(key));
+            let readers = Readers { cached: &cached, blocking: reader };
+            for effect in node.raftstore.step(std::mem::take(&mut node.events), now, readers, view.as_ref()) {
                 match effect {
+                    Effect::Read(task) => node.events.extend(node.reads.submit(task, engine.snapshot())),
                     Effect::Write(batch) => {
                         engine.write(&batch).unwrap();
                         node.written += 1;

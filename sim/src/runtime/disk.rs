@@ -43,6 +43,8 @@ pub(crate) struct Disk {
     pub(crate) stalled_until: Duration,
     /// Upper bound on the latency of an fsync.
     pub(crate) sync_max: Duration,
+    /// Whether many engine reads miss the cache and take long.
+    pub(crate) has_slow_reads: bool,
     /// Moving average of the latency of recent fsyncs.
     pub(crate) sync_mean: Duration,
     /// Sequence number of the last synced batch. Models the `log.mark` file, which detects a lost log tail
@@ -68,6 +70,7 @@ impl Disk {
             writing: None,
             stalled_until: Duration::ZERO,
             sync_max: Self::SYNC_MAX,
+            has_slow_reads: false,
             sync_mean: Duration::ZERO,
             last_synced: LogSeq(0),
             saved: None,
@@ -78,7 +81,7 @@ impl Disk {
     /// Makes fsyncs and engine reads slow, or restores their normal latency.
     pub(crate) fn set_slow(&mut self, slow: bool) {
         self.sync_max = if slow { Duration::from_millis(700) } else { Self::SYNC_MAX };
-        self.engine.set_read_time(if slow { Duration::from_millis(30) } else { Duration::ZERO });
+        self.has_slow_reads = slow;
     }
 
     /// Queues a log write. If the writer was idle, starts an fsync and returns its completion time.

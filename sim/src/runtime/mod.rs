@@ -4,5 +4,6 @@ pub(crate) mod control;
 pub(crate) mod disk;
 pub(crate) mod executor;
 pub(crate) mod network;
+pub(crate) mod read_pool;
 pub(crate) mod time;
 pub(crate) mod transport;

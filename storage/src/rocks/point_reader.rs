@@ -1,20 +1,22 @@
-//! Point lookups that reuse one RocksDB iterator.
+//! The raftstore's reader: it reads only from memory, and reuses one RocksDB iterator for point lookups.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use rocksdb::{DB, DBRawIterator, ReadOptions};
+use rocksdb::{DB, DBRawIterator, ReadOptions, ReadTier};
 use self_cell::self_cell;
 
-use super::{RocksCursor, RocksEngine, engine_error, range_options, seek_first};
+use super::{RocksCursor, RocksEngine, engine_error, prefix_options, range_options, seek_first};
 use crate::engine::{Cursor, EngineError, Reader};
 
 /// A lookup that takes this long and finds nothing has probably skipped over many range tombstones.
 const SLOW_LOOKUP: Duration = Duration::from_millis(1);
 /// How long lookups use bounded iterators after a slow one. Compactions eventually remove the range tombstones.
 const BOUNDED_FOR: Duration = Duration::from_secs(1);
+/// Maximum number of deleted or overwritten entries that one move of a cursor steps over.
+const SKIPPED_ENTRIES_MAX: u64 = 1024;
 
 self_cell!(
     struct CachedIterator {
@@ -25,6 +27,9 @@ self_cell!(
 );
 
 /// A single-threaded reader of the live state, optimised for point lookups.
+///
+/// It uses only the memtables and the block cache. A read that needs anything else fails with
+/// [`EngineError::WouldBlock`], and so does a cursor that would have to step over many deleted entries.
 ///
 /// Creating an iterator costs more than a seek, so the reader caches one and refreshes it for each lookup. The cached
 /// iterator pins obsolete memtables and SSTs until the next lookup or until [`PointReader::release_if_idle`] drops it.
@@ -39,30 +44,17 @@ pub struct PointReader {
     used: Cell<bool>,
     /// After a slow lookup, the time until which lookups use bounded iterators.
     bounded_until: Cell<Option<Instant>>,
-    /// The value of `Reader::time_spent`. Only a `Stopwatch` adds to it.
-    spent: Cell<Duration>,
 }
 
-/// A guard that adds its own lifetime to `spent` when it is dropped.
-pub(super) struct Stopwatch<'a> {
-    started: Instant,
-    spent: &'a Cell<Duration>,
-}
-
-impl Drop for Stopwatch<'_> {
-    fn drop(&mut self) {
-        self.spent.set(self.spent.get() + self.started.elapsed());
-    }
+/// Restricts `options` to the memtables and the block cache.
+fn cache_only(mut options: ReadOptions) -> ReadOptions {
+    options.set_read_tier(ReadTier::BlockCache);
+    options
 }
 
 impl PointReader {
     pub(super) const fn new(engine: Arc<RocksEngine>) -> Self {
-        let spent = Cell::new(Duration::ZERO);
-        Self { engine, cached: RefCell::new(None), used: Cell::new(false), bounded_until: Cell::new(None), spent }
-    }
-
-    fn stopwatch(&self) -> Stopwatch<'_> {
-        Stopwatch { started: Instant::now(), spent: &self.spent }
+        Self { engine, cached: RefCell::new(None), used: Cell::new(false), bounded_until: Cell::new(None) }
     }
 
     /// Drops the cached iterator unless it was used since the previous call. Call this periodically.
@@ -83,7 +75,7 @@ impl PointReader {
                 cached
             }
             None => CachedIterator::new(Arc::clone(&self.engine.db), |db| {
-                let mut options = ReadOptions::default();
+                let mut options = cache_only(ReadOptions::default());
                 options.set_prefix_same_as_start(true);
                 // Free obsolete memtables and SSTs in the background instead of on the reader's thread.
                 options.set_background_purge_on_iterator_cleanup(true);
@@ -98,28 +90,26 @@ impl PointReader {
 
 impl Reader for PointReader {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let _stopwatch = self.stopwatch();
-        self.engine.get(key)
+        let found = self.engine.db.get_opt(key, &cache_only(ReadOptions::default()));
+        Ok(found.map_err(|error| engine_error("read a key", &error))?.map(Bytes::from))
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        let stopwatch = Some(self.stopwatch());
-        Box::new(RocksCursor {
-            iterator: self.engine.db.raw_iterator_opt(range_options(lower, upper)),
-            _stopwatch: stopwatch,
-        })
+        let mut options = cache_only(range_options(lower, upper));
+        options.set_max_skippable_internal_keys(SKIPPED_ENTRIES_MAX);
+        Box::new(RocksCursor { iterator: self.engine.db.raw_iterator_opt(options) })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        let stopwatch = self.stopwatch();
-        let started = stopwatch.started;
+        let started = Instant::now();
         if self.bounded_until.get().is_none_or(|until| until <= started) {
             let found = self.seek_cached(seek);
             if let Ok(Some((key, value))) = found {
                 return Ok((key[..] < *upper).then_some((key, value)));
             }
             let now = Instant::now();
-            if found.is_err() || now.duration_since(started) >= SLOW_LOOKUP {
+            let has_failed = found.as_ref().is_err_and(|error| *error != EngineError::WouldBlock);
+            if has_failed || now.duration_since(started) >= SLOW_LOOKUP {
                 self.bounded_until.set(Some(now + BOUNDED_FOR));
             }
             if found.is_ok() {
@@ -127,11 +117,7 @@ impl Reader for PointReader {
             }
             // The error may come from a block beyond `upper`, which is irrelevant here. Retry with a bounded iterator.
         }
-        self.engine.first_in_prefix(seek, upper)
-    }
-
-    fn time_spent(&self) -> Duration {
-        self.spent.get()
+        seek_first(&mut self.engine.db.raw_iterator_opt(cache_only(prefix_options(upper))), seek)
     }
 }
 
@@ -168,18 +154,39 @@ mod tests {
         assert!(point_reader.cached.borrow().is_none(), "bounded lookups do not cache an iterator");
     }
 
+    /// Earlier RocksDB versions reported some cache misses as an empty value, which would be a wrong result here.
     #[test]
-    fn every_kind_of_read_adds_to_the_time_spent() {
-        let dir = tempfile::tempdir().unwrap();
-        let options = RocksOptions::with_cache(1 << 20);
-        let point_reader = Arc::new(RocksEngine::open(dir.path(), options).unwrap()).point_reader();
-        let reads: [&dyn Fn() -> bool; 3] =
-            [&|| point_reader.get(b"a").is_ok(), &|| point_reader.cursor(b"a", b"b").seek(b"a").is_ok(), &|| {
-                mvcc::newest(&point_reader, &Key::new(vec![b'a'])).is_ok()
-            }];
+    fn uncached_data_would_block_until_another_reader_has_read_it() {
+        let key = Key::new("k");
+        let physical = crate::keys::version(&key, Timestamp::from_wall(1));
+        let reads: [&dyn Fn(&dyn Reader) -> Result<bool, EngineError>; 3] = [
+            &|reader| Ok(reader.get(&physical)?.is_some()),
+            &|reader| reader.cursor(&physical, &[0xff]).seek(&physical),
+            &|reader| Ok(mvcc::newest(reader, &key)?.is_some()),
+        ];
         for read in reads {
-            let before = point_reader.time_spent();
-            assert!(read() && point_reader.time_spent() > before);
+            let dir = tempfile::tempdir().unwrap();
+            let engine = Arc::new(RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap());
+            let mut batch = WriteBatch::default();
+            mvcc::write(&mut batch, &key, Timestamp::from_wall(1), Some(b"v"), None);
+            engine.write(&batch).unwrap();
+            let point_reader = engine.point_reader();
+            assert_eq!(read(&point_reader), Ok(true), "from the memtable");
+            engine.flush().unwrap();
+            assert_eq!(read(&point_reader), Err(EngineError::WouldBlock));
+            assert_eq!(read(engine.snapshot().as_ref()), Ok(true));
+            assert_eq!(read(&point_reader), Ok(true), "from the block cache");
         }
+    }
+
+    #[test]
+    fn cursor_gives_up_behind_many_deleted_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = Arc::new(RocksEngine::open(dir.path(), RocksOptions::with_cache(8 << 20)).unwrap());
+        let mut batch = WriteBatch::default();
+        (0..2 * SKIPPED_ENTRIES_MAX).for_each(|n| batch.delete(n.to_be_bytes().to_vec()));
+        engine.write(&batch).unwrap();
+        assert_eq!(engine.point_reader().cursor(&[0], &[1]).seek(&[0]), Err(EngineError::WouldBlock));
+        assert_eq!(engine.cursor(&[0], &[1]).seek(&[0]), Ok(false));
     }
 }

@@ -4,14 +4,15 @@
 //!  mailbox ─► all events ─► clock ─► RaftStore::step ─► effects, in order
 //!     ▲                                              │ Write: applied to the engine synchronously
 //!     ├── Persisted ◄── log writer ◄─────────────────┤ Append
-//!     ├── snapshot, ingest, hash results ◄─ workers ◄┤
+//!     ├── read, snapshot, hash results ◄─── workers ◄┤
 //!     │                       network, one batch ◄───┤ Send
 //!     │                       callers ◄──────────────┘ Reply
 //! ```
 //!
-//! An iteration blocks only on the engine, or on the log writer if the log disk is stalled. While the clock cannot
-//! issue a timestamp the store is *unready*: it rejects requests, drops peers' messages, and holds its internal events
-//! until the HLC upper bound rises.
+//! An iteration leaves the requests' disk reads to the read pool. It blocks on engine writes, on the few reads that
+//! docs/design/reads.md lists, and on the log writer if the log disk is stalled. While the clock cannot issue a
+//! timestamp the store is *unready*: it rejects requests, drops peers' messages, and holds its internal events until
+//! the HLC upper bound rises.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
-use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now};
+use flotilla_range::event::{AppendSeq, CallerId, Effect, Event, Now, Readers};
 use flotilla_range::liveness::SupportView;
 use flotilla_range::message::PeerMessage;
 use flotilla_range::raftstore::RaftStore;
@@ -66,7 +67,7 @@ pub(crate) struct RaftStoreLoop {
     pub(crate) store: StoreId,
     pub(crate) raftstore: RaftStore,
     pub(crate) engine: Arc<dyn Engine>,
-    /// The engine reader that iterations use.
+    /// The cache-only engine reader that iterations use.
     pub(crate) point_reader: PointReader,
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) clock: Arc<NodeClock>,
@@ -209,6 +210,11 @@ impl RaftStoreLoop {
             events.push(Event::Backlog(backlog));
             events.extend(state.busy_changed().map(Event::Busy));
         }
+        for event in &*events {
+            if let Event::ReadFinished(read) = event {
+                self.background.reads.release(read);
+            }
+        }
         let messages = batch.messages.drain(..);
         events.extend(messages.map(|(from, message)| Event::Message { from, message }));
         for queued in batch.requests.drain(..) {
@@ -223,7 +229,8 @@ impl RaftStoreLoop {
         self.metrics.events.record(events.len() as f64);
         let now = Now { hlc, mono: self.clock.mono() };
         let view = self.view.load_full();
-        let effects = self.raftstore.step(std::mem::take(events), now, &self.point_reader, view.as_ref());
+        let readers = Readers { cached: &self.point_reader, blocking: self.engine.as_ref() };
+        let effects = self.raftstore.step(std::mem::take(events), now, readers, view.as_ref());
         if let Some(sample) = state.sample.as_mut().filter(|sample| sample.submitted.is_none()) {
             sample.iteration_start = started;
         }
@@ -300,6 +307,7 @@ impl RaftStoreLoop {
     fn execute(&mut self, effects: Vec<Effect>, state: &mut LoopState) -> Result<(), Failure> {
         for effect in effects {
             match effect {
+                Effect::Read(task) => self.background.reads.submit(task),
                 Effect::Write(batch) => self.write(&batch)?,
                 Effect::Append { seq, ops, acks } => self.append(seq, ops, acks, state)?,
                 Effect::Send { to, message } => state.sends.push((to, message)),

@@ -1,5 +1,5 @@
-//! Dispatches the raftstore's slow effects to background threads: sending, ingesting and discarding snapshots, and
-//! hashing and measuring replicas.
+//! Dispatches the raftstore's slow effects to background threads: reads, sending, ingesting and discarding snapshots,
+//! and hashing and measuring replicas.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -18,6 +18,7 @@ use super::hasher::{HashJob, HashQueue};
 use super::io::IoQueue;
 use super::is_backlogged;
 use super::measurer::QueuedJob;
+use super::read_pool::ReadPool;
 use super::reclaim::Reclaim;
 use crate::store::fatal::OnFailure;
 use crate::store::raftstore::mailbox::Mailbox;
@@ -34,6 +35,7 @@ pub(crate) struct Background {
     pub(crate) reclaim: Arc<Reclaim>,
     pub(crate) hashes: HashQueue,
     pub(crate) measurements: Sender<QueuedJob>,
+    pub(crate) reads: ReadPool,
     pub(crate) on_failure: OnFailure,
 }
 

@@ -1,5 +1,5 @@
-//! Background threads, which keep slow disk work off the raftstore thread: flushes, snapshot ingestion, compactions,
-//! size measurements and consistency checks. They report results to the raftstore through its mailbox.
+//! Background threads, which keep slow disk work off the raftstore thread: reads, flushes, snapshot ingestion,
+//! compactions, size measurements and consistency checks. They report results to the raftstore through its mailbox.
 
 pub(super) mod background;
 pub(super) mod flush_marks;
@@ -9,6 +9,7 @@ pub(super) mod hasher;
 pub(super) mod io;
 pub(super) mod measurer;
 pub(super) mod rate_limiter;
+pub(super) mod read_pool;
 pub(super) mod reclaim;
 pub(super) mod threads;
 

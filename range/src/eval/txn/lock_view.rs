@@ -5,6 +5,7 @@
 //! (docs/design/transactions.md, "Locks").
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use flotilla_storage::engine::{EngineError, Reader};
 use flotilla_storage::locks;
@@ -84,23 +85,25 @@ impl UnreplicatedLocks {
 }
 
 /// The most recent transactions whose locks were resolved in this range because they aborted. A transaction that is
-/// evicted from the set learns of its abort from its next heartbeat.
-#[derive(Debug, Default)]
-pub(crate) struct AbortedTxns(BTreeSet<TxnId>);
+/// evicted from the set learns of its abort from its next heartbeat. The set is copy-on-write, because every task in
+/// the read pool takes a copy.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct AbortedTxns(Option<Arc<BTreeSet<TxnId>>>);
 
 impl AbortedTxns {
-    pub(crate) const NONE: Self = Self(BTreeSet::new());
+    pub(crate) const NONE: Self = Self(None);
 
     pub(crate) fn insert(&mut self, txn: TxnId) {
-        self.0.insert(txn);
-        if self.0.len() > ABORTED_MAX {
+        let txns = Arc::make_mut(self.0.get_or_insert_default());
+        txns.insert(txn);
+        if txns.len() > ABORTED_MAX {
             // Ids begin with their issue time, so this evicts the oldest transaction.
-            self.0.pop_first();
+            txns.pop_first();
         }
     }
 
     pub(crate) fn contains(&self, txn: TxnId) -> bool {
-        self.0.contains(&txn)
+        self.0.as_ref().is_some_and(|txns| txns.contains(&txn))
     }
 }
 

@@ -28,7 +28,7 @@ type OwnLocks = BTreeMap<Key, LockRecord>;
 
 /// Maximum number of keys that one chunk of a `DeleteRange` locks.
 const DELETE_CHUNK_KEYS: u64 = 256;
-/// Maximum bytes of rows that one chunk of a `DeleteRange` scans. The scan blocks all ranges on the thread.
+/// Maximum bytes of rows that one chunk of a `DeleteRange` scans. The scan runs on the raftstore thread.
 pub(crate) const DELETE_CHUNK_BYTES: u64 = 4 << 20;
 
 /// Maximum bytes of earlier values in one lock. A lock is always replicated in full, including its history.

@@ -1,8 +1,8 @@
 //! Cleans up the locks of transactions whose coordinator has died.
 //!
 //! A request that is blocked by a lock pushes its transaction. This module covers the locks that block no request: the
-//! leader scans its range page by page and pushes the owners of old locks. The transaction's record decides the
-//! outcome, as for any push. A range with replicated locks does not sleep, so the scan always finishes.
+//! leader scans its range page by page, in the read pool, and pushes the owners of old locks. The transaction's record
+//! decides the outcome, as for any push. A range with replicated locks does not sleep, so the scan always finishes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +12,9 @@ use flotilla_storage::locks;
 use flotilla_types::{Key, KeySpan, Priority, PushKind, PushTxn, RangeId, Timestamp, TxnId, TxnMeta};
 
 use super::txn_state::TxnState;
-use crate::event::Effect;
+use crate::event::{Effect, ReadHandle, ReadTask};
 use crate::raft::Ctx;
+use crate::replica::apply::TxnChanges;
 use crate::replica::core::ReplicaCore;
 
 const PAGE_INTERVAL: Duration = Duration::from_secs(5);
@@ -39,12 +40,25 @@ impl LockStats {
     }
 }
 
+/// The findings of one page of the scan.
+#[derive(Default)]
+struct Page {
+    /// The keys of the old locks, by transaction.
+    old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)>,
+    stats: LockStats,
+    resume_key: Option<Key>,
+}
+
 /// The leader's repeated scan of the locks in its range.
 #[derive(Debug, Default)]
 pub(super) struct AbandonedLocks {
     run_at: Duration,
     /// The key at which the current pass continues, or `None` between passes.
     resume_key: Option<Key>,
+    /// The page that the read pool is scanning.
+    page: Option<ReadHandle<Result<Page, EngineError>>>,
+    /// Whether a lock was written since the engine snapshot of that page was taken.
+    lock_written: bool,
     current_pass: LockStats,
     last_pass: LockStats,
 }
@@ -60,60 +74,66 @@ impl AbandonedLocks {
         (!core.has_no_replicated_locks() || !txns.unreplicated.is_empty()).then_some(self.run_at)
     }
 
-    /// Scans one page of locks and pushes the owners of the old ones. Does nothing before `next_wake`.
-    pub(super) fn run(
-        &mut self,
-        core: &mut ReplicaCore,
-        txns: &TxnState,
-        ctx: &Ctx<'_>,
-        engine: &dyn Reader,
-        effects: &mut Vec<Effect>,
-    ) {
+    pub(super) const fn on_txns_applied(&mut self, changes: &TxnChanges) {
+        self.lock_written |= changes.wrote_lock;
+    }
+
+    /// Pushes the owners of the old locks in a page that has been scanned, and starts the next page if it is due.
+    pub(super) fn run(&mut self, core: &mut ReplicaCore, txns: &TxnState, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        match ReadHandle::take_from(&mut self.page) {
+            Some(Ok(Ok(page))) => self.finish_page(core, page, effects),
+            Some(Ok(Err(error))) => {
+                tracing::warn!(range = %core.range(), %error, "could not scan locks");
+                self.resume_key = None;
+            }
+            // A page that the pool has rejected is repeated after the interval.
+            Some(Err(_)) | None => {}
+        }
         if self.next_wake(core, txns).is_none_or(|at| ctx.mono < at) {
             return;
         }
         self.run_at = ctx.mono + PAGE_INTERVAL;
-        match self.scan_page(core, ctx.now, engine) {
-            Ok(replicated) => {
-                let unreplicated = txns.unreplicated.acquired_before(ctx.now.minus(ABANDONED_AFTER), PAGE_LOCKS);
-                for (txn, keys) in replicated.into_values().chain(unreplicated.into_values()) {
-                    push_abandoned(core.range(), txn, keys, effects);
-                }
-            }
-            Err(error) => tracing::warn!(range = %core.range(), %error, "could not scan locks"),
+        for (txn, keys) in txns.unreplicated.acquired_before(ctx.now.minus(ABANDONED_AFTER), PAGE_LOCKS).into_values() {
+            push_abandoned(core.range(), txn, keys, effects);
+        }
+        if self.page.is_none() {
+            // A split may have moved the resume key out of the range.
+            self.resume_key.take_if(|key| !core.span().contains(key));
+            let start = self.resume_key.clone().unwrap_or_else(|| core.span().start.clone());
+            let (span, now) = (KeySpan { start, end: core.span().end.clone() }, ctx.now);
+            let (task, page) = ReadTask::background(core.range(), move |snapshot| scan_page(snapshot, &span, now));
+            (self.page, self.lock_written) = (Some(page), false);
+            effects.push(Effect::Read(task));
         }
     }
 
-    /// Returns the keys of the old locks in the next page, by transaction.
-    fn scan_page(
-        &mut self,
-        core: &mut ReplicaCore,
-        now: Timestamp,
-        engine: &dyn Reader,
-    ) -> Result<BTreeMap<TxnId, (TxnMeta, Vec<Key>)>, EngineError> {
-        // A split may have moved the resume key out of the range.
-        let resume_key = self.resume_key.take().filter(|key| core.span().contains(key));
-        let is_first_page = resume_key.is_none();
-        let span =
-            KeySpan { start: resume_key.unwrap_or_else(|| core.span().start.clone()), end: core.span().end.clone() };
-        let mut old: BTreeMap<TxnId, (TxnMeta, Vec<Key>)> = BTreeMap::new();
-        let mut page = LockStats::default();
-        self.resume_key = locks::each(engine, &span, |key, lock| {
-            page = page.merge(LockStats { count: 1, oldest: Some(lock.acquired_at) });
-            if now.since(lock.acquired_at) > ABANDONED_AFTER {
-                old.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);
-            }
-            page.count < PAGE_LOCKS as u64
-        })?;
-        self.current_pass = if is_first_page { page } else { self.current_pass.merge(page) };
+    fn finish_page(&mut self, core: &mut ReplicaCore, page: Page, effects: &mut Vec<Effect>) {
+        let is_first_page = std::mem::replace(&mut self.resume_key, page.resume_key).is_none();
+        self.current_pass = if is_first_page { page.stats } else { self.current_pass.merge(page.stats) };
         if self.resume_key.is_none() {
             self.last_pass = self.current_pass;
         }
-        if is_first_page && page.count == 0 {
+        // Requests would overlook a lock that the snapshot lacks.
+        if is_first_page && page.stats.count == 0 && !self.lock_written {
             core.mark_no_replicated_locks();
         }
-        Ok(old)
+        for (txn, keys) in page.old.into_values() {
+            push_abandoned(core.range(), txn, keys, effects);
+        }
     }
+}
+
+/// Reads the first page of the locks in `span`.
+fn scan_page(reader: &dyn Reader, span: &KeySpan, now: Timestamp) -> Result<Page, EngineError> {
+    let mut page = Page::default();
+    page.resume_key = locks::each(reader, span, |key, lock| {
+        page.stats = page.stats.merge(LockStats { count: 1, oldest: Some(lock.acquired_at) });
+        if now.since(lock.acquired_at) > ABANDONED_AFTER {
+            page.old.entry(lock.txn.id).or_insert_with(|| (lock.txn, Vec::new())).1.push(key);
+        }
+        page.stats.count < PAGE_LOCKS as u64
+    })?;
+    Ok(page)
 }
 
 /// Pushes a transaction that looks abandoned. If it has ended or its heartbeat has expired, its locks on `keys` are

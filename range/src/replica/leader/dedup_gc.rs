@@ -2,8 +2,8 @@
 //!
 //! Most writes are recognised as retries by the request id in their MVCC versions. `DeleteRange` requests and
 //! transactions instead leave a dedup record, which is needed for as long as the client may retry. While the range is
-//! awake, the leader scans these records page by page and lists the expired ones in a command, so that followers delete
-//! the same records without scanning.
+//! awake, the leader scans these records page by page, in the read pool. It lists the expired ones in a command, so
+//! that followers delete the same records without scanning.
 //!
 //! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected
 //! as too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
@@ -17,7 +17,7 @@ use flotilla_types::{Key, KeySpan, RangeError, RequestId, Timestamp, TxnDedupRec
 use super::abandoned_locks::{ABANDONED_AFTER, push_abandoned};
 use crate::codec::command::Command;
 use crate::eval::RETRY_WINDOW;
-use crate::event::Effect;
+use crate::event::{Effect, ReadHandle, ReadTask};
 use crate::raft::Ctx;
 use crate::replica::apply::{RangeState, TxnChanges};
 use crate::replica::core::ReplicaCore;
@@ -53,6 +53,9 @@ impl Usage {
 /// The findings of one page of the scan.
 #[derive(Default)]
 struct Page {
+    /// The time, in Unix milliseconds, before which the expired records were issued and had ended.
+    floor_ms: u64,
+    kept: Usage,
     expired: Vec<(Key, RequestId)>,
     /// Open transactions whose coordinator has stopped heartbeating. Their records are stored among the dedup records.
     abandoned: Vec<TxnMeta>,
@@ -66,6 +69,8 @@ pub(super) struct DedupGc {
     may_have_records: bool,
     /// The engine key at which the current pass continues, or `None` between passes.
     resume_key: Option<Vec<u8>>,
+    /// The page that the read pool is scanning.
+    page: Option<ReadHandle<Result<Page, EngineError>>>,
     run_at: Duration,
     /// The records that the last complete pass kept.
     kept: Usage,
@@ -83,6 +88,7 @@ impl DedupGc {
         Self {
             may_have_records: true,
             resume_key: None,
+            page: None,
             run_at: mono + PASS_INTERVAL,
             kept: none,
             added: none,
@@ -92,7 +98,7 @@ impl DedupGc {
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.may_have_records.then_some(self.run_at)
+        (self.may_have_records && self.page.is_none()).then_some(self.run_at)
     }
 
     /// Accounts for a record of `bytes` that a write is about to propose.
@@ -128,34 +134,50 @@ impl DedupGc {
         (usage.records * 100 / MAX_RECORDS).max(usage.bytes * 100 / MAX_BYTES)
     }
 
-    /// Scans one page and proposes the deletion of its expired records. Does nothing before `next_wake`.
-    pub(super) fn run(
-        &mut self,
-        core: &mut ReplicaCore,
-        ctx: &Ctx<'_>,
-        engine: &dyn Reader,
-        effects: &mut Vec<Effect>,
-    ) {
+    /// Proposes the deletion of the expired records in a page that has been scanned, and starts the next page if it is
+    /// due.
+    pub(super) fn run(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, effects: &mut Vec<Effect>) {
+        if let Some(scanned) = ReadHandle::take_from(&mut self.page) {
+            // Set first, so that a failure schedules a new pass, which finds the same records again.
+            self.run_at = ctx.mono + PASS_INTERVAL;
+            match scanned {
+                Ok(Ok(page)) => self.finish_page(core, ctx, page, effects),
+                Ok(Err(error)) => tracing::warn!(range = %core.range(), %error, "could not scan dedup records"),
+                Err(_) => {}
+            }
+        }
         if self.next_wake().is_none_or(|at| ctx.mono < at) {
             return;
         }
-        let under_pressure = self.percent_used() >= PRESSURE_PERCENT;
-        let floor_ms = ctx.now.minus(if under_pressure { MIN_AGE } else { RETRY_WINDOW }).wall / 1_000_000;
+        let floor_ms = ctx.now.minus(if self.is_under_pressure() { MIN_AGE } else { RETRY_WINDOW }).wall / 1_000_000;
         if self.resume_key.is_none() {
             (self.kept_in_pass, self.added_before_pass) = (Usage::default(), self.added);
         }
-        // Set first, so that an early return on failure schedules a new pass, which finds the same records again.
-        self.run_at = ctx.mono + PASS_INTERVAL;
-        let page = match self.scan_page(engine, core.span(), floor_ms, ctx.now.minus(ABANDONED_AFTER)) {
-            Ok(page) => page,
-            Err(error) => return tracing::warn!(range = %core.range(), %error, "could not scan dedup records"),
-        };
+        let (span, from, heartbeat_floor) =
+            (core.span().clone(), self.resume_key.take(), ctx.now.minus(ABANDONED_AFTER));
+        let (task, page) = ReadTask::background(core.range(), move |snapshot| {
+            scan_page(snapshot, &span, from, floor_ms, heartbeat_floor)
+        });
+        self.page = Some(page);
+        effects.push(Effect::Read(task));
+    }
+
+    fn is_under_pressure(&self) -> bool {
+        self.percent_used() >= PRESSURE_PERCENT
+    }
+
+    fn finish_page(&mut self, core: &mut ReplicaCore, ctx: &Ctx<'_>, mut page: Page, effects: &mut Vec<Effect>) {
+        let under_pressure = self.is_under_pressure();
+        self.kept_in_pass.records += page.kept.records;
+        self.kept_in_pass.bytes += page.kept.bytes;
         for txn in page.abandoned {
             push_abandoned(core.range(), txn, Vec::new(), effects);
         }
+        // The range may have split during the scan.
+        page.expired.retain(|(anchor, _)| core.span().contains(anchor));
         if !page.expired.is_empty() {
             effects.push(Effect::Count("flotilla_dedup_records_expired_total", page.expired.len() as u64));
-            let command = Command::DedupGc { floor_ms, records: page.expired };
+            let command = Command::DedupGc { floor_ms: page.floor_ms, records: page.expired };
             if core.group.propose(ctx, core.encode_command(&command)).is_err() {
                 return;
             }
@@ -177,41 +199,41 @@ impl DedupGc {
         self.added.bytes -= self.added_before_pass.bytes;
         self.may_have_records = self.usage() != Usage::default();
     }
+}
 
-    /// Reads the next page, consuming `resume_key`, and counts the records that are kept. A dedup record expires if its
-    /// request was issued and ended before `floor_ms` (Unix milliseconds). Any other key in the span is kept; if it
-    /// holds a transaction record last heartbeated before `heartbeat_floor`, that transaction is reported as abandoned.
-    fn scan_page(
-        &mut self,
-        engine: &dyn Reader,
-        span: &KeySpan,
-        floor_ms: u64,
-        heartbeat_floor: Timestamp,
-    ) -> Result<Page, EngineError> {
-        let (start, end) = keys::dedup_record_span(span);
-        let mut cursor = engine.cursor(&start, &end);
-        let mut valid = cursor.seek(&self.resume_key.take().unwrap_or(start))?;
-        let mut page = Page::default();
-        for _ in 0..PAGE_RECORDS {
-            if !valid {
-                break;
-            }
-            match keys::decode_dedup_record(cursor.key()) {
-                Ok((anchor, id)) if id.issued_ms() < floor_ms && ended_before(cursor.value(), floor_ms) => {
-                    page.expired.push((anchor, id));
-                }
-                Ok(_) => self.kept_in_pass.add(cursor.key().len() + cursor.value().len()),
-                Err(_) => {
-                    self.kept_in_pass.add(cursor.key().len() + cursor.value().len());
-                    let record = TxnRecord::decode(cursor.value()).ok();
-                    page.abandoned.extend(record.filter(|txn| txn.heartbeat < heartbeat_floor).map(|txn| txn.meta));
-                }
-            }
-            valid = cursor.next()?;
+/// Reads the page that starts at the engine key `from`, or at the start of `span`. A dedup record expires if its
+/// request was issued and ended before `floor_ms` (Unix milliseconds). Any other key in the span is kept; if it holds a
+/// transaction record last heartbeated before `heartbeat_floor`, that transaction is reported as abandoned.
+fn scan_page(
+    reader: &dyn Reader,
+    span: &KeySpan,
+    from: Option<Vec<u8>>,
+    floor_ms: u64,
+    heartbeat_floor: Timestamp,
+) -> Result<Page, EngineError> {
+    let (start, end) = keys::dedup_record_span(span);
+    let mut cursor = reader.cursor(&start, &end);
+    let mut valid = cursor.seek(&from.unwrap_or(start))?;
+    let mut page = Page { floor_ms, ..Page::default() };
+    for _ in 0..PAGE_RECORDS {
+        if !valid {
+            break;
         }
-        page.resume_key = valid.then(|| cursor.key().to_vec());
-        Ok(page)
+        match keys::decode_dedup_record(cursor.key()) {
+            Ok((anchor, id)) if id.issued_ms() < floor_ms && ended_before(cursor.value(), floor_ms) => {
+                page.expired.push((anchor, id));
+            }
+            Ok(_) => page.kept.add(cursor.key().len() + cursor.value().len()),
+            Err(_) => {
+                page.kept.add(cursor.key().len() + cursor.value().len());
+                let record = TxnRecord::decode(cursor.value()).ok();
+                page.abandoned.extend(record.filter(|txn| txn.heartbeat < heartbeat_floor).map(|txn| txn.meta));
+            }
+        }
+        valid = cursor.next()?;
     }
+    page.resume_key = valid.then(|| cursor.key().to_vec());
+    Ok(page)
 }
 
 /// Returns whether the record belongs to a single write, which ends when it is issued, or to a transaction that ended

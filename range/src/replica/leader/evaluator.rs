@@ -8,6 +8,8 @@
 //!   the timestamp cache before the reply is sent (docs/design/leases.md, 3.8 and 6.1).
 //! - A request is rejected if the versions or dedup records that would identify it as a retry may have been
 //!   garbage-collected.
+//! - Any read of the engine may fail with `WouldBlock`, after which the request is evaluated again. Until its last
+//!   read, evaluation therefore changes the leader's state only in ways that are safe to repeat.
 //!
 //! A `ReadWindow` is a read timestamp with its uncertainty limit. A `LeadershipProof` is the result of a ReadIndex
 //! round that the request has already waited for.
@@ -15,12 +17,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use flotilla_storage::engine::{EngineError, Reader};
+use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, LockRecord, Outcome, PushResult,
-    PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget,
-    Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushResult, PushTxn, QueryTxn,
+    RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp, TxnHeader,
+    TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -34,11 +36,10 @@ use crate::concurrency::timestamp_cache::TimestampCache;
 use crate::eval::recent_writes::{RecentWrites, WriteHint};
 use crate::eval::request_index::RequestIndex;
 use crate::eval::txn::conflicts::{self, PushedTxns};
-use crate::eval::txn::lock_view::LockView;
 use crate::eval::txn::ops::Evaluation;
 use crate::eval::txn::record::{Decision, RecordContext};
 use crate::eval::txn::resolve;
-use crate::eval::{self, Blocker, EvalError, Evaluated};
+use crate::eval::{self, EvalError, Evaluated, reads};
 use crate::event::Effect;
 use crate::raft::Ctx;
 use crate::replica::core::ReplicaCore;
@@ -116,7 +117,7 @@ impl Evaluator<'_> {
         pending: &mut PendingRequest,
         effects: &mut Vec<Effect>,
     ) -> Result<Evaluated, EvalError> {
-        let PendingRequest { request, window, proof, lock_wait, .. } = pending;
+        let PendingRequest { request, window, proof, lock_wait, pool, .. } = pending;
         let (proof, pushed_txns) = (*proof, &lock_wait.pushed_txns);
         let Some(span) = request.command.span() else { unreachable!("admission rejects requests without keys") };
         // The lease may have ended, or the range may have split, while the request waited for its latches.
@@ -127,9 +128,14 @@ impl Evaluator<'_> {
             return Err(self.core.range_mismatch(span).into());
         }
         match &request.command {
-            RangeCommand::Read { at, read } => self.read(&span, *at, read, window, proof, pushed_txns),
-            RangeCommand::Write { id, write } => self.write(&span, *id, write, proof),
-            RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns),
+            RangeCommand::Read { at, read } => {
+                if let (Some(window), Some(uncertain)) = (window.as_mut(), pool.uncertain) {
+                    window.at = window.at.max(self.above_uncertain(uncertain, window.limit));
+                }
+                self.read(&span, *at, read, window, proof, pushed_txns)
+            }
+            RangeCommand::Write { id, write } => self.write(&span, *id, write, proof, &mut pool.sample),
+            RangeCommand::Txn { header, op } => self.txn_op(&span, header, op, proof, pushed_txns, pool.uncertain),
             RangeCommand::Record(op) => self.record_op(op, proof, effects),
             RangeCommand::Resolve(resolve) => self.resolve(resolve, proof),
             RangeCommand::Admin(_) => unreachable!("admin commands are not evaluated"),
@@ -141,6 +147,12 @@ impl Evaluator<'_> {
     fn record_read(&mut self, span: &KeySpan, at: Timestamp, owner: Option<TxnId>) {
         self.caches.reads.read(span, at, owner);
         self.core.record_served(at);
+    }
+
+    /// Returns the timestamp at which to repeat a read that found the version `uncertain` in the read pool. Writes have
+    /// continued since then, and would be uncertain in turn, so the read moves up to the present.
+    fn above_uncertain(&self, uncertain: Timestamp, limit: Timestamp) -> Timestamp {
+        uncertain.max(self.ctx.now.min(limit))
     }
 
     /// Rejects a timestamp that no correct clock can have produced yet.
@@ -167,6 +179,7 @@ impl Evaluator<'_> {
         self.check_not_in_future(window.at)?;
         self.core.state.check_gc_threshold(window.at)?;
         let may_have_locks = self.core.may_have_locks(ctx, engine)?;
+        let short = reads::if_short(engine);
         let mut retries = 0;
         loop {
             if !self.core.can_serve(ctx, window, proof) {
@@ -176,19 +189,11 @@ impl Evaluator<'_> {
             if let Read::Protect { timestamp, .. } = read {
                 self.garbage.protect(&self.core.state, *timestamp, window.at)?;
             }
-            let mut result = eval::read(engine, read, window);
-            if may_have_locks {
-                let blockers = read_blockers(
-                    self.caches.txns.locks(engine, may_have_locks),
-                    read,
-                    result.as_mut().ok(),
-                    window,
-                    pushed_txns,
-                )?;
-                if !blockers.is_empty() {
-                    *saved = Some(window);
-                    return Ok(Evaluated::Blocked(blockers));
-                }
+            let result =
+                reads::unless_blocked(self.caches.txns.locks(&short, may_have_locks), read, window, pushed_txns);
+            if matches!(result, Ok(Evaluated::Blocked(_))) {
+                *saved = Some(window);
+                return result;
             }
             // A failed read is recorded too, because its error reveals something about the keys.
             self.record_read(span, window.at, None);
@@ -201,7 +206,11 @@ impl Evaluator<'_> {
                     retries += 1;
                     window.at = existing;
                 }
-                result => return result.map(Evaluated::Respond),
+                Err(EvalError::WouldBlock) => {
+                    *saved = Some(window);
+                    return Ok(Evaluated::NeedsPool(window));
+                }
+                result => return result,
             }
         }
     }
@@ -213,6 +222,7 @@ impl Evaluator<'_> {
         id: RequestId,
         write: &Write,
         proof: Option<LeadershipProof>,
+        sample: &mut Option<u64>,
     ) -> Result<Evaluated, EvalError> {
         let ctx = self.ctx;
         gc::check_request_age(&self.core.state, id)?;
@@ -240,6 +250,15 @@ impl Evaluator<'_> {
             Write::ConditionalTxn(txn) if txn.is_blind() => recent.hint(id, txn.keys(), since),
             _ if !needs_dedup_record && recent.is_first_attempt(id, since) => WriteHint::FirstAttempt,
             _ => WriteHint::Unknown,
+        };
+        // A sample that misses the caches must stay one, or the estimate would ignore the garbage that is on disk.
+        if let WriteHint::Sampled(writes) = hint {
+            *sample = Some(writes);
+        }
+        let hint = if let (WriteHint::SkipRead(_), Some(writes)) = (hint, *sample) {
+            WriteHint::Sampled(writes)
+        } else {
+            hint
         };
         let engine = MeteredReader::new(self.engine);
         let evaluated = eval::write(&engine, &self.caches.requests, id, write, floor, ctx.now, hint)?;
@@ -304,6 +323,7 @@ impl Evaluator<'_> {
         op: &TxnOp,
         proof: Option<LeadershipProof>,
         pushed_txns: &PushedTxns,
+        uncertain: Option<Timestamp>,
     ) -> Result<Evaluated, EvalError> {
         let (ctx, txn, state) = (self.ctx, header.meta.id, &self.core.state);
         let is_query_intent = matches!(op, TxnOp::QueryIntent { .. });
@@ -328,8 +348,12 @@ impl Evaluator<'_> {
             gc::check_request_age(state, header.meta.commit_id)?;
         }
         self.check_not_in_future(latest)?;
+        if let Some(uncertain) = uncertain {
+            read = read.max(self.above_uncertain(uncertain, header.limit));
+        }
         let floor = self.min_txn_write_timestamp(span, op, txn);
-        let engine = MeteredReader::new(self.engine);
+        let short = reads::if_short(self.engine);
+        let engine = MeteredReader::new(if op.locks() { self.engine } else { &short });
         let may_have_locks = self.core.may_have_locks(ctx, self.engine)?;
         let counts_as_read = op.reads() || !header.is_serializable();
         let mut retries = 0;
@@ -353,6 +377,11 @@ impl Evaluator<'_> {
                 (read, retries) = (*existing, retries + 1);
                 continue;
             }
+            let result = match result {
+                Err(EvalError::WouldBlock) if op.locks() => return result,
+                Err(EvalError::WouldBlock) => Ok(Evaluated::NeedsPool(window)),
+                result => result,
+            };
             if counts_as_read && !matches!(result, Ok(Evaluated::Blocked(_))) {
                 // A failed read is recorded too, because its error reveals something about the keys. An intent that
                 // QueryIntent found missing must never be written later, not even by its own transaction.
@@ -486,24 +515,5 @@ impl Evaluator<'_> {
         }
         released.into_iter().for_each(|key| self.record_read(&KeySpan::point(key.clone()), commit, None));
         None
-    }
-}
-
-/// Returns the locks that block a non-transactional read. For a scan, only the part covered by `reply` is checked, and
-/// the reply is shortened if that part has too many locks.
-fn read_blockers(
-    locks: LockView<'_>,
-    read: &Read,
-    reply: Option<&mut RangeReply>,
-    window: ReadWindow,
-    pushed_txns: &PushedTxns,
-) -> Result<Vec<Blocker>, EngineError> {
-    let conflict = |key: &Key, lock: &LockRecord| conflicts::blocking_read(locks, key, lock, window, None, pushed_txns);
-    match (read, reply.map(|reply| &mut reply.reply)) {
-        (Read::Get { key }, _) => conflicts::on_key(locks, key, conflict),
-        (Read::Scan { span, reverse, .. }, Some(Reply::Scan(result))) => {
-            conflicts::in_span(locks, span, *reverse, result, conflict)
-        }
-        (Read::Scan { .. } | Read::Protect { .. }, _) => Ok(Vec::new()),
     }
 }

@@ -17,15 +17,15 @@ use crate::codec::command::{Command, Versions};
 use crate::codec::edit::Edit;
 use crate::eval::ISSUE_TIME_SLACK;
 use crate::eval::recent_writes::WriteHint;
-use crate::event::Effect;
+use crate::event::{Effect, ReadHandle, ReadTask};
 use crate::flush::RaisedThreshold;
 use crate::gc::{GarbageByAge, GcConfig, max_threshold};
 use crate::raft::Ctx;
 use crate::replica::apply::{self, RangeState};
 use crate::replica::core::ReplicaCore;
 
-/// Versions per page of the background scan. After a restart many ranges scan on the same thread, so a page is kept to
-/// about 0.1 ms.
+/// Versions per page of the background scan. After a restart many ranges scan on the same thread of the read pool, so a
+/// page is kept to about 0.1 ms.
 const PAGE_VERSIONS: usize = 256;
 /// Pages that are scanned before the threshold is reconsidered.
 const PAGES_PER_PASS: u32 = 32;
@@ -46,6 +46,9 @@ struct Overwrite {
     tombstones: u64,
 }
 
+/// The result of the search for the oldest lock, with the time at which it began.
+type OldestLock = (Timestamp, Result<Option<Timestamp>, EngineError>);
+
 /// The leader's estimate of its range's garbage.
 #[derive(Debug)]
 pub(super) struct GarbageTracker {
@@ -57,6 +60,8 @@ pub(super) struct GarbageTracker {
     recent: Vec<Overwrite>,
     /// The scan for garbage from earlier terms, or `None` once it has finished.
     scan: Option<GarbageScan>,
+    /// The search for the oldest lock that the read pool is running before the threshold is raised.
+    oldest_lock: Option<ReadHandle<OldestLock>>,
     /// Whether `run` has yet to be called. The first call only schedules the next one.
     first_run: bool,
     run_at: Duration,
@@ -73,6 +78,7 @@ impl GarbageTracker {
             tombstones: GarbageByAge::NONE,
             recent: Vec::new(),
             scan: Some(GarbageScan::default()),
+            oldest_lock: None,
             first_run: true,
             run_at: mono,
             proposed: Timestamp::ZERO,
@@ -157,16 +163,29 @@ impl GarbageTracker {
         }
     }
 
-    /// Updates the estimate and proposes a higher threshold if that is worthwhile. Does nothing before `next_wake`.
+    /// Updates the estimate and proposes a higher threshold if that is worthwhile. Before `next_wake`, it only
+    /// handles the results of the read pool.
     pub(super) fn run(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         config: &GcConfig,
         protections: &Protections,
-        engine: &dyn Reader,
         effects: &mut Vec<Effect>,
     ) {
+        self.finish_page(core, config);
+        match ReadHandle::take_from(&mut self.oldest_lock) {
+            Some(Ok((began, Ok(oldest)))) => {
+                // Locks that the search has missed are less than half a TTL older than its beginning.
+                let protected = protections.min_timestamp(core.span());
+                let threshold = max_threshold(began.min(protections.as_of), config.ttl, protected, oldest);
+                self.raise_threshold(core, ctx, config, protections.as_of, threshold, effects);
+            }
+            Some(Ok((_, Err(error)))) => {
+                tracing::debug!(range = %core.range(), %error, "not raising the GC threshold: cannot read locks");
+            }
+            Some(Err(_)) | None => {}
+        }
         if self.next_wake().is_none_or(|at| ctx.mono < at) {
             return;
         }
@@ -180,7 +199,7 @@ impl GarbageTracker {
             self.bytes.add(config.ttl, write.at, write.bytes);
             self.tombstones.add(config.ttl, write.at, write.tombstones);
         }
-        if self.scan_page(core, config, engine)
+        if self.scan_page(core, config, effects)
             && let Some(scan) = &mut self.scan
         {
             scan.pages += 1;
@@ -190,31 +209,32 @@ impl GarbageTracker {
             }
         }
         self.run_at = ctx.mono + config.interval;
-        self.raise_threshold(core, ctx, config, protections, engine, effects);
+        if self.oldest_lock.is_none() {
+            let (span, now) = (core.span().clone(), ctx.now);
+            let (task, oldest) =
+                ReadTask::background(core.range(), move |snapshot| (now, oldest_lock(snapshot, &span)));
+            self.oldest_lock = Some(oldest);
+            effects.push(Effect::Read(task));
+        }
     }
 
+    /// Proposes `threshold`, which respects the protections as of `as_of`, if that is safe and worthwhile.
     fn raise_threshold(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         config: &GcConfig,
-        protections: &Protections,
-        engine: &dyn Reader,
+        as_of: Timestamp,
+        threshold: Timestamp,
         effects: &mut Vec<Effect>,
     ) {
         let range = core.range();
         // The protections must include every acknowledged one. Each was acknowledged either by this leader, which
         // `protections_needed` covers, or before its lease started.
-        if protections.as_of < core.state.lease.start.max(self.protections_needed) {
-            tracing::debug!(%range, as_of = %protections.as_of, "skipping GC: protections may be stale");
+        if as_of < core.state.lease.start.max(self.protections_needed) {
+            tracing::debug!(%range, %as_of, "skipping GC: protections may be stale");
             return;
         }
-        let oldest_lock = match oldest_lock(core, ctx, engine) {
-            Ok(oldest) => oldest,
-            Err(error) => return tracing::debug!(%range, %error, "not raising the GC threshold: cannot read locks"),
-        };
-        let protected = protections.min_timestamp(core.span());
-        let threshold = max_threshold(ctx.now.min(protections.as_of), config.ttl, protected, oldest_lock);
         let garbage = self.bytes.up_to(threshold);
         let tombstone_gc = self.tombstones.up_to(threshold) >= config.min_tombstones.max(1);
         let worthwhile = tombstone_gc || garbage >= config.min_garbage_bytes.max(1);
@@ -231,84 +251,96 @@ impl GarbageTracker {
         }
     }
 
-    /// Scans the next page for garbage from earlier terms. Returns whether more pages remain.
-    pub(super) fn scan_page(&mut self, core: &ReplicaCore, config: &GcConfig, engine: &dyn Reader) -> bool {
+    /// Advances the scan for garbage from earlier terms: starts the next page, unless the read pool is still busy with
+    /// the previous one. Returns whether the scan is incomplete.
+    pub(super) fn scan_page(&mut self, core: &ReplicaCore, config: &GcConfig, effects: &mut Vec<Effect>) -> bool {
+        self.finish_page(core, config);
         let Some(scan) = &mut self.scan else { return false };
-        // Garbage of this term was counted when it was created, and garbage below the threshold is already being
-        // dropped.
-        let (threshold, lease_start) = (core.state.thresholds.gc, core.state.lease.start);
-        let count = |overwritten_at, bytes, is_tombstone| {
-            if threshold < overwritten_at && overwritten_at < lease_start {
-                self.bytes.add(config.ttl, overwritten_at, bytes);
-            }
-            // Compactions do not drop tombstones, so those below the threshold count as well.
-            if is_tombstone && overwritten_at < lease_start {
-                self.tombstones.add(config.ttl, overwritten_at, 1);
-            }
-        };
-        let has_more = scan.next_page(engine, core.span(), count).unwrap_or_else(|error| {
-            tracing::warn!(range = %core.range(), %error, "could not scan for old versions");
-            false
-        });
-        if !has_more {
-            self.scan = None;
+        if scan.page.is_none() {
+            let (span, from) = (core.span().clone(), scan.position.clone());
+            let (task, page) = ReadTask::background(core.range(), move |snapshot| read_page(snapshot, &span, from));
+            scan.page = Some(page);
+            effects.push(Effect::Read(task));
         }
-        has_more
+        true
+    }
+
+    /// Counts the garbage in the page that the read pool has scanned, if there is one.
+    fn finish_page(&mut self, core: &ReplicaCore, config: &GcConfig) {
+        let Some(scan) = &mut self.scan else { return };
+        let Some(Ok(scanned)) = ReadHandle::take_from(&mut scan.page) else { return };
+        let Page { garbage, next } = scanned.unwrap_or_else(|error| {
+            tracing::warn!(range = %core.range(), %error, "could not scan for old versions");
+            Page::default()
+        });
+        // Garbage of this term was counted when it was created.
+        for Overwrite { at, bytes, tombstones } in garbage.into_iter().filter(|old| old.at < core.state.lease.start) {
+            // Garbage below the threshold is already being dropped, but compactions do not drop tombstones.
+            if at > core.state.thresholds.gc {
+                self.bytes.add(config.ttl, at, bytes);
+            }
+            self.tombstones.add(config.ttl, at, tombstones);
+        }
+        match next {
+            Some(next) => scan.position = next,
+            None => self.scan = None,
+        }
     }
 }
 
-/// The position of a paged scan over all versions of a range.
+/// A paged scan over all versions of a range.
 #[derive(Debug, Default)]
 struct GarbageScan {
+    position: ScanPosition,
+    /// The page that the read pool is scanning.
+    page: Option<ReadHandle<Result<Page, EngineError>>>,
+    /// The number of times that `run` has found more to scan.
+    pages: u32,
+}
+
+#[derive(Debug, Clone, Default)]
+struct ScanPosition {
     /// The engine key at which the next page starts, or `None` for the start of the range.
     resume_key: Option<Vec<u8>>,
     /// The key prefix and timestamp of the last version seen. Versions of a key are ordered from newest to oldest.
     previous: Option<(Vec<u8>, Timestamp)>,
-    /// The number of pages after which `run` found more to scan.
-    pages: u32,
 }
 
-impl GarbageScan {
-    /// Calls `count(overwritten_at, bytes, is_tombstone)` for each garbage version of the next page. Returns whether
-    /// more pages remain.
-    fn next_page(
-        &mut self,
-        engine: &dyn Reader,
-        span: &KeySpan,
-        mut count: impl FnMut(Timestamp, u64, bool),
-    ) -> Result<bool, EngineError> {
-        let (start, end) = keys::version_span(span);
-        let mut cursor = engine.cursor(&start, &end);
-        let mut valid = cursor.seek(self.resume_key.as_ref().unwrap_or(&start))?;
-        let (mut versions, mut page_bytes) = (0, 0);
-        while valid && versions < PAGE_VERSIONS && page_bytes < mvcc::SCAN_BUDGET_BYTES as u64 {
-            let bytes = (cursor.key().len() + cursor.value().len()) as u64;
-            if let Some((prefix, at)) = keys::split_version(cursor.key()) {
-                // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer
-                // version.
-                let is_tombstone = mvcc::is_deletion(cursor.value())?;
-                let newer = self.previous.as_ref().filter(|(key, _)| key == prefix).map(|(_, at)| *at);
-                if let Some(overwritten_at) = if is_tombstone { Some(at) } else { newer } {
-                    count(overwritten_at, bytes, is_tombstone);
-                }
-                self.previous = Some((prefix.to_vec(), at));
+/// The garbage versions in one page of the scan, and the position of the next page if there is one.
+#[derive(Default)]
+struct Page {
+    garbage: Vec<Overwrite>,
+    next: Option<ScanPosition>,
+}
+
+fn read_page(reader: &dyn Reader, span: &KeySpan, from: ScanPosition) -> Result<Page, EngineError> {
+    let ScanPosition { resume_key, mut previous } = from;
+    let (start, end) = keys::version_span(span);
+    let mut cursor = reader.cursor(&start, &end);
+    let mut valid = cursor.seek(&resume_key.unwrap_or(start))?;
+    let (mut garbage, mut versions, mut page_bytes) = (Vec::new(), 0, 0);
+    while valid && versions < PAGE_VERSIONS && page_bytes < mvcc::SCAN_BUDGET_BYTES as u64 {
+        let bytes = (cursor.key().len() + cursor.value().len()) as u64;
+        if let Some((prefix, at)) = keys::split_version(cursor.key()) {
+            // A tombstone is garbage from its own timestamp on; a value from the timestamp of the next newer version.
+            let is_tombstone = mvcc::is_deletion(cursor.value())?;
+            let newer = previous.as_ref().filter(|(key, _)| key == prefix).map(|(_, at)| *at);
+            if let Some(at) = if is_tombstone { Some(at) } else { newer } {
+                garbage.push(Overwrite { at, bytes, tombstones: u64::from(is_tombstone) });
             }
-            valid = cursor.next()?;
-            (versions, page_bytes) = (versions + 1, page_bytes + bytes);
+            previous = Some((prefix.to_vec(), at));
         }
-        self.resume_key = valid.then(|| cursor.key().to_vec());
-        Ok(valid)
+        valid = cursor.next()?;
+        (versions, page_bytes) = (versions + 1, page_bytes + bytes);
     }
+    Ok(Page { garbage, next: valid.then(|| ScanPosition { resume_key: Some(cursor.key().to_vec()), previous }) })
 }
 
-/// Returns the lowest timestamp of any replicated lock in the range, or zero if there are too many locks to scan. The
-/// GC threshold must stay below it.
-fn oldest_lock(core: &mut ReplicaCore, ctx: &Ctx<'_>, engine: &dyn Reader) -> Result<Option<Timestamp>, EngineError> {
-    if !core.may_have_locks(ctx, engine)? {
-        return Ok(None);
-    }
+/// Returns the lowest timestamp of any replicated lock in `span`, or zero if there are too many locks to scan. The GC
+/// threshold must stay below it.
+fn oldest_lock(reader: &dyn Reader, span: &KeySpan) -> Result<Option<Timestamp>, EngineError> {
     let (mut oldest, mut scanned) = (None::<Timestamp>, 0);
-    let unscanned = locks::each(engine, core.span(), |_, lock| {
+    let unscanned = locks::each(reader, span, |_, lock| {
         oldest = Some(oldest.map_or(lock.ts, |oldest| oldest.min(lock.ts)));
         scanned += 1;
         scanned < MAX_LOCKS_SCANNED

@@ -152,9 +152,10 @@ impl LockWaits {
         if !has_earlier || queue.active.contains(&arrival) {
             return None;
         }
-        // The lock's holder skips the queue, since the queue is waiting for it.
+        // The lock's holder skips the queue, since the queue is waiting for it. If the locks cannot be read, the
+        // request goes on to its evaluation, which fails in the same way.
         let holds_lock =
-            |txn: &TxnMeta| locks.on_key(&key).is_ok_and(|locks| locks.iter().any(|lock| lock.txn.id == txn.id));
+            |txn: &TxnMeta| locks.on_key(&key).map_or(true, |locks| locks.iter().any(|lock| lock.txn.id == txn.id));
         (!txn_of(pending).is_some_and(holds_lock)).then_some(key)
     }
 

@@ -2,7 +2,6 @@
 //! much data a write turns into garbage.
 
 use std::cell::Cell;
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::engine::{Cursor, EngineError, Reader};
@@ -56,10 +55,6 @@ impl Reader for MeteredReader<'_> {
             self.point_bytes.set(self.point_bytes.get() + (key.len() + value.len()) as u64);
         }
         Ok(found)
-    }
-
-    fn time_spent(&self) -> Duration {
-        self.engine.time_spent()
     }
 }
 

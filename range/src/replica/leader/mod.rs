@@ -5,13 +5,15 @@
 //!               ▲       (latches)         │
 //!               │                         ├──► reply              reads, and writes that change nothing
 //!               ├────── LockWaits ◄───────┤                       a lock is in the way
-//!               └────── ReadWaits ◄───────┘                       the lease does not cover the read
+//!               ├────── ReadWaits ◄───────┤                       the lease does not cover the read
+//!               └────── read pool ◄───────┘                       the read is long, or needs the disk
 //! ```
 //!
 //! A write holds its latches from before its evaluation until its entry is applied, so every evaluation sees the result
 //! of all earlier writes to its keys. Writes that wait for the same keys share a latch and an entry (see
 //! `write_group`). A request that waits for a lock, the clock or a ReadIndex round releases its latches and starts
-//! again at admission, because the range may have split or changed leader in the meantime.
+//! again at admission, because the range may have split or changed leader in the meantime. A read releases its latches
+//! when it enters the read pool, while other requests keep theirs until the pool has prefetched their data.
 //!
 //! The lease is *usable* once this term's `LeaseStart` is applied, and until the leader starts to end its term. That
 //! does not include a test for expiry: each read checks separately that the lease covers its timestamp.
@@ -28,6 +30,7 @@ mod evaluator;
 mod gc;
 mod lock_waits;
 mod metered_reader;
+mod pool_tasks;
 mod proposals;
 mod read_waits;
 mod sequencer;
@@ -54,8 +57,9 @@ use self::evaluator::{Evaluator, LeaseCaches};
 use self::gc::GarbageTracker;
 use self::lock_waits::LockWaitOutcome;
 use self::metered_reader::MeteredReader;
+use self::pool_tasks::DetachedRequest;
 use self::proposals::{EntryBuilder, Proposal, Proposals, ProposedEntry};
-use self::sequencer::Sequencer;
+use self::sequencer::{Requests, Sequencer};
 use self::write_group::WriteGroup;
 use super::apply::AppliedEntry;
 use super::core::{NO_REQUEST_ID, ReplicaCore};
@@ -64,8 +68,8 @@ use super::sleep::{self, SleepOffer};
 use crate::codec::command::Command;
 use crate::codec::entry::EntryCommand;
 use crate::concurrency::latches::{Access, LatchId};
-use crate::eval::{Evaluated, RETRY_WINDOW};
-use crate::event::{CallerId, Effect};
+use crate::eval::{EvalError, Evaluated, RETRY_WINDOW};
+use crate::event::{CallerId, Effect, Readers, Waiter};
 use crate::gc::GcConfig;
 use crate::iteration::IterationOutput;
 use crate::message::RaftHeartbeatResponse;
@@ -228,13 +232,13 @@ impl Leader {
     // Evaluation and proposal.
 
     /// Evaluates the requests that hold their latches and proposes their commands, many to an entry. Requests beyond
-    /// the iteration's budget of bytes and time stay queued.
+    /// the iteration's budget of bytes stay queued.
     pub(super) fn evaluate(
         &mut self,
         core: &mut ReplicaCore,
         ctx: &Ctx<'_>,
         gc: &GcConfig,
-        engine: &dyn Reader,
+        engine: Readers<'_>,
         out: &mut IterationOutput,
     ) {
         if core.group.usable() {
@@ -242,18 +246,28 @@ impl Leader {
             self.closed.advance(ctx.now);
         }
         self.caches.requests.clear_if_older(ctx.now.minus(RETRY_WINDOW));
-        let engine = MeteredReader::new(engine);
+        let (cached, blocking) = (MeteredReader::new(engine.cached), MeteredReader::new(engine.blocking));
         let mut entry = EntryBuilder::default();
-        let has_budget = |entry: &EntryBuilder, out: &IterationOutput| {
-            entry.total_bytes() + engine.cost() < MAX_ITERATION_BYTES && out.has_read_budget(&engine)
-        };
+        let has_budget =
+            |entry: &EntryBuilder| entry.total_bytes() + cached.cost() + blocking.cost() < MAX_ITERATION_BYTES;
         // Requests that are granted their latches during this loop wait for the next iteration.
         for _ in 0..self.sequencer.granted_len() {
-            if !has_budget(&entry, out) {
+            if !has_budget(&entry) {
                 break;
             }
             let Some((latch, requests)) = self.sequencer.pop_granted() else { continue };
-            let (mut group, mut proposed_split) = (WriteGroup::new(&engine, requests), false);
+            let engine = match self.sequencer.take_prefetch(latch) {
+                None => &cached,
+                // The data has just been read, so it is in the block cache or at least in the page cache. Insisting on
+                // the block cache could repeat the prefetch without end.
+                Some(Ok(())) => &blocking,
+                Some(Err(full)) => {
+                    out.effects.extend(requests.into_iter().map(|pending| pending.reject(full.into())));
+                    self.sequencer.release(latch);
+                    continue;
+                }
+            };
+            let (mut group, mut proposed_split) = (WriteGroup::new(engine, requests), false);
             while let Some(pending) = group.next_request(&entry) {
                 let effects = &mut out.effects;
                 if matches!(pending.request.command, RangeCommand::Admin(_)) {
@@ -261,11 +275,15 @@ impl Leader {
                 } else if let Some(write) = self.evaluate_request(core, ctx, gc, &mut group, pending, effects) {
                     self.add_to_entry(core, ctx, &mut entry, &mut group, latch, write, effects);
                 }
-                if !has_budget(&entry, out) {
+                if !has_budget(&entry) {
                     break;
                 }
             }
             let commands = group.commands();
+            if commands == 0 && group.would_block() {
+                self.prefetch(core, ctx, latch, group.into_remaining(), &mut out.effects);
+                continue;
+            }
             if commands > 1 {
                 out.effects.push(Effect::Count("flotilla_grouped_writes_total", commands - 1));
             }
@@ -294,8 +312,7 @@ impl Leader {
     ) -> Option<(Command, RangeReply, Box<PendingRequest>)> {
         let engine: &dyn Reader = group;
         let lock_waits = &mut self.sequencer.lock_waits;
-        // Locks are looked up only for a contended key, so it is not worth checking first whether the range has any.
-        let may_have_locks = true;
+        let may_have_locks = !core.has_no_replicated_locks();
         if let Some(key) = lock_waits.must_queue_for(&pending, self.caches.txns.locks(engine, may_have_locks)) {
             lock_waits.wait_in_queue(*pending, &key, ctx.mono, effects);
             return None;
@@ -325,9 +342,67 @@ impl Leader {
             }
             Ok(Evaluated::Blocked(blockers)) => lock_waits.wait_for_locks(*pending, blockers, ctx.mono, effects),
             Ok(Evaluated::NeedsReadIndex(window)) => self.sequencer.read_waits.wait(ctx, window.at, *pending, effects),
+            Ok(Evaluated::NeedsPool(window)) => {
+                let request = DetachedRequest::new(core, &self.caches.txns, ctx.now, &pending);
+                let (task, handle) = request.into_read(Waiter::Read(pending.caller), window);
+                self.sequencer.pooled.insert(pending.caller, pending.deadline, pending, handle);
+                effects.push(Effect::Read(task));
+            }
+            Err(EvalError::WouldBlock) => group.stop_at(pending),
             Err(failure) => effects.push(pending.reject(core.handle_failure(ctx, failure))),
         }
         None
+    }
+
+    /// Has the read pool load the data of the requests that hold `latch`. They all have the same keys.
+    fn prefetch(
+        &mut self,
+        core: &ReplicaCore,
+        ctx: &Ctx<'_>,
+        latch: LatchId,
+        requests: Requests,
+        effects: &mut Vec<Effect>,
+    ) {
+        let (task, handle) = DetachedRequest::new(core, &self.caches.txns, ctx.now, &requests[0]).into_prefetch(latch);
+        self.sequencer.wait_for_prefetch(latch, requests, handle);
+        effects.extend([Effect::Read(task), Effect::Count("flotilla_prefetches_total", 1)]);
+    }
+
+    pub(super) fn on_prefetched(&mut self, latch: LatchId) {
+        self.sequencer.on_prefetched(latch);
+    }
+
+    /// Continues a read that the read pool has evaluated. Its result stays valid even if the lease has expired or the
+    /// range has split since: the read is recorded, and later leases start above it.
+    pub(super) fn on_read_finished(
+        &mut self,
+        core: &mut ReplicaCore,
+        ctx: &Ctx<'_>,
+        caller: CallerId,
+        engine: &dyn Reader,
+        effects: &mut Vec<Effect>,
+    ) {
+        let Some((mut pending, result)) = self.sequencer.pooled.take_finished(caller) else { return };
+        match result.unwrap_or_else(|full| Err(EvalError::Rejected(full.into()))) {
+            Ok(Evaluated::Respond(reply)) => core.reply(ctx, caller, reply, pending.deadline, effects),
+            Ok(Evaluated::Blocked(mut blockers)) => {
+                let locks = self.caches.txns.locks(engine, !core.has_no_replicated_locks());
+                blockers.retain(|blocker| pool_tasks::still_blocks(core, locks, blocker));
+                if blockers.is_empty() {
+                    self.submit(core, ctx, pending, effects);
+                } else {
+                    self.sequencer.lock_waits.wait_for_locks(pending, blockers, ctx.mono, effects);
+                }
+            }
+            Ok(other) => unreachable!("a non-locking read evaluated to {other:?}"),
+            Err(failure) => match pool_tasks::retry_above(&pending.request.command, &failure) {
+                Some(uncertain) => {
+                    pending.pool.uncertain = Some(uncertain);
+                    self.submit(core, ctx, pending, effects);
+                }
+                None => effects.push(pending.reject(core.handle_failure(ctx, failure))),
+            },
+        }
     }
 
     /// Adds a command of `group` to the entry being built, or rejects its request if it is too large. If the entry is
@@ -442,6 +517,7 @@ impl Leader {
             self.stats.on_collected();
         }
         self.dedup.on_txns_applied(&applied.txns);
+        self.abandoned_locks.on_txns_applied(&applied.txns);
         for key in self.caches.txns.on_applied(&applied.txns, core.span()) {
             self.sequencer.lock_waits.on_key_unlocked(&key);
         }
@@ -607,13 +683,12 @@ impl Leader {
         ctx: &Ctx<'_>,
         gc: &GcConfig,
         protections: &Protections,
-        engine: &dyn Reader,
         effects: &mut Vec<Effect>,
     ) {
         if is_active(core) {
-            self.dedup.run(core, ctx, engine, effects);
-            self.abandoned_locks.run(core, &self.caches.txns, ctx, engine, effects);
-            self.garbage.run(core, ctx, gc, protections, engine, effects);
+            self.dedup.run(core, ctx, effects);
+            self.abandoned_locks.run(core, &self.caches.txns, ctx, effects);
+            self.garbage.run(core, ctx, gc, protections, effects);
         }
     }
 
@@ -621,8 +696,8 @@ impl Leader {
         self.garbage.has_enough(gc)
     }
 
-    pub(super) fn scan_for_garbage(&mut self, core: &ReplicaCore, gc: &GcConfig, engine: &dyn Reader) -> bool {
-        core.group.usable() && self.garbage.scan_page(core, gc, engine)
+    pub(super) fn scan_for_garbage(&mut self, core: &ReplicaCore, gc: &GcConfig, effects: &mut Vec<Effect>) -> bool {
+        core.group.usable() && self.garbage.scan_page(core, gc, effects)
     }
 
     pub(super) fn lock_stats(&self, core: &ReplicaCore) -> LockStats {

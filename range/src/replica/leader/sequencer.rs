@@ -2,7 +2,7 @@
 //!
 //! A request declares the spans that it reads and writes, and is evaluated only when it holds latches on all of them.
 //! The sequencer owns every request that has not been proposed yet, including those that have released their latches to
-//! wait in [`LockWaits`] or [`ReadWaits`].
+//! wait in [`LockWaits`], in [`ReadWaits`] or for the read pool.
 //!
 //! A non-transactional write shares the latch of the last write of its keys, if that one needs the same latches and has
 //! not been evaluated yet. They form a *write group* (see `write_group`). The new write may thereby overtake reads and
@@ -17,6 +17,8 @@ use flotilla_types::{Command, Command as RangeCommand, EndTxn, Key, KeySpan, Rec
 use super::lock_waits::LockWaits;
 use super::read_waits::ReadWaits;
 use crate::concurrency::latches::{Access, LatchId, Latches};
+use crate::eval::{EvalError, Evaluated};
+use crate::event::{PoolFull, PooledReads, ReadHandle};
 use crate::replica::request::PendingRequest;
 
 /// Longest time that a write is held back for batching, however far away the quorum is.
@@ -71,9 +73,15 @@ pub(super) struct Sequencer {
     granted: VecDeque<LatchId>,
     /// The latches whose remaining requests wait for the next `release`.
     deferred: BTreeSet<LatchId>,
+    /// The latches whose requests wait until the read pool has loaded their data into the caches.
+    prefetches: BTreeMap<LatchId, ReadHandle<()>>,
+    /// The outcomes of finished prefetches, whose latches are in `granted`.
+    prefetched: BTreeMap<LatchId, Result<(), PoolFull>>,
     batcher: ProposalBatcher,
     pub(super) lock_waits: LockWaits,
     pub(super) read_waits: ReadWaits,
+    /// Reads that the read pool is evaluating. They hold no latches.
+    pub(super) pooled: PooledReads<PendingRequest, Result<Evaluated, EvalError>>,
 }
 
 impl Sequencer {
@@ -136,11 +144,34 @@ impl Sequencer {
         }
     }
 
+    /// Takes back requests that `pop_granted` returned. They keep their latch until `prefetch` has finished.
+    pub(super) fn wait_for_prefetch(&mut self, latch: LatchId, requests: Requests, prefetch: ReadHandle<()>) {
+        self.prefetches.insert(latch, prefetch);
+        requests.into_iter().for_each(|pending| self.insert(latch, Latched { pending, is_open: false }));
+    }
+
+    /// Grants `latch` to its requests again if their prefetch has finished. It does so only once, because an event from
+    /// an earlier term may name the same latch.
+    pub(super) fn on_prefetched(&mut self, latch: LatchId) {
+        if let Some(outcome) = self.prefetches.get(&latch).and_then(ReadHandle::take) {
+            self.prefetches.remove(&latch);
+            self.prefetched.insert(latch, outcome);
+            self.granted.push_back(latch);
+        }
+    }
+
+    /// Removes and returns the outcome of the prefetch that the requests of `latch` have waited for, if any.
+    pub(super) fn take_prefetch(&mut self, latch: LatchId) -> Option<Result<(), PoolFull>> {
+        self.prefetched.remove(&latch)
+    }
+
     /// Grants a latch to its deferred requests, or releases it if it has no requests left. Each command of a write
     /// group calls this, and only the first call has an effect.
     pub(super) fn release(&mut self, latch: LatchId) {
         let was_deferred = self.deferred.remove(&latch);
         if self.first_of(latch).is_none() {
+            self.prefetches.remove(&latch);
+            self.prefetched.remove(&latch);
             self.lock_waits.on_latch_released(latch);
             self.granted.extend(self.latches.release(latch));
         } else if was_deferred {
@@ -161,7 +192,8 @@ impl Sequencer {
         self.granted.extend(self.batcher.writes.drain(..));
     }
 
-    /// Removes and returns the latched requests whose deadline has passed, and releases the batch if its delay is over.
+    /// Removes and returns the latched and pooled requests whose deadline has passed, and releases the batch if its
+    /// delay is over.
     pub(super) fn poll(&mut self, mono: Duration) -> Vec<PendingRequest> {
         let mut expired = Vec::new();
         while let Some(&(deadline, slot)) = self.deadlines.first()
@@ -171,6 +203,7 @@ impl Sequencer {
             expired.extend(self.latched.remove(&slot).map(|request| *request.pending));
             self.abandon(slot.0);
         }
+        expired.extend(std::iter::from_fn(|| self.pooled.pop_expired(mono)));
         if self.batcher.next_wake().is_some_and(|until| until <= mono) {
             self.release_batch();
         }
@@ -187,6 +220,7 @@ impl Sequencer {
         self.deadlines.clear();
         self.granted.clear();
         self.batcher.writes.clear();
+        requests.extend(self.pooled.take_all());
         requests.extend(self.read_waits.take_all());
         requests.extend(self.lock_waits.take_all());
         requests
@@ -195,17 +229,18 @@ impl Sequencer {
     /// Returns the number of its requests that count against the range's queue limit. Lock waiters have a limit of
     /// their own, because they must not keep out the requests that release their locks.
     pub(super) fn queued(&self) -> usize {
-        self.latched.len() + self.read_waits.len()
+        self.latched.len() + self.read_waits.len() + self.pooled.len()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.latched.is_empty() && self.read_waits.is_empty() && self.lock_waits.is_empty()
+        self.latched.is_empty() && self.pooled.is_empty() && self.read_waits.is_empty() && self.lock_waits.is_empty()
     }
 
     /// Returns whether all requests, if any, are non-transactional reads that wait for nothing but their evaluation.
     pub(super) fn has_only_reads(&self) -> bool {
         let is_read = |command: &Command| matches!(command, Command::Read { .. });
         self.latched.values().all(|latched| is_read(&latched.pending.request.command))
+            && self.pooled.requests().all(|pending| is_read(&pending.request.command))
             && self.read_waits.is_empty()
             && self.lock_waits.is_empty()
     }
@@ -217,7 +252,7 @@ impl Sequencer {
     pub(super) fn next_wake(&self) -> Option<Duration> {
         let deadline = self.deadlines.first().map(|(at, _)| *at);
         let waits = [self.batcher.next_wake(), self.read_waits.next_wake(), self.lock_waits.next_wake()];
-        waits.into_iter().flatten().chain(deadline).min()
+        waits.into_iter().flatten().chain(deadline).chain(self.pooled.next_wake()).min()
     }
 }
 

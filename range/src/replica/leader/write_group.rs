@@ -16,7 +16,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Included, Unbounded};
-use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_storage::engine::{Change, Cursor, EngineError, Reader, WriteBatch};
@@ -34,6 +33,8 @@ pub(super) struct WriteGroup<'a> {
     engine: &'a dyn Reader,
     unevaluated: <Requests as IntoIterator>::IntoIter,
     deferred: Requests,
+    /// Whether the evaluation has stopped at a request whose data is not in memory.
+    would_block: bool,
     /// The number of commands that the group has added to the entry.
     commands: u64,
     /// The request ids of those commands.
@@ -48,6 +49,7 @@ impl<'a> WriteGroup<'a> {
             engine,
             unevaluated: requests.into_iter(),
             deferred: Vec::new(),
+            would_block: false,
             commands: 0,
             ids: BTreeSet::new(),
             unapplied: BTreeMap::new(),
@@ -85,6 +87,17 @@ impl<'a> WriteGroup<'a> {
 
     pub(super) fn defer(&mut self, pending: Box<PendingRequest>) {
         self.deferred.push(pending);
+    }
+
+    /// Defers a request whose data is not in memory, and the requests after it, which need the same data.
+    pub(super) fn stop_at(&mut self, pending: Box<PendingRequest>) {
+        self.would_block = true;
+        self.deferred.push(pending);
+        self.deferred.extend(self.unevaluated.by_ref());
+    }
+
+    pub(super) const fn would_block(&self) -> bool {
+        self.would_block
     }
 
     /// Records that request `id` has added `command` to the entry, and shows its versions to the following requests.
@@ -131,9 +144,5 @@ impl Reader for WriteGroup<'_> {
             }
             _ => self.engine.first_in_prefix(seek, upper),
         }
-    }
-
-    fn time_spent(&self) -> Duration {
-        self.engine.time_spent()
     }
 }

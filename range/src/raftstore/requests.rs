@@ -1,0 +1,142 @@
+//! Dispatches requests, and the results of the read pool, to the replicas.
+//!
+//! A follower read that is in the pool belongs to the store and not to its replica, because its result does not depend
+//! on what happens to the replica in the meantime.
+
+use std::time::Duration;
+
+use flotilla_storage::engine::Reader;
+use flotilla_types::{RangeError, RangeRequest, ReplicaId, StoreId};
+
+use super::{RaftStore, admission};
+use crate::event::{CallerId, Effect, FinishedRead, PooledReads, Waiter};
+use crate::iteration::IterationOutput;
+use crate::raft::Ctx;
+use crate::replica::{FollowerRead, FollowerResult};
+
+/// The follower reads that the read pool is evaluating.
+pub(super) type FollowerReads = PooledReads<Dispatched, FollowerResult>;
+
+/// A request that the store has admitted and assigned to one of its replicas.
+pub(super) struct Dispatched {
+    caller: CallerId,
+    gateway: StoreId,
+    request: RangeRequest,
+    replica: ReplicaId,
+    /// Monotonic time at which the request fails.
+    deadline: Duration,
+}
+
+impl RaftStore {
+    /// Admits a request, and serves it as a follower read or passes it to its replica. `engine` must not block.
+    pub(super) fn handle_request(
+        &mut self,
+        ctx: &Ctx<'_>,
+        caller: CallerId,
+        gateway: StoreId,
+        request: RangeRequest,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        let (range, store) = (request.range, self.replicas.store());
+        if let Err(error) = admission::check(ctx, &self.health, &self.replicas, &request) {
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
+        }
+        let Some(replica) = self.replicas.get_mut(range) else {
+            return out.effects.push(Effect::Reply { caller, result: Err(RangeError::RangeNotFound { range, store }) });
+        };
+        let limits = self.reporter.limits(replica);
+        if let Err(error) = admission::check_backpressure(replica, limits, &request, ctx.mono) {
+            out.effects.push(Effect::Count("flotilla_range_backpressure_rejections_total", 1));
+            return out.effects.push(Effect::Reply { caller, result: Err(error) });
+        }
+        // A read at the closed timestamp needs the engine to match the applied state. That is not so while a snapshot
+        // is being installed, or while this iteration has unwritten changes, such as replayed splits.
+        let engine_matches = out.engine_is_current() && !self.snapshots.is_receiving(range);
+        let attempt = engine_matches.then(|| replica.try_follower_read(ctx, engine, &request.command));
+        let deadline = ctx.mono + request.timeout;
+        let dispatched = Dispatched { caller, gateway, request, replica: replica.id(), deadline };
+        match attempt {
+            Some(FollowerRead::Evaluated(result)) => self.finish_dispatch(ctx, dispatched, result, out),
+            Some(FollowerRead::NeedsPool(task, handle)) => {
+                self.follower_reads.insert(caller, deadline, Box::new(dispatched), handle);
+                out.effects.push(Effect::Read(task.awaited_by(Waiter::FollowerRead(caller))));
+            }
+            _ => self.finish_dispatch(ctx, dispatched, Ok(None), out),
+        }
+    }
+
+    /// Replies with the result of a follower read. If there is none, passes the request to its replica.
+    fn finish_dispatch(
+        &mut self,
+        ctx: &Ctx<'_>,
+        dispatched: Dispatched,
+        result: FollowerResult,
+        out: &mut IterationOutput,
+    ) {
+        let Dispatched { caller, gateway, mut request, replica: id, deadline } = dispatched;
+        let (range, store) = (request.range, self.replicas.store());
+        let replica = self.replicas.get_mut(range).filter(|replica| replica.id() == id);
+        let result = match (result, replica) {
+            (Ok(Some(reply)), replica) => {
+                if replica.is_none_or(|replica| !replica.group().usable()) {
+                    out.effects.push(Effect::Count("flotilla_follower_reads_total", 1));
+                }
+                Ok(reply)
+            }
+            (_, None) => Err(RangeError::RangeNotFound { range, store }),
+            (Err(failure), Some(replica)) => {
+                self.scheduler.enqueue(range);
+                Err(replica.handle_failure(ctx, failure))
+            }
+            (Ok(None), Some(replica)) => {
+                request.timeout = deadline.saturating_sub(ctx.mono);
+                self.sleep.wake_for_request(ctx, replica, &request, &mut self.scheduler);
+                replica.request(ctx, caller, gateway, request, &mut out.effects);
+                return self.scheduler.enqueue(range);
+            }
+        };
+        out.effects.push(Effect::Reply { caller, result });
+    }
+
+    /// Continues the work that waited for a task of the read pool. `engine` must not block.
+    pub(super) fn read_finished(
+        &mut self,
+        ctx: &Ctx<'_>,
+        read: FinishedRead,
+        engine: &dyn Reader,
+        out: &mut IterationOutput,
+    ) {
+        let replica = self.replicas.get_mut(read.range);
+        match (read.waiter, replica) {
+            (Waiter::FollowerRead(caller), _) => return self.follower_read_finished(ctx, caller, out),
+            (_, None) => return,
+            (Waiter::Read(caller), Some(replica)) => replica.on_read_finished(ctx, caller, engine, &mut out.effects),
+            (Waiter::Prefetch(latch), Some(replica)) => replica.on_prefetched(latch),
+            // Without a timer, the range runs its periodic work, which takes the result and sets the timer again.
+            (Waiter::Background, Some(_)) => self.scheduler.cancel_timer(read.range),
+        }
+        self.scheduler.enqueue(read.range);
+    }
+
+    fn follower_read_finished(&mut self, ctx: &Ctx<'_>, caller: CallerId, out: &mut IterationOutput) {
+        let Some((dispatched, result)) = self.follower_reads.take_finished(caller) else { return };
+        let result = result.unwrap_or_else(|full| Err(RangeError::from(full).into()));
+        // A request that goes on to the leaseholder needs a store that still serves.
+        let result = match result {
+            Ok(None) => admission::check(ctx, &self.health, &self.replicas, &dispatched.request)
+                .map(|()| None)
+                .map_err(Into::into),
+            result => result,
+        };
+        self.finish_dispatch(ctx, dispatched, result, out);
+    }
+
+    /// Fails the follower reads that the read pool has not finished by their deadline.
+    pub(super) fn expire_follower_reads(&mut self, ctx: &Ctx<'_>, out: &mut IterationOutput) {
+        while let Some(Dispatched { caller, request, .. }) = self.follower_reads.pop_expired(ctx.mono) {
+            out.effects
+                .push(Effect::Reply { caller, result: Err(RangeError::DeadlineExceeded { range: request.range }) });
+        }
+    }
+}
