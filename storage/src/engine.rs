@@ -130,6 +130,13 @@ pub trait Cursor {
     fn key(&self) -> &[u8];
     /// Returns the value at the current position.
     fn value(&self) -> &[u8];
+    /// Returns how many deleted keys the engine has stepped over since the cursor was created. RocksDB keeps a tombstone
+    /// of each until it is compacted. The count may include the steps of other cursors on the same thread.
+    ///
+    /// A cursor that wraps another cursor must forward this call.
+    fn deleted_skipped(&self) -> u64 {
+        0
+    }
 }
 
 /// Read access to the engine's live state or to an engine snapshot.
@@ -233,6 +240,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
     /// # Errors
     /// Fails on an I/O error or a full disk. A failure affects only performance.
     fn set_low_write_load(&self, low: bool) -> Result<(), EngineError>;
+    /// Rebuilds in-memory indexes that had outgrown their memory. Call this periodically on a background thread. It
+    /// affects only the cost of reads, and usually returns at once.
+    fn maintain(&self) {}
     /// Returns the size of the engine's data in bytes, for replica placement and admission control.
     fn used_bytes(&self) -> u64;
     /// Returns the engine's current memory usage.

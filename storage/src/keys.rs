@@ -175,6 +175,24 @@ pub fn lock_seek(key: &Key) -> Vec<u8> {
     seek
 }
 
+/// Returns the span that contains the locks of all ranges.
+#[must_use]
+pub fn all_locks() -> PhysicalSpan {
+    (vec![LOCK], vec![LOCK + 1])
+}
+
+/// Returns whether `physical` lies in [`all_locks`].
+#[must_use]
+pub fn is_lock(physical: &[u8]) -> bool {
+    physical.first() == Some(&LOCK)
+}
+
+/// Returns whether [lower, upper) lies within [`all_locks`].
+#[must_use]
+pub fn holds_only_locks(lower: &[u8], upper: &[u8]) -> bool {
+    is_lock(lower) && upper <= &[LOCK + 1][..]
+}
+
 /// Returns the physical span that contains all locks on keys in `span`.
 #[must_use]
 pub fn lock_span(span: &KeySpan) -> PhysicalSpan {
@@ -217,7 +235,16 @@ pub fn decode_dedup_record(physical: &[u8]) -> Result<(Key, RequestId), KeyError
 /// Returns the physical key of the version of `key` at `timestamp`.
 #[must_use]
 pub fn version(key: &Key, timestamp: Timestamp) -> Vec<u8> {
-    let mut physical = encoded(VERSION, key);
+    with_timestamp(encoded(VERSION, key), timestamp)
+}
+
+/// Like [`version`], for the key with the given [`version_prefix`].
+#[must_use]
+pub fn version_with_prefix(prefix: &[u8], timestamp: Timestamp) -> Vec<u8> {
+    with_timestamp(prefix.to_vec(), timestamp)
+}
+
+fn with_timestamp(mut physical: Vec<u8>, timestamp: Timestamp) -> Vec<u8> {
     physical.extend_from_slice(&(!timestamp.wall).to_be_bytes());
     physical.extend_from_slice(&(!timestamp.logical).to_be_bytes());
     physical
@@ -256,6 +283,15 @@ pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 pub fn decode_version(physical: &[u8]) -> Result<(Key, Timestamp), KeyError> {
     let decoded = split_version(physical).and_then(|(prefix, at)| Some((decode_escaped(&prefix[1..])?, at)));
     decoded.ok_or_else(|| KeyError { expected: "a version", key: physical.to_vec() })
+}
+
+/// Decodes a [`version_prefix`] into the logical key.
+///
+/// # Errors
+/// Fails if `prefix` is not the prefix of a version key.
+pub fn decode_version_prefix(prefix: &[u8]) -> Result<Key, KeyError> {
+    let decoded = prefix.strip_prefix(&[VERSION]).and_then(decode_escaped);
+    decoded.ok_or_else(|| KeyError { expected: "a version", key: prefix.to_vec() })
 }
 
 /// Splits a version key into its [`version_prefix`] and timestamp without allocating. Returns `None` for other keys.

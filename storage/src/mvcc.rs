@@ -8,11 +8,14 @@
 //! The functions work on any [`Reader`], live or snapshot. They ignore locks and intents, which are stored separately
 //! (see [`crate::locks`]) and which the caller must check.
 
+mod key_cursor;
+
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_types::{Key, KeySpan, RequestId, Row, ScanResult, Timestamp};
 use thiserror::Error;
 
-use crate::engine::{Cursor, EngineError, Reader, WriteBatch};
+use self::key_cursor::KeyCursor;
+use crate::engine::{EngineError, Reader, WriteBatch};
 use crate::keys;
 
 const FLAG_DELETE: u8 = 1;
@@ -24,6 +27,9 @@ const SCAN_BUDGET_KEYS: usize = 4096;
 /// Maximum bytes of keys and values that one scan skips before it returns a resume key. Values count because
 /// the engine reads a value even to step over its key.
 pub const SCAN_BUDGET_BYTES: usize = 4 << 20;
+/// Number of deleted engine entries after which a scan returns a resume key (see
+/// [`crate::engine::Cursor::deleted_skipped`]). They cost much less than keys do.
+pub const SCAN_BUDGET_DELETED: u64 = 16 << 10;
 /// The fixed cost of one cursor step, in bytes charged against a scan's budget.
 pub const STEP_COST_BYTES: usize = 1 << 10;
 
@@ -200,24 +206,15 @@ pub fn changed_in(
             _ => Changed::Nothing { resume: None },
         });
     }
-    let (lower, upper) = keys::version_span(span);
-    let mut cursor = reader.cursor(&lower, &upper);
-    let (mut valid, mut examined, mut skipped_bytes) = (cursor.seek(&lower)?, 0, 0);
-    while valid {
-        let (key, timestamp) = decode_key(cursor.key())?;
-        // Never stop at the span's first key, or a resumed check would make no progress past a large version.
-        if (examined >= SCAN_BUDGET_KEYS || skipped_bytes >= SCAN_BUDGET_BYTES) && key != span.start {
-            return Ok(Changed::Nothing { resume: Some(key) });
+    let mut cursor = KeyCursor::new(reader, span, false)?;
+    while cursor.has_next() {
+        if cursor.is_exhausted() {
+            return Ok(Changed::Nothing { resume: Some(cursor.resume_key()?) });
         }
-        examined += 1;
-        skipped_bytes += size(cursor.as_ref());
-        valid = if timestamp > upto {
-            cursor.seek(&keys::version(&key, upto))?
-        } else if timestamp > after {
-            return Ok(Changed::First(key, decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?));
-        } else {
-            cursor.seek(&keys::prefix_end(&keys::version_prefix(&key)))?
-        };
+        if let Some(version) = cursor.read(Some(after), upto)? {
+            return Ok(Changed::First(cursor.key()?, version));
+        }
+        cursor.count_skipped();
     }
     Ok(Changed::Nothing { resume: None })
 }
@@ -247,51 +244,27 @@ pub fn scan(
     bounds: ScanBounds,
 ) -> Result<ScanResult, MvccError> {
     window.assert_valid();
-    let (lower, upper) = keys::version_span(span);
-    let mut cursor = reader.cursor(&lower, &upper);
-    let mut result = ScanResult::default();
-    let (mut bytes, mut skipped, mut skipped_bytes) = (0, 0, 0);
-    let mut valid = if bounds.reverse { cursor.seek_before(&upper)? } else { cursor.seek(&lower)? };
-    while valid {
-        let (key, timestamp) = decode_key(cursor.key())?;
+    let mut cursor = KeyCursor::new(reader, span, bounds.reverse)?;
+    let (mut result, mut bytes) = (ScanResult::default(), 0);
+    while cursor.has_next() {
         let full = bytes >= bounds.bytes_max || (bounds.rows_max > 0 && result.rows.len() as u64 >= bounds.rows_max);
-        if skipped == SCAN_BUDGET_KEYS || skipped_bytes >= SCAN_BUDGET_BYTES || (full && !result.rows.is_empty()) {
-            // A reverse scan resumes with an exclusive end, so return the successor of this key.
-            result.resume = Some(if bounds.reverse { key.next() } else { key });
+        if cursor.is_exhausted() || (full && !result.rows.is_empty()) {
+            result.resume = Some(cursor.resume_key()?);
             break;
         }
-        let prefix = keys::version_prefix(&key);
-        // A forward scan arrives at the newest version, which is usually the visible one and saves a seek.
-        let visible = (!bounds.reverse && timestamp <= window.limit) || {
-            skipped_bytes += size(cursor.as_ref());
-            cursor.seek(&keys::version(&key, window.limit))? && cursor.key().starts_with(&prefix)
-        };
-        let row = if visible { visible_row(cursor.as_ref(), key, window)? } else { None };
-        if let Some(row) = row {
-            bytes += row.size_bytes();
-            result.rows.push(row);
-        } else {
-            skipped += 1;
+        match cursor.read(None, window.limit)? {
+            Some(version) if version.timestamp > window.at => {
+                return Err(MvccError::Uncertain { key: cursor.key()?, existing: version.timestamp });
+            }
+            Some(Version { timestamp, value: Some(value), .. }) => {
+                let row = Row { key: cursor.key()?, value, timestamp };
+                bytes += row.size_bytes();
+                result.rows.push(row);
+            }
+            _ => cursor.count_skipped(),
         }
-        // Seek instead of stepping: a step could land on an older version with a large value.
-        valid = if bounds.reverse { cursor.seek_before(&prefix)? } else { cursor.seek(&keys::prefix_end(&prefix))? };
     }
     Ok(result)
-}
-
-/// Returns the size in bytes of the key and value at the cursor.
-fn size(cursor: &dyn Cursor) -> usize {
-    cursor.key().len() + cursor.value().len()
-}
-
-/// Returns the row that the read sees. The cursor must be on the key's newest version at or below the uncertainty
-/// limit.
-fn visible_row(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Option<Row>, MvccError> {
-    let version = decode(cursor.key(), cursor.value(), Bytes::copy_from_slice)?;
-    if version.timestamp > window.at {
-        return Err(MvccError::Uncertain { key, existing: version.timestamp });
-    }
-    Ok(version.into_row(key))
 }
 
 /// Returns whether an encoded version value is an MVCC tombstone.
@@ -301,10 +274,6 @@ fn visible_row(cursor: &dyn Cursor, key: Key, window: ReadWindow) -> Result<Opti
 pub fn is_deletion(value: &[u8]) -> Result<bool, EngineError> {
     let corrupt = || EngineError::Corrupt { action: "read a version", cause: "the value is empty".to_owned() };
     value.first().map(|flags| flags & FLAG_DELETE != 0).ok_or_else(corrupt)
-}
-
-fn decode_key(physical: &[u8]) -> Result<(Key, Timestamp), EngineError> {
-    keys::decode_version(physical).map_err(|error| corrupt(&error.to_string()))
 }
 
 fn corrupt(cause: &str) -> EngineError {

@@ -5,6 +5,7 @@
 //! it. For the same reason, `unordered_write`, `pipelined_write` and `delete_file_in_range` are never used. No WAL is
 //! needed because unflushed writes are replayed from the Raft log.
 
+mod lock_index;
 mod point_reader;
 
 use std::ffi::CStr;
@@ -15,6 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
+use rocksdb::perf::{PerfContext, PerfMetric};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, CompactOptions, CompactionDecision, DB,
     DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, Options, ReadOptions, ReadTier,
@@ -28,6 +30,7 @@ use crate::keys;
 use crate::keys::PhysicalSpan;
 use crate::open_files;
 
+use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;
 
 const MIB: usize = 1 << 20;
@@ -70,6 +73,11 @@ impl RocksOptions {
         Self { cache_bytes, memtable_bytes: 384 * MIB, background_jobs: 2 }
     }
 
+    /// Returns the maximum size of the lock index in bytes.
+    const fn lock_index_bytes(&self) -> usize {
+        self.memtable_bytes / 4
+    }
+
     /// Returns the maximum number of memtables.
     fn memtables(&self) -> u16 {
         u16::try_from(self.memtable_bytes.div_ceil(MEMTABLE_BYTES_MAX).max(MEMTABLES_MIN)).unwrap_or(u16::MAX)
@@ -80,6 +88,7 @@ impl RocksOptions {
 pub struct RocksEngine {
     db: Arc<DB>,
     gc: Arc<GcThresholds>,
+    locks: Arc<LockIndex>,
     /// Directory for SSTs awaiting ingestion. It is inside the engine's directory, so that ingestion can move the files
     /// instead of copying them.
     files: PathBuf,
@@ -108,6 +117,7 @@ impl RocksEngine {
         table.set_partition_filters(true);
         options.set_block_based_table_factory(&table);
         Ok(Self {
+            locks: Arc::new(LockIndex::open(&db, config.lock_index_bytes())),
             db: Arc::new(db),
             gc,
             files,
@@ -174,7 +184,7 @@ fn options(config: RocksOptions, table: &BlockBasedOptions, gc: Arc<GcThresholds
     let mut options = paced_writeback_options()?;
     options.create_if_missing(true);
     options.set_block_based_table_factory(table);
-    options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix, None));
+    options.set_prefix_extractor(SliceTransform::create("flotilla.key", keys::filter_prefix));
     // This gives at least ten bits per version, unless versions are very small. Every put updates the filter, so it
     // should fit in the CPU cache.
     options.set_memtable_prefix_bloom_ratio(0.02);
@@ -290,10 +300,16 @@ impl Reader for RocksEngine {
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
-        Box::new(RocksCursor { iterator: self.db.raw_iterator_opt(range_options(lower, upper)) })
+        if let Some(cursor) = self.locks.cursor(self, lower, upper) {
+            return Box::new(cursor);
+        }
+        Box::new(RocksCursor::new(self.db.raw_iterator_opt(range_options(lower, upper))))
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        if let Some(cursor) = self.locks.cursor(self, seek, upper) {
+            return cursor.first_in_prefix(seek);
+        }
         seek_first(&mut self.db.raw_iterator_opt(prefix_options(upper)), seek)
     }
 }
@@ -301,7 +317,8 @@ impl Reader for RocksEngine {
 impl Engine for RocksEngine {
     fn snapshot(&self) -> Box<dyn Reader + Send> {
         let guard = self.gc.register_snapshot();
-        Box::new(RocksSnapshot(SnapshotCell::new(Arc::clone(&self.db), |db| db.snapshot()), guard))
+        let (cell, locks) = self.locks.snapshot(|| SnapshotCell::new(Arc::clone(&self.db), |db| db.snapshot()));
+        Box::new(RocksSnapshot { cell, locks, _guard: guard })
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<(), EngineError> {
@@ -317,7 +334,8 @@ impl Engine for RocksEngine {
         }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        self.db.write_opt(changes, &options).map_err(|error| engine_error("write a batch", &error))
+        let written = self.locks.write(batch, || self.db.write_opt(changes, &options));
+        written.map_err(|error| engine_error("write a batch", &error))
     }
 
     fn flush(&self) -> Result<(), EngineError> {
@@ -363,7 +381,8 @@ impl Engine for RocksEngine {
             let writer = SstFileWriter::create(options);
             writer.open(self.path(name)).map(|()| writer)
         });
-        Ok(Box::new(RocksSst(writer.map_err(|error| engine_error("create an SST", &error))?)))
+        let writer = writer.map_err(|error| engine_error("create an SST", &error))?;
+        Ok(Box::new(RocksSst { writer, name: name.to_owned(), locks: Arc::clone(&self.locks) }))
     }
 
     fn ingest(&self, names: &[String]) -> Result<(), EngineError> {
@@ -374,12 +393,13 @@ impl Engine for RocksEngine {
         // flush again.
         options.set_allow_blocking_flush(true);
         let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
-        let ingested = self.db.ingest_external_file_opts(&options, paths);
+        let ingested = self.locks.ingest(&self.db, names, || self.db.ingest_external_file_opts(&options, paths));
         ingested.map_err(|error| engine_error("ingest SSTs", &error))
     }
 
     fn discard_ssts(&self, prefix: &str) -> Result<(), EngineError> {
         let io = |error: std::io::Error| EngineError::Io { action: "delete SSTs", cause: error.to_string() };
+        self.locks.discard_files(prefix);
         for entry in std::fs::read_dir(&self.files).map_err(io)? {
             let entry = entry.map_err(io)?;
             if entry.file_name().to_string_lossy().starts_with(prefix) {
@@ -409,6 +429,10 @@ impl Engine for RocksEngine {
             .map_err(|error| engine_error("set the L0 compaction trigger", &error))
     }
 
+    fn maintain(&self) {
+        self.locks.load_overflow(&self.db);
+    }
+
     fn used_bytes(&self) -> u64 {
         self.property("rocksdb.live-sst-files-size") + self.property("rocksdb.cur-size-all-mem-tables")
     }
@@ -429,19 +453,25 @@ self_cell!(
     }
 );
 
-struct RocksSst(WriterCell);
+struct RocksSst {
+    writer: WriterCell,
+    name: String,
+    locks: Arc<LockIndex>,
+}
 
 impl SstBuilder for RocksSst {
     fn add(&mut self, pairs: &[(Vec<u8>, Bytes)]) -> Result<(), EngineError> {
-        let added =
-            self.0.with_dependent_mut(|_, writer| pairs.iter().try_for_each(|(key, value)| writer.put(key, value)));
+        let added = self
+            .writer
+            .with_dependent_mut(|_, writer| pairs.iter().try_for_each(|(key, value)| writer.put(key, value)));
         added.map_err(|error| engine_error("write an SST", &error))
     }
 
     fn finish(mut self: Box<Self>, start: &[u8], end: &[u8]) -> Result<(), EngineError> {
+        self.locks.add_file(std::mem::take(&mut self.name), (start.to_vec(), end.to_vec()));
         // The range tombstone has the same sequence number as the file's keys, so it hides only older data.
         let finished =
-            self.0.with_dependent_mut(|_, writer| writer.delete_range(start, end).and_then(|()| writer.finish()));
+            self.writer.with_dependent_mut(|_, writer| writer.delete_range(start, end).and_then(|()| writer.finish()));
         finished.map_err(|error| engine_error("write an SST", &error))
     }
 }
@@ -455,31 +485,50 @@ self_cell!(
 );
 
 /// An engine snapshot. It keeps the database open and delays GC thresholds that are published after it was taken.
-struct RocksSnapshot(SnapshotCell, #[allow(dead_code, reason = "the guard only needs to be kept alive")] SnapshotGuard);
+struct RocksSnapshot {
+    cell: SnapshotCell,
+    locks: LockKeys,
+    _guard: SnapshotGuard,
+}
 
 impl Reader for RocksSnapshot {
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let found = self.0.with_dependent(|_, snapshot| snapshot.get(key));
+        let found = self.cell.with_dependent(|_, snapshot| snapshot.get(key));
         Ok(found.map_err(|error| engine_error("read a key", &error))?.map(Bytes::from))
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
+        if let Some(cursor) = self.locks.cursor(self, lower, upper) {
+            return Box::new(cursor);
+        }
         let options = range_options(lower, upper);
-        self.0.with_dependent(|_, snapshot| -> Box<dyn Cursor + 'a> {
-            Box::new(RocksCursor { iterator: snapshot.raw_iterator_opt(options) })
+        self.cell.with_dependent(|_, snapshot| -> Box<dyn Cursor + 'a> {
+            Box::new(RocksCursor::new(snapshot.raw_iterator_opt(options)))
         })
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
-        self.0.with_dependent(|_, snapshot| seek_first(&mut snapshot.raw_iterator_opt(prefix_options(upper)), seek))
+        if let Some(cursor) = self.locks.cursor(self, seek, upper) {
+            return cursor.first_in_prefix(seek);
+        }
+        self.cell.with_dependent(|_, snapshot| seek_first(&mut snapshot.raw_iterator_opt(prefix_options(upper)), seek))
     }
 }
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
+    /// RocksDB's counters for this thread, and their count of skipped tombstones when the cursor was created.
+    counters: PerfContext,
+    deleted_before: u64,
 }
 
-impl RocksCursor<'_> {
+impl<'a> RocksCursor<'a> {
+    fn new(iterator: DBRawIterator<'a>) -> Self {
+        let counters = PerfContext::default();
+        let deleted_before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
+        Self { iterator, counters, deleted_before }
+    }
+
     /// Returns whether the iterator is on a key. An iterator also becomes invalid when it hits a corrupt block, and
     /// only its status distinguishes that from the end of the data.
     fn is_valid(&self) -> Result<bool, EngineError> {
@@ -526,5 +575,9 @@ impl Cursor for RocksCursor<'_> {
 
     fn value(&self) -> &[u8] {
         self.iterator.value().unwrap_or_default()
+    }
+
+    fn deleted_skipped(&self) -> u64 {
+        self.counters.metric(PerfMetric::InternalDeleteSkippedCount).saturating_sub(self.deleted_before)
     }
 }

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, missing_docs, reason = "test helpers may unwrap")]
 
+mod deleted_entries;
 mod engines;
 mod gc;
 mod golden;

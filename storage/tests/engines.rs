@@ -26,6 +26,9 @@ fn small_key(random: &mut StdRng) -> Key {
 }
 
 fn physical_key(random: &mut StdRng) -> Vec<u8> {
+    if random.random() {
+        return keys::lock(&small_key(random), Strength::Shared, TxnId([random.random_range(1..4); 16]));
+    }
     keys::version(&small_key(random), Timestamp::from_wall(random.random_range(1..6)))
 }
 
@@ -59,6 +62,10 @@ fn compare(a: &dyn Reader, b: &dyn Reader, random: &mut StdRng) {
     let user = small_key(random);
     let (seek, end) = (keys::version(&user, Timestamp::from_wall(3)), keys::prefix_end(&keys::version_prefix(&user)));
     assert_eq!(a.first_in_prefix(&seek, &end).unwrap(), b.first_in_prefix(&seek, &end).unwrap());
+    let (seek, end) = (keys::lock_seek(&user), keys::prefix_end(&keys::lock_prefix(&user)));
+    assert_eq!(a.first_in_prefix(&seek, &end).unwrap(), b.first_in_prefix(&seek, &end).unwrap());
+    let (lower, upper) = keys::all_locks();
+    assert_eq!(walk(a, &lower, &upper, &from), walk(b, &lower, &upper, &from));
 }
 
 fn random_batch(random: &mut StdRng) -> WriteBatch {
@@ -313,7 +320,9 @@ fn mvcc_reads_match_the_reference_model() {
         let mut model = Model::new();
         for step in 0..400u64 {
             let (key, timestamp) = (small_key(&mut random), Timestamp::from_wall(step / 10 + 1));
-            let value = random.random_bool(0.8).then(|| Bytes::from(step.to_string()));
+            // Scans stop stepping over versions after a large one.
+            let repeats = if random.random_bool(0.03) { 10_000 } else { 1 };
+            let value = random.random_bool(0.8).then(|| Bytes::from(step.to_string().repeat(repeats)));
             let request = RequestId::new(step, 1, 1);
             let mut batch = WriteBatch::default();
             mvcc::write(&mut batch, &key, timestamp, value.as_deref(), Some(request));

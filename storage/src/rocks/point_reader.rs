@@ -95,12 +95,18 @@ impl Reader for PointReader {
     }
 
     fn cursor<'a>(&'a self, lower: &[u8], upper: &[u8]) -> Box<dyn Cursor + 'a> {
+        if let Some(cursor) = self.engine.locks.cursor(self, lower, upper) {
+            return Box::new(cursor);
+        }
         let mut options = cache_only(range_options(lower, upper));
         options.set_max_skippable_internal_keys(SKIPPED_ENTRIES_MAX);
-        Box::new(RocksCursor { iterator: self.engine.db.raw_iterator_opt(options) })
+        Box::new(RocksCursor::new(self.engine.db.raw_iterator_opt(options)))
     }
 
     fn first_in_prefix(&self, seek: &[u8], upper: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        if let Some(cursor) = self.engine.locks.cursor(self, seek, upper) {
+            return cursor.first_in_prefix(seek);
+        }
         let started = Instant::now();
         if self.bounded_until.get().is_none_or(|until| until <= started) {
             let found = self.seek_cached(seek);

@@ -232,6 +232,7 @@ impl Flusher {
         if let Err(error) = self.engine.set_low_write_load(!busy) {
             tracing::warn!(%error, "failed to adjust the compaction trigger to the write load");
         }
+        self.engine.maintain();
         let memory = self.engine.memory();
         self.metrics.cache_bytes.set(memory.cache as f64);
         self.metrics.memtable_bytes.set(memory.memtables as f64);

@@ -91,4 +91,8 @@ impl Cursor for MeteredCursor<'_> {
         self.steps.set(self.steps.get() + 1);
         value
     }
+
+    fn deleted_skipped(&self) -> u64 {
+        self.cursor.deleted_skipped()
+    }
 }

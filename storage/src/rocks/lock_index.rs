@@ -1,0 +1,380 @@
+//! An in-memory index of the live lock keys, so that reading locks does not get slower as locks are released
+//! (docs/design/adr/0030-deleted-entries.md).
+//!
+//! Each transaction writes its own engine key for a lock, and deletes it soon afterwards. RocksDB keeps a tombstone of
+//! that key until a compaction reaches the bottommost level, and an iterator steps over every one of them. A cursor
+//! over locks therefore takes the keys from this index and reads each with a point lookup, which no tombstone slows
+//! down.
+//!
+//! Invariant: every live lock key is in the index or in an *unindexed span*. Reads that overlap an unindexed span use a
+//! RocksDB iterator. A span is unindexed while it is being loaded, and if its keys did not fit into the index.
+//!
+//! The index is a persistent tree, so an engine snapshot copies it in constant time.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use rocksdb::{DB, ReadOptions};
+use rpds::RedBlackTreeSetSync;
+
+use crate::engine::{Change, Cursor, EngineError, Reader, WriteBatch};
+use crate::keys::{self, PhysicalSpan};
+
+/// Approximate memory of one key's tree node and allocations, in addition to the key.
+const ENTRY_OVERHEAD_BYTES: usize = 112;
+
+type KeySet = RedBlackTreeSetSync<Box<[u8]>>;
+
+/// The lock keys of one state of the engine.
+#[derive(Clone, Default)]
+pub(super) struct LockKeys {
+    keys: KeySet,
+    /// The approximate memory of `keys`, and its limit.
+    bytes: usize,
+    bytes_max: usize,
+    /// An unindexed span that covers all keys that did not fit or could not be read.
+    overflow: Option<PhysicalSpan>,
+    /// The unindexed spans that are being loaded.
+    loading: Vec<PhysicalSpan>,
+}
+
+impl LockKeys {
+    /// Returns a cursor over [lower, upper) that reads its values from `reader`, or `None` unless that span holds only
+    /// locks and is indexed.
+    pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
+        let overlaps = |(start, end): &PhysicalSpan| start[..] < *upper && *lower < end[..];
+        let is_indexed =
+            keys::holds_only_locks(lower, upper) && !self.overflow.iter().chain(&self.loading).any(overlaps);
+        is_indexed.then(|| {
+            let (lower, upper) = (lower.to_vec(), upper.to_vec());
+            LockCursor { reader, keys: self.keys.clone(), lower, upper, current: None }
+        })
+    }
+
+    /// Adds a key. Returns `false` if it does not fit.
+    fn try_insert(&mut self, key: &[u8]) -> bool {
+        if !self.keys.contains(key) {
+            let bytes = self.bytes + key.len() + ENTRY_OVERHEAD_BYTES;
+            if bytes > self.bytes_max {
+                return false;
+            }
+            self.keys.insert_mut(key.into());
+            self.bytes = bytes;
+        }
+        true
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        if self.keys.remove_mut(key) {
+            self.bytes -= key.len() + ENTRY_OVERHEAD_BYTES;
+        }
+    }
+
+    fn remove_span(&mut self, start: &[u8], end: &[u8]) {
+        between(&self.keys.clone(), start, end).for_each(|key| self.remove(key));
+    }
+
+    fn add_overflow(&mut self, start: Vec<u8>, end: Vec<u8>) {
+        self.overflow = Some(match self.overflow.take() {
+            Some((old_start, old_end)) => (old_start.min(start), old_end.max(end)),
+            None => (start, end),
+        });
+    }
+
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Put(key, _) => {
+                if !self.try_insert(key) {
+                    self.add_overflow(key.clone(), successor(key));
+                }
+            }
+            Change::Delete(key) => self.remove(key),
+            Change::DeleteRange(start, end) => self.remove_span(start, end),
+        }
+    }
+}
+
+/// The lock keys of the engine's live state.
+pub(super) struct LockIndex {
+    /// Locked during each write of locks, so that the keys and the database change together.
+    live: Mutex<LockKeys>,
+    /// The span of each finished SST that awaits ingestion, by name.
+    files: Mutex<BTreeMap<String, PhysicalSpan>>,
+}
+
+impl LockIndex {
+    /// Indexes the locks in `db`, using about `bytes_max` of memory at most. Steps over all their tombstones once.
+    pub(super) fn open(db: &DB, bytes_max: usize) -> Self {
+        let live = LockKeys { bytes_max, loading: vec![keys::all_locks()], ..LockKeys::default() };
+        let index = Self { live: Mutex::new(live), files: Mutex::default() };
+        index.load(db, &keys::all_locks());
+        index
+    }
+
+    /// Like [`LockKeys::cursor`], for a reader of the live state.
+    pub(super) fn cursor<'a>(&self, reader: &'a dyn Reader, lower: &[u8], upper: &[u8]) -> Option<LockCursor<'a>> {
+        // Reads of other keys do not take the mutex.
+        keys::holds_only_locks(lower, upper).then(|| lock(&self.live).cursor(reader, lower, upper))?
+    }
+
+    /// Calls `snapshot`, which takes a snapshot of the database, and returns it with its lock keys.
+    pub(super) fn snapshot<T>(&self, snapshot: impl FnOnce() -> T) -> (T, LockKeys) {
+        let live = lock(&self.live);
+        (snapshot(), live.clone())
+    }
+
+    /// Calls `write`, which writes `batch` to the database, and updates the index if it succeeds.
+    pub(super) fn write<E>(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<(), E>) -> Result<(), E> {
+        let affects_locks = |change: &&Change| match change {
+            Change::Put(key, _) | Change::Delete(key) => keys::is_lock(key),
+            Change::DeleteRange(..) => true,
+        };
+        let mut changes = batch.changes.iter().filter(affects_locks).peekable();
+        if changes.peek().is_none() {
+            return write();
+        }
+        let mut live = lock(&self.live);
+        write()?;
+        changes.for_each(|change| live.apply(change));
+        Ok(())
+    }
+
+    /// Records the span that the SST called `name` will replace.
+    pub(super) fn add_file(&self, name: String, span: PhysicalSpan) {
+        lock(&self.files).insert(name, span);
+    }
+
+    /// Forgets the SSTs whose name starts with `prefix`.
+    pub(super) fn discard_files(&self, prefix: &str) {
+        lock(&self.files).retain(|name, _| !name.starts_with(prefix));
+    }
+
+    /// Calls `ingest`, which ingests the named SSTs into `db`, and indexes the locks in their spans again.
+    pub(super) fn ingest<T>(&self, db: &DB, names: &[String], ingest: impl FnOnce() -> T) -> T {
+        let locks_in = |name: &String| {
+            let (first, last) = keys::all_locks();
+            // A file that an earlier process wrote may hold any keys.
+            let (start, end) = lock(&self.files).remove(name).unwrap_or_else(keys::all_locks);
+            Some((start.max(first), end.min(last))).filter(|(start, end)| start < end)
+        };
+        let spans: Vec<_> = names.iter().filter_map(locks_in).collect();
+        lock(&self.live).loading.extend(spans.iter().cloned());
+        let result = ingest();
+        for span in &spans {
+            lock(&self.live).remove_span(&span.0, &span.1);
+            self.load(db, span);
+        }
+        result
+    }
+
+    /// Indexes the keys that did not fit earlier, if half of the index is free again.
+    pub(super) fn load_overflow(&self, db: &DB) {
+        let mut live = lock(&self.live);
+        let has_capacity = live.bytes <= live.bytes_max / 2;
+        let Some(span) = live.overflow.take_if(|_| has_capacity) else { return };
+        live.loading.push(span.clone());
+        drop(live);
+        self.load(db, &span);
+    }
+
+    /// Adds the live keys of `span`, which must be listed in `loading`, and takes it off that list. Writes continue
+    /// meanwhile, and index their own keys.
+    fn load(&self, db: &DB, span: &PhysicalSpan) {
+        let unloaded = self.insert_from(db, span).err();
+        let mut live = lock(&self.live);
+        let position = live.loading.iter().position(|loading| loading == span);
+        live.loading.swap_remove(position.expect("only the load of a span takes it off the list"));
+        if let Some(start) = unloaded {
+            live.add_overflow(start, span.1.clone());
+        }
+    }
+
+    /// Adds the live keys of a span. If the index is full or a read fails, returns the key from which the span is
+    /// incomplete. A read error is thus left to the readers of those keys, which know the replica that it affects.
+    fn insert_from(&self, db: &DB, (start, end): &PhysicalSpan) -> Result<(), Vec<u8>> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(end.clone());
+        options.set_total_order_seek(true);
+        let (mut iterator, mut position) = (db.raw_iterator_opt(options), start.clone());
+        let is_deleted = |key: &[u8]| matches!(db.get_pinned(key), Ok(None));
+        iterator.seek(start);
+        while let Some(key) = iterator.key() {
+            key.clone_into(&mut position);
+            if !lock(&self.live).try_insert(key) {
+                return Err(position);
+            }
+            // A write may have deleted the key after the iterator was created. Only the second check blocks writes.
+            if is_deleted(key) {
+                let mut live = lock(&self.live);
+                if is_deleted(key) {
+                    live.remove(key);
+                }
+            }
+            iterator.next();
+        }
+        iterator.status().map_err(|_| position)
+    }
+}
+
+/// A cursor over locks that steps through the index instead of the database.
+pub(super) struct LockCursor<'a> {
+    reader: &'a dyn Reader,
+    keys: KeySet,
+    lower: Vec<u8>,
+    upper: Vec<u8>,
+    current: Option<(Bytes, Bytes)>,
+}
+
+impl LockCursor<'_> {
+    /// Implements [`Reader::first_in_prefix`] for a cursor that starts at `seek`.
+    pub(super) fn first_in_prefix(mut self, seek: &[u8]) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+        self.seek(seek)?;
+        Ok(self.current.filter(|(key, _)| keys::filter_prefix(key) == keys::filter_prefix(seek)))
+    }
+}
+
+impl Cursor for LockCursor<'_> {
+    fn seek(&mut self, key: &[u8]) -> Result<bool, EngineError> {
+        self.current = first_live(self.reader, between(&self.keys, key.max(&self.lower), &self.upper))?;
+        Ok(self.current.is_some())
+    }
+
+    fn seek_before(&mut self, key: &[u8]) -> Result<bool, EngineError> {
+        self.current = first_live(self.reader, between(&self.keys, &self.lower, key.min(&self.upper)).rev())?;
+        Ok(self.current.is_some())
+    }
+
+    fn next(&mut self) -> Result<bool, EngineError> {
+        self.current.take().map_or(Ok(false), |(key, _)| self.seek(&successor(&key)))
+    }
+
+    fn prev(&mut self) -> Result<bool, EngineError> {
+        self.current.take().map_or(Ok(false), |(key, _)| self.seek_before(&key))
+    }
+
+    fn key(&self) -> &[u8] {
+        self.current.as_ref().map_or(&[], |(key, _)| key)
+    }
+
+    fn value(&self) -> &[u8] {
+        self.current.as_ref().map_or(&[], |(_, value)| value)
+    }
+}
+
+/// Returns the first of `keys` that exists, with its value. The live state may have changed since the keys were copied.
+fn first_live<'k>(
+    reader: &dyn Reader,
+    keys: impl Iterator<Item = &'k [u8]>,
+) -> Result<Option<(Bytes, Bytes)>, EngineError> {
+    for key in keys {
+        if let Some(value) = reader.get(key)? {
+            return Ok(Some((Bytes::copy_from_slice(key), value)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the keys in [start, end), which may be empty or reversed.
+fn between<'k>(keys: &'k KeySet, start: &'k [u8], end: &'k [u8]) -> impl DoubleEndedIterator<Item = &'k [u8]> {
+    let found = (start < end).then(|| keys.range::<[u8], _>((Included(start), Excluded(end))));
+    found.into_iter().flatten().map(|key| &**key)
+}
+
+fn successor(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
+
+/// Locks a mutex. No update of the index panics halfway, so a poisoned mutex is safe to use.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use flotilla_types::{Key, Strength, TxnId};
+
+    use super::*;
+    use crate::engine::Engine;
+    use crate::rocks::{RocksEngine, RocksOptions};
+
+    fn lock_key(n: u16) -> Vec<u8> {
+        keys::lock(&Key::new(format!("{n:05}")), Strength::Intent, TxnId([1; 16]))
+    }
+
+    /// Opens an engine whose index holds at most `locks` keys.
+    fn open(dir: &std::path::Path, locks: usize) -> RocksEngine {
+        let mut engine = RocksEngine::open(dir, RocksOptions::with_cache(1 << 20)).unwrap();
+        engine.locks = Arc::new(LockIndex::open(&engine.db, locks * (lock_key(0).len() + ENTRY_OVERHEAD_BYTES)));
+        engine
+    }
+
+    fn write(engine: &RocksEngine, locks: std::ops::Range<u16>, held: bool) {
+        let mut batch = WriteBatch::default();
+        for key in locks.map(lock_key) {
+            if held { batch.put(key, "lock") } else { batch.delete(key) }
+        }
+        engine.write(&batch).unwrap();
+    }
+
+    /// Returns the number of locks in a span, and the deleted entries that were skipped to count them.
+    fn count(reader: &dyn Reader, locks: std::ops::Range<u16>) -> (usize, u64) {
+        let (lower, upper) = (lock_key(locks.start), lock_key(locks.end));
+        let mut cursor = reader.cursor(&lower, &upper);
+        let (mut count, mut valid) = (0, cursor.seek(&lower).unwrap());
+        while valid {
+            (count, valid) = (count + 1, cursor.next().unwrap());
+        }
+        (count, cursor.deleted_skipped())
+    }
+
+    #[test]
+    fn locks_that_do_not_fit_are_read_from_the_database_until_they_are_loaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = open(dir.path(), 100);
+        write(&engine, 0..300, true);
+        assert_eq!(lock(&engine.locks.live).keys.size(), 100);
+        write(&engine, 0..10, false);
+        write(&engine, 100..290, false);
+        engine.maintain();
+        assert_eq!(count(&engine, 0..100), (90, 0), "the other spans stay indexed");
+        assert_eq!(count(&engine, 100..300), (10, 190), "the index is still more than half full");
+        write(&engine, 10..90, false);
+        let before = engine.snapshot();
+        engine.maintain();
+        assert_eq!(count(&engine, 0..300), (20, 0));
+        assert_eq!(count(before.as_ref(), 0..300), (20, 280));
+    }
+
+    #[test]
+    fn loading_concurrently_with_writes_neither_misses_nor_leaks_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, done) = (open(dir.path(), 100), AtomicBool::new(false));
+        let counts = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !done.load(Ordering::Relaxed) {
+                    engine.maintain();
+                    std::thread::yield_now();
+                }
+            });
+            let round = |_| {
+                write(&engine, 0..140, true);
+                write(&engine, 0..100, false);
+                let count = count(engine.snapshot().as_ref(), 0..140).0;
+                (100..140).rev().for_each(|n| write(&engine, n..n + 1, false));
+                count
+            };
+            let counts: Vec<_> = (0..50).map(round).collect();
+            done.store(true, Ordering::Relaxed);
+            counts
+        });
+        assert_eq!(counts, [40; 50]);
+        engine.maintain();
+        let live = lock(&engine.locks.live);
+        assert_eq!((live.bytes, &live.overflow, live.loading.len()), (0, &None, 0));
+    }
+}
