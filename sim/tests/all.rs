@@ -6,6 +6,7 @@ mod anomalies;
 mod checker;
 mod commit_faults;
 mod follower_reads;
+mod historical_reads;
 mod latency;
 mod lock_waits;
 mod placement;

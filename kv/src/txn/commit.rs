@@ -121,7 +121,7 @@ impl Txn {
     }
 
     async fn commit_record(&mut self, meta: &TxnMeta, deadline: Duration) -> Result<Timestamp, KvError> {
-        for _ in 0..COMMIT_ATTEMPTS_MAX {
+        for attempt in 0..COMMIT_ATTEMPTS_MAX {
             if self.heartbeat.is_aborted() {
                 return Err(self.aborted());
             }
@@ -152,8 +152,12 @@ impl Txn {
                 }
                 Ok(Outcome::Aborted) => return Err(self.aborted()),
                 Err(Failed::Rejected(TxnRejection::Pushed { above })) => {
+                    // A stream of historical reads keeps raising the minimum. They push only at timestamps that are a
+                    // second old, so the current time overtakes them. It is not tried first, because a refresh over a
+                    // longer interval fails more often.
+                    let ahead = self.router.clock().now().ok().filter(|_| attempt > 0).unwrap_or_default();
                     if let Some(timestamps) = &mut self.timestamps {
-                        timestamps.write = timestamps.write.max(above.next());
+                        timestamps.write = timestamps.write.max(above.next()).max(ahead);
                     }
                 }
                 Err(Failed::Kv(KvError::Ambiguous { message }) | Failed::TooOld(message)) => {
@@ -163,7 +167,7 @@ impl Txn {
                 Err(failed) => return Err(failed.into()),
             }
         }
-        let message = "higher-priority readers repeatedly pushed its commit timestamp".to_owned();
+        let message = "readers repeatedly pushed its commit timestamp".to_owned();
         Err(KvError::RetryTxn { reason: RetryReason::Pushed, message, key: None, other: None })
     }
 

@@ -61,7 +61,7 @@ impl Router {
                 if victim.holder.id != pushee.id {
                     return self.break_deadlock(push, victim, deadline).await;
                 }
-                result = self.push_record(PushTxn { victim: true, ..push }, deadline).await?;
+                result = self.push_record(PushTxn { force: true, ..push }, deadline).await?;
             }
         }
         if let PushResult::Final { outcome, ignored, lock_spans } = &result {
@@ -104,7 +104,7 @@ impl Router {
     /// enough: nothing is aborted, and the waiter proceeds after its next push.
     async fn break_deadlock(&self, push: PushTxn, victim: WaitsFor, deadline: Duration) -> Result<PushResult, KvError> {
         let is_pusher = push.pusher.as_ref().is_some_and(|pusher| pusher.id == victim.holder.id);
-        let victim_push = PushTxn { pushee: victim.holder.clone(), kind: victim.kind, victim: true, ..push };
+        let victim_push = PushTxn { pushee: victim.holder.clone(), kind: victim.kind, force: true, ..push };
         if let PushResult::Final { outcome, ignored, .. } = self.push_record(victim_push, deadline).await? {
             self.resolve_keys(&victim.holder, outcome, &ignored, &[victim.key], deadline).await?;
             if is_pusher && outcome == Outcome::Aborted {

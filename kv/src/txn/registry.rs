@@ -225,7 +225,7 @@ mod tests {
             pusher: pusher.map(meta),
             priority: Priority::Normal,
             lock_acquired_at: Timestamp::ZERO,
-            victim: false,
+            force: false,
         }
     }
 

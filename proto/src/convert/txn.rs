@@ -446,7 +446,7 @@ fn push_out(push: &PushTxn) -> wire::PushTxn {
         pusher: push.pusher.as_ref().map(Into::into),
         priority: v1::Priority::from(push.priority).into(),
         lock_acquired_at: Some(push.lock_acquired_at.into()),
-        victim: push.victim,
+        force: push.force,
     }
 }
 
@@ -457,7 +457,7 @@ fn push_in(push: wire::PushTxn) -> Result<PushTxn, WireError> {
         kind: kind_in(push.kind)?,
         pusher: push.pusher.map(|pusher| meta_in(Some(pusher))).transpose()?,
         lock_acquired_at: timestamp_in(push.lock_acquired_at, "a lock's acquisition time")?,
-        victim: push.victim,
+        force: push.force,
     })
 }
 

@@ -93,7 +93,7 @@ pub(super) fn commands() -> Vec<Command> {
             pusher,
             priority,
             lock_acquired_at: at(8),
-            victim: kind == PushKind::End,
+            force: kind == PushKind::End,
         }))
     };
     let own = || meta(Isolation::Serializable, Priority::Normal);

@@ -72,7 +72,7 @@ pub fn recover(meta: &TxnMeta, at: Timestamp, proven: bool) -> Command {
 pub fn push(pushee: &TxnMeta, kind: PushKind) -> Command {
     let seen = pushee.anchored_at;
     let (pushee, priority) = (pushee.clone(), Priority::Normal);
-    record(RecordOp::Push(PushTxn { pushee, kind, pusher: None, priority, lock_acquired_at: seen, victim: false }))
+    record(RecordOp::Push(PushTxn { pushee, kind, pusher: None, priority, lock_acquired_at: seen, force: false }))
 }
 
 pub fn resolve(meta: &TxnMeta, outcome: Outcome, key: &str, ignored: &[SeqRange]) -> Command {

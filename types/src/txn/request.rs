@@ -277,8 +277,9 @@ pub struct PushTxn {
     pub priority: Priority,
     /// When the blocking lock was acquired. Counts as a heartbeat of the pushee.
     pub lock_acquired_at: Timestamp,
-    /// Whether the pushee was chosen as a deadlock victim, so that it loses the conflict regardless of its priority.
-    pub victim: bool,
+    /// Whether the pushee loses the conflict regardless of its priority: it was chosen as a deadlock victim, or it has
+    /// delayed a historical read for too long.
+    pub force: bool,
 }
 
 /// An edge in the waits-for graph. The range of the waiter's record tracks these edges for deadlock detection.

@@ -299,25 +299,26 @@ impl RecordContext {
         let staged = records.open.as_ref().and_then(staged);
         let last_active = records.open.as_ref().map_or(Timestamp::ZERO, |record| record.heartbeat);
         let last_active = last_active.max(pushee.anchored_at).max(push.lock_acquired_at);
-        let wins = push.priority > pushee.priority || push.victim;
+        let wins = push.priority > pushee.priority || push.force;
         let yields = pushee.isolation != Isolation::Serializable || wins;
         let expired = self.now.since(last_active) > EXPIRY;
         if let Some(staged) = staged {
             // A staged transaction may already be implicitly committed, at the staged timestamp or above.
             return match push.kind {
-                _ if expired || wins => self.respond(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
-                PushKind::Timestamp { above, limit } if staged.at > limit.max(above) => {
+                PushKind::Timestamp { above, limit } if !expired && staged.at > limit.max(above) => {
                     Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit.max(above) })
                 }
-                PushKind::Uncertainty { limit } if staged.at > limit => {
+                PushKind::Uncertainty { limit } if !expired && staged.at > limit => {
                     Ok(Decision::Pass { min_commit_ts: Timestamp::ZERO, up_to: limit })
                 }
+                // Recovery may abort the transaction, so a reader starts it only if it cannot pass.
+                _ if expired || wins => self.respond(Reply::Pushed(PushResult::Indeterminate(staged.clone()))),
                 _ => Ok(Decision::Wait),
             };
         }
         match push.kind {
             _ if expired => self.abort_for(push, AbortCause::HeartbeatExpired, records),
-            PushKind::End if push.victim => self.abort_for(push, AbortCause::Deadlock, records),
+            PushKind::End if push.force => self.abort_for(push, AbortCause::Deadlock, records),
             PushKind::End if wins => self.abort_for(push, AbortCause::Priority, records),
             // The pushee yields, or it must already commit above the reader.
             PushKind::Timestamp { above, limit } if yields || above <= self.min_commit_ts => {

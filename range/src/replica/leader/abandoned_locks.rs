@@ -145,7 +145,7 @@ pub(super) fn push_abandoned(range: RangeId, pushee: TxnMeta, keys: Vec<Key>, ef
         pusher: None,
         priority: Priority::Low,
         lock_acquired_at: Timestamp::ZERO,
-        victim: false,
+        force: false,
     };
     effects.push(Effect::Count("flotilla_txn_abandoned_total", 1));
     effects.push(Effect::Push { range, number: UNAWAITED_PUSH, keys, push: Box::new(push) });

@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushResult, PushTxn, QueryTxn,
-    RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp, TxnHeader,
-    TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushKind,
+    PushResult, PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve,
+    ResolveTarget, Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};
@@ -452,7 +452,7 @@ impl Evaluator<'_> {
                 {
                     return Ok(Evaluated::NeedsReadIndex(window));
                 }
-                if matches!(op, RecordOp::Push(PushTxn { victim: true, .. })) {
+                if matches!(op, RecordOp::Push(PushTxn { force: true, kind: PushKind::End, .. })) {
                     effects.push(Effect::Count("flotilla_txn_deadlocks_total", 1));
                 }
                 Ok(Evaluated::Propose(Command::Edit(edits), reply))

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use flotilla_types::{
     Command as RangeCommand, Key, KeySpan, LockedBy, Priority, PushKind, PushResult, PushTxn, RangeError, RangeId,
-    RangeReply, Reply, RequestId, Strength, Timestamp, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
+    RangeReply, Read, Reply, RequestId, Strength, Timestamp, TxnId, TxnMeta, TxnOp, TxnOpResult, TxnRejection, Wait,
     nanoseconds,
 };
 
@@ -38,6 +38,9 @@ const LIVENESS_PUSH_PAUSES_MS: [u64; 3] = [20, 80, 250];
 const MAX_PUSH_PAUSE: Duration = Duration::from_millis(250);
 /// Longest wait for the result of a push before it is repeated.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(3);
+/// A historical read forces its push once both its timestamp and the intent are this old. Shorter transactions are
+/// never pushed, and a pushed one has this long to refresh and commit before another forced push can overtake it.
+const FORCE_PUSH_AGE: Duration = Duration::from_secs(1);
 
 /// When one attempt of a request times out, the gateway sends another. Its queue position is kept for this long.
 const POSITION_TTL: Duration = Duration::from_secs(2);
@@ -419,7 +422,7 @@ impl LockWaits {
     }
 
     /// Fails the waiters whose deadline has passed and sends the pushes that are due.
-    pub(super) fn poll(&mut self, range: RangeId, mono: Duration, effects: &mut Vec<Effect>) {
+    pub(super) fn poll(&mut self, range: RangeId, now: Timestamp, mono: Duration, effects: &mut Vec<Effect>) {
         while let Some(&(deadline, arrival)) = self.deadlines.first()
             && deadline <= mono
         {
@@ -431,7 +434,7 @@ impl LockWaits {
         {
             self.push_timers.pop_first();
             if !self.postpone_push(arrival, mono) {
-                self.push_blockers(range, arrival, mono, effects);
+                self.push_blockers(range, arrival, now, mono, effects);
             }
         }
     }
@@ -475,7 +478,14 @@ impl LockWaits {
     }
 
     /// Sends one push to each transaction that blocks the waiter, and schedules the next round.
-    fn push_blockers(&mut self, range: RangeId, arrival: Arrival, mono: Duration, effects: &mut Vec<Effect>) {
+    fn push_blockers(
+        &mut self,
+        range: RangeId,
+        arrival: Arrival,
+        now: Timestamp,
+        mono: Duration,
+        effects: &mut Vec<Effect>,
+    ) {
         let first_push_id = self.next_number(mono);
         let Some(waiter) = self.waiters.get_mut(&arrival) else { return };
         waiter.pending.lock_wait.pushes += 1;
@@ -508,7 +518,7 @@ impl LockWaits {
                 pusher: pusher.cloned(),
                 priority: own_txn.map_or(Priority::Normal, |txn| txn.priority),
                 lock_acquired_at: blockers.iter().map(|blocker| blocker.acquired_at).max().unwrap_or_default(),
-                victim: false,
+                force: forces_push(&waiter.pending, first, now),
             };
             self.last_number = push_id;
             pushes.insert(push_id, (txn, first.kind));
@@ -569,6 +579,17 @@ fn push_pauses_ms(pending: &PendingRequest) -> &'static [u64] {
 fn push_pause(pending: &PendingRequest) -> Duration {
     let pauses = push_pauses_ms(pending);
     Duration::from_millis(pauses[pending.lock_wait.pushes.min(pauses.len() - 1)])
+}
+
+/// Returns whether the request is a historical read that has waited long enough for `blocker`, whatever its priority.
+/// A non-transactional scan counts as one: it may be a backup, and its later chunks are historical reads anyway.
+fn forces_push(pending: &PendingRequest, blocker: &Blocker, now: Timestamp) -> bool {
+    let command = &pending.request.command;
+    let (PushKind::Timestamp { above: read, .. } | PushKind::Uncertainty { limit: read }) = blocker.kind else {
+        return false;
+    };
+    (command.historical_timestamp().is_some() || matches!(command, RangeCommand::Read { read: Read::Scan { .. }, .. }))
+        && now.since(read.max(blocker.acquired_at)) >= FORCE_PUSH_AGE
 }
 
 /// Returns whether the request uses NOWAIT or SKIP LOCKED. It still pushes once, immediately, because the lock may

@@ -582,7 +582,7 @@ impl Leader {
 
         let heads = self.sequencer.lock_waits.take_queue_heads();
         self.end_lock_waits(core, ctx, heads, effects);
-        self.sequencer.lock_waits.poll(range, ctx.mono, effects);
+        self.sequencer.lock_waits.poll(range, ctx.now, ctx.mono, effects);
     }
 
     /// Resubmits requests that have left the lock wait queues.
