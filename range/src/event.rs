@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use flotilla_storage::SstFile;
 use flotilla_storage::engine::WriteBatch;
+use flotilla_storage::keys::PhysicalSpan;
 use flotilla_storage::log::LogOp;
 use flotilla_types::{
     CheckId, Key, KeySpan, Protections, PushResult, PushTxn, RangeDescriptor, RangeError, RangeId, RangeReply,
@@ -255,6 +256,8 @@ pub enum Effect {
         /// The span, in logical keys.
         span: KeySpan,
     },
+    /// Compact a span in the background, because its deleted entries slow down scans. The request may be ignored.
+    Compact(PhysicalSpan),
     /// Pass a GC threshold that is now durable to `Engine::gc`, and compact the span if it holds enough garbage.
     PublishGc {
         /// The span, in logical keys.

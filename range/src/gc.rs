@@ -13,6 +13,13 @@ use flotilla_types::{RangeSettings, Timestamp, nanoseconds};
 const BUCKETS_PER_TTL: u64 = 32;
 const MAX_BUCKETS: usize = 128;
 
+/// Tombstone GC leaves an MVCC tombstone in place after this many adjacent deleted entries. RocksDB steps over such a
+/// run in a single call, so a scan can stop only between two runs.
+pub const DELETED_RUN_MAX: u64 = 4096;
+/// A background scan that has met this many deleted entries in a range has them compacted. They cost it about a tenth
+/// of a second.
+pub const COMPACT_DELETED_MIN: u64 = 512 << 10;
+
 /// Settings for MVCC garbage collection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GcConfig {

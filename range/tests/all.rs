@@ -6,6 +6,7 @@
 mod basic;
 mod consistency_checks;
 mod dedup;
+mod deleted_entries;
 mod follower_reads;
 mod gc;
 mod hot_keys;

@@ -75,4 +75,8 @@ impl<F: Fn(&[u8]) -> bool> Cursor for NonBlockingCursor<'_, F> {
     fn value(&self) -> &[u8] {
         self.cursor.value()
     }
+
+    fn deleted_skipped(&self) -> u64 {
+        self.cursor.deleted_skipped()
+    }
 }

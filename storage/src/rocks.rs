@@ -7,6 +7,7 @@
 
 mod lock_index;
 mod point_reader;
+mod skipped;
 
 use std::ffi::CStr;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
-use rocksdb::perf::{PerfContext, PerfMetric};
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BottommostLevelCompaction, Cache, CompactOptions, CompactionDecision, DB,
     DBCompressionType, DBRawIterator, FlushOptions, IngestExternalFileOptions, Options, ReadOptions, ReadTier,
@@ -32,6 +32,8 @@ use crate::open_files;
 
 use lock_index::{LockIndex, LockKeys};
 pub use point_reader::PointReader;
+use skipped::SkipCounter;
+pub use skipped::Skipped;
 
 const MIB: usize = 1 << 20;
 /// Number of L0 files at which RocksDB starts to stall writes.
@@ -517,16 +519,12 @@ impl Reader for RocksSnapshot {
 
 struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
-    /// RocksDB's counters for this thread, and their count of skipped tombstones when the cursor was created.
-    counters: PerfContext,
-    deleted_before: u64,
+    counter: SkipCounter,
 }
 
 impl<'a> RocksCursor<'a> {
     fn new(iterator: DBRawIterator<'a>) -> Self {
-        let counters = PerfContext::default();
-        let deleted_before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
-        Self { iterator, counters, deleted_before }
+        Self { iterator, counter: SkipCounter::start() }
     }
 
     /// Returns whether the iterator is on a key. An iterator also becomes invalid when it hits a corrupt block, and
@@ -578,6 +576,6 @@ impl Cursor for RocksCursor<'_> {
     }
 
     fn deleted_skipped(&self) -> u64 {
-        self.counters.metric(PerfMetric::InternalDeleteSkippedCount).saturating_sub(self.deleted_before)
+        self.counter.skipped().deleted
     }
 }

@@ -6,10 +6,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_storage::engine::{Engine, Reader, WriteBatch};
 use flotilla_storage::mvcc::{self, Changed, ReadWindow, SCAN_BUDGET_DELETED, ScanBounds};
-use flotilla_storage::rocks::{RocksEngine, RocksOptions};
+use flotilla_storage::rocks::{RocksEngine, RocksOptions, Skipped};
 use flotilla_storage::{SstFile, keys, locks};
 use flotilla_types::{Key, KeySpan, Strength, Timestamp, TxnId};
-use rocksdb::perf::{PerfContext, PerfMetric};
 
 const OPTIONS: RocksOptions = RocksOptions::with_cache(8 << 20);
 
@@ -19,9 +18,8 @@ fn key(n: u64) -> Key {
 
 /// Returns the result of `read`, and the number of deleted keys that it stepped over.
 fn counted<T>(read: impl FnOnce() -> T) -> (T, u64) {
-    let counters = PerfContext::default();
-    let before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
-    (read(), counters.metric(PerfMetric::InternalDeleteSkippedCount) - before)
+    let (result, skipped) = Skipped::during(read);
+    (result, skipped.deleted)
 }
 
 /// Acquires and releases 500 locks on key 1.

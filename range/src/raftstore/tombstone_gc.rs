@@ -5,19 +5,24 @@
 //! at a time, in the read pool. It deletes each tombstone at or below the threshold together with all older versions of
 //! the key. The deletes share one batch, so a crash cannot bring a deleted value back.
 //!
+//! RocksDB steps over any number of adjacent deleted entries in one call, which a scan cannot interrupt. One tombstone
+//! is therefore left in place after every [`DELETED_RUN_MAX`] of them. A later scan removes it if compactions have
+//! removed the entries before it by then.
+//!
 //! The scan needs neither the Raft log nor a lease, and does not wake the range. It changes no data that a read can see
 //! or that a consistency check hashes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use flotilla_storage::engine::{EngineError, Reader};
+use flotilla_storage::engine::{EngineError, Reader, WriteBatch};
 use flotilla_storage::{keys, mvcc};
 use flotilla_types::{Generation, KeySpan, RangeId, Timestamp};
 
 use super::snapshots::Snapshots;
 use super::table::ReplicaTable;
 use crate::event::{Effect, ReadHandle, ReadTask};
+use crate::gc::{COMPACT_DELETED_MIN, DELETED_RUN_MAX};
 use crate::iteration::IterationOutput;
 use crate::raft::Ctx;
 
@@ -42,16 +47,49 @@ pub(super) struct TombstoneGc {
 struct Page {
     /// The generation of the range's descriptor when the page was started.
     generation: Generation,
+    changes: Changes,
+    /// The new value of [`Scan::position`].
+    position: Position,
+}
+
+/// The engine changes for one page.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Changes {
     deletes: Vec<Vec<u8>>,
-    /// The new value of [`Scan::cursor`].
-    cursor: Option<Vec<u8>>,
+    /// The tombstones that end a run of deleted entries, with their values.
+    kept: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+impl Changes {
+    fn add_to(self, batch: &mut WriteBatch) {
+        self.deletes.into_iter().for_each(|key| batch.delete(key));
+        // They are written again, because a full compaction would drop the old copies while the deletes are still in a
+        // memtable. A tombstone that reappears below a newer version changes no read.
+        self.kept.into_iter().for_each(|(key, value)| batch.put(key, value));
+    }
+}
+
+/// How far a scan has got.
+#[derive(Debug, Clone, Default)]
+struct Position {
+    /// The key at which the next page starts, or `None` at the start of the range.
+    key: Option<Vec<u8>>,
+    /// The deleted entries before `key`, whether or not this scan deleted them: all, and those since the last live one.
+    deleted: u64,
+    run: u64,
+}
+
+impl Position {
+    const fn pass_deleted(&mut self, entries: u64) {
+        self.deleted += entries;
+        self.run += entries;
+    }
 }
 
 #[derive(Debug, Clone)]
 struct Scan {
     threshold: Timestamp,
-    /// The key at which the next page starts, or `None` at the start of the range.
-    cursor: Option<Vec<u8>>,
+    position: Position,
     /// Whether the threshold rose during the scan, so that the keys already passed need a second scan.
     rescan: bool,
 }
@@ -64,10 +102,10 @@ impl TombstoneGc {
         match self.queue.iter_mut().find(|(queued, _)| *queued == range) {
             Some((_, scan)) if scan.threshold < threshold => {
                 scan.threshold = threshold;
-                scan.rescan = scan.cursor.is_some() || is_being_read;
+                scan.rescan = scan.position.key.is_some() || is_being_read;
             }
             Some(_) => {}
-            None => self.queue.push_back((range, Scan { threshold, cursor: None, rescan: false })),
+            None => self.queue.push_back((range, Scan { threshold, position: Position::default(), rescan: false })),
         }
     }
 
@@ -81,7 +119,10 @@ impl TombstoneGc {
         if self.is_being_read(range) {
             self.page = None;
         }
-        self.queue.iter_mut().filter(|(queued, _)| *queued == range).for_each(|(_, scan)| scan.cursor = None);
+        self.queue
+            .iter_mut()
+            .filter(|(queued, _)| *queued == range)
+            .for_each(|(_, scan)| scan.position = Position::default());
     }
 
     /// Adds the deletes of a page that has been read to the iteration's batch, and starts the next page if it is due.
@@ -106,19 +147,23 @@ impl TombstoneGc {
             None => {
                 let (span, mut copy) = (descriptor.span.clone(), scan.clone());
                 let (task, page) = ReadTask::background(range, move |snapshot| -> Result<Page, EngineError> {
-                    let deletes = copy.next_page(snapshot, &span)?;
-                    Ok(Page { generation, deletes, cursor: copy.cursor })
+                    let changes = copy.next_page(snapshot, &span)?;
+                    Ok(Page { generation, changes, position: copy.position })
                 });
                 self.page = Some(page);
                 self.queue.push_front((range, scan));
                 out.effects.push(Effect::Read(task));
             }
             Some(Ok(Ok(page))) if page.generation == generation => {
-                if !page.deletes.is_empty() {
-                    out.effects.push(Effect::Count("flotilla_gc_versions_swept_total", page.deletes.len() as u64));
+                let swept = page.changes.deletes.len() as u64;
+                if swept > 0 {
+                    out.effects.push(Effect::Count("flotilla_gc_versions_swept_total", swept));
                 }
-                page.deletes.into_iter().for_each(|key| out.batch.delete(key));
-                scan.cursor = page.cursor;
+                page.changes.add_to(&mut out.batch);
+                scan.position = page.position;
+                if scan.position.key.is_none() && std::mem::take(&mut scan.position).deleted >= COMPACT_DELETED_MIN {
+                    out.effects.push(Effect::Compact(keys::version_span(&descriptor.span)));
+                }
                 self.requeue(range, scan);
             }
             // The next request or consistency check that reads this data will hit the error and quarantine the replica.
@@ -130,7 +175,7 @@ impl TombstoneGc {
 
     /// Moves a scan to the back of the queue after a page, unless it is complete.
     fn requeue(&mut self, range: RangeId, mut scan: Scan) {
-        if scan.cursor.is_some() || std::mem::take(&mut scan.rescan) {
+        if scan.position.key.is_some() || std::mem::take(&mut scan.rescan) {
             self.queue.push_back((range, scan));
         }
     }
@@ -141,58 +186,66 @@ impl TombstoneGc {
 }
 
 impl Scan {
-    /// Reads one page and returns the physical keys to delete, in order. Leaves `cursor` at the start of the next page,
-    /// or `None` at the end of the span.
-    fn next_page(&mut self, engine: &dyn Reader, span: &KeySpan) -> Result<Vec<Vec<u8>>, EngineError> {
-        let (start, end) = keys::version_span(span);
+    /// Reads one page and returns its changes. Leaves `position` at the start of the next page, or without a key at the
+    /// end of the span.
+    fn next_page(&mut self, engine: &dyn Reader, span: &KeySpan) -> Result<Changes, EngineError> {
+        let ((start, end), position) = (keys::version_span(span), &mut self.position);
         let mut cursor = engine.cursor(&start, &end);
-        let from = self.cursor.take().filter(|from| *from > start).unwrap_or(start);
+        let from = position.key.take().filter(|from| *from > start).unwrap_or(start);
         let mut valid = cursor.seek(&from)?;
-        let (mut deletes, mut current) = (Vec::new(), Vec::new());
+        let (mut deletes, mut kept, mut current) = (Vec::new(), Vec::new(), Vec::new());
         // For the current key: where its deletion began (index into `deletes`, bytes read), if it is being deleted, and
         // whether its newest version at or below the threshold has been seen.
         let (mut delete_start, mut newest_seen) = (None, false);
-        let (mut seen, mut bytes_read) = (0, 0);
-        while valid {
-            let Some((prefix, at)) = keys::split_version(cursor.key()) else { break };
-            let full = seen >= PAGE_VERSIONS || bytes_read >= mvcc::SCAN_BUDGET_BYTES;
-            if prefix != current {
-                if full {
-                    self.cursor = Some(cursor.key().to_vec());
-                    break;
-                }
-                (current, delete_start, newest_seen) = (prefix.to_vec(), None, false);
-            } else if full && delete_start.is_none() {
-                // The page may end in the middle of a key that is not being deleted. Its remaining versions are either
-                // above the threshold or shadowed, so the next page may safely treat a shadowed tombstone as the newest
-                // and delete it.
-                self.cursor = Some(cursor.key().to_vec());
+        let (mut seen, mut bytes_read, mut skipped) = (0, 0, 0);
+        loop {
+            let skipped_before = std::mem::replace(&mut skipped, cursor.deleted_skipped());
+            position.pass_deleted(skipped - skipped_before);
+            let Some((prefix, at)) = valid.then(|| keys::split_version(cursor.key())).flatten() else { break };
+            let full = seen >= PAGE_VERSIONS
+                || bytes_read >= mvcc::SCAN_BUDGET_BYTES
+                || (seen > 0 && skipped >= mvcc::SCAN_BUDGET_DELETED);
+            // The page may end in the middle of a key that is not being deleted. Its remaining versions are either
+            // above the threshold or shadowed, so the next page may safely treat a shadowed tombstone as the newest and
+            // delete it.
+            if full && (prefix != current || delete_start.is_none()) {
+                position.key = Some(cursor.key().to_vec());
                 break;
             }
-            if at <= self.threshold {
-                if !newest_seen && mvcc::is_deletion(cursor.value())? {
-                    delete_start = Some((deletes.len(), bytes_read));
+            if prefix != current {
+                (current, delete_start, newest_seen) = (prefix.to_vec(), None, false);
+            }
+            let is_collectable_tombstone = at <= self.threshold && !newest_seen && mvcc::is_deletion(cursor.value())?;
+            newest_seen |= at <= self.threshold;
+            if is_collectable_tombstone {
+                delete_start = Some((deletes.len(), bytes_read));
+            }
+            match delete_start {
+                Some(_) if is_collectable_tombstone && position.run >= DELETED_RUN_MAX => {
+                    kept.push((cursor.key().to_vec(), cursor.value().to_vec()));
+                    position.run = 0;
                 }
-                newest_seen = true;
-                if let Some((begin, bytes_before)) = delete_start {
+                Some((begin, bytes_before)) => {
                     deletes.push(cursor.key().to_vec());
+                    position.pass_deleted(1);
                     if deletes.len() - begin > SHADOWED_VERSIONS_MAX || bytes_read - bytes_before > SHADOWED_BYTES_MAX {
-                        deletes.truncate(begin);
-                        delete_start = None;
+                        position.deleted -= deletes.drain(begin..).len() as u64;
+                        (position.run, delete_start) = (0, None);
                     }
                 }
+                None => position.run = 0,
             }
             seen += 1;
             bytes_read += cursor.key().len() + cursor.value().len();
             valid = cursor.next()?;
         }
-        Ok(deletes)
+        Ok(Changes { deletes, kept })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_storage::engine::{Engine, WriteBatch};
+    use flotilla_storage::engine::Engine;
     use flotilla_storage::memory::MemoryEngine;
     use flotilla_types::Key;
     use proptest::prelude::*;
@@ -228,14 +281,14 @@ mod tests {
             let walls = [threshold + 1, threshold + 2, threshold + 40, u64::MAX];
             let reads = || (0..KEYS).flat_map(|n| walls.map(|wall| get(&engine, n, wall))).collect::<Vec<_>>();
             let before = reads();
-            let mut scan = Scan { threshold: Timestamp::from_wall(threshold), cursor: None, rescan: false };
+            let position = Position::default();
+            let mut scan = Scan { threshold: Timestamp::from_wall(threshold), position, rescan: false };
             loop {
                 let mut batch = WriteBatch::default();
-                let deletes = scan.next_page(&engine, &KeySpan::ALL).unwrap();
-                deletes.into_iter().for_each(|key| batch.delete(key));
+                scan.next_page(&engine, &KeySpan::ALL).unwrap().add_to(&mut batch);
                 engine.write(&batch).unwrap();
                 prop_assert_eq!(reads(), before.clone(), "after every page");
-                if scan.cursor.is_none() {
+                if scan.position.key.is_none() {
                     break;
                 }
             }
@@ -250,7 +303,7 @@ mod tests {
     fn scan_page(gc: &mut TombstoneGc, engine: &MemoryEngine) -> Option<RangeId> {
         let (range, mut scan) = gc.queue.pop_front()?;
         let mut batch = WriteBatch::default();
-        scan.next_page(engine, &KeySpan::ALL).unwrap().into_iter().for_each(|key| batch.delete(key));
+        scan.next_page(engine, &KeySpan::ALL).unwrap().add_to(&mut batch);
         engine.write(&batch).unwrap();
         gc.requeue(range, scan);
         Some(range)
@@ -285,9 +338,28 @@ mod tests {
             mvcc::write(&mut batch, &key(n), Timestamp::from_wall(1), Some(&[7; 1 << 20]), None);
         }
         engine.write(&batch).unwrap();
-        let mut scan = Scan { threshold: Timestamp::from_wall(1), cursor: None, rescan: false };
-        assert_eq!(scan.next_page(&engine, &KeySpan::ALL).unwrap(), Vec::<Vec<u8>>::new());
-        assert!(scan.cursor.is_some(), "20 MiB must take several pages");
+        let mut scan = Scan { threshold: Timestamp::from_wall(1), position: Position::default(), rescan: false };
+        assert_eq!(scan.next_page(&engine, &KeySpan::ALL).unwrap(), Changes::default());
+        assert!(scan.position.key.is_some(), "20 MiB must take several pages");
+    }
+
+    #[test]
+    fn tombstone_ends_each_run_of_deleted_entries_until_they_are_compacted() {
+        let (engine, mut gc, mut batch) = (MemoryEngine::new(), TombstoneGc::default(), WriteBatch::default());
+        for n in 0..5000 {
+            mvcc::write(&mut batch, &key(n), Timestamp::from_wall(1), Some(b"v"), None);
+            mvcc::write(&mut batch, &key(n), Timestamp::from_wall(2), None, None);
+        }
+        engine.write(&batch).unwrap();
+        let mut remaining = || {
+            gc.add(RangeId(1), Timestamp::from_wall(2));
+            while scan_page(&mut gc, &engine).is_some() {}
+            assert!((0..5000).all(|n| get(&engine, n, 1).is_none()), "a value remains");
+            (0..5000).filter(|n| mvcc::newest(&engine, &key(*n)).unwrap().is_some()).collect::<Vec<_>>()
+        };
+        assert_eq!(remaining(), [2048, 4097]);
+        // The in-memory engine keeps no deleted entries.
+        assert_eq!(remaining(), Vec::<u16>::new());
     }
 
     #[test]

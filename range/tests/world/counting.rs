@@ -60,4 +60,8 @@ impl Cursor for Counting<'_, Box<dyn Cursor + '_>> {
     fn value(&self) -> &[u8] {
         self.inner.value()
     }
+
+    fn deleted_skipped(&self) -> u64 {
+        self.inner.deleted_skipped()
+    }
 }

@@ -7,6 +7,7 @@
 #![allow(unreachable_pub)]
 
 mod counting;
+mod on_disk;
 pub mod read_pool;
 pub mod txns;
 
@@ -30,7 +31,7 @@ use flotilla_range::snapshot::frames::FrameWriter;
 use flotilla_range::snapshot::receiver::{SnapshotReceiver, install};
 use flotilla_range::stats::measure::measure;
 use flotilla_storage::engine::{Cursor, Engine, EngineError, Reader, WriteBatch};
-use flotilla_storage::keys::RangeRecord;
+use flotilla_storage::keys::{PhysicalSpan, RangeRecord};
 use flotilla_storage::log::{LogBatch, LogEntry, LogOp, LogStore, ReadLogError};
 use flotilla_storage::memory::MemoryEngine;
 use flotilla_storage::memory_log::MemoryLog;
@@ -43,6 +44,7 @@ use flotilla_types::{
 };
 
 use self::counting::Counting;
+use self::on_disk::OnDisk;
 use self::read_pool::ReadPool;
 
 pub const USER: RangeId = RangeId(5);
@@ -135,6 +137,10 @@ pub struct World {
     pub time: Duration,
     pub nodes: BTreeMap<StoreId, Node>,
     disks: BTreeMap<StoreId, (MemoryEngine, Arc<MemoryLog>)>,
+    /// The engines that replace those in `disks`, after [`World::on_disk`].
+    on_disk: BTreeMap<StoreId, OnDisk>,
+    /// The spans whose compaction was requested, in order.
+    pub compactions: Vec<PhysicalSpan>,
     network: VecDeque<(StoreId, StoreId, Timestamp, Packet)>,
     pub cut: BTreeSet<(StoreId, StoreId)>,
     /// Links that drop range messages but deliver liveness messages.
@@ -234,6 +240,8 @@ impl World {
             time: START,
             nodes: BTreeMap::new(),
             disks: BTreeMap::new(),
+            on_disk: BTreeMap::new(),
+            compactions: Vec::new(),
             network: VecDeque::new(),
             cut: BTreeSet::new(),
             cut_ranges: BTreeSet::new(),
@@ -284,7 +292,8 @@ impl World {
     }
 
     fn boot(&mut self, store: StoreId, boot: u32) {
-        let (engine, log) = &self.disks[&store];
+        self.reopen_engine(store);
+        let (engine, log) = (&*self.engine(store), &self.disks[&store].1);
         let LivenessConfig { support_duration, heartbeat_interval } = self.times;
         let group = GroupConfig { seed: store.0, heartbeat_interval, support_duration, ..GroupConfig::default() };
         let config = RaftStoreConfig { store, boot, group: Arc::new(group), gc: self.gc };
@@ -315,7 +324,7 @@ impl World {
                     self.nodes.get_mut(&store).unwrap().events.push(Event::Persisted(seq));
                 }
                 Effect::Quarantined { range, .. } if self.may_quarantine == Some(store) => self.quarantined.push(range),
-                Effect::PublishGc { span, threshold, .. } => self.disks[&store].0.gc().publish(&span, threshold),
+                Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
                 Effect::Quarantined { range, reason } => panic!("{range} is quarantined at boot: {reason}"),
                 other => panic!("not expected at boot: {other:?}"),
             }
@@ -396,12 +405,12 @@ impl World {
     }
 
     fn step_raftstore(&mut self, store: StoreId) {
-        let wall = self.wall(store);
+        let (wall, engine) = (self.wall(store), &*self.engine(store));
         let node = self.nodes.get_mut(&store).unwrap();
         let mut peers = None;
         loop {
             let Ok(hlc) = node.clock.now(wall) else { return };
-            let (engine, log) = &self.disks[&store];
+            let log = &self.disks[&store].1;
             let view = node.liveness.view(hlc);
             let now = Now { hlc, mono: self.time };
             let unreadable = Unreadable;
@@ -461,6 +470,7 @@ impl World {
                     }
                     Effect::PublishGc { span, threshold, .. } => engine.gc().publish(&span, threshold),
                     Effect::WithdrawGc { span } => engine.gc().withdraw(&span),
+                    Effect::Compact(span) => self.compactions.push(span),
                     Effect::Peers(stores) => peers = Some(stores),
                     Effect::Flush => self.flushes.push(store),
                     Effect::LookupDescriptor { range, .. } => self.lookups.push((store, range)),
@@ -498,7 +508,7 @@ impl World {
 
     /// Writes a snapshot's frames to SSTs, as the receiver's I/O thread would. Returns false if the receiver crashed.
     fn receive(&mut self, to: StoreId, header: SnapshotHeader, frames: &[Bytes]) -> bool {
-        let engine = &self.disks[&to].0;
+        let engine = &*self.engine(to);
         let mut receiver = SnapshotReceiver::new(&header);
         for frame in frames {
             receiver.accept(engine, frame).unwrap();
@@ -514,7 +524,7 @@ impl World {
 
     /// Flushes a store's engine and notifies its raftstore.
     pub fn flush(&mut self, store: StoreId) {
-        self.disks[&store].0.flush().unwrap();
+        self.engine(store).flush().unwrap();
         let node = self.nodes.get_mut(&store).unwrap();
         node.events.push(Event::Flushed(FlushMark(node.written)));
     }

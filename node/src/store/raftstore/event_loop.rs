@@ -324,6 +324,7 @@ impl RaftStoreLoop {
                 }
                 Effect::Measure(job) => self.background.measure(job, self.engine.snapshot()),
                 Effect::Reclaim { span } => self.background.reclaim.add_destroyed(span),
+                Effect::Compact(span) => self.background.reclaim.add_deleted(span),
                 Effect::PublishGc { span, threshold, garbage } => {
                     self.engine.gc().publish(&span, threshold);
                     self.background.reclaim.add_garbage(span, garbage);

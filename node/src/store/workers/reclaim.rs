@@ -3,14 +3,14 @@
 //!
 //! An SST holds many small ranges, and rewriting it for one range removes the garbage of all of them. Adjacent ranges
 //! are therefore compacted together. After each garbage compaction the worker pauses for nine times its duration, which
-//! limits it to a tenth of the time.
+//! limits it to a tenth of the time. Spans whose deleted entries slow down scans are compacted within the same limit.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use flotilla_storage::engine::Engine;
-use flotilla_storage::keys;
+use flotilla_storage::keys::{self, PhysicalSpan};
 use flotilla_types::{Key, KeySpan};
 
 use super::io::IoQueue;
@@ -41,6 +41,8 @@ pub(crate) struct Reclaim(Mutex<State>);
 #[derive(Default)]
 struct State {
     destroyed: VecDeque<KeySpan>,
+    /// Spans with many deleted entries. A span stays listed while it is being compacted.
+    deleted: VecDeque<PhysicalSpan>,
     garbage: GarbageSpans,
     /// Whether a job is queued or running on an I/O thread.
     running: bool,
@@ -55,6 +57,10 @@ impl State {
         self.paused_until.is_none_or(|until| until <= Instant::now())
     }
 
+    fn has_garbage_due(&self) -> bool {
+        self.pause_is_over() && !(self.deleted.is_empty() && self.garbage.0.is_empty())
+    }
+
     fn next(&mut self) -> Option<Job> {
         if self.stopped {
             return None;
@@ -62,12 +68,14 @@ impl State {
         if let Some(span) = self.destroyed.pop_front() {
             return Some(Job::Destroyed(span));
         }
-        (self.pause_is_over() && !self.garbage.0.is_empty()).then(|| Job::Garbage(self.garbage.all()))
+        let job = || self.deleted.front().cloned().map_or_else(|| Job::Garbage(self.garbage.all()), Job::Deleted);
+        self.has_garbage_due().then(job)
     }
 }
 
 enum Job {
     Destroyed(KeySpan),
+    Deleted(PhysicalSpan),
     /// All pending spans, each with its estimated garbage in bytes.
     Garbage(Vec<(KeySpan, u64)>),
 }
@@ -138,6 +146,14 @@ impl Reclaim {
         }
     }
 
+    /// Queues a span with many deleted entries, unless it is queued already.
+    pub(crate) fn add_deleted(&self, span: PhysicalSpan) {
+        let waiting = &mut self.state().deleted;
+        if waiting.len() < PENDING_MAX && !waiting.contains(&span) {
+            waiting.push_back(span);
+        }
+    }
+
     /// Records that `span` holds about `bytes` more bytes of garbage.
     pub(crate) fn add_garbage(&self, span: KeySpan, bytes: u64) {
         self.state().garbage.add(span, bytes);
@@ -147,7 +163,7 @@ impl Reclaim {
     /// periodically.
     pub(crate) fn poll(self: &Arc<Self>, io: &IoQueue, engine: &Arc<dyn Engine>) {
         let mut state = self.state();
-        let pending = !state.destroyed.is_empty() || (!state.garbage.0.is_empty() && state.pause_is_over());
+        let pending = !state.destroyed.is_empty() || state.has_garbage_due();
         if state.running || !pending || is_backlogged(engine.as_ref()) {
             return;
         }
@@ -172,6 +188,12 @@ impl Reclaim {
                     if engine.approximate_bytes(std::slice::from_ref(&span)).iter().sum::<u64>() >= RECLAIM_BYTES_MIN {
                         engine.reclaim(&span);
                     }
+                }
+                Some(Job::Deleted(span)) => {
+                    engine.reclaim(&span);
+                    let mut state = self.state();
+                    state.deleted.pop_front();
+                    state.paused_until = Some(Instant::now() + started_at.elapsed() * PAUSE_FACTOR);
                 }
                 Some(Job::Garbage(waiting)) => {
                     let spans: Vec<_> = waiting.iter().map(|(span, _)| keys::version_span(span)).collect();

@@ -7,6 +7,9 @@
 //!
 //! If records accumulate faster than they expire, younger ones are deleted too. A retry of such a request is rejected
 //! as too old and is never executed twice. If the limit is still reached, writes that need a record are rejected.
+//!
+//! Every pass steps over the RocksDB tombstones of the records that were deleted earlier. Once they are many, the
+//! leader has them compacted.
 
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use super::abandoned_locks::{ABANDONED_AFTER, push_abandoned};
 use crate::codec::command::Command;
 use crate::eval::RETRY_WINDOW;
 use crate::event::{Effect, ReadHandle, ReadTask};
+use crate::gc::COMPACT_DELETED_MIN;
 use crate::raft::Ctx;
 use crate::replica::apply::{RangeState, TxnChanges};
 use crate::replica::core::ReplicaCore;
@@ -56,6 +60,8 @@ struct Page {
     /// The time, in Unix milliseconds, before which the expired records were issued and had ended.
     floor_ms: u64,
     kept: Usage,
+    /// The deleted entries that the page stepped over.
+    deleted: u64,
     expired: Vec<(Key, RequestId)>,
     /// Open transactions whose coordinator has stopped heartbeating. Their records are stored among the dedup records.
     abandoned: Vec<TxnMeta>,
@@ -78,6 +84,8 @@ pub(super) struct DedupGc {
     added: Usage,
     /// The records that the current pass has kept so far.
     kept_in_pass: Usage,
+    /// The deleted entries that the current pass has stepped over so far.
+    deleted_in_pass: u64,
     /// The value of `added` when the current pass began. The pass counts those records itself.
     added_before_pass: Usage,
 }
@@ -93,6 +101,7 @@ impl DedupGc {
             kept: none,
             added: none,
             kept_in_pass: none,
+            deleted_in_pass: 0,
             added_before_pass: none,
         }
     }
@@ -152,6 +161,7 @@ impl DedupGc {
         let floor_ms = ctx.now.minus(if self.is_under_pressure() { MIN_AGE } else { RETRY_WINDOW }).wall / 1_000_000;
         if self.resume_key.is_none() {
             (self.kept_in_pass, self.added_before_pass) = (Usage::default(), self.added);
+            self.deleted_in_pass = 0;
         }
         let (span, from, heartbeat_floor) =
             (core.span().clone(), self.resume_key.take(), ctx.now.minus(ABANDONED_AFTER));
@@ -170,6 +180,7 @@ impl DedupGc {
         let under_pressure = self.is_under_pressure();
         self.kept_in_pass.records += page.kept.records;
         self.kept_in_pass.bytes += page.kept.bytes;
+        self.deleted_in_pass += page.deleted;
         for txn in page.abandoned {
             push_abandoned(core.range(), txn, Vec::new(), effects);
         }
@@ -188,6 +199,9 @@ impl DedupGc {
             return;
         }
         self.finish_pass();
+        if self.deleted_in_pass >= COMPACT_DELETED_MIN {
+            effects.push(Effect::Compact(keys::dedup_record_span(core.span())));
+        }
         if under_pressure {
             self.run_at = ctx.mono + PASS_INTERVAL / 10;
         }
@@ -232,6 +246,7 @@ fn scan_page(
         }
         valid = cursor.next()?;
     }
+    page.deleted = cursor.deleted_skipped();
     page.resume_key = valid.then(|| cursor.key().to_vec());
     Ok(page)
 }

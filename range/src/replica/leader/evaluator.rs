@@ -20,9 +20,9 @@ use std::time::Duration;
 use flotilla_storage::engine::Reader;
 use flotilla_storage::mvcc::ReadWindow;
 use flotilla_types::{
-    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushKind,
-    PushResult, PushTxn, QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve,
-    ResolveTarget, Timestamp, TxnHeader, TxnId, TxnOp, TxnRejection, Write,
+    BatchOp, Command as RangeCommand, ConditionalTxn, Isolation, Key, KeySpan, Outcome, PushKind, PushResult, PushTxn,
+    QueryTxn, RangeError, RangeReply, Read, ReadAt, RecordOp, Reply, RequestId, Resolve, ResolveTarget, Timestamp,
+    TxnHeader, TxnId, TxnOp, TxnRejection, Write,
 };
 
 use super::dedup_gc::{self, DedupGc};

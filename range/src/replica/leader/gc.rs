@@ -124,6 +124,17 @@ impl GarbageTracker {
         }
     }
 
+    /// Records the MVCC tombstones that a transaction's commit, or the resolution of its intents, writes.
+    pub(super) fn record_commit(&mut self, command: &Command) {
+        let Command::Edit(edits) = command else { return };
+        for edit in edits {
+            if let Edit::Version { key, timestamp, value: None, .. } = edit {
+                let bytes = key.as_bytes().len() as u64 + VERSION_OVERHEAD_BYTES;
+                self.record(Overwrite { at: *timestamp, bytes, tombstones: 1 });
+            }
+        }
+    }
+
     fn record(&mut self, new: Overwrite) {
         let is_full = self.recent.len() >= MAX_RECENT_WRITES;
         match self.recent.last_mut() {
@@ -332,6 +343,9 @@ fn read_page(reader: &dyn Reader, span: &KeySpan, from: ScanPosition) -> Result<
         }
         valid = cursor.next()?;
         (versions, page_bytes) = (versions + 1, page_bytes + bytes);
+        if cursor.deleted_skipped() >= mvcc::SCAN_BUDGET_DELETED {
+            break;
+        }
     }
     Ok(Page { garbage, next: valid.then(|| ScanPosition { resume_key: Some(cursor.key().to_vec()), previous }) })
 }

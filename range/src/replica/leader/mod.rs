@@ -435,6 +435,7 @@ impl Leader {
         let PendingRequest { caller, request, deadline, .. } = *pending;
         let id = if let RangeCommand::Write { id, .. } = request.command { id } else { NO_REQUEST_ID };
         self.caches.record_writes(id, &command, ctx.mono);
+        self.garbage.record_commit(&command);
         group.record(id, &command);
         let mut caller = Some(caller);
         // A pipelined write is acknowledged now. Its coordinator verifies the intent before it commits.
